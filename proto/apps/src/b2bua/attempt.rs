@@ -24,7 +24,7 @@ use super::{
     challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
 };
 use crate::common::{check_limits, is_among, uri_of};
-use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE};
+use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, note_joined};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::dialler::{FailoverPolicy, resolve_local, take_target};
 
@@ -400,6 +400,7 @@ pub(super) fn on_final_response(
         delayed_offer::on_answered(call, message);
         call.state.callee = Some(call.leg());
         transfer::on_bridged(router, call);
+        note_joined(call);
         let mut reply = forwarded_reply(call, message);
         transfer::advertise_to_caller(router, call, &mut reply);
         if let Some((_, invite)) = caller_invite(call) {

@@ -202,8 +202,8 @@ impl Relay {
         let invite = transfer.invite.clone();
         if transfer.stage == TransferStage::Accepted {
             retire_sessions(call);
-            transfer::update(&mut call.state.joined, |one| {
-                one.stage = TransferStage::Offering
+            transfer::update(&mut call.state.joined, |transfer| {
+                transfer.stage = TransferStage::Offering;
             });
         }
         let targets = call.state.joined.targets.clone();

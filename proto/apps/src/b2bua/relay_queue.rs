@@ -429,7 +429,7 @@ pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> boo
             match call.state.take_pending(|one| one.mark == mark) {
                 Some(request) => call.at(request.from).respond(request.id, rejection.clone()),
                 None if call.state.replacement().is_some() => {
-                    replacement::fail(call, rejection.status)
+                    replacement::fail(call, rejection.status);
                 }
                 None => in_dialog::on_response(call, (mark, &Method::Invite), None),
             }

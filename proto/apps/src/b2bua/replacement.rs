@@ -12,6 +12,7 @@ use std::time::Duration;
 use callring_app::{
     Command, Event, HangupOptions, LegId, Message, Method, Reply, RequestId, TimerId,
 };
+use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::dialog::has_sdp;
 use serde::{Deserialize, Serialize};
 
@@ -21,8 +22,8 @@ use super::identity::{Party, Trust};
 use super::router::Router;
 use super::state::{Call, State};
 use super::{attempt, plan, transfer};
-use crate::common::{in_dialog_request, is_among};
-use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, is_internal_leg};
+use crate::common::{in_dialog_request, is_among, uri_of};
+use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, note_joined};
 use crate::media::sdp::{SDP, discard_media, placeholder_answer};
 
 /// Fires when the re-INVITE is to be repeated.
@@ -158,11 +159,6 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
         extension.executes_transfers |= request.executes_transfers;
     });
     transfer::remember_codecs(call, invite.sdp());
-    let text = format!(
-        "the call with {} replaces a party",
-        call.dialog().remote_uri
-    );
-    call.push_command(Command::Note(text));
 
     let mut replacement = Replacement {
         waiting: new,
@@ -194,6 +190,10 @@ fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message)
         transfer::report(call, 200);
         return call.leg();
     }
+
+    let picker = uri_of(&call.dialog().remote_uri);
+    let record = CdrTransfer::new(TransferKind::Attended, picker, picker, 200);
+    call.push_command(Command::Transfer(Box::new(record)));
 
     // Both INVITEs have an offer, and only a confirmed dialog can take another one.
     let reply = match has_sdp(invite) {
@@ -248,8 +248,12 @@ fn on_response(
     replacement: Replacement,
     response: Option<&Message>,
 ) {
+    let has_retry_after =
+        response.is_some_and(|response| response.header_named("Retry-After").is_some());
     let response = match (response, response.and_then(Message::status)) {
         (Some(response), Some(..300)) => response,
+        // PJSIP rejects an offer in this way. A busy UA adds the field (RFC 3261 14.2).
+        (_, Some(500)) if !has_retry_after && replacement.tries > 1 => return fail(call, 488),
         (_, None | Some(491 | 500 | 503 | 504)) if replacement.tries < TRIES_MAX => {
             call.set_timer(RETRY_TIMER, RETRY_DELAY);
             return set_stage(call.state, Stage::Paused);
@@ -270,6 +274,8 @@ fn on_response(
     let mut reply = forwarded_reply(call, response);
     transfer::advertise_to_caller(router, call, &mut reply);
     transfer::on_bridged(router, call);
+    note_joined(call);
+    note_joined(&mut call.at(replacement.waiting));
     respond(call, replacement.waiting, reply);
     if let Some((replaced, _)) = replacement.replaced {
         call.at(replaced).hang_up();

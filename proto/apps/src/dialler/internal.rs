@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use callring_app::internal_dialog::is_internal;
-use callring_app::{Call, Dial, LegId, Message};
+use callring_app::{Call, Command, Dial, LegId, Message};
 use serde::{Deserialize, Serialize};
 
 /// The other call has its own ring timeouts, and may try several targets.
@@ -85,4 +85,15 @@ impl ReplacementRequest {
 pub(crate) fn is_internal_leg<S>(call: &Call<'_, S>, leg: LegId) -> bool {
     let leg = call.context().legs.leg(leg);
     leg.is_some_and(|leg| is_internal(&leg.dialog().flow))
+}
+
+/// Logs the call at the other end of the current leg, if that leg is internal.
+pub(crate) fn note_joined<S>(call: &mut Call<'_, S>) {
+    let dialog = call.dialog();
+    if is_internal(&dialog.flow)
+        && let Some(other) = call.call_of_dialog(&dialog.call_id, &dialog.remote_tag)
+    {
+        tracing::info!(key = ?call.id(), ?other, "joined with another call");
+        call.push_command(Command::Note(format!("joined it with the call {other}")));
+    }
 }

@@ -7,7 +7,7 @@ use super::legs::Legs;
 use super::negotiation::Negotiation;
 use super::party::{Parties, PartyStage};
 use super::setup::LegSetup;
-use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest};
+use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, note_joined};
 use crate::media::commands::MediaProfile;
 
 /// Returns the leg that is bridged to `leg`, or one that is being dialled for it.
@@ -52,12 +52,7 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
     if party.cdr.incoming || setup.origin.is_none() {
         call.push_command(Command::ContinueCall);
     }
-    let text = format!(
-        "the call with {} replaces {}",
-        call.dialog().remote_uri,
-        party.name()
-    );
-    call.push_command(Command::Note(text));
+    note_joined(call);
     match call.at(old).open_invite().filter(|_| party.is_ringing()) {
         Some((old_id, _)) => call.at(old).respond(old_id, Reply::new(487)), // RFC 3891 3
         None => call.at(old).hang_up(),

@@ -20,7 +20,7 @@ use super::{commands, redial, routed};
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, peers};
 use crate::common::{check_limits, header_uri, uri_of};
-use crate::dialler::internal::NOT_REPLACEABLE;
+use crate::dialler::internal::{NOT_REPLACEABLE, note_joined};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
@@ -399,6 +399,7 @@ impl LegSetup<'_> {
         legs.on_sdp_answer(at, &dialog.session.remote);
         legs.report(at, &event);
         legs.end_referral(at);
+        note_joined(&mut legs.call);
         if let Some(partner) = partner {
             legs.join(at, partner);
             legs.parties[at].ext.is_answer_unseen = legs.events.is_delivering();

@@ -9,6 +9,7 @@ use crate::io::{Output, Step};
 use crate::shard::call_runner::{CallRunner, InDialogAuth};
 use crate::shard::call_state::ActiveCall;
 use crate::shard::common::{GatedOutput, Requester};
+use crate::shard::context::ShardContext;
 use crate::shard::trace::reason_step;
 use crate::shard::transport::DnsResult;
 use callring_app::internal_dialog::is_internal;
@@ -26,6 +27,20 @@ use callring_sip::effect::LegId;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+/// Handles the caller's ACK in a call that is not answered.
+fn on_early_ack(cx: &mut ShardContext, key: CallId, call: &mut ActiveCall, now: Instant) {
+    cx.cluster.on_early_ack(key, now);
+    // SIP.md S3.3: the other side has rejected the INVITE, and may have no replica.
+    if cx.cluster.may_be_split()
+        && !cx.cluster.is_early(key)
+        && let Some(caller) = call.sip.leg_mut(call.sip.first_name())
+        && caller.dialog().stage == DialogState::Early
+        && !caller.is_unacked()
+    {
+        caller.declare_lost();
+    }
+}
 
 impl CallsHandler<'_> {
     /// Delivers a request to an active call. Returns whether it was accepted, in which case the
@@ -60,16 +75,7 @@ impl CallsHandler<'_> {
             && call.sip.first().dialog().matches(&request)
             && call.sip.has_transaction(&request)
         {
-            cx.cluster.on_early_ack(key, now);
-            // SIP.md S3.3: the other side has rejected the INVITE, and may have no replica.
-            if cx.cluster.may_be_split()
-                && !cx.cluster.is_early(key)
-                && let Some(caller) = call.sip.leg_mut(call.sip.first_name())
-                && caller.dialog().stage == DialogState::Early
-                && !caller.is_unacked()
-            {
-                caller.declare_lost();
-            }
+            on_early_ack(cx, key, call, now);
         }
         if fresh && cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
             cx.stats.rejected.count("held_outputs");

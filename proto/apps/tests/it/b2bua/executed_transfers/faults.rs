@@ -174,9 +174,6 @@ fn simulate_joining(seed: u32) {
     let fault = [kill, kill, Fault::Pause, Fault::Unplug][seed as usize % 4];
     let (victim, steps) = (rng.random_range(0..3), rng.random_range(0..STEPS));
     let (ingress, loses_engine) = (rng.random_range(0..2), relays && rng.random_ratio(1, 3));
-    println!(
-        "{seed}: {kind:?} at {ingress}, {fault:?} of {victim} at {steps}, {loses_engine}, {setup:?}"
-    );
 
     let mut office = Office::new(setup);
     match kind {

@@ -12,7 +12,6 @@ use super::office::{CARRIER, COLLEAGUE, DESK, Dialog, Office, Setup, THIRD};
 fn with_each_application(test: impl Fn(Office)) {
     for dial_to in [None, Some(EXTENSIONS)] {
         for relays in [false, true] {
-            println!("dial_to: {dial_to:?}, relays: {relays}");
             test(Office::new(Setup {
                 relays,
                 dial_to,
@@ -156,9 +155,9 @@ fn both_calls_continue_if_the_consulted_party_rejects_the_offer() {
     in_each_office(|mut office, is_outbound| {
         let [_, desk] = office.connect(is_outbound);
         let consultation = office.dial(DESK, "201", "");
-        office.uas[COLLEAGUE].rejects_offers = Some(488);
+        office.uas[COLLEAGUE].rejects_offers = Some(if is_outbound { 500 } else { 488 });
         office.refer(&desk, "201", Some(&consultation));
-        office.run(SECOND);
+        office.run(SECOND * 2);
         assert_eq!(office.notified(DESK), [100, 488]);
 
         office.uas[COLLEAGUE].rejects_offers = None;
@@ -197,6 +196,9 @@ fn ringing_call_is_picked_up_once_and_can_be_transferred() {
         assert_eq!(invite.from().unwrap().uri.user, Some("ua0"));
         office.send(&office.incoming(DESK), "BYE", "", "");
         office.assert_idle();
+        let mut transfers = office.cdrs.iter().flat_map(|cdr| &cdr.transfers);
+        let pickup = transfers.find(|transfer| transfer.to.starts_with("sip:ua3@"));
+        assert!(is_transferred || pickup.is_some_and(|pickup| pickup.leg.is_none()));
     });
 }
 
