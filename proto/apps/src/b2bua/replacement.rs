@@ -16,7 +16,7 @@ use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::dialog::has_sdp;
 use serde::{Deserialize, Serialize};
 
-use super::bridge::{forwarded_reply, is_present, was_sent};
+use super::bridge::{forwarded_reply, is_present, setup_invite, was_sent};
 use super::dialog_id::USER_TO_USER;
 use super::identity::{Party, Trust};
 use super::router::Router;
@@ -24,6 +24,7 @@ use super::state::{Call, State};
 use super::{attempt, plan, transfer};
 use crate::common::{in_dialog_request, is_among, uri_of};
 use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, note_joined};
+use crate::media::codecs::Codecs;
 use crate::media::sdp::{SDP, discard_media, placeholder_answer};
 
 /// Fires when the re-INVITE is to be repeated.
@@ -149,10 +150,15 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
 fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
     let (old, new) = (replaced_leg(call, &request)?, call.leg());
+    let is_caller = old == call.state.caller;
+    // A pickup cannot be undone, because it cancels the ringing phones.
+    let ringing = setup_invite(call).filter(|_| !is_caller && !call.state.answered);
+    if ringing.is_some_and(|offer| Codecs::of(offer.sdp()).is_disjoint(&Codecs::of(invite.sdp()))) {
+        return Err(488);
+    }
     transfer::count(call)?;
     transfer::detach(call);
 
-    let is_caller = old == call.state.caller;
     let party = substitute(call.state, old, new, Party::new(Trust::User));
     call.state.parties.filter_for(is_caller, invite);
     call.state.tail.update(|extension| {

@@ -5,6 +5,7 @@ use callring_sip::sdp::description::{Description, Stream};
 use serde::{Deserialize, Serialize};
 
 use super::sdp::without_hold;
+use crate::common::is_among;
 
 /// The maximum number of codecs that are remembered for one UA.
 const CODECS_MAX: usize = 32;
@@ -14,6 +15,17 @@ struct Codec {
     payload_type: String,
     rtpmap: Option<String>,
     fmtp: Option<String>,
+}
+
+impl Codec {
+    /// Returns its static payload type (RFC 3551 6) or else its name, unless it carries no speech.
+    fn name(&self) -> Option<String> {
+        let name = match self.payload_type.parse::<u8>().ok()? {
+            ..35 => &self.payload_type,
+            _ => self.rtpmap.as_ref()?.split('/').next()?,
+        };
+        (!is_among(name, &["13", "CN", "telephone-event"])).then(|| name.to_ascii_lowercase())
+    }
 }
 
 /// The audio codecs in a UA's SDP, in its order of preference.
@@ -41,6 +53,13 @@ impl Codecs {
             }
         });
         Self(codecs.collect())
+    }
+
+    /// Returns whether both UAs have codecs, and none in common.
+    pub(crate) fn is_disjoint(&self, other: &Self) -> bool {
+        let [own, other] =
+            [self, other].map(|codecs| Vec::from_iter(codecs.0.iter().filter_map(Codec::name)));
+        !own.is_empty() && !other.is_empty() && !own.iter().any(|name| other.contains(name))
     }
 
     /// Returns the offer for the target of a transfer: the UA's `latest` SDP, without a hold and

@@ -8,6 +8,7 @@ use crate::shard::call_state::{StateV2, from_and_to, read_state, uri_of};
 use crate::shard::calls::CallTable;
 use crate::shard::context::ShardContext;
 use callring_app::AnyApp;
+use callring_app::internal_dialog::is_internal;
 use callring_base::ids::{CallId, NodeId};
 use callring_base::limits::T1_X64;
 use callring_base::sort::DynSort as _;
@@ -156,15 +157,22 @@ fn version(app: &dyn AnyApp, state: &(dyn Any + Send)) -> Option<String> {
 }
 
 /// Returns the dialog that represents a call in listings, the call's state and its number of legs.
-/// For a call that is kept `open`, ended legs do not count.
+/// For a call that is kept `open`, or continues without its first leg, ended legs do not count.
 fn primary_dialog<'d>(
     dialogs: impl Iterator<Item = &'d Dialog>,
     open: bool,
     unacked: bool,
 ) -> Option<(&'d Dialog, CallState, usize)> {
-    let mut dialogs = dialogs.peekable();
-    let first = *dialogs.peek()?;
-    let mut counted = dialogs.filter(|one| !open || one.stage != DialogState::Ended);
+    let dialogs = Vec::from_iter(dialogs);
+    let first = *dialogs.first()?;
+    let is_live = |dialog: &&Dialog| dialog.stage != DialogState::Ended;
+    let mut live = dialogs.iter().copied().filter(is_live);
+    let is_transferred = !is_live(&first)
+        && live.clone().count() > 1
+        && live.any(|dialog| dialog.stage == DialogState::Confirmed || is_internal(&dialog.flow));
+
+    let counts = |dialog: &&Dialog| is_live(dialog) || !open && !is_transferred;
+    let mut counted = dialogs.into_iter().filter(counts);
     let Some(one) = counted.next() else {
         return Some((first, CallState::Legless, 0));
     };

@@ -2,6 +2,7 @@
 
 use callring_proto::app::Method;
 use callring_proto::base::cdr::TransferKind;
+use callring_proto::io::{CallFilter, CallState, ControlRequest, ControlResponse};
 use callring_testkit::SECOND;
 
 use super::application::EXTENSIONS;
@@ -200,6 +201,34 @@ fn ringing_call_is_picked_up_once_and_can_be_transferred() {
         let pickup = transfers.find(|transfer| transfer.to.starts_with("sip:ua3@"));
         assert!(is_transferred || pickup.is_some_and(|pickup| pickup.leg.is_none()));
     });
+}
+
+#[test]
+fn pickup_without_a_common_codec_leaves_the_call_ringing() {
+    let mut office = Office::new(Setup::default());
+    office.uas[DESK].answer_delay = SECOND * 5;
+    let [_, desk] = office.connect(false);
+    office.formats = "8";
+    let picked = office.pick_up(COLLEAGUE, &desk);
+    office.run(SECOND * 10);
+    assert_eq!(office.status_of(&picked), Some(488));
+    assert_eq!(office.connected(), Some([CARRIER, DESK]));
+}
+
+#[test]
+fn joined_consultation_is_listed_as_confirmed() {
+    let mut office = Office::new(Setup::default());
+    let [_, desk] = office.connect(false);
+    consult_and_refer(&mut office, DESK, &desk, "201");
+    let filter = CallFilter {
+        limit: 10,
+        ..CallFilter::default()
+    };
+    let request = ControlRequest::Calls(filter.into());
+    let ControlResponse::Calls(calls) = office.world.control(office.ingress, request) else {
+        panic!("a list");
+    };
+    assert_eq!((calls[0].state, calls[0].legs), (CallState::Confirmed, 2));
 }
 
 #[test]
