@@ -15,6 +15,7 @@ use super::state::{Call, ForwardedRequest};
 use super::{header_policy, refer, reinvite, transfer};
 use crate::common::{in_dialog_request, retry_later};
 use crate::dialler::internal::is_internal_leg;
+use crate::media::codecs::Codecs;
 use crate::media::sdp::{SDP, answer_for};
 
 /// The maximum number of in-dialog requests that may be pending on the other leg. More are rejected
@@ -143,7 +144,7 @@ pub(super) fn forward(
         return call.respond(id, Reply::new(491));
     }
     if is_internal_leg(call, call.leg()) {
-        transfer::remember_codecs(call, message.sdp());
+        transfer::remember_codecs(call, Codecs::of(message.sdp()));
     }
     send_copy(call, id, message, other, method, dialog);
 }

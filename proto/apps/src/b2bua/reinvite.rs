@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use callring_app::{Leg, LegId, Message, Method, TimerId};
+use callring_app::{Command, Leg, LegId, Message, Method, TimerId};
 use callring_sip::dialog::{has_sdp, sdp_of};
 use serde::Deserialize;
 
@@ -177,6 +177,10 @@ fn request_offer(call: &mut Call<'_>) {
         attempt.offered = None;
         attempt.mark = send(call, callee, Method::Invite, None);
         call.state.renewal = Some(attempt);
+    } else if callee.is_some() {
+        let text = "the parties have agreed on no new session, so the call may have no audio";
+        tracing::warn!(key = ?call.id(), "{text}");
+        call.push_command(Command::Warning(text.to_owned()));
     }
 }
 

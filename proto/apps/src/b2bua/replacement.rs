@@ -164,7 +164,7 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
     call.state.tail.update(|extension| {
         extension.executes_transfers |= request.executes_transfers;
     });
-    transfer::remember_codecs(call, invite.sdp());
+    transfer::remember_codecs(call, Codecs::of(invite.sdp()));
 
     let mut replacement = Replacement {
         waiting: new,

@@ -21,7 +21,7 @@ use super::relay_queue::ack_with_previous_sdp;
 use super::replacement::Replacement;
 use super::router::Router;
 use super::state::{Call, State};
-use crate::common::{retry_later, uri_of};
+use crate::common::{is_default, retry_later, uri_of};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 
@@ -142,19 +142,19 @@ pub(super) fn on_bridged(router: &dyn Router, call: &mut Call<'_>) {
         // The first SDP of an internal leg may be a placeholder.
         if !is_internal_leg(call, leg) {
             let call = &mut call.at(leg);
-            remember_codecs(call, &call.dialog().session.remote);
+            remember_codecs(call, Codecs::of_dialog(call.dialog()));
         }
     }
 }
 
 /// Remembers the codecs in the first SDP of the current leg's UA.
-pub(super) fn remember_codecs(call: &mut Call<'_>, sdp: &[u8]) {
+pub(super) fn remember_codecs(call: &mut Call<'_>, first: Codecs) {
     let (own, legs) = (call.leg(), call.context().legs);
     call.state.tail.update(|extension| {
         let codecs = &mut extension.codecs;
         codecs.retain(|(leg, _)| legs.leg(*leg).is_some());
-        if !sdp.is_empty() && codecs.iter().all(|(leg, _)| *leg != own) {
-            codecs.push((own, Codecs::of(sdp)));
+        if !is_default(&first) && codecs.iter().all(|(leg, _)| *leg != own) {
+            codecs.push((own, first));
         }
     });
 }

@@ -1,6 +1,7 @@
 //! Remembers the audio codecs of a UA for a transfer. Its latest SDP may be the answer to a hold or
 //! a refresh, which often has only the codec in use.
 
+use callring_sip::dialog::{Dialog, DialogRole};
 use callring_sip::sdp::description::{Description, Stream};
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,18 @@ impl Codecs {
             }
         });
         Self(codecs.collect())
+    }
+
+    /// Returns the codecs of a dialog's UA. A callee often answers with only its best codec. If
+    /// that is not G.711, the callee is assumed to have the G.711 that it was offered as well.
+    pub(crate) fn of_dialog(dialog: &Dialog) -> Self {
+        let mut codecs = Self::of(&dialog.session.remote);
+        let is_g711 = |codec: &Codec| matches!(&*codec.payload_type, "0" | "8");
+        if dialog.orientation == DialogRole::Uac && !codecs.0.iter().any(is_g711) {
+            let offered = Self::of(&dialog.session.local).0;
+            codecs.0.extend(offered.into_iter().filter(is_g711));
+        }
+        codecs
     }
 
     /// Returns whether both UAs have codecs, and none in common.

@@ -433,9 +433,9 @@ impl<'a> Legs<'a> {
     /// Remembers the codecs of a party that may be transferred. An engine would offer its own.
     pub(super) fn remember_codecs(&mut self, at: usize) {
         let is_needed = !self.settings.media && !self.settings.dial_to.is_empty();
-        if let Some(session) = self.session(at).filter(|_| is_needed) {
+        if let Some(leg) = self.leg(at).filter(|_| is_needed) {
             let codecs = &mut self.parties[at].ext.codecs;
-            codecs.get_or_insert_with(|| Codecs::of(&session.remote));
+            codecs.get_or_insert_with(|| Codecs::of_dialog(leg.dialog()));
         }
     }
 

@@ -39,6 +39,8 @@ pub(super) struct Endpoint {
     pub(super) contact: Option<String>,
     /// The status with which it rejects re-INVITEs.
     pub(super) rejects_offers: Option<u16>,
+    /// The payload type in its SDP.
+    pub(super) format: u8,
     /// The host that it sends media to, by Call-ID.
     pub(super) dialogs: BTreeMap<String, String>,
     /// The initial INVITEs, without retransmissions.
@@ -72,7 +74,8 @@ impl Endpoint {
     fn respond(&mut self, to: &Sent, status: u16) {
         let request = &to.message;
         let has_sdp = *request.method() == Method::Invite || !request.body().is_empty();
-        let body = (status == 200 && has_sdp).then(|| sdp(self.host(), ""));
+        let own_sdp = || sdp(self.host(), "").replace("AVP 0", &format!("AVP {}", self.format));
+        let body = (status == 200 && has_sdp).then(own_sdp);
         let tag = if request.to_tag().is_none() {
             "To-tag: b\n"
         } else {

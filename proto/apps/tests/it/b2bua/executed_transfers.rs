@@ -283,3 +283,14 @@ fn target_gets_all_codecs_after_a_hold_and_the_user_to_user_of_the_refer() {
         );
     }
 }
+
+#[test]
+fn callee_that_answered_with_only_g722_is_transferred_with_g711() {
+    let mut office = Office::new(Setup::default());
+    (office.formats, office.uas[CARRIER].format) = ("9 18 0", 9);
+    let [_, desk] = office.connect(true);
+    office.refer(&desk, "201", None);
+    office.run(SECOND);
+    let offer = str::from_utf8(office.uas[COLLEAGUE].invites[0].body()).unwrap();
+    assert!(offer.contains("RTP/AVP 9 0\r\n"), "{offer}");
+}
