@@ -145,7 +145,8 @@ pub(crate) fn is_participant<S>(call: &Call<'_, S>, address: IpAddr) -> bool {
     flows.any(|flow| flow.remote.ip().to_canonical() == address.to_canonical())
 }
 
-/// Finds the dialog that `name` is meant for, and its leg. `other_leg` returns a leg's partner.
+/// Finds the dialog that `name` is meant for, and its leg. `other_leg` returns a leg's partner,
+/// or that leg itself while its partner is being dialled and has no INVITE outstanding.
 pub(crate) fn locate<S>(
     call: &Call<'_, S>,
     name: DialogRef,
@@ -162,6 +163,7 @@ pub(crate) fn locate<S>(
         None => (with_tag(&name.from_tag)?, None),
     };
     let dialog = legs.leg(id)?.dialog();
+    let has_no_location = with_tag(&name.to_tag) == Some(id);
     // Only the registrar can reach a UA on a connection. It resolves a GRUU that has no route.
     let is_registered = || {
         let peers = call.context().books;
@@ -200,11 +202,13 @@ pub(crate) fn locate<S>(
             routes,
         },
         party,
-        is_elsewhere: !is_at_source || internal_dialog::is_internal(&dialog.flow),
+        is_elsewhere: has_no_location
+            || !is_at_source
+            || internal_dialog::is_internal(&dialog.flow),
         internal: internal.map(Box::new),
         executes_transfers: false,
         user: None,
-        is_early: dialog.stage == DialogState::Early,
+        is_early: has_no_location || dialog.stage == DialogState::Early,
     };
     Some((id, found))
 }

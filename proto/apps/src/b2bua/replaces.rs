@@ -140,12 +140,17 @@ pub(super) fn direct_to_dialog(call: &Call<'_>, mut dial: Dial, invite: &Message
 }
 
 fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<FoundDialog> {
+    let is_dialling =
+        !call.state.answered && transfer::executes_refer(router, &call.at(call.state.caller));
     let (state, mut named) = (&*call.state, None);
     let other_leg = |leg| {
         named = Some(leg);
         match leg == state.caller {
             true if state.transfer().is_some() => None,
-            true => state.other_leg(leg).or_else(|| state.forks().next()),
+            true => {
+                let callee = state.other_leg(leg).or_else(|| state.forks().next());
+                callee.or(is_dialling.then_some(leg))
+            }
             false => state.is_callee(leg).then_some(state.caller),
         }
     };

@@ -10,15 +10,12 @@ use super::setup::LegSetup;
 use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, note_joined};
 use crate::media::commands::MediaProfile;
 
-/// Returns the leg that is bridged to `leg`, or one that is being dialled for it.
+/// Returns the leg that is bridged to `leg`, or one that is being dialled for it. Between two
+/// attempts, that is `leg` itself.
 pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
-    let bound = parties.bound_to(parties.on_leg(leg)?);
-    bound.into_iter().find_map(|at| {
-        let party = &parties[at];
-        party
-            .leg
-            .or_else(|| party.forks().find_map(|fork| fork.leg))
-    })
+    let party = &parties[*parties.bound_to(parties.on_leg(leg)?).first()?];
+    let fork = party.forks().find_map(|fork| fork.leg);
+    party.leg.or(fork).or(Some(leg))
 }
 
 /// Returns the party whose endpoint `invite` replaces, and its leg.

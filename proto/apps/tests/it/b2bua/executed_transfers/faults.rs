@@ -1,8 +1,6 @@
 //! A seeded simulation that kills, pauses or cuts off the owner, and fails the media engine, at any
 //! step of a transfer. The transferee must end up connected to the party that the NOTIFY reports.
 
-use std::ops::Range;
-
 use callring_proto::base::rng;
 use callring_testkit::{MS, SECOND};
 use rand::RngExt as _;
@@ -237,7 +235,7 @@ fn simulate_joining(seed: u32) {
     office.assert_idle();
 }
 
-fn simulate_all(seeds: Range<u32>, simulate: fn(u32)) {
+fn simulate_all(seeds: impl Iterator<Item = u32>, simulate: fn(u32)) {
     let fails = |seed: &u32| std::panic::catch_unwind(|| simulate(*seed)).is_err();
     assert_eq!(Vec::from_iter(seeds.filter(fails)), [0; 0]);
 }
@@ -251,7 +249,8 @@ fn transfer_survives_faults() {
 #[test]
 #[ignore = "slow: ./test.sh runs it with optimisation"]
 fn joining_of_calls_survives_faults() {
-    simulate_all(0..120, simulate_joining);
+    // In the last two, the consulted phone is about to be called again.
+    simulate_all((0..120).chain([247, 376]), simulate_joining);
 }
 
 mod long {

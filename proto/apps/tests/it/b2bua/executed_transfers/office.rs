@@ -419,6 +419,11 @@ impl Office {
             if *message.method() == Method::Invite && ua.requests.iter().any(is_later) {
                 return ua.outbox.push((sent.node, response(message, 500, "", "")));
             }
+            // RFC 3261 17.2.2: the transaction absorbs a retransmission.
+            let is_same = |earlier: &Message| earlier.branch() == message.branch();
+            if *message.method() == Method::Notify && ua.requests.iter().any(is_same) {
+                return ua.outbox.push((sent.node, response(message, 200, "", "")));
+            }
             if !message.sdp().is_empty() && ua.rejects_offers.is_none() {
                 let (call, address) = (call.to_owned(), MediaAddress::of(message.sdp()));
                 if message.to_tag().is_some() || !self.media.contains_key(&call) {
