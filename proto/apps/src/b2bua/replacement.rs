@@ -12,7 +12,6 @@ use std::time::Duration;
 use callring_app::{
     Command, Event, HangupOptions, LegId, Message, Method, Reply, RequestId, TimerId,
 };
-use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::dialog::has_sdp;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +21,7 @@ use super::identity::{Party, Trust};
 use super::router::Router;
 use super::state::{Call, State};
 use super::{attempt, plan, transfer};
-use crate::common::{in_dialog_request, is_among, uri_of};
+use crate::common::{in_dialog_request, is_among};
 use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, note_joined};
 use crate::media::codecs::Codecs;
 use crate::media::sdp::{SDP, discard_media, placeholder_answer};
@@ -196,10 +195,6 @@ fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message)
         transfer::report(call, 200);
         return call.leg();
     }
-
-    let picker = uri_of(&call.dialog().remote_uri);
-    let record = CdrTransfer::new(TransferKind::Attended, picker, picker, 200);
-    call.push_command(Command::Transfer(Box::new(record)));
 
     // Both INVITEs have an offer, and only a confirmed dialog can take another one.
     let reply = match has_sdp(invite) {

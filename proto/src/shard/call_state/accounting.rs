@@ -345,9 +345,7 @@ impl Accounting {
         };
         (transfer.by, transfer.to) = (bounded(&transfer.by), bounded(&transfer.to));
         transfer.at_ms = millis(age);
-        // In a pickup, the outgoing leg has only rung.
-        let has_leg = transfer.status < 300 && self.answered_ms.is_some();
-        transfer.leg = cdr.outgoing().filter(|_| has_leg).cloned();
+        transfer.leg = cdr.outgoing().filter(|_| transfer.status < 300).cloned();
         let list = &mut self.transfers.get_or_insert_default().list;
         if list.len() < TRANSFERS_MAX {
             list.push(transfer);

@@ -197,9 +197,6 @@ fn ringing_call_is_picked_up_once_and_can_be_transferred() {
         assert_eq!(invite.from().unwrap().uri.user, Some("ua0"));
         office.send(&office.incoming(DESK), "BYE", "", "");
         office.assert_idle();
-        let mut transfers = office.cdrs.iter().flat_map(|cdr| &cdr.transfers);
-        let pickup = transfers.find(|transfer| transfer.to.starts_with("sip:ua3@"));
-        assert!(is_transferred || pickup.is_some_and(|pickup| pickup.leg.is_none()));
     });
 }
 
