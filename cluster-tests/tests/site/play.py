@@ -39,6 +39,7 @@ import documented_apps
 import example_site
 import interop
 import joins
+import long_prompts
 import monitoring
 import outages
 import pbx_site
@@ -64,7 +65,7 @@ SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, 
 SCENES.update(apps.SCENES)
 SCENES.update(asterisk_calls.SCENES)
 SCENES.update({**transfers.SCENES, **pbx_site.SCENES})
-SCENES.update({**interop.SCENES, **prompts.SCENES})
+SCENES.update({**interop.SCENES, **long_prompts.SCENES, **prompts.SCENES})
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})

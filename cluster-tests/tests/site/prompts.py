@@ -42,7 +42,7 @@ async def call_with(studio, app, user, *commands, **manner):
 
 
 async def formats(studio, app):
-    """WAV and MP3 are played at their pitch, evenly, and each from one URL."""
+    """WAV and MP3 are played at their pitch, evenly, and the engine is given no URL."""
     Path("sounds/music.mp3").write_bytes(MP3.read_bytes() * 8)
     for user, name, hz in (
         ("wav", "a.wav", 400),
@@ -56,7 +56,8 @@ async def formats(studio, app):
         assert statistics.median(spacings_ms(call)) > 15, spacings_ms(call)
         await call.end()
     logs = "".join(written(engine.host) for engine in studio.engines)
-    assert len(set(re.findall(r"http://[\d.:]+/\w+\.au", logs))) == 2
+    assert "play media" in logs
+    assert "http://" not in logs
 
 
 async def speech(site, studio, app):

@@ -6,6 +6,9 @@ scenarios! {
     "sound-moves" => recorded_call_survives_engine_drain_and_failure,
     "sound-waits" => application_outage_leads_to_hold_music_and_fallback,
     "sound-consultation" => consultation_call_has_speech_music_and_recordings,
+    "sound-segments-failover" => long_prompt_continues_after_its_host_vanishes,
+    "sound-segments-cut-off" => cut_off_owner_does_not_play_over_its_successor,
+    "sound-segments-no-fragments" => prompts_play_without_ip_fragments,
 
     mod baresip {
         "sound-prompts" => prompts_and_dtmf_reach_the_phone,

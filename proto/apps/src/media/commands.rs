@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use self::options::{
-    CONNECT_BOT, LOAD_PROMPT, LegAudio, PromptLoad, RecordingSource, Speech, StepOptions,
-    StreamReport,
+    CONNECT_BOT, LOAD_PROMPT, LegAudio, PlayingPrompt, PromptLoad, RecordingSource, Speech,
+    StepOptions, StreamReport,
 };
 pub use self::stream::{
     StreamPhase, StreamRequest, StreamSignal, StreamSpec, StreamStatus, Tracks,

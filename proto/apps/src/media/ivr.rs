@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::commands::{DTMF_PREFIX, LegAudio, Speech};
+use super::commands::{DTMF_PREFIX, LegAudio, LineId, PlayingPrompt, Speech};
 use crate::common::{Ms, is_due};
 
 /// The minimum interval at which the `hold` prompt restarts.
@@ -56,6 +56,16 @@ impl Playback {
     pub(crate) fn due(&self) -> Option<(u32, String)> {
         let prompt = self.prompts.first().filter(|_| self.until.is_none())?;
         Some((self.number, prompt.clone()))
+    }
+
+    /// Returns the audio prompt that has started on `line` and has not ended.
+    pub(crate) fn current(&self, line: LineId, now: Ms) -> Option<PlayingPrompt> {
+        let name = self.prompts.first().filter(|_| self.digit().is_none())?;
+        Some(PlayingPrompt {
+            line,
+            name: name.clone(),
+            remaining_ms: self.until?.checked_sub(now)?,
+        })
     }
 
     /// Returns whether a part of it has been played, or is playing.

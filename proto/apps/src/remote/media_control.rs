@@ -84,6 +84,13 @@ impl MediaControl<'_> {
                 let offset = playback.map_or(0, Playback::offset);
                 options.offset_ms = offset.try_into().unwrap_or_default();
             }
+            Some(MediaStep::Attend(_)) => {
+                let playing = self.legs.parties.iter().filter_map(|party| {
+                    let mut playbacks = party.playing.iter().chain(&party.ext.music);
+                    playbacks.find_map(|playback| playback.current(party.line, self.legs.now))
+                });
+                options.playing = playing.collect();
+            }
             Some(&MediaStep::Silence(take)) => {
                 let mut recordings = self.legs.recordings.iter();
                 let recording = recordings.find(|one| one.take == Some(take));

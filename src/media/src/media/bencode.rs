@@ -9,6 +9,12 @@ pub(super) fn write(cookie: &str, value: &Value) -> Vec<u8> {
     format!("{cookie} {}", encode(value)).into_bytes()
 }
 
+/// Like `write` for a dictionary, with a further binary field `blob`.
+pub(super) fn write_with_blob(cookie: &str, dictionary: &Value, blob: &[u8]) -> Vec<u8> {
+    let head = format!("{cookie} d4:blob{}:", blob.len());
+    [head.as_bytes(), blob, &encode(dictionary).as_bytes()[1..]].concat()
+}
+
 fn encode(value: &Value) -> String {
     let text = |text: &str| format!("{}:{text}", text.len());
     match value {

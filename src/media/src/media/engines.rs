@@ -21,6 +21,8 @@ use tokio::task::JoinSet;
 use super::capacity::{self, Capacity};
 use super::dtmf::{self, DtmfBuffer};
 use super::ng::NgClient;
+use super::prompt::player::Feeds;
+use super::prompt::sender::{self, SegmentPath};
 use super::{MediaError, hash, health, locked, orphan_cleanup, resolve};
 use crate::node::Node;
 use crate::util::{Dscp, JoinSetExt as _};
@@ -49,7 +51,7 @@ pub struct EngineConfig {
     pub dead: Duration,
     /// The interval between scans for orphaned sessions.
     pub sweep: Duration,
-    /// The port on which this member serves prompts to the engine. 0 means any.
+    /// Unused, because prompts are sent inside commands.
     pub sounds_port: u16,
     /// The engine's recording directory, if this member mounts it at another path.
     pub recording_dir: Option<PathBuf>,
@@ -129,6 +131,8 @@ pub struct Engine {
     /// The calls of all members, from the engine's last listing.
     pub(super) listed: Mutex<HashSet<CallId>>,
     pub(super) dtmf: DtmfBuffer,
+    pub(super) feeds: Feeds,
+    pub(super) segments: SegmentPath,
     pub(super) deaths: AtomicU64,
     pub(super) swept: AtomicU64,
     rejected: AtomicU64,
@@ -155,6 +159,8 @@ impl Engine {
             monitored: Mutex::default(),
             listed: Mutex::default(),
             dtmf: DtmfBuffer::default(),
+            feeds: Feeds::default(),
+            segments: SegmentPath::default(),
             deaths: AtomicU64::default(),
             swept: AtomicU64::default(),
             rejected: AtomicU64::default(),
@@ -199,11 +205,19 @@ impl Engine {
 
     /// Sends a command and retransmits it until the engine responds or is declared down.
     pub(super) async fn request(&self, cookie: &str, command: &Value) -> Result<Value, MediaError> {
-        let mut up = self.up.subscribe();
         let request = async {
             let _permit = self.permits.acquire().await;
             self.ng.request(cookie, command).await
         };
+        self.result_of(request).await
+    }
+
+    /// Awaits the response to a request for as long as the engine is up, and interprets it.
+    pub(super) async fn result_of(
+        &self,
+        request: impl Future<Output = Value>,
+    ) -> Result<Value, MediaError> {
+        let mut up = self.up.subscribe();
         let answer = tokio::select! {
             biased;
             _ = up.wait_for(|up| !up) => return Err(MediaError::Lost),
@@ -314,6 +328,7 @@ impl Engines {
             tasks.spawn_boxed(async move { one.ng.listen().await });
             tasks.spawn_boxed(health::ping_loop(engine.clone()));
             tasks.spawn_boxed(capacity::probe_loop(engine.clone()));
+            tasks.spawn_boxed(sender::probe_loop(engine.clone()));
             if engine.config.ng_host.is_some() || engine.config.ng_tcp_host.is_some() {
                 tasks.spawn_boxed(resolve::refresh_loop(engine.clone()));
             }
@@ -332,7 +347,11 @@ impl Engines {
     /// Returns the engine with this ID, if it is still configured.
     #[must_use]
     pub fn by_id(&self, id: EngineId) -> Option<&Engine> {
-        self.0.iter().map(Arc::as_ref).find(|one| one.id() == id)
+        self.shared(id).map(Arc::as_ref)
+    }
+
+    pub(super) fn shared(&self, id: EngineId) -> Option<&Arc<Engine>> {
+        self.0.iter().find(|engine| engine.id() == id)
     }
 
     /// Selects an engine for a call by rendezvous hashing among those that are up. One that is

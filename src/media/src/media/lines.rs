@@ -14,6 +14,7 @@ use super::dtmf::UA_TAG;
 use super::dtmf_sender::{DigitStream, DtmfSender};
 use super::hop::DEFAULT_PAYLOAD_TYPE;
 use super::line_table::{LineState, LineTable, StreamEnd};
+use super::prompt::player;
 use super::sdp::{
     EndpointSdp, INNER_FLAGS, OfferParams, SdpLayout, StreamMode, build_sdp, event_payload_type,
     inner_sdp, with_new_key,
@@ -489,11 +490,7 @@ impl Lines<'_> {
     }
 
     pub(super) async fn stop(&mut self, line: LineId) -> Result<(), MediaError> {
-        match self
-            .session
-            .ask("stop media", json!({"from-tag": ua_tag(line)}))
-            .await
-        {
+        match player::stop(&mut self.session, &ua_tag(line)).await {
             Err(MediaError::Lost) => Err(MediaError::Lost),
             _ => Ok(()), // It returns an error if nothing has played.
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{bencode, locked};
 
@@ -37,6 +37,7 @@ pub(super) struct NgClient {
     peer: watch::Sender<(SocketAddr, Arc<UdpSocket>)>,
     waiting: Mutex<HashMap<String, watch::Sender<Option<Value>>>>,
     cookies: AtomicU64,
+    min_round_trip: Mutex<Option<Duration>>,
     /// The number of responses received, of any kind.
     pub(super) responses: AtomicU64,
 }
@@ -63,6 +64,7 @@ impl NgClient {
             peer: watch::Sender::new((to, socket(to).await?.into())),
             waiting: Mutex::default(),
             cookies: first.into(),
+            min_round_trip: Mutex::default(),
             responses: AtomicU64::default(),
         })
     }
@@ -74,7 +76,13 @@ impl NgClient {
     pub(super) async fn set_address(&self, to: SocketAddr) -> io::Result<()> {
         let socket = socket(to).await?;
         self.peer.send_replace((to, socket.into()));
+        *locked(&self.min_round_trip) = None;
         Ok(())
+    }
+
+    /// Returns the shortest time in which the engine has responded.
+    pub(super) fn min_round_trip(&self) -> Duration {
+        locked(&self.min_round_trip).unwrap_or_default()
     }
 
     /// Returns an unused cookie.
@@ -84,7 +92,20 @@ impl NgClient {
 
     /// Sends a command and retransmits it until a response arrives.
     pub(super) async fn request(&self, cookie: &str, command: &Value) -> Value {
-        let message = bencode::write(cookie, command);
+        let sent_at = Instant::now();
+        let response = self
+            .exchange(cookie, &bencode::write(cookie, command))
+            .await;
+
+        if response["result"] == "ok" {
+            let (mut min, elapsed) = (locked(&self.min_round_trip), sent_at.elapsed());
+            *min = Some(min.unwrap_or(elapsed).min(elapsed));
+        }
+        response
+    }
+
+    /// Like `request`, for an encoded message.
+    pub(super) async fn exchange(&self, cookie: &str, message: &[u8]) -> Value {
         if message.len() > DATAGRAM_MAX {
             return serde_json::json!({"result": "error", "error-reason": "command too large"});
         }
@@ -97,7 +118,7 @@ impl NgClient {
         loop {
             // A send error is treated as packet loss.
             let (to, socket) = self.peer.borrow().clone();
-            let _ = socket.send_to(&message, to).await;
+            let _ = socket.send_to(message, to).await;
             if let Ok(Ok(response)) = timeout(span, pending.2.wait_for(Option::is_some)).await {
                 return response.clone().unwrap_or_default();
             }

@@ -2,6 +2,7 @@
 //! accessible.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use callring_apps::media_commands::MediaProfile;
@@ -13,6 +14,8 @@ use tokio::time::{sleep, timeout};
 use super::health::ping_once;
 use super::line_table::LineTable;
 use super::lines::{Lines, ua_tag};
+use super::prompt::player::Player;
+use super::prompt::{AudioFile, sender};
 use super::recording::{self, RecordingFile};
 use super::resolve::resolve;
 use super::sdp::{EndpointSdp, Law, event_payload_type, inner_sdp};
@@ -25,8 +28,6 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The telephone-event payload type of the test call's endpoints.
 const EVENTS: u8 = 101;
-/// The header of a Sun audio file with PCMU at 8 kHz, whose 256 samples follow.
-const PROMPT_HEADER: &str = ".snd\0\0\0\x18\0\0\x01\0\0\0\0\x01\0\0\x1f\x40\0\0\0\x01";
 
 /// Checks each engine. `records` is true if an application receives recordings.
 pub async fn check(engines: &[EngineConfig], records: bool) -> Vec<Finding> {
@@ -82,7 +83,7 @@ async fn check_engine(config: &EngineConfig, records: bool) -> Result<(), Proble
         ));
     };
     let engine = Engine::open(&config, "preflight").await;
-    let engine = engine.map_err(|error| warning(&error))?;
+    let engine = Arc::new(engine.map_err(|error| warning(&error))?);
     tokio::select! {
         () = engine.ng.listen() => {}
         result = test_call(&engine, &mut reports, records) => result?,
@@ -91,13 +92,17 @@ async fn check_engine(config: &EngineConfig, records: bool) -> Result<(), Proble
 }
 
 /// Sets up a call with the commands that applications use, and deletes it whatever the result.
-async fn test_call(engine: &Engine, reports: &mut TcpStream, records: bool) -> Result<(), Problem> {
+async fn test_call(
+    engine: &Arc<Engine>,
+    reports: &mut TcpStream,
+    records: bool,
+) -> Result<(), Problem> {
     let mut lines = Lines {
         session: EngineSession::for_test_call(engine),
         table: &mut LineTable::default(),
     };
     let call = async {
-        set_up(&mut lines).await?;
+        set_up(engine, &mut lines).await?;
         if records {
             check_recording(&mut lines).await?;
         }
@@ -106,22 +111,26 @@ async fn test_call(engine: &Engine, reports: &mut TcpStream, records: bool) -> R
     let result = timeout(CALL_TIMEOUT, call).await;
     let _ = timeout(TIMEOUT, lines.session.free(0)).await;
     let late = "it responds to pings, but not to the commands of a test call";
-    result.unwrap_or_else(|_| Err(Problem::Failure(late.into())))
+    result.unwrap_or_else(|_| Err(Problem::Failure(late.into())))?;
+
+    if sender::drops_fragments(engine).await {
+        return Err(warning(sender::FRAGMENTS_DROPPED));
+    }
+    Ok(())
 }
 
 /// Answers a caller, plays a prompt, dials a callee with the other G.711 law, and bridges the two.
-async fn set_up(lines: &mut Lines<'_>) -> Result<(), MediaError> {
+async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), MediaError> {
     let sdp = |law| EndpointSdp::parse(&inner_sdp(DISCARD_ADDR, law, &[EVENTS], "a=sendrecv"), &[]);
     let answer = lines.answer(1, sdp(Law::Pcmu)?).await?;
     if event_payload_type(&answer) != Some(EVENTS) {
         let reason = "the media engine's answer lacks the offered telephone-event";
         return Err(MediaError::Refused(reason.into()));
     }
-    let prompt = PROMPT_HEADER.to_owned() + &"\x7f".repeat(256);
     // From 12.5, the engine can crash if `stop media` arrives as it reads the end of a prompt. The
     // repetitions take 32 s, which exceeds `CALL_TIMEOUT`.
-    let play = json!({"from-tag": ua_tag(1), "blob": prompt, "repeat-times": 1000});
-    lines.session.ask("play media", play).await?;
+    let player = Player::new(engine.clone(), &mut lines.session, ua_tag(1), |_| {});
+    player.start_loop(AudioFile::silence(100), 32_000).await?;
     lines.stop(1).await?;
     lines.offer(2, (MediaProfile::Rtp, false)).await?;
     lines.accept(2, sdp(Law::Pcma)?).await?;

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::prompt::PromptCache;
-use super::{EngineId, EngineSession, Engines, MediaError, locked};
+use super::prompt::player::{self, Player};
+use super::{Engine, EngineId, EngineSession, Engines, MediaError, locked};
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::tasks::Tasks;
 
@@ -110,26 +111,31 @@ impl HoldPlayer {
 
     /// Plays the file at `path` to `tag`, or stops it if `path` is empty. The call continues after
     /// a failure.
-    async fn play(&self, mut session: EngineSession<'_>, tag: &str, path: &str) {
+    async fn play(
+        &self,
+        engine: Arc<Engine>,
+        mut session: EngineSession<'_>,
+        tag: &str,
+        path: &str,
+    ) {
         let (began, key) = (tokio::time::Instant::now(), session.key);
         if path.is_empty() {
             // This fails if nothing is playing.
-            let _ = session.ask("stop media", json!({"from-tag": tag})).await;
+            let _ = player::stop(&mut session, tag).await;
             return;
         }
-        let play = async {
-            let engine = session.engine.resolved_config();
-            let prompt = self.prompts.publish_file(path, &engine).await?;
-            let repeats = Self::DURATION_MS.div_ceil(prompt.duration_ms.max(100));
-            let fields = json!({"from-tag": tag, "file": prompt.url, "repeat-times": repeats});
-            session
-                .ask("play media", fields)
-                .await
-                .map_err(|error| error.to_string())
-        };
+
         let service = Service::new(ServiceKind::Prompt, &path);
+        let (errors, failing) = (self.errors.clone(), service.clone());
+        let report = move |error: &MediaError| errors.report(&failing, Some(key), error);
+        let player = Player::new(engine, &mut session, tag.to_owned(), report);
+
+        let play = async {
+            let audio = self.prompts.file(path).await.map_err(MediaError::Refused)?;
+            player.start_loop(audio, Self::DURATION_MS).await
+        };
         match play.await {
-            Ok(_) => self.errors.succeeded(&service, began),
+            Ok(()) => self.errors.succeeded(&service, began),
             Err(error) => self.errors.report(&service, Some(key), &error),
         }
     }
@@ -160,11 +166,12 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
             }
         },
     };
-    if let Some(engine) = engines.by_id(memo.engine).filter(|_| result.is_ok()) {
+    if let Some(engine) = engines.shared(memo.engine).filter(|_| result.is_ok()) {
         locked(&engine.monitored).extend(context.is_monitored.then_some(run.key));
         if let Some(path) = context.hold.filter(|_| !request.memo.is_empty()) {
             let session = EngineSession::new(engine, &run, request.number);
-            hold.play(session, &memo.caller_tag(), &path).await;
+            hold.play(engine.clone(), session, &memo.caller_tag(), &path)
+                .await;
         }
     }
     let result = match result {

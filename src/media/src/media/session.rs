@@ -115,7 +115,13 @@ impl<'a> EngineSession<'a> {
     ///
     /// # Errors
     /// [`MediaError`], if the engine rejects the command or has lost the call.
-    pub async fn ask(&mut self, command: &str, mut fields: Value) -> Result<Value, MediaError> {
+    pub async fn ask(&mut self, command: &str, fields: Value) -> Result<Value, MediaError> {
+        let (cookie, fields) = self.prepare(command, fields);
+        self.engine.request(&cookie, &fields).await
+    }
+
+    /// Returns the cookie and all fields of the step's next command.
+    pub(super) fn prepare(&mut self, command: &str, mut fields: Value) -> (String, Value) {
         self.commands_sent += 1;
         fields["command"] = command.into();
         fields["call-id"] = format!("{}{}", self.engine.prefix, self.key).into();
@@ -140,7 +146,7 @@ impl<'a> EngineSession<'a> {
             self.commands_sent,
             command.replace(' ', "")
         );
-        self.engine.request(&cookie, &fields).await
+        (cookie, fields)
     }
 
     /// Executes an `offer` or `answer` command and returns the resulting SDP.

@@ -1,9 +1,9 @@
 //! The task that executes a call's [`MediaRequest`]: selects the engine, runs the step and updates
 //! the session state for the next one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use callring_apps::conference::LEAVE_ROOM;
 use callring_apps::media_commands::{
@@ -13,19 +13,19 @@ use callring_apps::media_commands::{
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::extension::{Extensions, Suffix, Tag};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::hop::Hops;
 use super::line_table::{LineTable, StreamEnd};
 use super::lines::{Lines, ua_tag};
-use super::prompt::{ServedPrompt, display_name, loading};
+use super::prompt::player::Player;
+use super::prompt::{AudioFile, display_name, loading};
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
 use super::stream::steps::{StoredStreams, StreamSteps};
 use super::stream::{Streams, connect_early, leave};
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
-use crate::remote::RemoteApps;
+use crate::remote::{RemoteApp, RemoteApps};
 use crate::tasks::Tasks;
 use crate::util::spawn_blocking;
 
@@ -34,6 +34,8 @@ const OVERLAP_S: u32 = 2;
 
 /// The extension field of a [`Memo`] with [`RecordingFile::lines`].
 const RECORDED_LINES: Tag = 1;
+/// The extension field with [`Memo::segmented`].
+const SEGMENTED_LINES: Tag = 2;
 
 /// The session state that is stored in [`MediaRequest::memo`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -49,6 +51,9 @@ struct Memo {
     digit_sequences: BTreeMap<LineId, u16>,
     #[serde(skip)]
     streams: StoredStreams,
+    /// The lines whose latest prompt has several segments, so that a successor must continue it.
+    #[serde(skip)]
+    segmented: BTreeSet<LineId>,
 }
 
 /// The fields of a [`Memo`] that follow the others. Release 3bb3eee omits and ignores them.
@@ -72,7 +77,9 @@ impl Memo {
             memo.digit_sequences = extension.digit_sequences;
             (memo.streams, memo.standing.streams) = (extension.streams, extension.stream_ends);
         }
-        let lines = suffix.finish()?.get(RECORDED_LINES)?;
+        let fields = suffix.finish()?;
+        memo.segmented = fields.get(SEGMENTED_LINES)?.unwrap_or_default();
+        let lines = fields.get(RECORDED_LINES)?;
         if let Some((recording, lines)) = memo.tape.as_mut().zip(lines) {
             recording.lines = lines;
         }
@@ -91,6 +98,9 @@ impl Memo {
         let mut fields = Extensions::default();
         if let Some(recording) = &self.tape {
             fields.set(RECORDED_LINES, &recording.lines);
+        }
+        if !self.segmented.is_empty() {
+            fields.set(SEGMENTED_LINES, &self.segmented);
         }
         Ok([postcard::to_stdvec(&(self, extension))?, fields.encode()].concat())
     }
@@ -281,6 +291,7 @@ impl<'a> StepRun<'a> {
             }
             MediaStep::Drop(line) => {
                 self.memo.digit_sequences.remove(&line);
+                self.memo.segmented.remove(&line);
                 self.lines()?.remove(line).await?;
             }
             MediaStep::Free => {
@@ -293,7 +304,7 @@ impl<'a> StepRun<'a> {
                 if let Some((engine, mark)) = self.engine().zip(mark) {
                     engine.dtmf.acknowledge(self.run.key, mark);
                 }
-                self.checked_lines().await?.restore().await?;
+                self.restore().await?;
             }
             MediaStep::Move(ref sdp) => result = self.move_engine(sdp).await?,
             MediaStep::Stream(line, ref wanted) => {
@@ -335,15 +346,11 @@ impl<'a> StepRun<'a> {
 
     /// Starts a prompt, and reports the outcome to the node's record of service errors.
     async fn play(&mut self, line: LineId, name: &str) -> Result<StepResult, MediaError> {
-        let app = self.runner.exchange.app(&self.request.app);
-        let app =
-            app.ok_or_else(|| MediaError::Refused("no such application on this node".into()))?;
-        let engine = self.engine().ok_or(MediaError::Lost)?;
+        let (app, player) = (self.app()?, self.player(line, name)?);
         let (prompts, options) = (&self.runner.streams.prompts, &self.options);
-        let served = loading::serve(prompts, app, name, options, engine.resolved_config()).await;
-        let result = match served {
+        let result = match loading::for_step(prompts, app, name, options).await {
             Ok(None) => return Ok(StepResult::Nothing),
-            Ok(Some(prompt)) => Self::start_prompt(self.session(engine), line, &prompt).await,
+            Ok(Some(audio)) => self.start_prompt(player, line, audio).await,
             Err(reason) => Err(MediaError::Refused(reason)),
         };
         let name = display_name(&app.config, name);
@@ -355,26 +362,60 @@ impl<'a> StepRun<'a> {
         result.map(StepResult::Plays)
     }
 
-    /// Returns the prompt's duration in ms.
+    /// Returns the time until the prompt's end, in ms.
     async fn start_prompt(
-        mut session: EngineSession<'_>,
+        &mut self,
+        player: Player,
         line: LineId,
-        prompt: &ServedPrompt,
+        audio: AudioFile,
     ) -> Result<u32, MediaError> {
-        let play = json!({"from-tag": ua_tag(line), "file": prompt.url});
-        let response = match session.ask("play media", play.clone()).await {
-            // The error may be a cached response to a previous owner that failed while serving the
-            // prompt.
-            Err(MediaError::Refused(_)) => session.ask("play media", play).await,
-            response => response,
-        };
-        match response {
-            Ok(_) => Ok(prompt.duration_ms),
-            Err(MediaError::Refused(reason)) => Err(MediaError::Refused(format!(
-                "{reason}; check that the engine can connect to this node's `sounds_port`"
-            ))),
-            Err(error) => Err(error),
+        let duration_ms = audio.duration_ms();
+        let offset_ms = self.options.offset_ms % duration_ms;
+
+        self.memo.segmented.remove(&line);
+        if player.start(audio, offset_ms).await? {
+            self.memo.segmented.insert(line);
         }
+        Ok(duration_ms - offset_ms)
+    }
+
+    /// Reconnects the lines after a takeover, and continues their prompts.
+    async fn restore(&mut self) -> Result<(), MediaError> {
+        let began = tokio::time::Instant::now();
+        self.checked_lines().await?.restore().await?;
+
+        let playing = self.options.playing.iter();
+        for prompt in playing.filter(|prompt| self.memo.segmented.contains(&prompt.line)) {
+            let cache = self.runner.streams.prompts.clone();
+            let load = loading::audio(cache, self.app()?.clone(), prompt.name.clone());
+            let end = began + Duration::from_millis(prompt.remaining_ms);
+            self.player(prompt.line, &prompt.name)?
+                .resume(load, end)
+                .await;
+        }
+        Ok(())
+    }
+
+    fn app(&self) -> Result<&'a Arc<RemoteApp>, MediaError> {
+        let app = self.runner.exchange.app(&self.request.app);
+        app.ok_or_else(|| MediaError::Refused("no such application on this node".into()))
+    }
+
+    fn player(&self, line: LineId, name: &str) -> Result<Player, MediaError> {
+        let engine = self
+            .memo
+            .engine
+            .and_then(|id| self.runner.engines.shared(id));
+        let engine = engine.ok_or(MediaError::Lost)?;
+        let mut session = self.session(engine);
+        session.vary_cookies(line);
+
+        let (app, key) = (self.app()?.clone(), self.run.key);
+        let name = display_name(&app.config, name);
+        let report = move |error: &MediaError| app.prompt_failed(key, &name, error);
+
+        let player = Player::new(engine.clone(), &mut session, ua_tag(line), report);
+        Ok(player.while_owned_by(self.runner.exchange.node().cloned()))
     }
 
     async fn send_digit(&mut self, line: LineId, digit: (char, u16)) -> Result<(), MediaError> {

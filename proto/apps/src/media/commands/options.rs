@@ -111,6 +111,20 @@ pub struct StepOptions {
     pub has_ended: bool,
     /// For `Stream`: the membership, if the stream goes to a conference room.
     pub participant: Option<Participant>,
+    /// For `Attend`: the prompts that are playing.
+    pub playing: Vec<PlayingPrompt>,
+}
+
+/// A prompt that an earlier owner has started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PlayingPrompt {
+    /// The line that receives it.
+    pub line: LineId,
+    /// Its name, as in `Play`.
+    pub name: String,
+    /// The time until its end.
+    pub remaining_ms: u64,
 }
 
 impl MediaRequest {
@@ -122,6 +136,7 @@ impl MediaRequest {
         set(&mut fields, 4, &options.line);
         set(&mut fields, 5, &options.has_ended);
         set(&mut fields, 6, &options.participant.clone().map(Json));
+        set(&mut fields, 7, &options.playing);
         encode(self, &fields)
     }
 
@@ -137,6 +152,7 @@ impl MediaRequest {
             line: get(&fields, 4)?,
             has_ended: get(&fields, 5)?,
             participant: get::<Option<Json<_>>>(&fields, 6)?.map(|one| one.0),
+            playing: get(&fields, 7)?,
         };
         Ok((request, options))
     }

@@ -1,4 +1,4 @@
-//! Converts a WAV or MP3 file to a Sun AU file with G.711, which every tested engine plays evenly.
+//! Converts a WAV or MP3 file to G.711, which every tested engine plays evenly.
 //!
 //! rtpengine 10.5 sends a WAV file in bursts, 12.5 cannot decode MP3, and 26.0 plays MP3 at the
 //! wrong speed. An engine would also accept a playlist, and open the files and URLs in it.
@@ -24,15 +24,12 @@ const SAMPLES_MAX: usize = 2 * 3_600 * RATE as usize;
 const RATE_CHANGES_MAX: usize = 1_000;
 /// The number of frames that are converted at a time.
 const BLOCK: usize = 4_096;
-/// The header of an AU file, with an empty annotation.
-const HEADER: u32 = 28;
-/// The codes of the encodings in an AU header.
-const AU_PCMU: u32 = 1;
-const AU_PCMA: u32 = 27;
 
-/// An audio file that an engine can play.
+/// Mono G.711 at 8 kHz, with at least one sample.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct AudioFile {
+pub(in crate::media) struct AudioFile {
+    /// The WAV format tag of PCMU or PCMA.
+    pub(super) format: u16,
     pub(super) bytes: Bytes,
 }
 
@@ -52,44 +49,37 @@ impl AudioFile {
         let wav = Wav::parse(file).ok_or("the WAV file has no valid `fmt` and `data` chunks")?;
         match (wav.format, wav.channels, wav.rate) {
             (wav::MP3, ..) => Self::from_mp3(&file.slice_ref(wav.data), is_wanted),
-            (wav::PCMA, 1, RATE) => Self::from_g711(AU_PCMA, wav.data),
+            (wav::PCMA, 1, RATE) => Self::from_g711(wav::PCMA, wav.data),
             _ => Self::from_wav(&wav),
         }
     }
 
-    pub(super) fn duration_ms(&self) -> u32 {
-        (self.bytes.len() as u32 - HEADER).div_ceil(RATE / 1_000)
+    pub(in crate::media) fn silence(duration_ms: u32) -> Self {
+        let bytes = vec![pcm::to_ulaw(0); (duration_ms * (RATE / 1_000)) as usize].into();
+        Self {
+            format: wav::PCMU,
+            bytes,
+        }
+    }
+
+    pub(in crate::media) fn duration_ms(&self) -> u32 {
+        (self.bytes.len() as u32).div_ceil(RATE / 1_000)
     }
 
     pub(super) fn samples(&self) -> Vec<i16> {
-        let is_alaw = self.bytes[12..16] == AU_PCMA.to_be_bytes();
-        let decode = if is_alaw {
-            pcm::from_alaw
-        } else {
-            pcm::from_ulaw
+        let decode = match self.format {
+            wav::PCMA => pcm::from_alaw,
+            _ => pcm::from_ulaw,
         };
-        self.bytes[HEADER as usize..]
-            .iter()
-            .map(|one| decode(*one))
-            .collect()
+        self.bytes.iter().copied().map(decode).collect()
     }
 
-    /// Returns the header and the samples of the file from `offset_ms`, which wraps at its end.
-    pub(super) fn tail(&self, offset_ms: u32) -> [Bytes; 2] {
-        let skipped = offset_ms % self.duration_ms() * (RATE / 1_000);
-        let samples = self.bytes.slice((HEADER + skipped) as usize..);
-        let mut header = self.bytes[..HEADER as usize].to_vec();
-        header[8..12].copy_from_slice(&(samples.len() as u32).to_be_bytes());
-        [header.into(), samples]
-    }
-
-    fn from_g711(encoding: u32, samples: &[u8]) -> Result<Self, String> {
+    fn from_g711(format: u16, samples: &[u8]) -> Result<Self, String> {
         if samples.is_empty() {
             return Err("the file contains no audio".to_owned());
         }
-        let fields = [HEADER, samples.len() as u32, encoding, RATE, 1, 0].map(u32::to_be_bytes);
-        let bytes = [b".snd", fields.as_flattened(), samples].concat().into();
-        Ok(Self { bytes })
+        let bytes = Bytes::copy_from_slice(samples);
+        Ok(Self { format, bytes })
     }
 
     fn from_wav(wav: &Wav<'_>) -> Result<Self, String> {
@@ -105,7 +95,7 @@ impl AudioFile {
             let samples: Vec<f32> = block.chunks_exact(wav.width).map(decode).collect();
             encoder.push(&samples, wav.channels);
         }
-        Self::from_g711(AU_PCMU, &encoder.finish())
+        Self::from_g711(wav::PCMU, &encoder.finish())
     }
 
     /// Skips frames that cannot be decoded, as players do.
@@ -152,7 +142,7 @@ impl AudioFile {
             }
         }
         samples.extend(encoder.finish());
-        Self::from_g711(AU_PCMU, &samples)
+        Self::from_g711(wav::PCMU, &samples)
     }
 }
 
@@ -197,8 +187,8 @@ mod tests {
 
     /// Returns the samples, relative to half scale.
     fn samples(file: &AudioFile) -> Vec<f64> {
-        assert_eq!((&file.bytes[..4], file.bytes[15]), (&b".snd"[..], 1));
-        let samples = file.bytes[HEADER as usize..].iter();
+        assert_eq!(file.format, wav::PCMU);
+        let samples = file.bytes.iter();
         Vec::from_iter(samples.map(|byte| f64::from(from_ulaw(*byte)) / 16_384.0))
     }
 
@@ -234,11 +224,12 @@ mod tests {
 
     #[test]
     fn g711_is_not_changed() {
-        for (format, encoding) in [(6, 27), (7, 1)] {
+        for format in [6, 7] {
             let mut file = pcm::wav(&[0x1234; 400]);
             (file[20], file[34]) = (format, 8);
-            let converted = convert(file.clone()).unwrap().bytes;
-            assert_eq!((converted[15], &converted[28..]), (encoding, &file[44..]));
+            let converted = convert(file.clone()).unwrap();
+            assert_eq!(converted.format, u16::from(format));
+            assert_eq!(converted.bytes, file[44..]);
         }
     }
 

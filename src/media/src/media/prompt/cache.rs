@@ -1,4 +1,4 @@
-//! Caches converted prompts, and publishes them to the engines.
+//! Caches converted prompts.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -12,9 +12,8 @@ use tokio::sync::{OnceCell, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::audio_file::AudioFile;
-use super::server::{PromptServer, ServedPrompt};
 use super::source::{RequestLimits, display_name, load, load_file};
-use crate::media::{EngineConfig, locked};
+use crate::media::locked;
 use crate::remote::RemoteApp;
 use crate::util::spawn_blocking;
 
@@ -39,7 +38,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(13);
 pub(super) struct Prompt {
     /// Identifies the file from which it was converted.
     digest: String,
-    audio: AudioFile,
+    pub(super) audio: AudioFile,
 }
 
 impl Prompt {
@@ -81,7 +80,7 @@ struct Entry {
     load: Load,
     expires_at: Instant,
     used_at: Instant,
-    /// Whether it has been served to an engine.
+    /// Whether it has been sent to an engine.
     is_played: bool,
 }
 
@@ -95,7 +94,6 @@ impl Entry {
 pub(in crate::media) struct PromptCache {
     /// By application, and its name for the prompt.
     entries: Mutex<HashMap<(&'static str, String), Entry>>,
-    server: PromptServer,
     requests: RequestLimits,
 }
 
@@ -160,25 +158,10 @@ impl PromptCache {
         }
     }
 
-    /// Serves a prompt from `offset_ms` to `engine`.
-    pub(super) async fn publish(
-        &self,
-        Prompt { digest, audio }: &Prompt,
-        offset_ms: u32,
-        engine: &EngineConfig,
-    ) -> Result<ServedPrompt, String> {
-        let served = self.server.publish(digest, (audio, offset_ms), engine);
-        (served.await).map_err(|error| format!("cannot listen on `sounds_port`: {error}"))
-    }
-
-    /// Loads a file that the configuration names, and serves it to `engine`.
-    pub(in crate::media) async fn publish_file(
-        &self,
-        path: &str,
-        engine: &EngineConfig,
-    ) -> Result<ServedPrompt, String> {
+    /// Loads a file that the configuration names.
+    pub(in crate::media) async fn file(&self, path: &str) -> Result<AudioFile, String> {
         let prompt = self.get_or_load(("", path), path, load_file(path)).await?;
-        self.publish(&prompt, 0, engine).await
+        Ok(prompt.audio)
     }
 
     async fn get_or_load(
@@ -252,8 +235,7 @@ mod tests {
     #[test]
     fn least_recently_used_prompts_are_evicted() {
         let (cache, start) = (PromptCache::default(), Instant::now());
-        let bytes = Bytes::from(vec![0; PROMPT_MAX]);
-        let (digest, audio) = (String::new(), AudioFile { bytes });
+        let (digest, audio) = (String::new(), AudioFile::silence(PROMPT_MAX as u32 / 8));
         let prompt = Prompt { digest, audio };
         for number in 0..20 {
             let now = start + Duration::from_millis(number);

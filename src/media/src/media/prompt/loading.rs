@@ -9,8 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::cache::{Prompt, PromptCache};
-use super::{ServedPrompt, display_name};
-use crate::media::EngineConfig;
+use super::{AudioFile, display_name};
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::util::spawn;
 
@@ -31,14 +30,22 @@ fn start<'a>(
     results
 }
 
-/// Serves the prompt of a step, and loads those after it. Returns `None` if it is still loading.
-pub(in crate::media) async fn serve(
+/// Returns a prompt when it is loaded.
+pub(in crate::media) async fn audio(
+    cache: Arc<PromptCache>,
+    app: Arc<RemoteApp>,
+    name: String,
+) -> Result<AudioFile, String> {
+    Ok(cache.load(&app, &name).await?.audio)
+}
+
+/// Returns the prompt of a step, and loads those after it. Returns `None` if it is still loading.
+pub(in crate::media) async fn for_step(
     cache: &Arc<PromptCache>,
     app: &Arc<RemoteApp>,
     name: &str,
     options: &StepOptions,
-    engine: EngineConfig,
-) -> Result<Option<ServedPrompt>, String> {
+) -> Result<Option<AudioFile>, String> {
     let upcoming = options.upcoming.as_deref();
     let prompt = match (cache.get(app, name), upcoming) {
         (Some(prompt), _) => Some(prompt),
@@ -56,14 +63,13 @@ pub(in crate::media) async fn serve(
         start(cache, app, missing.map(String::as_str));
         return Ok(None);
     };
-    let served = cache.publish(&prompt, options.offset_ms, &engine).await?;
-    let duration = Duration::from_millis(served.duration_ms.into());
+    let duration = Duration::from_millis(prompt.audio.duration_ms().into());
     for one in missing {
         cache.reserve(app, one);
         start(cache, app, std::iter::once(&**one));
     }
     cache.on_playing((app.config.settings.name, name), duration, upcoming);
-    Ok(Some(served))
+    Ok(Some(prompt.audio))
 }
 
 /// Runs the task [`LOAD_PROMPT`](callring_apps::media_commands::LOAD_PROMPT).

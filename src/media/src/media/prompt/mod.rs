@@ -1,15 +1,19 @@
-//! Prompts: loaded from a file, a URL or a speech server, converted to G.711, and served to the
-//! engines from memory. An engine would stall while it fetched from a slow source.
+//! Prompts: loaded from a file, a URL or a speech server, converted to G.711, and sent to the
+//! engines inside commands. An engine is never given a URL, because all its calls stall while it
+//! waits for a server.
 
 mod audio_file;
 mod cache;
 pub(super) mod loading;
+mod matroska;
 mod pcmu_encoder;
+pub(super) mod player;
 pub mod preflight;
-mod server;
+mod segment;
+pub(super) mod sender;
 mod source;
 mod wav;
 
+pub(super) use self::audio_file::AudioFile;
 pub(super) use self::cache::PromptCache;
-pub(super) use self::server::ServedPrompt;
 pub(super) use self::source::display_name;

@@ -6,7 +6,7 @@ use crate::media::pcm::{from_alaw, from_ulaw};
 pub(super) const PCM: u16 = 1;
 const FLOAT: u16 = 3;
 pub(super) const PCMA: u16 = 6;
-const PCMU: u16 = 7;
+pub(super) const PCMU: u16 = 7;
 pub(super) const MP3: u16 = 0x55;
 const EXTENSIBLE: u16 = 0xfffe;
 

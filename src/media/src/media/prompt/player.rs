@@ -1,0 +1,370 @@
+//! Plays a prompt on an engine. A media step sends the first segment, and a *feed* sends the others
+//! from the background.
+//!
+//! Each start or stop of a prompt gives the endpoint's tag a new label on the engine, and a feed
+//! ends when it finds another label. That fences an owner that was replaced while it was cut off or
+//! paused, and lets a last survivor continue.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use callring_proto::base::ids::CallId;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::segment::{BOUNDARY_PAUSE_MS, FRAME, FRAME_MS, Segment};
+use super::{AudioFile, sender};
+use crate::media::health::{CallRole, role_for};
+use crate::media::{Engine, EngineSession, MediaError, locked};
+use crate::node::Node;
+use crate::util::spawn;
+
+/// The time for which a step retransmits the first segment. It is below the 15 s of a step.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// A feed checks the label this long, plus a round trip, before a segment is due.
+const CHECK_LEAD: Duration = Duration::from_millis(100);
+/// A check that takes longer, or is older, is repeated.
+const CHECK_VALIDITY: Duration = Duration::from_secs(1);
+/// The interval of checks while the engine is down or the endpoint has the call on hold.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The delay that a feed recovers at one boundary. A whole frame would cut off a packet.
+const CATCH_UP: Duration = Duration::from_millis(5);
+
+/// This member's feeds on one engine, by call and tag. A message on its channel ends a feed.
+#[derive(Debug, Default)]
+pub(in crate::media) struct Feeds(Mutex<BTreeMap<(CallId, String), watch::Sender<()>>>);
+
+impl Feeds {
+    /// Ends the feed of a tag. It waits for a segment in flight, which the engine could otherwise
+    /// execute after the next command.
+    async fn end(&self, key: CallId, tag: &str) {
+        let feed = locked(&self.0).remove(&(key, tag.to_owned()));
+        if let Some(feed) = feed {
+            feed.send_replace(());
+            feed.closed().await;
+        }
+    }
+}
+
+/// Stops the prompt of a tag. The engine returns an error if nothing has played there.
+pub(in crate::media) async fn stop(
+    session: &mut EngineSession<'_>,
+    tag: &str,
+) -> Result<(), MediaError> {
+    session.engine.feeds.end(session.key, tag).await;
+
+    let fields = json!({"from-tag": tag, "set-label": "stopped"});
+    session.ask("stop media", fields).await.map(drop)
+}
+
+/// Plays one prompt to one tag.
+pub(in crate::media) struct Player {
+    engine: Arc<Engine>,
+    key: CallId,
+    tag: String,
+    label: String,
+    /// The cookie and the fields of the next `play media`.
+    cookie: String,
+    command: Value,
+    node: Option<Node>,
+    report: Box<dyn Fn(&MediaError) + Send + Sync>,
+}
+
+/// The progress of a feed.
+struct Schedule {
+    audio: AudioFile,
+    /// When the prompt ends.
+    end: Instant,
+    /// The first frame of the next segment, and when the engine needs it.
+    next: u32,
+    due: Instant,
+}
+
+impl Schedule {
+    /// Returns the schedule of a prompt whose frame `next` is due at `due`.
+    fn new(audio: AudioFile, next: u32, due: Instant) -> Self {
+        let remaining_ms = audio.duration_ms().saturating_sub(next * FRAME_MS);
+        let end = due + Duration::from_millis(remaining_ms.into());
+        Self {
+            audio,
+            end,
+            next,
+            due,
+        }
+    }
+
+    /// Skips what the engine has played of the overlap. Returns false if the prompt has ended.
+    fn skip_to(&mut self, now: Instant) -> bool {
+        let pause = Duration::from_millis(BOUNDARY_PAUSE_MS.into());
+        let frames = (now.duration_since(self.due + pause).as_millis() as u32).div_ceil(FRAME_MS);
+        self.next += frames;
+        self.due += FRAME * frames;
+
+        self.next * FRAME_MS < self.audio.duration_ms()
+    }
+
+    /// Advances to the `boundary` of a segment that has `started`.
+    fn advance(&mut self, started: Instant, boundary: u32) {
+        let remaining_ms = self.audio.duration_ms() - boundary * FRAME_MS;
+        let on_time = self.end - Duration::from_millis(remaining_ms.into());
+
+        self.due = on_time.max(started + FRAME * (boundary - self.next) - CATCH_UP);
+        self.next = boundary;
+    }
+}
+
+impl Player {
+    /// Prepares the session's next command. `engine` is the session's, and `report` gets the error
+    /// that ends a feed.
+    pub(in crate::media) fn new(
+        engine: Arc<Engine>,
+        session: &mut EngineSession<'_>,
+        tag: String,
+        report: impl Fn(&MediaError) + Send + Sync + 'static,
+    ) -> Self {
+        let label = format!("{:x}", session.unique_number());
+        let fields = json!({"from-tag": tag, "set-label": label});
+        let (cookie, command) = session.prepare("play media", fields);
+
+        Self {
+            engine,
+            key: session.key,
+            tag,
+            label,
+            cookie,
+            command,
+            node: None,
+            report: Box::new(report),
+        }
+    }
+
+    /// Also ends the feed when `node` gives up the call. An owner of release 2c442610 or earlier
+    /// sets no label.
+    pub(in crate::media) fn while_owned_by(self, node: Option<Node>) -> Self {
+        Self { node, ..self }
+    }
+
+    /// Starts `audio` at `offset_ms`, which is before its end. Returns whether it needs a feed.
+    pub(in crate::media) async fn start(
+        mut self,
+        audio: AudioFile,
+        offset_ms: u32,
+    ) -> Result<bool, MediaError> {
+        self.engine.feeds.end(self.key, &self.tag).await;
+
+        let (first, deadline) = (offset_ms / FRAME_MS, Instant::now() + START_TIMEOUT);
+        while Instant::now() < deadline {
+            let segment = Segment::cut(&audio, first, self.engine.segments.size());
+            let Some(started) = self.send(&segment).await? else {
+                continue;
+            };
+
+            if let Some(boundary) = segment.boundary {
+                let mut schedule = Schedule::new(audio, first, started);
+                schedule.advance(started, boundary);
+                self.spawn_feed(async { Ok(schedule) });
+            }
+            return Ok(segment.boundary.is_some());
+        }
+
+        let reason =
+            "the media engine does not respond to `play media`; allow IP fragments to `ng`";
+        Err(MediaError::Refused(reason.into()))
+    }
+
+    /// Starts `audio`, and repeats it for at least `duration_ms`.
+    pub(in crate::media) async fn start_loop(
+        mut self,
+        mut audio: AudioFile,
+        duration_ms: u32,
+    ) -> Result<(), MediaError> {
+        // The engine repeats the current segment, also if this member fails.
+        let repeats = duration_ms.div_ceil(audio.duration_ms().clamp(100, 5_000));
+        self.command["repeat-times"] = repeats.into();
+
+        let copies = duration_ms.div_ceil(audio.duration_ms());
+        if copies > 1 && !self.engine.segments.size().holds(&audio, 0) {
+            audio.bytes = audio.bytes.repeat(copies as usize).into();
+        }
+        self.start(audio, 0).await.map(drop)
+    }
+
+    /// Continues an earlier owner's prompt, which ends at `end`, once it is loaded.
+    pub(in crate::media) async fn resume(
+        self,
+        load: impl Future<Output = Result<AudioFile, String>> + Send + 'static,
+        end: Instant,
+    ) {
+        self.engine.feeds.end(self.key, &self.tag).await;
+
+        self.spawn_feed(async move {
+            let audio = load.await.map_err(MediaError::Refused)?;
+            let now = Instant::now();
+            let remaining_ms = end.duration_since(now).as_millis() as u32;
+            let played_ms = audio.duration_ms().saturating_sub(remaining_ms);
+            Ok(Schedule::new(audio, played_ms.div_ceil(FRAME_MS), now))
+        });
+    }
+
+    /// Sends a segment once. It keeps its cookie until the engine responds.
+    async fn send(&mut self, segment: &Segment) -> Result<Option<Instant>, MediaError> {
+        let started =
+            sender::send(&self.engine, &self.cookie, &self.command, &segment.file).await?;
+
+        if let (Some(_), Some(fields)) = (started, self.command.as_object_mut()) {
+            // A later segment must not overwrite the label of a successor.
+            fields.remove("set-label");
+            self.cookie = self.engine.ng.new_cookie();
+        }
+        Ok(started)
+    }
+
+    fn spawn_feed(
+        mut self,
+        schedule: impl Future<Output = Result<Schedule, MediaError>> + Send + 'static,
+    ) {
+        let (id, (feed, ended)) = ((self.key, self.tag.clone()), watch::channel(()));
+        locked(&self.engine.feeds.0).insert(id.clone(), feed);
+
+        spawn(async move {
+            match self.feed(schedule, ended).await {
+                // The call has ended, or restarts the prompt on another engine.
+                Ok(()) | Err(MediaError::Lost) => {}
+                Err(error) => (self.report)(&error),
+            }
+
+            let mut feeds = locked(&self.engine.feeds.0);
+            if feeds.get(&id).is_some_and(watch::Sender::is_closed) {
+                feeds.remove(&id);
+            }
+        });
+    }
+
+    async fn feed(
+        &mut self,
+        schedule: impl Future<Output = Result<Schedule, MediaError>>,
+        mut ended: watch::Receiver<()>,
+    ) -> Result<(), MediaError> {
+        let mut schedule = tokio::select! {
+            _ = ended.changed() => return Ok(()),
+            schedule = schedule => schedule?,
+        };
+
+        loop {
+            let may_send = tokio::select! {
+                biased;
+                _ = ended.changed() => false,
+                may_send = self.await_due(&schedule) => may_send?,
+            };
+            if !may_send || !schedule.skip_to(Instant::now()) {
+                return Ok(());
+            }
+
+            let segment = Segment::cut(&schedule.audio, schedule.next, self.engine.segments.size());
+            match (self.send(&segment).await, segment.boundary) {
+                (Ok(Some(started)), Some(boundary)) => schedule.advance(started, boundary),
+                (Ok(Some(_)), None) => return Ok(()),
+                (Ok(None), _) => {}
+                // A hold, a hang-up or a stall of the engine may have begun since the check.
+                (Err(error), _) => match self.check().await? {
+                    TagState::Ready => return Err(error),
+                    _ => self.cookie = self.engine.ng.new_cookie(),
+                },
+            }
+        }
+    }
+
+    /// Waits until the next segment is due and can be played. Returns false if the feed must end.
+    async fn await_due(&self, schedule: &Schedule) -> Result<bool, MediaError> {
+        sleep_until(schedule.due - CHECK_LEAD - self.engine.ng.min_round_trip()).await;
+
+        while Instant::now() < schedule.end {
+            let checked_at = Instant::now();
+            match self.check().await? {
+                TagState::Replaced => break,
+                TagState::Unavailable => sleep(CHECK_INTERVAL).await,
+                TagState::Ready => {
+                    sleep_until(schedule.due).await;
+                    if checked_at.elapsed() < CHECK_VALIDITY {
+                        return Ok(true);
+                    }
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    async fn check(&self) -> Result<TagState, MediaError> {
+        if let Some(node) = &self.node
+            && let Ok(CallRole::Replica | CallRole::Absent) =
+                timeout(CHECK_LEAD / 2, role_for(node, self.key)).await
+        {
+            return Ok(TagState::Replaced);
+        }
+
+        let query = json!({"command": "query", "from-tag": self.tag});
+        let query = self.engine.request_uncached(self.key, query);
+        let response = match timeout(CHECK_VALIDITY, query).await {
+            Ok(response) if self.engine.is_up() => response?,
+            _ => return Ok(TagState::Unavailable),
+        };
+
+        let tag = &response["tags"][&self.tag];
+        let has_set_label = self.command.get("set-label").is_none();
+        if tag.is_null() || has_set_label && tag["label"] != self.label {
+            return Ok(TagState::Replaced);
+        }
+
+        let medias = tag["medias"].as_array().into_iter().flatten();
+        let audio = medias.filter(|media| media["type"] == "audio");
+        let mut flags = audio
+            .filter_map(|media| media["flags"].as_array())
+            .flatten();
+        Ok(match flags.any(|flag| flag == "send") {
+            true => TagState::Ready,
+            false => TagState::Unavailable,
+        })
+    }
+}
+
+/// Whether a feed may send to its tag.
+enum TagState {
+    Ready,
+    /// The engine does not respond, or the endpoint has the call on hold.
+    Unavailable,
+    /// The tag is gone, or has another prompt or owner.
+    Replaced,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delay_is_recovered_without_skipping_audio() {
+        let start = Instant::now();
+        let mut schedule = Schedule::new(AudioFile::silence(100_000), 0, start);
+        schedule.advance(start + FRAME * 2, 240);
+
+        for boundary in (480..=4_800).step_by(240) {
+            let now = schedule.due + Duration::from_millis(1);
+            assert!(schedule.skip_to(now));
+            assert_eq!(schedule.next, boundary - 240);
+            schedule.advance(now, boundary);
+            assert!(schedule.due > now + FRAME * 239);
+        }
+        assert_eq!(schedule.due, start + FRAME * 4_800);
+    }
+
+    #[test]
+    fn late_segment_omits_what_the_overlap_has_played() {
+        let due = Instant::now();
+        let mut schedule = Schedule::new(AudioFile::silence(10_000), 240, due);
+
+        assert!(schedule.skip_to(due + Duration::from_millis(1_060)));
+        assert_eq!(schedule.next, 290);
+        assert!(!schedule.skip_to(due + Duration::from_secs(6)));
+    }
+}
