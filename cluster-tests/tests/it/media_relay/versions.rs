@@ -11,6 +11,7 @@ use cluster_tests::util::lock_machine;
 /// A bridge after a prompt, recordings, moves, streams, a relayed call and the preflight check.
 const COMPACT: &[&str] = &[
     "site::media::baresip::phones_get_prompts_and_bridged_audio",
+    "site::media::long_prompt_continues_after_its_host_vanishes",
     "site::media::srtp_audio_continues_on_another_engine",
     "site::media::recorded_call_survives_engine_drain_and_failure",
     "site::media::consultation_call_has_speech_music_and_recordings",
