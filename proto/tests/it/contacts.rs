@@ -2,6 +2,7 @@
 //! previous flow if that fails. This also applies after the peer's own connection is lost (RFC 3261
 //! 12.2.1.1, FLOWS.md F4.3).
 
+mod credentials;
 mod own_addresses;
 
 use callring_proto::base::flow::{TlsIdentity, Transport};

@@ -23,9 +23,14 @@ impl CallRunner<'_> {
 
         let leg = call.sip.find(|leg| leg.matches_response(response));
         let leg = leg.and_then(|id| call.sip.leg(id));
-        // A host name in a callee's Contact moves the leg's flow.
-        let leg = leg.filter(|leg| leg.resolved_flow().is_none());
-        let own_login = leg.and_then(|leg| apps.login(source_at(&leg.dialog().flow)));
+        let own_login = leg.and_then(|leg| {
+            let login = apps.login(source_at(&leg.dialog().flow));
+            // A host name in a callee's Contact moves the leg's flow, possibly to another peer.
+            let is_same_peer = |address| apps.login(table.source_as(peer, address)) == login;
+            leg.address_before_lookup()
+                .is_none_or(is_same_peer)
+                .then_some(login)?
+        });
         let login = |flow: &Flow| {
             let (source, is_bye) = (source_at(flow), *response.method() == Method::Bye);
             let is_own_peer = peer.is_some() && source.peer.or(apps.peer(source)) == peer;

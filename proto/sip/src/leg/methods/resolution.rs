@@ -164,6 +164,23 @@ impl Leg {
         matches!(self.target_lookup, TargetLookup::Switched(_)).then_some(&self.dialog.flow)
     }
 
+    /// The address to which the initial INVITE went, if a host name in the peer's Contact or
+    /// Record-Route may have moved the flow since.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn address_before_lookup(&self) -> Option<std::net::IpAddr> {
+        if let TargetLookup::Switched(before) = &self.target_lookup {
+            return Some(before.remote.ip());
+        }
+        if !is_named_hop(&self.dialog, &hop_uri(&self.dialog), |_| true) {
+            return None;
+        }
+
+        // A successor has the moved flow, but not the state of the lookup.
+        let resolved = self.target().map(|target| target.address.ip());
+        resolved.or_else(|| self.next_hop_host()?.trim_matches(['[', ']']).parse().ok())
+    }
+
     /// Whether an in-dialog request has been retransmitted so often that a live server would have
     /// responded.
     #[must_use]
