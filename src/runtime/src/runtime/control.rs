@@ -244,6 +244,11 @@ impl ControlTask {
                 );
             }
             FabricEvent::Superseded(by) => self.rejoin(by).await,
+            FabricEvent::Stopped(member) => {
+                if self.membership.view().is_live(member) {
+                    self.twins.note_stopped(member);
+                }
+            }
         }
     }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 
-use callring_proto::base::ids::{Incarnation, NodeId};
+use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::cluster::view::View;
@@ -38,6 +38,8 @@ struct NameHistory {
     detected_at: Option<Instant>,
     /// For this node's own name, the incarnation that last superseded it.
     superseded_by: Option<Incarnation>,
+    /// The incarnation at the current address, if it has stopped. The next one is no duplicate.
+    stopped: Option<Incarnation>,
 }
 
 /// Detects duplicate node names. The control task updates it, and the admin interface reads it.
@@ -49,10 +51,27 @@ impl DuplicateDetector {
     pub(super) fn note_view(&self, view: &View, now: Instant) {
         let mut histories = locked(&self.0);
         histories.retain(|node, _| view.node(*node).is_some() || *node == view.me.node);
-        for info in view.live().filter(|info| info.id != view.me) {
+        for info in view.members().iter().filter(|info| info.id != view.me) {
             let history = histories.entry(info.id.node);
             let history =
                 history.or_insert_with(|| NameHistory::new(&info.name, info.cluster_addr));
+            if history
+                .stopped
+                .take_if(|stopped| *stopped < info.id.incarnation)
+                .is_some()
+            {
+                (history.current, history.previous) = (info.cluster_addr, None);
+            }
+            if !info.state.is_live() {
+                history.stopped = Some(info.id.incarnation);
+                continue;
+            }
+
+            // No duplicate runs at an address that another member has now.
+            history.previous.take_if(|(address, _)| {
+                view.live()
+                    .any(|other| other.cluster_addr == *address && other.id != info.id)
+            });
             if history.current == info.cluster_addr {
                 continue;
             }
@@ -64,6 +83,13 @@ impl DuplicateDetector {
             }
             history.previous = Some((history.current, now));
             history.current = info.cluster_addr;
+        }
+    }
+
+    /// Records that the process of a member has ended.
+    pub(super) fn note_stopped(&self, member: MemberId) {
+        if let Some(history) = locked(&self.0).get_mut(&member.node) {
+            history.stopped = Some(member.incarnation);
         }
     }
 
@@ -117,6 +143,7 @@ impl NameHistory {
             previous: None,
             detected_at: None,
             superseded_by: None,
+            stopped: None,
         }
     }
 
@@ -135,7 +162,6 @@ impl NameHistory {
 
 #[cfg(test)]
 mod tests {
-    use callring_proto::base::ids::MemberId;
     use callring_proto::cluster::view::{MemberInfo, MemberState, Metadata};
 
     use super::*;
@@ -174,6 +200,17 @@ mod tests {
         assert_eq!((found.len(), found[0].addresses.len()), (1, 2));
         assert_eq!(found[0].name, "a");
         assert_eq!(detector.found(at(200)), [], "one of them was stopped");
+    }
+
+    #[test]
+    fn restart_at_an_earlier_address_is_no_duplicate() {
+        let detector = DuplicateDetector::default();
+        for (incarnation, host) in [(1, 1), (2, 2), (3, 1)] {
+            let view = view(incarnation, host);
+            detector.note_view(&view, at(0));
+            detector.note_stopped(view.node(NodeId::of("a")).unwrap().id);
+        }
+        assert_eq!(detector.found(at(1)), []);
     }
 
     /// Being superseded once is not enough.

@@ -52,7 +52,7 @@ fn source(fabric: &Fabric, incoming: &quinn::Incoming) -> HandshakeSource {
     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
     if !incoming.remote_address_validated() {
         HandshakeSource::Unvalidated
-    } else if fabric.table().member_addresses.contains(&remote) {
+    } else if fabric.table().is_member_address(remote) {
         HandshakeSource::Member(remote)
     } else {
         HandshakeSource::other(remote)

@@ -33,6 +33,8 @@ use crate::util::{Clock, HandleExt as _, locked, read_locked, write_locked};
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for handing one chitchat message to QUIC.
 const METADATA_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long the time of a member's last packet is kept.
+const ACTIVITY_MEMORY: Duration = Duration::from_secs(60);
 
 /// An event from the fabric to the control task.
 #[derive(Debug)]
@@ -45,6 +47,8 @@ pub(crate) enum FabricEvent {
     Gossip(NodeId, Bytes),
     /// A member knows a later incarnation with this node's name.
     Superseded(Incarnation),
+    /// This member's port is closed, or belongs to another node.
+    Stopped(MemberId),
 }
 
 /// A seed's response to a starting node's incarnation query.
@@ -192,11 +196,18 @@ impl Fabric {
         for member in view.members() {
             table.learn(member.id.node, member.id.incarnation);
         }
-        table.member_addresses = view.members().iter().map(|one| one.cluster_addr).collect();
+        table.member_addresses = view
+            .members()
+            .iter()
+            .map(|member| (member.id, member.cluster_addr))
+            .collect();
+        table
+            .displaced
+            .retain(|member| view.member(*member).is_some());
         let wanted: BTreeMap<_, _> = view
             .live()
             .filter(|member| member.id.node != self.node)
-            .map(|member| (member.cluster_addr, member.id.node))
+            .map(|member| (member.id, member.cluster_addr))
             .collect();
         table.set_wanted(wanted, self.node, now);
     }
@@ -252,15 +263,33 @@ impl Fabric {
 
     /// Returns the members from which packets have arrived since the last call.
     pub(crate) fn active_members(&self) -> Vec<MemberId> {
-        let mut active = Vec::new();
-        for entry in self.table().links.values_mut() {
+        let (mut active, mut table, now) = (Vec::new(), self.table(), self.clock.now());
+        for entry in table.links.values_mut() {
             let packets = entry.connection.stats().udp_rx.datagrams;
             if packets != entry.packets_seen {
                 entry.packets_seen = packets;
                 active.push(entry.remote.member);
             }
         }
+
+        table
+            .last_packets
+            .retain(|_, at| now.since(*at) < ACTIVITY_MEMORY);
+        table
+            .last_packets
+            .extend(active.iter().map(|member| (*member, now)));
         active
+    }
+
+    /// Returns the members that were active within `span`.
+    #[cfg(feature = "server")]
+    pub(crate) fn recently_active(&self, span: Duration) -> Vec<MemberId> {
+        let (table, now) = (self.table(), self.clock.now());
+        let recent = table
+            .last_packets
+            .iter()
+            .filter(|(_, at)| now.since(**at) < span);
+        recent.map(|(member, _)| *member).collect()
     }
 
     /// Samples the packet loss of each link. Called periodically.
@@ -417,6 +446,9 @@ impl Fabric {
             };
             table.learn(node, remote.member.incarnation);
             table.reset_backoff();
+            for member in table.on_link(&remote, connection.remote_address()) {
+                self.check_port(remote.address, member);
+            }
             table.links.insert(node, entry)
         };
         if let Some(old) = predecessor {

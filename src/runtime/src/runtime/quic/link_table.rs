@@ -11,7 +11,7 @@ use callring_proto::base::ids::{Incarnation, MemberId, NodeId};
 use callring_proto::base::time::Instant;
 use tokio::sync::oneshot;
 
-use super::link::RemoteMember;
+use super::link::{self, CloseCode, RemoteMember};
 use super::packet_loss::LossWindow;
 
 /// The back-off after a first failed dial. It doubles up to `BACKOFF_MAX`.
@@ -57,16 +57,20 @@ pub(super) struct LinkTable {
     /// This node's incarnation, or `None` until the seeds have been queried.
     pub(super) incarnation: Option<Incarnation>,
     pub(super) links: BTreeMap<NodeId, LinkEntry>,
-    /// The cluster addresses of current and former members.
-    pub(super) member_addresses: BTreeSet<SocketAddr>,
+    /// The cluster addresses of current and former members. Several may have had the same one.
+    pub(super) member_addresses: BTreeMap<MemberId, SocketAddr>,
+    /// Those of them at whose address another node has presented its certificate.
+    pub(super) displaced: BTreeSet<MemberId>,
+    /// When packets last arrived from each member.
+    pub(super) last_packets: BTreeMap<MemberId, Instant>,
     incarnations: BTreeMap<NodeId, Incarnation>,
     /// Nodes that are reusing an earlier incarnation number, because no seed gave them a higher
     /// one.
     outdated: BTreeSet<NodeId>,
     session_floors: BTreeMap<NodeId, u64>,
-    /// The node that last responded at each address.
+    /// The node that last presented its certificate at each address.
     nodes_by_address: BTreeMap<SocketAddr, NodeId>,
-    wanted: BTreeMap<SocketAddr, NodeId>,
+    wanted: BTreeMap<MemberId, SocketAddr>,
     dials: BTreeMap<SocketAddr, DialState>,
     /// When the last round of port checks started.
     last_port_check: Option<Instant>,
@@ -159,6 +163,12 @@ impl LinkTable {
         })
     }
 
+    pub(super) fn is_member_address(&self, address: SocketAddr) -> bool {
+        self.member_addresses
+            .values()
+            .any(|known| *known == address)
+    }
+
     /// Records which node responded at an address.
     pub(super) fn record_address(&mut self, address: SocketAddr, node: NodeId) {
         if self.nodes_by_address.len() >= DIALS_MAX {
@@ -167,17 +177,48 @@ impl LinkTable {
         self.nodes_by_address.insert(address, node);
     }
 
-    /// Sets the nodes to link to, by address.
+    /// Updates the addresses for a new link whose packets come from `source`. Returns the members
+    /// that had this address before, and closes their links.
+    pub(super) fn on_link(&mut self, remote: &RemoteMember, source: SocketAddr) -> Vec<MemberId> {
+        let node = remote.member.node;
+        let source = SocketAddr::new(source.ip().to_canonical(), source.port());
+        self.nodes_by_address
+            .retain(|address, known| *known != node || *address == remote.address);
+        self.record_address(source, node);
+        self.displaced.remove(&remote.member);
+
+        // Any node can advertise an address, and several can be behind the address of a seed.
+        if source != remote.address {
+            return Vec::new();
+        }
+        let mut displaced = Vec::new();
+        for (member, address) in &self.member_addresses {
+            if *address == source && member.node != node && self.displaced.insert(*member) {
+                displaced.push(*member);
+            }
+        }
+
+        for entry in self.links.values() {
+            if displaced.contains(&entry.remote.member) {
+                link::close(&entry.connection, CloseCode::Replaced, "address reassigned");
+            }
+        }
+        displaced
+    }
+
+    /// Sets the members to link to, with their addresses.
     pub(super) fn set_wanted(
         &mut self,
-        wanted: BTreeMap<SocketAddr, NodeId>,
+        wanted: BTreeMap<MemberId, SocketAddr>,
         me: NodeId,
         now: Instant,
     ) {
-        for (address, node) in &wanted {
-            if !self.wanted.contains_key(address) && me > *node {
+        for (member, address) in &wanted {
+            if !self.wanted.contains_key(member) {
+                // Any back-off was for the process that had the address before.
                 let dial = self.dials.entry(*address).or_default();
-                dial.not_before = dial.not_before.max(Some(now + TIE_BREAK_DELAY));
+                dial.failures = 0;
+                dial.not_before = (me > member.node).then(|| now + TIE_BREAK_DELAY);
             }
         }
         self.wanted = wanted;
@@ -188,9 +229,9 @@ impl LinkTable {
         let unlinked = self
             .wanted
             .iter()
-            .filter(|(_, node)| !self.links.contains_key(node));
+            .filter(|(member, _)| !self.links.contains_key(&member.node));
         unlinked
-            .map(|(address, _)| *address)
+            .map(|(_, address)| *address)
             .filter(|address| self.may_dial(*address, now))
             .collect()
     }
@@ -205,11 +246,9 @@ impl LinkTable {
         }
         self.last_port_check = Some(now);
         let wanted = self.wanted.iter();
-        let known = wanted.filter_map(|(address, node)| {
-            let (node, incarnation) = (*node, self.latest(*node)?);
-            Some((*address, MemberId { node, incarnation }))
-        });
-        known.collect()
+        wanted
+            .map(|(member, address)| (*address, *member))
+            .collect()
     }
 
     /// Whether it is time to dial an address.
@@ -224,9 +263,9 @@ impl LinkTable {
     /// Marks a dial as in progress.
     pub(super) fn begin_dial(&mut self, address: SocketAddr) {
         if self.dials.len() >= DIALS_MAX {
-            let wanted = &self.wanted;
+            let wanted = BTreeSet::from_iter(self.wanted.values());
             self.dials
-                .retain(|address, dial| dial.in_progress || wanted.contains_key(address));
+                .retain(|address, dial| dial.in_progress || wanted.contains(address));
         }
         self.dials.entry(address).or_default().in_progress = true;
     }
@@ -314,6 +353,47 @@ fn with_jitter(backoff: Duration, random: u32) -> Duration {
 mod tests {
     use super::*;
 
+    fn member(node: u8) -> MemberId {
+        MemberId {
+            node: NodeId(node.into()),
+            incarnation: Incarnation { number: 1, boot: 1 },
+        }
+    }
+
+    #[test]
+    fn closed_port_is_not_attributed_to_a_later_incarnation() {
+        let address = SocketAddr::from(([127, 0, 0, 2], 7060));
+        let mut table = LinkTable::default();
+        table.set_wanted([(member(2), address)].into(), NodeId(1), Instant::START);
+        table.learn(NodeId(2), Incarnation { number: 2, boot: 2 });
+        assert_eq!(
+            table.due_port_checks(Instant::START),
+            [(address, member(2))]
+        );
+    }
+
+    #[test]
+    fn only_a_handshake_at_its_address_displaces_a_member() {
+        let [address, other] = [2, 3].map(|host| SocketAddr::from(([127, 0, 0, host], 7060)));
+        let mut table = LinkTable::default();
+        table.member_addresses.insert(member(2), address);
+        table.record_address(address, NodeId(2));
+        let remote = RemoteMember {
+            name: "c".into(),
+            member: member(3),
+            address,
+            shards: 1,
+            wire: 1,
+            certificate: None,
+        };
+
+        assert_eq!(table.on_link(&remote, other), []);
+        assert_eq!(table.nodes_by_address[&address], NodeId(2));
+
+        assert_eq!(table.on_link(&remote, address), [member(2)]);
+        assert_eq!(table.nodes_by_address, [(address, NodeId(3))].into());
+    }
+
     /// Session numbers increase whichever end chooses them, and simultaneous choices differ.
     #[test]
     fn sessions_rise_and_differ() {
@@ -337,7 +417,7 @@ mod tests {
             incarnation: Some(Incarnation { number: 1, boot: 1 }),
             ..LinkTable::default()
         };
-        table.set_wanted([(address, NodeId(2))].into(), NodeId(1), Instant::START);
+        table.set_wanted([(member(2), address)].into(), NodeId(1), Instant::START);
         assert_eq!(table.due(Instant::START), [address]);
         let mut now = Instant::START;
         for _ in 0..12 {
@@ -352,7 +432,7 @@ mod tests {
             incarnation: table.incarnation,
             ..LinkTable::default()
         };
-        table.set_wanted([(address, NodeId(2))].into(), NodeId(3), now);
+        table.set_wanted([(member(2), address)].into(), NodeId(3), now);
         assert!(table.due(now).is_empty());
         assert_eq!(table.due(now + TIE_BREAK_DELAY), [address]);
     }
@@ -362,11 +442,11 @@ mod tests {
         let addresses = (1..=5).map(|host| SocketAddr::from(([10, 0, 0, host], 7060)));
         let mut table = LinkTable {
             incarnation: Some(Incarnation { number: 1, boot: 1 }),
-            member_addresses: addresses.collect(),
+            member_addresses: (1..).map(member).zip(addresses).collect(),
             ..LinkTable::default()
         };
         table.raise_floor(NodeId(2), 1);
-        let address = *table.member_addresses.last().unwrap();
+        let address = table.member_addresses[&member(5)];
         for _ in 0..12 {
             table.end_dial(address, false, Instant::START, u32::MAX);
         }

@@ -5,7 +5,7 @@
 //! rules 26 and 34).
 //!
 //! The packets of a link cause the error. A member without a link is probed with one byte, which
-//! QUIC discards.
+//! QUIC discards. A port that another node has taken over counts as closed.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,7 +17,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::fabric::Fabric;
+use super::fabric::{Fabric, FabricEvent};
 use super::socket::ERRORS_MAX;
 use crate::log;
 use crate::runtime::shard_loop::{FabricInput, ShardPort};
@@ -37,6 +37,7 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
         for link in fabric.table().links.values() {
             if addresses.contains(&link.connection.remote_address()) {
                 members.push(link.remote.member);
+                note_stopped(&fabric, link.remote.member);
             }
         }
         addresses.clear();
@@ -52,9 +53,16 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
 
 /// Notifies the shards if the member's port is closed.
 pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr, member: MemberId) {
-    if is_port_closed(address, &[0]).await {
+    let is_displaced = address == fabric.address || fabric.table().displaced.contains(&member);
+    if is_displaced || is_port_closed(address, &[0]).await {
+        note_stopped(&fabric, member);
         report(&fabric.ports, member).await;
     }
+}
+
+fn note_stopped(fabric: &Fabric, member: MemberId) {
+    // The event only prevents a false report of a duplicate name, so it may be lost.
+    let _ = fabric.events.try_send(FabricEvent::Stopped(member));
 }
 
 async fn report(ports: &[ShardPort], member: MemberId) {

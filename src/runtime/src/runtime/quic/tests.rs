@@ -181,6 +181,21 @@ const fn incarnation(number: u32) -> Incarnation {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incoming_link_replaces_the_node_remembered_at_its_address() {
+    let ca = Ca::new("test");
+    let [mut a, b, c] = ["a", "b", "c"].map(|name| Node::start(&ca.pki(name), name));
+    link_up(&b, &mut a).await;
+    let address = c.fabric.address();
+    a.fabric.table().record_address(address, NodeId::of("b"));
+
+    link_up(&c, &mut a).await;
+    assert_eq!(
+        &*a.fabric.table().link_at(address).unwrap().remote.name,
+        "c"
+    );
+}
+
 /// Replication and short frames both arrive in order, tagged with their session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_reach_their_shards() {
