@@ -47,7 +47,8 @@ use callring_cluster::view::View;
 use callring_sip::htdigest::Users;
 pub use control::{
     CallDetail, CallFilter, CallState, CallSummary, CdrSinkSummary, ControlRequest,
-    ControlResponse, FlowSummary, Histogram, OutcomeSummary, PeerSummary, SEARCH_TIMEOUT, Summary,
+    ControlResponse, Coverage, FlowSummary, Histogram, OutcomeSummary, PeerSummary, SEARCH_TIMEOUT,
+    Summary,
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
 pub use registrations::{PhoneSummary, SubscriptionSummary, UserFilter, UserSummary};

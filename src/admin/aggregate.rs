@@ -57,6 +57,8 @@ fn add(sum: &mut Summary, part: &Summary) {
         under_replicated,
         in_setup,
         uncovered,
+        ownerless,
+        yielded_ms,
         in_minority,
         out_of_memory,
         births,
@@ -110,7 +112,8 @@ fn add(sum: &mut Summary, part: &Summary) {
     degraded_total takeovers_total claimed_total adopted_total invited_total
     handed_over_total repaired_total gaps_total claims_refused_total relayed_total
     submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
-    gate_released_total out_of_memory shared_records shared_uncovered subscriptions }
+    gate_released_total out_of_memory shared_records shared_uncovered subscriptions ownerless }
+    sum.yielded_ms = sum.yielded_ms.into_iter().chain(*yielded_ms).min();
     sum.has_heirs |= has_heirs;
     by! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);

@@ -612,6 +612,9 @@ pub struct DetailedStatus {
     /// The subscriptions that endpoints have at a PBX through callring.
     #[serde(default)]
     pub subscriptions: u64,
+    /// Whether the totals may be wrong, because members are missing or records are changing owners.
+    #[serde(default)]
+    pub incomplete: bool,
 }
 
 /// A peer, with the fields that `GET /v1/peers` has beyond [`Peer`].

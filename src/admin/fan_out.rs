@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_proto::base::escape::Escaped;
-use callring_proto::base::ids::{CallId, NodeId};
+use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::MemberState;
 use callring_proto::io::{
@@ -31,8 +31,8 @@ use crate::capture::{self, Batch, CaptureSlot, Poll};
 use crate::config_reader::Setting;
 use crate::media::stream::{StreamRow, Streams};
 use crate::media::{EngineReport, Engines};
-use crate::node::Node;
 use crate::node::replies::Replies;
+use crate::node::{Node, coverage};
 use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
 use crate::runtime::{LinkLoss, is_unassigned};
@@ -48,6 +48,7 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The time limit for capture polls. It is short because a slow member delays the next poll of the
 /// others, whose buffered events are lost if they crash.
 const CAPTURE_TIMEOUT: Duration = Duration::from_millis(400);
+const SHARD_TIMED_OUT: &str = "a shard did not respond";
 
 /// A query from one member's admin handler to another's.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -76,6 +77,22 @@ pub(super) enum MemberQuery {
     Reload,
     /// Registers with this peer now, if the member is responsible for that.
     Register(String),
+    Yielded,
+}
+
+impl MemberQuery {
+    /// Returns whether the replies form a list or a count of the whole cluster.
+    const fn is_listing(&self) -> bool {
+        matches!(
+            self,
+            Self::Summary
+                | Self::Calls(_)
+                | Self::Call(_)
+                | Self::Users(_)
+                | Self::Flows(_)
+                | Self::Sources(_)
+        )
+    }
 }
 
 /// The reply to a [`MemberQuery`].
@@ -101,6 +118,8 @@ pub(super) enum MemberReply {
     Reloaded(Result<Reloaded, String>),
     /// Whether the member has started to register.
     Registering(bool),
+    /// The member, and the milliseconds since one of its records last moved to another owner.
+    Yielded(MemberId, Option<u32>),
     Done,
     Error(String),
 }
@@ -119,6 +138,9 @@ pub(super) struct NodeSummary {
     /// It runs another build, whose hash of the shared settings differs although they are equal.
     #[serde(skip)]
     pub(super) has_equal_settings: bool,
+    /// One of its records has moved to another owner while the members were counting.
+    #[serde(skip)]
+    pub(super) has_yielded: bool,
     /// The names of the members that are down in its view.
     #[serde(default)]
     pub(super) down: Vec<String>,
@@ -191,6 +213,24 @@ impl Summaries {
     /// The sum over all members.
     pub(super) fn total(&self) -> Summary {
         total(self.by_node.values().map(|node| &node.summary))
+    }
+
+    /// Returns whether the totals count every record, and none twice.
+    pub(super) fn is_complete(&self) -> bool {
+        self.unreachable.is_empty()
+            && self.by_node.values().all(|node| {
+                node.shards_mute == 0 && node.summary.ownerless == 0 && !node.has_yielded
+            })
+    }
+
+    /// Returns the names of the unreachable members that are not down.
+    pub(super) fn unresponsive(&self) -> Vec<String> {
+        let is_live = |name: &&String| {
+            self.view
+                .node(NodeId::of(name))
+                .is_some_and(|member| member.state.is_live())
+        };
+        self.unreachable.iter().filter(is_live).cloned().collect()
     }
 
     /// Returns the peers, summed over all members and sorted by name.
@@ -399,6 +439,7 @@ impl FanOut {
                 .map(Node::link_losses)
                 .unwrap_or_default(),
             has_equal_settings: false,
+            has_yielded: false,
             down: down.map(|one| one.name.to_string()).collect(),
             shards_mute: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries.iter().map(|summary| &**summary)),
@@ -440,19 +481,24 @@ impl FanOut {
             MemberQuery::Summary => MemberReply::Summary(Box::new(self.local_summary().await)),
             MemberQuery::Calls(filter) => {
                 let request = ControlRequest::Calls(Box::new(filter));
-                let calls = self.ask(request, content_of!(ControlResponse::Calls));
-                MemberReply::Calls(calls.await.flatten().collect())
+                self.list(
+                    request,
+                    content_of!(ControlResponse::Calls),
+                    MemberReply::Calls,
+                )
+                .await
             }
             MemberQuery::Users(filter) => {
                 let request = ControlRequest::Users(Box::new(filter));
-                let users = self.ask(request, content_of!(ControlResponse::Users));
-                MemberReply::Users(users.await.flatten().collect())
+                self.list(
+                    request,
+                    content_of!(ControlResponse::Users),
+                    MemberReply::Users,
+                )
+                .await
             }
-            MemberQuery::Call(key) => {
-                let request = ControlRequest::Call(key);
-                let details = self.ask(request, content_of!(ControlResponse::Call));
-                MemberReply::Call(details.await.flatten().next())
-            }
+            MemberQuery::Call(key) => self.local_call(key).await,
+            MemberQuery::Yielded => self.last_yield().await,
             MemberQuery::Sources(limit) => {
                 let request = ControlRequest::Sources(limit);
                 let shards = self.ask(request, content_of!(ControlResponse::Sources));
@@ -504,6 +550,41 @@ impl FanOut {
             MemberQuery::Settings => MemberReply::Settings(locked(&self.settings).clone()),
             MemberQuery::Flows(filter) => MemberReply::Flows(self.local_flows(&filter)),
         }
+    }
+
+    /// Joins the lists of this node's shards. The reply is an error unless all have responded.
+    async fn list<T>(
+        &self,
+        request: ControlRequest,
+        pick: fn(ControlResponse) -> Option<Vec<T>>,
+        reply: fn(Vec<T>) -> MemberReply,
+    ) -> MemberReply {
+        let lists = Vec::from_iter(self.ask(request, pick).await);
+        if lists.len() < self.shards {
+            return MemberReply::Error(SHARD_TIMED_OUT.into());
+        }
+        reply(lists.into_iter().flatten().collect())
+    }
+
+    async fn local_call(&self, key: CallId) -> MemberReply {
+        let details = self.ask(
+            ControlRequest::Call(key),
+            content_of!(ControlResponse::Call),
+        );
+        let timed_out = || MemberReply::Error(SHARD_TIMED_OUT.into());
+        details
+            .await
+            .next()
+            .map_or_else(timed_out, MemberReply::Call)
+    }
+
+    async fn last_yield(&self) -> MemberReply {
+        let request = ControlRequest::Coverage(Vec::new());
+        let shards = self
+            .ask(request, content_of!(ControlResponse::Coverage))
+            .await;
+        let ago_ms = shards.filter_map(|shard| shard.yielded_ms).min();
+        MemberReply::Yielded(self.node_api.view().me, ago_ms)
     }
 
     fn local_flows(&self, filter: &FlowFilter) -> Vec<Flow> {
@@ -576,8 +657,14 @@ impl FanOut {
 
     /// Returns every member's summary.
     pub(super) async fn summaries(&self) -> Summaries {
+        let began = tokio::time::Instant::now();
         let replies = self.query_all(MemberQuery::Summary).await;
         let mut summaries = replies.select(content_of!(MemberReply::Summary));
+        for node in summaries.by_node.values_mut() {
+            let is_recent = |ago_ms| u128::from(ago_ms) <= began.elapsed().as_millis();
+            node.has_yielded = node.summary.yielded_ms.is_some_and(is_recent);
+        }
+
         self.compare_settings(&mut summaries).await;
         Summaries(summaries)
     }
@@ -619,6 +706,16 @@ impl FanOut {
 
     /// Queries this node and every other live member concurrently.
     pub(super) async fn query_all(&self, query: MemberQuery) -> Replies<MemberReply> {
+        self.query_except(query, &[]).await
+    }
+
+    /// Like [`Self::query_all`], but does not wait again for the members that have just `failed`.
+    pub(super) async fn query_except(
+        &self,
+        query: MemberQuery,
+        failed: &[String],
+    ) -> Replies<MemberReply> {
+        let (is_listing, mut unreachable) = (query.is_listing(), Vec::new());
         let view = self.node_api.view();
         let me = view.me.node;
         let mut pending = JoinSet::new();
@@ -631,14 +728,22 @@ impl FanOut {
         let request = serde_json::to_vec(&query).map_or_else(|_| Bytes::new(), Bytes::from);
         for member in view.live().filter(|member| member.id.node != me) {
             let (node, name) = (member.id.node, member.name.to_string());
+            if failed.contains(&name) {
+                unreachable.push(name);
+                continue;
+            }
             let (node_api, request) = (self.node_api.clone(), request.clone());
             pending.spawn(async move {
                 let reply = query_member(&*node_api, node, request, time_limit).await;
                 (node, name, reply)
             });
         }
-        let mut by_node = BTreeMap::from([(me, self.query_local(query).await)]);
-        let mut unreachable = Vec::new();
+
+        let own = self.query_local(query).await;
+        if is_listing && matches!(own, MemberReply::Error(_)) {
+            unreachable.push(view.name(me).to_string());
+        }
+        let mut by_node = BTreeMap::from([(me, own)]);
         while let Some(joined) = pending.join_next().await {
             match joined {
                 Ok((node, _, Ok(reply))) => {
@@ -652,6 +757,10 @@ impl FanOut {
                     tracing::error!(%error, "admin query panicked; the result is incomplete");
                 }
             }
+        }
+
+        if is_listing && let Some(node) = self.node_api.node() {
+            coverage::add_separated(node, &view, &mut unreachable).await;
         }
         unreachable.dyn_sort();
         Replies {

@@ -11,9 +11,11 @@ use callring_proto::cluster::view::View;
 use callring_proto::io::{CallFilter, TraceRules, UserFilter, UserSummary};
 
 use super::fan_out::{MemberQuery, MemberReply, content_of};
+use super::record_list;
 use super::service::AdminHandler;
 use crate::capture::admin::CaptureCluster;
 use crate::capture::{Batch, Poll};
+use crate::http::server::HttpError;
 use crate::media::EngineReport;
 use crate::media::admin::MediaCluster;
 use crate::media::stream::Streams;
@@ -31,8 +33,17 @@ const ISSUER_TIMEOUT: Duration = Duration::from_secs(2);
 #[async_trait]
 impl RegistrarCluster for AdminHandler {
     async fn users(&self, filter: UserFilter) -> Replies<Vec<UserSummary>> {
-        let replies = self.fan_out.query_all(MemberQuery::Users(filter)).await;
-        replies.select(content_of!(MemberReply::Users))
+        let query = |listing_owners| {
+            MemberQuery::Users(UserFilter {
+                listing_owners,
+                ..filter.clone()
+            })
+        };
+        record_list::collect(&self.fan_out, query, content_of!(MemberReply::Users)).await
+    }
+
+    async fn check_complete(&self, unreachable: &[String]) -> Result<(), HttpError> {
+        self.check_coverage(unreachable).await
     }
 
     async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError> {

@@ -181,6 +181,7 @@ async fn status(handler: Handler) -> Response {
         virtual_ips: replies.virtual_ips(),
         registrations: total.registrations,
         subscriptions: total.subscriptions,
+        incomplete: !replies.is_complete(),
     };
     Json(Body {
         status,
@@ -197,12 +198,18 @@ async fn peers(handler: Handler) -> Response {
     #[derive(Serialize)]
     struct Body {
         peers: Vec<DetailedPeer>,
+        incomplete: bool,
         unreachable: Vec<String>,
     }
     let replies = handler.fan_out.summaries().await;
     let peers = with_registrations(replies.peers(), &replies.total().duties);
-    let unreachable = replies.0.unreachable;
-    Json(Body { peers, unreachable }).into_response()
+    let (incomplete, unreachable) = (!replies.is_complete(), replies.0.unreachable);
+    Json(Body {
+        peers,
+        incomplete,
+        unreachable,
+    })
+    .into_response()
 }
 
 async fn settings(handler: Handler) -> Json<SettingsResponse> {
@@ -309,14 +316,21 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
         call_id: params.take("call_id"),
         app_version: params.take("app_version"),
         older_s: None,
+        listing_owners: None,
     };
     params.finish()?;
     Ok(Json(handler.calls(filter).await))
 }
 
 async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
-    let call = handler.call(parse_path_key(key)?).await;
-    call.map(Json).map_err(not_found)
+    let key = parse_path_key(key)?;
+    match handler.find_call(key, &[]).await {
+        Ok(call) => Ok(Json(call)),
+        Err(unreachable) => {
+            handler.check_coverage(&unreachable).await?;
+            Err(not_found(super::service::no_such_call(key, &unreachable)))
+        }
+    }
 }
 
 async fn hangup(handler: Handler, key: PathParam) -> JsonResult<Value> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::http::StatusCode;
 use bytes::Bytes;
 use callring_apps::b2bua::routes::{DryRun, TestCall};
 use callring_proto::app::SignalError;
@@ -26,13 +27,15 @@ use super::diagnosis::{Finding, Observations, diagnose, summarize};
 use super::fan_out::{FanOut, MemberQuery, MemberReply, Summaries, content_of};
 use super::metrics::MetricsSnapshot;
 use super::node_api::NodeApi;
+use super::record_list;
 use super::safe_to_stop::{self, StateAtRisk};
 use super::watchers::Watchers;
 use crate::config_reader::Setting;
+use crate::http::server::HttpError;
 use crate::media::stream::Streams;
 use crate::media::{self, Engines};
-use crate::node::Node;
 use crate::node::replies::newest;
+use crate::node::{Node, coverage};
 use crate::pki::issuer::{self, Keyring};
 use crate::remote::AppStats;
 use crate::trace::{self, Tracer};
@@ -96,6 +99,14 @@ pub struct AdminHandler {
     health: Arc<Mutex<Option<(time::Instant, usize)>>>,
     pub(super) watchers: Arc<Watchers>,
     pub(super) route_tester: Option<RouteTester>,
+}
+
+pub(super) fn no_such_call(key: CallId, unreachable: &[String]) -> String {
+    let missing = match unreachable {
+        [] => String::new(),
+        names => format!("; no response from: {}", names.join(", ")),
+    };
+    format!("no member has a call with the key {key}{missing}")
 }
 
 impl AdminHandler {
@@ -222,7 +233,7 @@ impl AdminHandler {
             revoked: &node.map(Node::revoked).unwrap_or_default(),
             clustered: !self.info.cluster.is_empty(),
             members,
-            unreachable: &replies.unreachable,
+            unreachable: &replies.unresponsive(),
             down_elsewhere: &replies.down_elsewhere(),
             equal_settings: &names(view, replies.with_equal_settings()),
             silent: &silent,
@@ -290,7 +301,7 @@ impl AdminHandler {
         let replies = self.fan_out.summaries().await;
         MembersResponse {
             members: self.members_of(&replies),
-            unreachable: replies.0.unreachable,
+            unreachable: replies.unresponsive(),
         }
     }
 
@@ -320,10 +331,15 @@ impl AdminHandler {
     pub async fn calls(&self, filter: CallFilter) -> CallsResponse {
         let limit = filter.limit.min(CALLS_MAX);
         let filter = CallFilter { limit, ..filter };
-        let query = MemberQuery::Calls(filter.clone());
-        let (replies, mut streams) =
-            tokio::join!(self.fan_out.query_all(query), self.fan_out.streams());
-        let replies = replies.select(content_of!(MemberReply::Calls));
+        let query = |listing_owners| {
+            MemberQuery::Calls(CallFilter {
+                listing_owners,
+                ..filter.clone()
+            })
+        };
+        let replies = record_list::collect(&self.fan_out, query, content_of!(MemberReply::Calls));
+        let (replies, mut streams) = tokio::join!(replies, self.fan_out.streams());
+
         let (view, lists) = (replies.view, replies.by_node);
         let more = lists.values().any(|calls| calls.len() >= limit);
         let found = lists.into_values().flatten();
@@ -344,7 +360,26 @@ impl AdminHandler {
 
     /// Returns a call's details from its owner or, failing that, from the newest replica.
     pub async fn call(&self, key: CallId) -> Result<CallResponse, String> {
-        let replies = self.fan_out.query_all(MemberQuery::Call(key));
+        let found = self.find_call(key, &[]).await;
+        found.map_err(|unreachable| no_such_call(key, &unreachable))
+    }
+
+    /// Fails with 503 if a list may lack the records of the `unreachable` members.
+    pub(crate) async fn check_coverage(&self, unreachable: &[String]) -> Result<(), HttpError> {
+        let Some(node) = self.fan_out.node_api.node() else {
+            return Ok(());
+        };
+        let result = coverage::check(node, unreachable).await;
+        result.map_err(|error| HttpError(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+    }
+
+    /// Like [`Self::call`], but skips the `failed` members. The error names the unreachable ones.
+    pub(crate) async fn find_call(
+        &self,
+        key: CallId,
+        failed: &[String],
+    ) -> Result<CallResponse, Vec<String>> {
+        let replies = self.fan_out.query_except(MemberQuery::Call(key), failed);
         let (replies, mut streams) = tokio::join!(replies, self.fan_out.streams());
         let details = replies.select(content_of!(MemberReply::Call));
         let details = details.select(|detail| detail);
@@ -365,11 +400,7 @@ impl AdminHandler {
             })
             .collect();
         let Some((_, best)) = found.into_iter().next() else {
-            let missing = match unreachable.as_slice() {
-                [] => String::new(),
-                names => format!("; no response from: {}", names.join(", ")),
-            };
-            return Err(format!("no member has a call with the key {key}{missing}"));
+            return Err(unreachable);
         };
         let mut timers = best.timers;
         timers.dyn_sort_by_key(|(_, left)| *left);

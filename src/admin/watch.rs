@@ -102,6 +102,7 @@ async fn snapshot(handler: &AdminHandler, timeline: &Timeline) -> Bytes {
         "timeline": timeline.changes,
         "peers": replies.peers(),
         "status": handler.status_of(&replies),
+        "incomplete": !replies.is_complete(),
         "virtual_ips": replies.virtual_ips(),
     });
     format!("data: {snapshot}\n\n").into()

@@ -14,6 +14,7 @@ use super::calls::retry_later;
 use crate::admin::api::CallsResponse;
 use crate::http::server::HttpError;
 use crate::http::server::tokens::Right;
+use crate::node::coverage;
 
 /// Returns the calls of an application, newest first, or why the list would be incomplete.
 pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, String> {
@@ -22,13 +23,9 @@ pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, Stri
         ..CallFilter::default()
     };
     let mut found = api.calls.calls(filter).await;
-    // The calls of one member that does not respond are listed by their replicas.
-    if found.unreachable.len() > 1 {
-        return Err(format!(
-            "no response from: {}",
-            found.unreachable.join(", ")
-        ));
-    }
+    let coverage = coverage::check(&api.node, &found.unreachable).await;
+    coverage.map_err(|error| error.to_string())?;
+
     found.calls.retain(|call| call.app == app);
     Ok(found)
 }

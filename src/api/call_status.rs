@@ -18,7 +18,7 @@ use crate::admin::api::Call;
 use crate::admin::{AdminHandler, NodeInfo};
 use crate::http::server::tokens::Right;
 use crate::http::server::{HttpError, PathParam, not_found, parse_path_key};
-use crate::node::Node;
+use crate::node::{Node, coverage};
 
 #[derive(Serialize)]
 pub(super) struct CallStatus {
@@ -47,12 +47,12 @@ impl CallStatus {
     }
 }
 
-/// Returns a handler that only looks up calls, for which it needs no information about this node.
+/// Returns a handler that only looks up calls, for which it needs only the number of shards.
 pub(super) fn call_finder(node: &Node) -> AdminHandler {
     let unused = NodeInfo {
         cluster: String::new(),
         copies: 0,
-        shards: 0,
+        shards: coverage::shard_count(node),
         version: String::new(),
         stop_timeout: Duration::ZERO,
         settings: Vec::new(),

@@ -39,6 +39,8 @@ enum Action {
 #[derive(serde::Deserialize)]
 struct PeersResponse {
     peers: Vec<DetailedPeer>,
+    #[serde(default)]
+    incomplete: bool,
     unreachable: Vec<String>,
 }
 
@@ -85,7 +87,8 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
             return Ok(page);
         }
         let response: PeersResponse = query.get(env, "/v1/peers")?;
-        Page::of(query, &response.peers[..], render, &response.unreachable)
+        let page = Page::of(query, &response.peers[..], render, &response.unreachable)?;
+        Ok(page.note_incomplete(response.incomplete))
     })
 }
 

@@ -9,16 +9,17 @@ use super::table::paragraph;
 use super::watch::{Page, WatchArgs};
 
 #[derive(serde::Deserialize)]
-struct Response {
+pub(super) struct Response {
     #[serde(flatten)]
-    status: DetailedStatus,
-    unreachable: Vec<String>,
+    pub(super) status: DetailedStatus,
+    pub(super) unreachable: Vec<String>,
 }
 
 pub(super) fn run(args: &WatchArgs, env: &Env) -> Outcome {
     args.show(env, |query| {
         let response: Response = query.get(env, "/v1/status")?;
-        Page::of(query, &response.status, render, &response.unreachable)
+        let page = Page::of(query, &response.status, render, &response.unreachable)?;
+        Ok(page.note_incomplete(response.status.incomplete))
     })
 }
 

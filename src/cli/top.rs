@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use callring::admin::Client;
-use callring::admin::api::{Call, CallsResponse, Member, MembersResponse, Status, StatusResponse};
+use callring::admin::api::{Call, CallsResponse, Member, MembersResponse, Status};
 use callring::config::Env;
 use serde::Serialize;
 
@@ -54,32 +54,39 @@ pub(super) fn run(args: &TopArgs, env: &Env) -> Outcome {
     let mut before: Option<(Instant, Vec<Member>)> = None;
     repeat(args.every, args.count.unwrap_or(u64::MAX), || {
         let now = Instant::now();
-        let mut top = fetch(&client)?;
+        let (mut top, incomplete) = fetch(&client)?;
         if let Some((at, members)) = &before {
             top.rates = rates(members, &top.members, now - *at);
         }
         before = Some((now, top.members.clone()));
-        Page::of(&args.query, &top, render, &top.unreachable)
+        let page = Page::of(&args.query, &top, render, &top.unreachable)?;
+        Ok(page.note_incomplete(incomplete))
     })
 }
 
-/// Sends the three queries concurrently, so that a hung member delays the frame only once.
-fn fetch(client: &Client) -> Result<Top, Failure> {
+/// Sends the three queries concurrently, so that a hung member delays the frame only once. Also
+/// returns whether the totals are incomplete.
+fn fetch(client: &Client) -> Result<(Top, bool), Failure> {
     let responses = super::wait(super::QUERY_TIMEOUT, async {
         tokio::try_join!(
-            client.get_async::<StatusResponse>("/v1/status"),
+            client.get_async::<status::Response>("/v1/status"),
             client.get_async::<MembersResponse>("/v1/members"),
             client.get_async::<CallsResponse>(CALLS),
         )
     });
     let (status, members, calls) = responses?;
-    Ok(Top {
-        status: status.status,
+
+    let mut unreachable = [status.unreachable, calls.unreachable].concat();
+    unreachable.sort_unstable();
+    unreachable.dedup();
+    let top = Top {
+        status: status.status.status,
         members: members.members,
         calls: calls.calls,
         rates: Vec::new(),
-        unreachable: status.unreachable,
-    })
+        unreachable,
+    };
+    Ok((top, status.status.incomplete))
 }
 
 /// Computes per-second rates since `before`. Omits members that have restarted in between or did

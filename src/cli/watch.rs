@@ -69,6 +69,15 @@ impl Page {
         })
     }
 
+    /// Adds a note if the totals are `incomplete`, unless another note explains that.
+    pub(super) fn note_incomplete(mut self, incomplete: bool) -> Self {
+        if incomplete && self.remarks.is_empty() {
+            self.remarks
+                .push("the totals may be incomplete; repeat the command".into());
+        }
+        self
+    }
+
     /// Adds a note if `more` shows that the limit truncated the list.
     pub(super) fn note_truncation(mut self, limit: &str, more: bool) -> Self {
         if more {

@@ -153,11 +153,15 @@ async fn unregister<C: RegistrarCluster>(
             user: Some(user.clone()),
             ..UserFilter::default()
         };
-        for one in list(&cluster.0, filter).await.registrations {
-            let name = one.aor.trim_start_matches("sip:");
+        let found = list(&cluster.0, filter).await;
+        for registration in found.registrations {
+            let name = registration.aor.trim_start_matches("sip:");
             if is_proxied(name) && bare_user(name) == user {
                 result = cluster.unregister(name, uri.as_deref()).await.or(result);
             }
+        }
+        if result == Err(SignalError::NoCall) {
+            cluster.check_complete(&found.unreachable).await?;
         }
     }
     match result {

@@ -5,6 +5,7 @@ use callring_proto::app::SignalError;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::io::{UserFilter, UserSummary};
 
+use crate::http::server::HttpError;
 use crate::node::replies::{Replies, newest};
 
 /// The maximum number of entries in one list.
@@ -15,6 +16,8 @@ pub(super) const USERS_MAX: usize = 10_000;
 pub(crate) trait RegistrarCluster: Clone + Send + Sync + 'static {
     /// Returns each member's matching users.
     async fn users(&self, filter: UserFilter) -> Replies<Vec<UserSummary>>;
+    /// Fails with 503 if a list may lack the users of the `unreachable` members.
+    async fn check_complete(&self, unreachable: &[String]) -> Result<(), HttpError>;
     /// Removes a user's binding for `uri`, or all of the user's bindings.
     async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError>;
 }

@@ -47,6 +47,7 @@ pub(super) async fn list<C: RegistrarCluster>(
         user: params.take("user"),
         member: None,
         subscriptions: true,
+        listing_owners: None,
     };
     params.finish()?;
     let (limit, replies) = (filter.limit, cluster.users(filter).await);

@@ -20,6 +20,7 @@ import time
 
 sys.dont_write_bytecode = not sys.pycache_prefix
 
+import addresses
 import apps
 import asterisk_calls
 import billing
@@ -39,6 +40,7 @@ import documented_apps
 import example_site
 import interop
 import joins
+import lists
 import long_prompts
 import monitoring
 import outages
@@ -70,6 +72,7 @@ SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
 SCENES.update({**conferences.SCENES, **twiml.SCENES})
+SCENES.update({**addresses.SCENES, **lists.SCENES})
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)
 SCENES.update(screens.SCENES)

@@ -74,6 +74,7 @@ impl<H> OwnerHandler<'_, H> {
                 let handed = entry.is_handed_to(ballot);
                 let record = owned.step_down(self.cx, (ballot, handed), now);
                 entry.role = Role::Replica(Box::new(Replica { record, at: now }));
+                self.records.yielded_at = Some(now);
                 // NAMES.md N4
                 if key.is_name() && !handed {
                     self.cx.work.add(Work::Merge(key, ballot.owner));

@@ -51,6 +51,21 @@ pub enum ControlRequest {
         /// The request that is passed to [`callring_app::App::check_order`].
         order: Bytes,
     },
+    /// Returns the shard's [`Coverage`], and pings these members.
+    #[doc(hidden)]
+    Coverage(Vec<NodeId>),
+}
+
+/// What decides whether a list that was collected from the members is complete.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Coverage {
+    /// Those of the pinged members that respond neither on their link nor through a witness.
+    pub failed: Vec<NodeId>,
+    /// The members that are down, but may be the majority on the other side of a partition.
+    pub separated: Vec<NodeId>,
+    /// The milliseconds since a record last moved to another owner.
+    pub yielded_ms: Option<u32>,
 }
 
 /// Selects the calls to list. A call must match every field that is set.
@@ -78,6 +93,10 @@ pub struct CallFilter {
     /// Only calls that are at least this many seconds old.
     #[serde(default)]
     pub older_s: Option<u64>,
+    /// The members that list their own records. If set, the replicas of all others are listed too.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listing_owners: Option<Vec<MemberId>>,
 }
 
 impl CallFilter {
@@ -138,6 +157,9 @@ pub enum ControlResponse {
     Begun(Result<CallId, OriginateError>),
     /// For [`ControlRequest::BeginOnce`]: the call, and whether this request created it.
     BegunOnce(Result<(CallId, bool), OriginateError>),
+    /// For [`ControlRequest::Coverage`].
+    #[doc(hidden)]
+    Coverage(Coverage),
 }
 
 /// The state of a call, as `callring calls` shows it.
@@ -239,6 +261,10 @@ pub struct Summary {
     pub in_setup: u64,
     /// Gauge: answered calls of which no other live member has the latest state.
     pub uncovered: u64,
+    /// Gauge: replicas that are being claimed, or whose owner is gone.
+    pub ownerless: u64,
+    /// The milliseconds since a record last moved to another owner.
+    pub yielded_ms: Option<u32>,
     /// Gauge: shards that can reach at most half of the last stable view. Such a shard adopts no
     /// orphans and defers timer-driven actions.
     pub in_minority: u64,

@@ -19,6 +19,10 @@ pub struct UserFilter {
     /// Lists the proxied subscriptions instead, one in each entry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub subscriptions: bool,
+    /// The members that list their own records. If set, the replicas of all others are listed too.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listing_owners: Option<Vec<MemberId>>,
 }
 
 impl UserFilter {

@@ -24,6 +24,7 @@ mod hibernate;
 mod isolation;
 mod joining;
 mod lingering;
+mod listing;
 mod no_allocation;
 mod originate;
 mod outbound;

@@ -77,7 +77,7 @@ function draw() {
   show('#verdict', badge(status.verdict))
   $('#problems').dataset.verdict = status.verdict
   show('#summary', h('h2', {}, status.verdict === 'ok' ? 'No problems' : 'Problems'),
-    faint(`${status.members_alive} of ${status.members_total} members alive · ${calls(status.calls_owned)}`))
+    faint(`${status.members_alive} of ${status.members_total} members alive · ${calls(status.calls_owned)}${picture.incomplete ? ' (incomplete)' : ''}`))
   show('#advice', status.advice.map(line => h('li', {}, prose(line))))
   show('#rates', Object.keys(history.at(-1)).map(tile))
   show('#ring', ring())
@@ -173,7 +173,7 @@ function askForToken(asks) {
 
 const gaps = answers => faint([
   answers.some(one => one.more) ? 'The list is truncated; narrow the search.' : '',
-  ...answers[0].unreachable.map(name => `${name} did not respond.`)].join(' '))
+  ...[...new Set(answers.flatMap(answer => answer.unreachable))].map(name => `${name} did not respond.`)].join(' '))
 
 async function callList({ number: wanted, key: _, ...filter }) {
   const ends = wanted ? [{ from: wanted }, { to: wanted }] : [{}]

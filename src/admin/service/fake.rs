@@ -9,7 +9,7 @@ use callring_proto::app::{OriginateError, SignalError};
 use callring_proto::base::ids::{Incarnation, MemberId};
 use callring_proto::cluster::view::{MemberInfo, Metadata};
 use callring_proto::io::{
-    CallDetail, CallState, CallSummary, PeerSummary, PhoneSummary, Summary, UserSummary,
+    CallDetail, CallState, CallSummary, Coverage, PeerSummary, PhoneSummary, Summary, UserSummary,
 };
 
 use super::*;
@@ -150,6 +150,7 @@ fn shard(name: &str, request: &ControlRequest) -> ControlResponse {
             "a" => vec![user("alice", "a", 1), user("zoe", "a", 1)],
             _ => vec![user("alice", "b", 2)],
         }),
+        ControlRequest::Coverage(_) => ControlResponse::Coverage(Coverage::default()),
         ControlRequest::Sources(_) => ControlResponse::Sources(Default::default()),
         ControlRequest::Ban { seconds, .. } => ControlResponse::Banned(*seconds > 0),
         ControlRequest::BeginOnce { .. } => {

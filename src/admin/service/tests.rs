@@ -355,3 +355,9 @@ async fn each_user_is_listed_once() {
     let response = listed(1).await;
     assert_eq!((response.registrations.len(), response.more), (1, true));
 }
+
+#[tokio::test(start_paused = true)]
+async fn list_names_a_member_whose_shard_does_not_respond() {
+    let calls = handler_of(Arc::default(), 2).calls(up_to(100)).await;
+    assert_eq!(calls.unreachable, ["a", "c"]);
+}

@@ -14,7 +14,7 @@ use super::{Account, Failure, Outcome, respond};
 use crate::api::call_list::calls_of;
 use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key};
 use crate::remote::twiml::is_sid;
-use crate::util::wall;
+use crate::util::{locked, wall};
 
 const FILTERS: [(&str, &str); 4] = [
     ("To", "to"),
@@ -34,23 +34,19 @@ pub(super) struct Found {
 impl Account<'_> {
     /// Returns the state of a call of this application.
     pub(super) async fn state_of(&self, key: &str) -> Result<Option<Value>, Failure> {
-        let found = match self
-            .api
-            .calls
-            .call(key.parse().map_err(|_| self.not_found())?)
-            .await
-        {
+        let key = key.parse().map_err(|_| self.not_found())?;
+        let failed = locked(&self.unreachable).clone();
+        let found = match self.api.calls.find_call(key, &failed).await {
             Ok(found) if found.call.app == self.app.config.settings.name => found,
-            // The replicas know the calls of one member that does not respond.
-            Err(reason)
-                if reason
-                    .split_once("no response from")
-                    .is_some_and(|(_, names)| names.contains(',')) =>
-            {
-                return Err(reason.into());
+            Ok(_) => return Ok(None),
+            Err(unreachable) => {
+                self.api.calls.check_coverage(&unreachable).await?;
+                *locked(&self.unreachable) = unreachable;
+                return Ok(None);
             }
-            _ => return Ok(None),
         };
+        *locked(&self.unreachable) = found.unreachable;
+
         let snapshot = serde_json::from_str::<CallSnapshot>(&found.app_state).ok();
         Ok(snapshot.and_then(|one| serde_json::from_str(one.state?.get()).ok()))
     }
@@ -154,10 +150,10 @@ impl Account<'_> {
             all.retain(|one| self.selects(one, &FILTERS));
             return self.page("calls", all);
         }
-        for call in calls_of(self.api, self.app.config.settings.name)
-            .await?
-            .calls
-        {
+
+        let found = calls_of(self.api, self.app.config.settings.name).await?;
+        *locked(&self.unreachable) = found.unreachable;
+        for call in found.calls {
             let state = self.state_of(&call.key).await?.unwrap_or_default();
             all.extend(
                 self.resources(&call.key, &state)

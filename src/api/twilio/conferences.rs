@@ -48,10 +48,9 @@ impl Account<'_> {
         if !is_sid(given, "CF") {
             return Ok(given.to_owned());
         }
-        let all = control::list(&self.api.streams, self.app_name(), None).await;
+        let all = control::list_complete(&self.api.streams, self.app_name(), None).await?;
         // The ID of a room can change when its parts merge, so only the name's digest is compared.
         let found = all
-            .conferences
             .into_iter()
             .find(|one| conference_sid(&one.name, &one.id)[18..] == given[18..]);
         found.map(|one| one.name).ok_or_else(|| self.not_found())
@@ -89,9 +88,7 @@ impl Account<'_> {
     }
 
     pub(super) async fn list_conferences(&self) -> Outcome {
-        let mut all = control::list(&self.api.streams, self.app_name(), None)
-            .await
-            .conferences;
+        let mut all = control::list_complete(&self.api.streams, self.app_name(), None).await?;
         all.dedup_by(|one, other| one.name == other.name);
         let is_selected = |one: &Value| {
             self.selects(

@@ -7,6 +7,7 @@ mod recordings;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::Mutex;
 
 use axum::body::to_bytes;
 use axum::extract::{Path, Request, State};
@@ -82,6 +83,8 @@ struct Account<'a> {
     headers: &'a HeaderMap,
     /// The parameters of its query and its body.
     form: Form,
+    /// The members that have missed a query of this request. Later queries do not wait for them.
+    unreachable: Mutex<Vec<String>>,
 }
 
 fn not_found(uri: &Uri) -> Failure {
@@ -296,6 +299,7 @@ async fn handle(
         uri: &head.uri,
         headers: &head.headers,
         form,
+        unreachable: Mutex::default(),
     };
     account.route(method, &segments).await
 }

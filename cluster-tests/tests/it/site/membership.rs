@@ -3,6 +3,7 @@
 scenarios! {
     "join-tokens" => node_joins_with_a_token_and_restarts_without_the_issuer,
     "join-rotation" => key_rotation_waits_for_a_down_member_and_an_old_call,
+    "address-swap" => nodes_restart_with_each_others_addresses,
     "outage-issuer-backup" => issuer_recovers_from_a_backup_older_than_a_key_rotation,
     "outage-blocked-log" => blocked_stderr_does_not_stall_a_member,
     "outage-closed-ports" => last_member_refreshes_targets_once_other_ports_are_closed,

@@ -2,6 +2,11 @@
 
 scenarios! {
     "twiml-documents" => requests_match_twilio_and_errors_lead_to_the_fallback,
+    "lists-kill" => lists_omit_nothing_silently_after_a_kill_or_in_a_handover,
+
+    mod firewall {
+        "lists-cut-off" => node_that_is_cut_off_reports_its_lists_as_incomplete,
+    }
 
     mod bot {
         "twiml-failover" => call_survives_owner_failure_in_each_verb,

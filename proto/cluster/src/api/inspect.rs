@@ -36,6 +36,8 @@ pub struct Gauges {
     pub shared: u64,
     /// Shared records, owned or replicated, that would be lost if this member failed.
     pub shared_uncovered: u64,
+    /// Replicas that are being claimed, or whose owner is gone. No owner may be counting them.
+    pub ownerless: u64,
 }
 
 impl Gauges {
@@ -51,6 +53,7 @@ impl Gauges {
         self.names_uncovered += other.names_uncovered;
         self.shared += other.shared;
         self.shared_uncovered += other.shared_uncovered;
+        self.ownerless += other.ownerless;
     }
 }
 
@@ -159,6 +162,7 @@ impl<H> Cluster<H> {
             } else if let Some(kind @ (USER | SHARED | SUBSCRIPTION)) = key.kind() {
                 let mut name = Gauges::default();
                 self.gauge(&entry.role, &mut name);
+                gauges.ownerless += name.ownerless;
                 let (owned, uncovered) = match kind {
                     USER => (&mut gauges.names, &mut gauges.names_uncovered),
                     SUBSCRIPTION => (&mut 0, &mut gauges.names_uncovered),
@@ -174,9 +178,18 @@ impl<H> Cluster<H> {
     fn gauge(&self, role: &Role<H>, gauges: &mut Gauges) {
         match role {
             Role::Owned(owned) => self.gauge_owned(owned, gauges),
-            Role::Replica(replica) => self.gauge_replica(&replica.record, gauges),
+            Role::Replica(replica) => {
+                let record = &replica.record;
+                let is_ownerless =
+                    !record.has_ended() && self.cx.view().is_gone(record.ballot.owner);
+                gauges.ownerless += u64::from(is_ownerless);
+                self.gauge_replica(record, gauges);
+            }
             Role::Claiming(claim) if claim.best().is_nothing() => {}
-            Role::Claiming(claim) => self.gauge_replica(claim.best(), gauges),
+            Role::Claiming(claim) => {
+                gauges.ownerless += u64::from(!claim.best().has_ended());
+                self.gauge_replica(claim.best(), gauges);
+            }
             Role::None => {}
         }
     }

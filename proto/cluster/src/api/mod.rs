@@ -2,6 +2,7 @@
 //! The dispatcher has the inputs and outputs.
 
 mod inspect;
+mod listing;
 mod owned;
 mod partition;
 mod routing;

@@ -54,6 +54,8 @@ pub(super) struct RecordTable<H> {
     released: ReleaseMarks,
     /// The changes that await writing, or `None` if this member has no store.
     pub(super) unstored: Option<Box<StoreTracker>>,
+    /// When an owned record last became a replica.
+    pub(super) yielded_at: Option<Instant>,
 }
 
 impl<H> RecordTable<H> {
@@ -62,6 +64,7 @@ impl<H> RecordTable<H> {
             entries: Map::with_hasher(hasher),
             released: ReleaseMarks::default(),
             unstored: None,
+            yielded_at: None,
         }
     }
 

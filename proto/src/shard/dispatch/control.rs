@@ -1,7 +1,7 @@
 //! Dispatches control requests. Some are completed at once, and others later.
 
 use super::Shard;
-use crate::io::{ControlRequest, ControlResponse};
+use crate::io::{ControlRequest, ControlResponse, Coverage};
 use crate::shard::common::{GatedOutput, key_of_user};
 use crate::shard::context::NO_REPLY;
 use crate::shard::inspect::{self, Inspector, ScanResult};
@@ -10,7 +10,7 @@ use crate::shard::pending_requests::PendingOp;
 use bytes::Bytes;
 use callring_app::Signal;
 use callring_base::error::{SignalError, SignalRejection};
-use callring_base::ids::CallId;
+use callring_base::ids::{CallId, NodeId};
 use callring_base::time::Instant;
 use callring_cluster::wire::RelayPayload;
 use callring_sip::method::Method;
@@ -59,6 +59,7 @@ impl Shard {
             ControlRequest::Ban { net, seconds } => {
                 ControlResponse::Banned(self.cx.admission().ban(net, seconds, now))
             }
+            ControlRequest::Coverage(nodes) => ControlResponse::Coverage(self.coverage(nodes, now)),
             ControlRequest::Call(key) => {
                 let (cx, calls) = (&self.cx, &self.calls);
                 let inspector = Inspector { cx, calls };
@@ -99,6 +100,27 @@ impl Shard {
             }
         };
         self.cx.outbox.answer(id, response);
+    }
+
+    fn coverage(&mut self, mut nodes: Vec<NodeId>, now: Instant) -> Coverage {
+        // A shard without records sends no heartbeats, and would not notice a failure.
+        let (cluster, key) = (
+            &mut self.cx.cluster,
+            CallId {
+                position: 0,
+                nonce: 0,
+            },
+        );
+        for node in &nodes {
+            cluster.ping(*node, key, now);
+        }
+
+        nodes.retain(|node| cluster.reachable(*node, Some(key)).is_none());
+        Coverage {
+            failed: nodes,
+            separated: cluster.separated_members(),
+            yielded_ms: cluster.yielded_ms(now),
+        }
     }
 
     fn send_signal(

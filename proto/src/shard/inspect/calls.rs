@@ -9,7 +9,7 @@ use crate::shard::calls::CallTable;
 use crate::shard::context::ShardContext;
 use callring_app::AnyApp;
 use callring_app::internal_dialog::is_internal;
-use callring_base::ids::{CallId, NodeId};
+use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::limits::T1_X64;
 use callring_base::sort::DynSort as _;
 use callring_base::time::{Instant, millis};
@@ -26,11 +26,14 @@ pub(crate) struct Inspector<'a> {
 
 impl Inspector<'_> {
     /// Returns the call's owner, if this shard should list the call. A replica is listed only if
-    /// its owner has gone and this member would take it over.
-    pub(crate) fn owner(&self, key: CallId) -> Option<NodeId> {
+    /// its owner has gone and this member would take it over, or if `listing_owners` may omit it.
+    pub(crate) fn owner(&self, key: CallId, listing_owners: Option<&[MemberId]>) -> Option<NodeId> {
         let cluster = &self.cx.cluster;
         let (record, owned) = cluster.record(key)?;
-        (owned || cluster.is_successor_of(key)).then_some(record.ballot.owner.node)
+        let is_listed = owned
+            || cluster.is_successor_of(key)
+            || listing_owners.is_some_and(|owners| cluster.is_unlisted_by(key, owners));
+        is_listed.then_some(record.ballot.owner.node)
     }
 
     /// Returns a call's entry for a listing.

@@ -61,7 +61,7 @@ impl ScanFilter for CallFilter {
     }
 
     fn shows(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
-        let owner = inspector.owner(key);
+        let owner = inspector.owner(key, self.listing_owners.as_deref());
         owner.is_some_and(|owner| self.owner.is_none_or(|wanted| wanted == owner))
     }
 
@@ -87,7 +87,10 @@ impl ScanFilter for UserFilter {
         } else {
             is_user(key)
         };
-        is_kind && inspector.owner(key).is_some()
+        is_kind
+            && inspector
+                .owner(key, self.listing_owners.as_deref())
+                .is_some()
     }
 
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<UserSummary> {

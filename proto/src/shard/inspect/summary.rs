@@ -27,6 +27,8 @@ pub(crate) fn summary(
         under_replicated: gauges.under_replicated,
         in_setup: gauges.in_setup,
         uncovered: gauges.uncovered,
+        ownerless: gauges.ownerless,
+        yielded_ms: cx.cluster.yielded_ms(now),
         out_of_memory: u64::from(cx.sources.is_out_of_memory()),
         in_minority: u64::from(cx.cluster.is_in_minority()),
         held: gauges.held,

@@ -3,6 +3,8 @@
 //! Configuration files, the environment and the command line are handled by the server program.
 
 #[cfg(feature = "server")]
+pub mod coverage;
+#[cfg(feature = "server")]
 mod key_user;
 mod legacy;
 #[cfg(feature = "server")]

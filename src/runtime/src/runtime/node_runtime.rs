@@ -249,6 +249,12 @@ impl NodeRuntime {
         Ok(())
     }
 
+    #[cfg(feature = "server")]
+    pub(crate) fn recently_active(&self, span: Duration) -> Vec<MemberId> {
+        let fabric = self.fabric.as_ref();
+        fabric.map_or_else(Vec::new, |fabric| fabric.recently_active(span))
+    }
+
     /// Waits briefly for another member. Calls served before then would have no replica.
     async fn wait_for_members(&self) {
         let mut views = self.views.clone();

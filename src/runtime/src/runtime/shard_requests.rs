@@ -38,6 +38,7 @@ impl NodeRuntime {
             ControlRequest::Summary
             | ControlRequest::Calls(_)
             | ControlRequest::Users(_)
+            | ControlRequest::Coverage(_)
             | ControlRequest::Sources(_) => None,
         };
         let time_limit = match &request {
@@ -47,6 +48,7 @@ impl NodeRuntime {
             ControlRequest::Call(_)
             | ControlRequest::Summary
             | ControlRequest::Sources(_)
+            | ControlRequest::Coverage(_)
             | ControlRequest::Ban { .. } => QUERY_TIMEOUT,
             ControlRequest::Calls(_) | ControlRequest::Users(_) => SEARCH_TIMEOUT,
         };
@@ -75,6 +77,11 @@ impl NodeRuntime {
             }
         }
         responses
+    }
+
+    #[cfg(feature = "server")]
+    pub(crate) fn shard_count(&self) -> usize {
+        self.ports.len()
     }
 
     /// Sends an input to every shard. Skips stopped shards.

@@ -1,22 +1,36 @@
 //! Lists and controls the rooms of the whole cluster, for the API and the admin interface.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
-use callring_apps::conference::{ParticipantAction, ParticipantSignal, Room, RoomKey, Seat};
+use callring_apps::conference::{
+    ParticipantAction, ParticipantSignal, Room, RoomKey, Seat, host_rank,
+};
 use callring_apps::remote::check_commands;
 use callring_proto::app::{SignalError, SignalRejection};
-use callring_proto::base::ids::CallId;
+use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::sort::DynSort as _;
+use callring_proto::cluster::view::MemberState;
+use callring_proto::io::{ControlRequest, ControlResponse};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use super::client::ask_all;
 use super::host::{ID_RANDOM_BITS, RoomReply, RoomRequest};
 use crate::http::server::{HttpError, bad_request, not_found};
 use crate::media::stream::Streams;
 use crate::media::stream::host::HostReply;
+use crate::node::Node;
+use crate::node::coverage::{self, Incomplete};
 use crate::util::wall;
+
+/// The time from a failed host's last packet until its participants have reached the next host.
+const REHOST_TIME: Duration = Duration::from_secs(3);
+/// The interval at which an incomplete list is collected again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The response to `GET /v1/conferences`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +38,7 @@ use crate::util::wall;
 pub struct ConferencesResponse {
     /// The rooms, by application and name.
     pub conferences: Vec<Conference>,
-    /// Members that did not respond.
+    /// Members that did not respond, or have just failed. Their rooms may be missing.
     pub unreachable: Vec<String>,
 }
 
@@ -110,8 +124,8 @@ impl Conference {
     }
 }
 
-/// Lists the rooms of one application or all. With a name, it lists their participants too.
-pub async fn list(
+/// Queries each live member once for its rooms.
+async fn query_hosts(
     streams: &Arc<Streams>,
     app: Option<String>,
     name: Option<String>,
@@ -125,10 +139,110 @@ pub async fn list(
         }
     }
     response
-        .conferences
-        .dyn_sort_by(|one, other| (&one.app, &one.name).cmp(&(&other.app, &other.name)));
-    response.unreachable.dyn_sort();
+}
+
+/// Lists the rooms of one application or all. With a name, it lists their participants too.
+pub async fn list(
+    streams: &Arc<Streams>,
+    app: Option<String>,
+    name: Option<String>,
+) -> ConferencesResponse {
+    let Some(node) = streams.apps.node() else {
+        return ConferencesResponse::default();
+    };
+    let view = node.view();
+
+    // One round misses a participant that moves between the replies of its two hosts.
+    let earlier = query_hosts(streams, app.clone(), name.clone()).await;
+    let mut response = query_hosts(streams, app, name).await;
+    add_missed(&mut response.conferences, earlier.conferences);
     response
+        .conferences
+        .dyn_sort_by(|left, right| (&left.app, &left.name).cmp(&(&right.app, &right.name)));
+
+    coverage::add_separated(node, &view, &mut response.unreachable).await;
+    for member in coverage::recently_active(node, REHOST_TIME) {
+        let has_left = view
+            .member(member)
+            .is_some_and(|info| info.state == MemberState::Left);
+        if node.view().is_gone(member) && !has_left {
+            response
+                .unreachable
+                .push(view.name(member.node).to_string());
+        }
+    }
+    response.unreachable.dyn_sort();
+    response.unreachable.dedup();
+    response
+}
+
+/// Adds the rooms and participants that only the `earlier` list has.
+fn add_missed(rooms: &mut Vec<Conference>, earlier: Vec<Conference>) {
+    let key = |room: &Conference| (room.app.clone(), room.name.clone());
+    let leg = |seat: &ConferenceParticipant| (seat.call.clone(), seat.leg.clone());
+    let indexes = BTreeMap::from_iter(rooms.iter().map(key).zip(0_usize..));
+    let seated = BTreeSet::from_iter(rooms.iter().flat_map(|room| &room.participants).map(leg));
+
+    for mut room in earlier {
+        if let Some(&index) = indexes.get(&key(&room)) {
+            room.participants
+                .retain(|seat| !seated.contains(&leg(seat)));
+            rooms[index].size += room.participants.len();
+            rooms[index].participants.extend(room.participants);
+        } else {
+            rooms.push(room);
+        }
+    }
+}
+
+/// Like [`list`], but waits until the rooms of a failed member have a new host, or fails with 503.
+pub async fn list_complete(
+    streams: &Arc<Streams>,
+    app: Option<String>,
+    name: Option<String>,
+) -> Result<Vec<Conference>, HttpError> {
+    let node = streams
+        .apps
+        .node()
+        .ok_or_else(|| unavailable("the node is starting"))?;
+    let deadline = Instant::now() + 2 * REHOST_TIME;
+    loop {
+        let active = coverage::recently_active(node, REHOST_TIME);
+        let found = list(streams, app.clone(), name.clone()).await;
+        let missing = Vec::from_iter(found.unreachable.iter().map(|name| NodeId::of(name)));
+        let is_unaffected = |room: &Conference| {
+            let rank = |host| host_rank((&room.app, &room.name), host);
+            missing
+                .iter()
+                .all(|host| rank(*host) > rank(NodeId::of(&room.member)))
+        };
+        if missing.is_empty()
+            || name.is_some() && missing.len() == 1 && found.conferences.iter().any(is_unaffected)
+        {
+            return Ok(found.conferences);
+        }
+
+        if active.iter().all(|member| !missing.contains(&member.node)) {
+            coverage::check(node, &found.unreachable)
+                .await
+                .map_err(unavailable)?;
+            if !has_ownerless_calls(node).await {
+                return Ok(found.conferences);
+            }
+        }
+        if Instant::now() >= deadline {
+            return Err(unavailable(Incomplete(found.unreachable)));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns whether calls await their takeover, before which their legs enter no new host.
+async fn has_ownerless_calls(node: &Node) -> bool {
+    let shards = node.query_shards(ControlRequest::Summary).await;
+    shards
+        .iter()
+        .any(|shard| matches!(shard, ControlResponse::Summary(summary) if summary.ownerless > 0))
 }
 
 /// A request to change a room or one of its participants.
@@ -151,17 +265,13 @@ pub async fn find(
     app: Option<String>,
     name: &str,
 ) -> Result<Vec<Conference>, HttpError> {
-    let found = list(streams, app, Some(name.to_owned())).await;
-    match &found.conferences[..] {
-        [] if found.unreachable.is_empty() => Err(not_found(format!("there is no room {name:?}"))),
-        [] => Err(unavailable(format!(
-            "no response from: {}",
-            found.unreachable.join(", ")
-        ))),
+    let found = list_complete(streams, app, Some(name.to_owned())).await?;
+    match &found[..] {
+        [] => Err(not_found(format!("there is no room {name:?}"))),
         [first, .., last] if first.app != last.app => Err(bad_request(
             "several applications have a room with this name; select one with `app`",
         )),
-        _ => Ok(found.conferences),
+        _ => Ok(found),
     }
 }
 

@@ -1,0 +1,51 @@
+//! Supplies what a list of the whole cluster needs while records change their owners.
+
+use crate::dispatch::Cluster;
+use crate::records::Role;
+use crate::view::MemberState;
+use callring_base::ids::{CallId, MemberId, NodeId};
+use callring_base::time::{Instant, millis};
+
+impl<H> Cluster<H> {
+    /// Returns whether this member has a live replica that none of the `owners` may list.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unlisted_by(&self, key: CallId, owners: &[MemberId]) -> bool {
+        let Some(entry) = self.records.get(key) else {
+            return false;
+        };
+        let Some(record) = entry.record().filter(|record| !record.has_ended()) else {
+            return false;
+        };
+
+        let (owner, me) = (record.ballot.owner, self.cx.me().node);
+        match entry.role {
+            Role::Claiming(_) => true,
+            // A former owner's record is current after a handover, and outdated after a takeover.
+            _ if owner.node == me && entry.ballot().owner.node != me => entry.successor().is_some(),
+            _ => owner.node == me || !owners.contains(&owner),
+        }
+    }
+
+    /// Returns the milliseconds since this shard last yielded a record to another owner.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn yielded_ms(&self, now: Instant) -> Option<u32> {
+        self.records.yielded_at.map(|at| millis(now.since(at)))
+    }
+
+    /// Returns the members that are down, but may be the majority on the other side of a partition.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn separated_members(&self) -> Vec<NodeId> {
+        if !self.cx.is_in_minority() {
+            return Vec::new();
+        }
+
+        let members = self.cx.view().members().iter();
+        members
+            .filter(|member| member.state == MemberState::Down && !self.cx.has_stopped(member.id))
+            .map(|member| member.id.node)
+            .collect()
+    }
+}
