@@ -55,6 +55,8 @@ mod transport;
 
 #[doc(hidden)]
 pub use call_state::plain_state;
+#[doc(hidden)]
+pub use calls::task_right::TaskRight;
 pub use config::{Listener, Scope, ShardConfig};
 pub use dispatch::Shard;
 pub use dispatch::test_probe::{Probe, Residue};

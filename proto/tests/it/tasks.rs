@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use callring_proto::app::TaskError;
 use callring_proto::base::limits::{TASK_BYTES_MAX, TASKS_PER_CALL_MAX};
+use callring_proto::shard::TaskRight;
 use callring_testkit::{MS, SECOND, World};
 
 const DONE: Bytes = Bytes::from_static(b"done");
@@ -234,4 +235,59 @@ fn handover_waits_for_an_open_request_for_a_limited_time() {
     assert_eq!(world.owners(), [0]);
     world.advance(5 * SECOND);
     assert_ne!(world.owners(), [0]);
+}
+
+/// Asks for the right of the first run every 50 ms, as the runtime does, and returns the last.
+fn right_after(world: &mut World, seconds: u32) -> TaskRight {
+    let (node, run) = world.tasks[0].clone();
+    let mut right = TaskRight::Granted;
+    for _ in 0..seconds * 20 {
+        world.advance(50 * MS);
+        let now = world.now;
+        right = world.shards_mut(node)[0].task_right(&run, now);
+    }
+    right
+}
+
+#[test]
+fn run_of_a_cut_off_owner_waits_despite_contact_and_ends_at_the_heal() {
+    let mut world = answered();
+    signal(&mut world, "task 1 look-up 3");
+    assert_eq!(right_after(&mut world, 1), TaskRight::Granted);
+
+    world.cut_off(&[0]);
+    assert_eq!(right_after(&mut world, 1), TaskRight::Suspended);
+    world.send(0, "INVITE", "other", 1, "j", "");
+    assert_eq!(right_after(&mut world, 30), TaskRight::Suspended);
+
+    world.heal();
+    assert_eq!(right_after(&mut world, 1), TaskRight::Revoked);
+}
+
+#[test]
+fn run_of_a_last_survivor_resumes_when_it_serves_the_call() {
+    let mut world = answered();
+    let tag = world.tag_line();
+    signal(&mut world, "task 1 look-up 3");
+    world.kill(1);
+    world.kill(2);
+    assert_eq!(right_after(&mut world, 12), TaskRight::Suspended);
+
+    world.send(0, "OPTIONS", "c", 2, "o", &tag);
+    assert_eq!(right_after(&mut world, 14), TaskRight::Granted);
+}
+
+#[test]
+fn suspended_run_does_not_time_out() {
+    let mut world = answered();
+    signal(&mut world, "task 1 look-up 3");
+    world.cut_off(&[0]);
+    world.cut_off(&[1]);
+    assert_eq!(right_after(&mut world, 8), TaskRight::Suspended);
+
+    world.heal();
+    assert_eq!(right_after(&mut world, 3), TaskRight::Granted);
+    world.task_done(&world.tasks[0].clone(), Ok(DONE));
+    world.advance(SECOND);
+    assert_eq!(outcomes(&world), ["1 done"]);
 }

@@ -5,6 +5,7 @@ use callring_proto::app::{TaskOutcome, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
 use callring_proto::io::{ControlRequest, Input};
+use callring_proto::shard::TaskRight;
 
 use crate::cluster::env::Env;
 use crate::node::{Inbound, NodeInstance};
@@ -35,6 +36,16 @@ impl Process {
     /// Whether it is alive and not paused.
     pub(crate) fn is_running(self, env: &Env) -> bool {
         self.instance(env).is_some_and(|one| one.paused.is_none())
+    }
+
+    /// Asks the shard whether a run may have effects, as the runtime does to renew its lease.
+    pub(super) fn task_right(self, env: &mut Env, run: &TaskRun) -> TaskRight {
+        let is_running = self.is_running(env);
+        let Some(instance) = env.nodes.get_mut(self.node).filter(|_| is_running) else {
+            return TaskRight::Suspended;
+        };
+        let now = instance.local(env.now);
+        instance.shards[usize::from(run.key.shard(env.plan.shards))].task_right(run, now)
     }
 
     /// Passes an input to the shard of `key`.

@@ -1,5 +1,6 @@
-//! Runs the nodes' media tasks on the engines in memory. A task waits while its node is paused, and
-//! finds no engine while its node is unplugged. In half of the runs an engine dies.
+//! Runs the nodes' media tasks on the engines in memory. A task waits while its node is paused or
+//! lacks the right to act, and finds no engine while its node is unplugged. In half of the runs an
+//! engine dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,8 @@ use callring_apps::media_commands::{
 };
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
-use callring_proto::base::time::Instant;
+use callring_proto::base::time::{Duration, Instant};
+use callring_proto::shard::TaskRight;
 use callring_testkit::MediaEngines;
 use rand::RngExt as _;
 
@@ -101,9 +103,17 @@ impl MediaTasks {
     /// Removes the first task that can run.
     pub(super) fn take_ready(
         &mut self,
-        env: &Env,
+        env: &mut Env,
         streams: &Streams,
     ) -> Option<(Process, TaskRun)> {
+        self.queued.retain_mut(|(at, process, run)| {
+            let right = process.task_right(env, run);
+            if right == TaskRight::Suspended {
+                *at = env.now + Duration::from_micros(1);
+            }
+            right != TaskRight::Revoked
+        });
+
         let is_ready = |(at, process, run): &(Instant, Process, TaskRun)| {
             let is_decided = |monitor: &EngineMonitor| {
                 monitor.up.is_none() || env.reaches_endpoints(process.node)

@@ -23,6 +23,51 @@ impl<H> Cluster<H> {
         self.cx.is_connected(key, now)
     }
 
+    /// Returns whether the tasks of an owned call may have effects now. Without the right to act on
+    /// its own initiative, this member must have served the call since it lost the majority.
+    /// Contact is not enough, because endpoints also respond to a member that has been replaced.
+    pub fn may_run_tasks(&mut self, key: CallId, now: Instant) -> bool {
+        if self.cx.may_act(key, now) {
+            return true;
+        }
+        let Some(owned) = self.records.owned(key) else {
+            return false;
+        };
+        if self.cx.seems_unplugged(now) {
+            return false;
+        }
+
+        let (cx, served_at) = (&self.cx, owned.served_at);
+        match cx.initiative.minority_since() {
+            Some(since) => served_at >= since && !cx.detector.is_in_grace_period(),
+            None => cx.holds_majority(key) && !cx.initiative.has_regained_since(served_at),
+        }
+    }
+
+    /// Notes that a message from an endpoint or a signal has reached an owned call.
+    pub fn note_input(&mut self, key: CallId, now: Instant) {
+        let initiative = &self.cx.initiative;
+        let is_outdated = |owned: &OwnedCall<H>| {
+            initiative.is_in_minority() || initiative.has_regained_since(owned.served_at)
+        };
+        if self.records.owned(key).is_some_and(is_outdated)
+            && let Some(owned) = self.records.owned_mut(key)
+        {
+            owned.served_at = now;
+        }
+        self.note_served(key);
+    }
+
+    /// Returns whether this member has given up the call that it owned at `epoch`. That is false
+    /// for a call that has ended without a record.
+    #[must_use]
+    pub fn has_yielded(&self, key: CallId, epoch: u32) -> bool {
+        match self.epoch(key) {
+            Some(current) => current != epoch,
+            None => self.records.get(key).is_some() || self.records.mark(key).is_some(),
+        }
+    }
+
     /// Returns whether the member that a locator's `hint` names is absent but may be running.
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {

@@ -71,6 +71,8 @@ pub(super) struct OwnedCall<H> {
     has_committed_alone: bool,
     /// The last version that followed input, if it was not committed at once.
     last_input: Version,
+    /// When this member got the call, or last served it without the right to act (rule 36).
+    pub(super) served_at: Instant,
     /// A message from an endpoint or an operator has caused a version that was not committed when
     /// the current one was made, or the current one.
     is_serving: bool,
@@ -119,6 +121,7 @@ impl<H> OwnedCall<H> {
             was_unplugged: false,
             has_committed_alone: false,
             last_input: 0,
+            served_at: now,
             is_serving: false,
             busy: false,
             acks: Acks::default(),

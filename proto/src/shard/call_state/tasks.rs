@@ -189,6 +189,21 @@ impl Tasks {
         Some((one.id, one.task.clone()))
     }
 
+    /// Restarts the timeout of a running task. Returns false if it is not awaited any more.
+    pub(crate) fn restart_timeout(&mut self, number: u32, now: Instant) -> bool {
+        let Some(pending) = self
+            .open
+            .iter_mut()
+            .find(|pending| pending.number == number)
+        else {
+            return false;
+        };
+        if let TaskStage::Running(until) = &mut pending.stage {
+            *until = now + pending.task.timeout + GRACE;
+        }
+        true
+    }
+
     /// Returns the event for a finished run, or `None` if the task is not awaited any more.
     pub(crate) fn finish(&mut self, number: u32, outcome: TaskOutcome) -> Option<Event> {
         let runs =

@@ -13,6 +13,7 @@ mod setup;
 mod table;
 mod takeover;
 mod target_refresh;
+pub(super) mod task_right;
 
 use bytes::Bytes;
 

@@ -343,7 +343,7 @@ impl Shard {
             self.calls().on_signal(key, body, now)
         } else {
             let result = self.calls().on_awaited_signal(key, (requester, body), now);
-            self.cx.cluster.note_served(key);
+            self.cx.cluster.note_input(key, now);
             match result {
                 Ok(true) => return,
                 result => result.map(drop),

@@ -169,7 +169,7 @@ impl Shard {
             self.calls().renegotiate(key, now);
         }
         if is_served {
-            self.cx.cluster.note_served(key);
+            self.cx.cluster.note_input(key, now);
         }
     }
 }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use self::record_kinds::AllKinds;
 
 use super::auth::PinProbes;
+use super::calls::task_right::TaskRight;
 use super::calls::{CallTable, CallsHandler, NodeCounts, TargetRefreshes};
 use super::cdr_queue::CdrQueue;
 use super::common::{earliest, forward};
@@ -45,6 +46,7 @@ use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::map::KeyedState;
 use callring_base::rng;
+use callring_base::task::TaskRun;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::Sabotage;
 use callring_cluster::recovery::{AssessedRecord, RecoveryCounts};
@@ -344,6 +346,13 @@ impl Shard {
     /// sources get 503. Unlike [`Input::Overloaded`], this drops nothing and has no lasting effect.
     pub fn set_behind(&mut self, is_behind: bool) {
         self.cx.sources.is_behind = is_behind;
+    }
+
+    /// Returns whether a run from [`Output::Task`] may have effects now. The runtime asks before it
+    /// starts the run, and repeatedly until the run ends.
+    #[doc(hidden)]
+    pub fn task_right(&mut self, run: &TaskRun, now: Instant) -> TaskRight {
+        self.calls().task_right(run, now)
     }
 
     /// Handles one input. Several inputs may be handled before outputs are polled.

@@ -96,6 +96,7 @@ impl Memo {
 pub(super) fn add(tasks: Tasks, engines: &Engines, prompts: Arc<PromptCache>) -> Tasks {
     let (engines, errors) = (engines.clone(), tasks.errors().clone());
     let hold = Arc::new(HoldPlayer { prompts, errors });
+    let tasks = tasks.fenced(&[TASK]);
     tasks.with(TASK, move |one| run(engines.clone(), hold.clone(), one))
 }
 

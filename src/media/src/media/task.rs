@@ -135,6 +135,7 @@ pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) 
     let tasks = tasks.with(LOAD_PROMPT, move |run| {
         loading::await_any(prompts.clone(), apps.clone(), run)
     });
+    let tasks = tasks.fenced(&[CONNECT_BOT, DELIVER_RECORDING, LEAVE_ROOM, MEDIA_STEP]);
     let tasks = tasks.with_service(CONNECT_BOT, |_| None);
     let tasks = tasks.with(CONNECT_BOT, move |run| {
         Box::pin(connect_early(for_bots.clone(), run))

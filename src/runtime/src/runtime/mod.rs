@@ -24,6 +24,7 @@ mod shard_requests;
 mod shutdown;
 mod stats;
 mod store_host;
+mod task_lease;
 mod task_runner;
 #[cfg(test)]
 mod testing;

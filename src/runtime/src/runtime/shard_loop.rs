@@ -31,6 +31,7 @@ use super::peer_gossip::PeerReports;
 use super::quic::LinkSender;
 use super::recorder::{CaptureSink, ShardRecorder};
 use super::stats::NodeCounters;
+use super::task_lease::TaskLeases;
 use super::task_runner::TaskRunner;
 use super::trace_tap::TraceTap;
 use super::udp::SipSocket;
@@ -279,6 +280,7 @@ pub(super) struct ShardLoop<M> {
     ports: Arc<[ShardPort]>,
     counters: Arc<NodeCounters>,
     tasks: TaskRunner,
+    leases: TaskLeases,
     dns: DnsRunner,
     dialer: Dialer,
     call_log: Option<CallLog>,
@@ -332,6 +334,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             ports: parts.ports,
             counters: parts.counters,
             tasks: parts.tasks,
+            leases: TaskLeases::default(),
             dns: parts.dns,
             dialer: parts.dialer,
             call_log,
@@ -383,7 +386,11 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Waits for an input or a deadline. Returns false if one was already available.
     async fn wait(&mut self, mut sleep: Pin<&mut tokio::time::Sleep>) -> bool {
         let store_due = self.store().and_then(|(link, shard)| link.due(shard));
-        let deadlines = [self.machine.next_deadline(), store_due];
+        let deadlines = [
+            self.machine.next_deadline(),
+            store_due,
+            self.leases.next_deadline(),
+        ];
         let deadline = deadlines.into_iter().flatten().min();
         let deadline = deadline.unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         let wake = self.clock.wake_at(deadline);

@@ -1,8 +1,9 @@
 //! Runs durable tasks off the shards' threads, with a timeout and a concurrency limit. The outcome
-//! is always sent to the requesting shard.
+//! is sent to the requesting shard, unless that has revoked the run's lease.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use callring_proto::base::ids::CallId;
 use callring_proto::base::peer::PORT_CHECK_TASK;
 use callring_proto::base::task::{TaskError, TaskOutcome, TaskRun};
@@ -14,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::quic::port_check::is_port_closed;
 use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
+use super::task_lease::{Interruption, TaskLease};
 use super::thread::catch_panic;
 use crate::log;
 use crate::service_errors::{Service, ServiceErrors, ServiceKind, call_of};
@@ -61,7 +63,7 @@ impl TaskRunner {
     }
 
     /// Starts a run. Its outcome is sent to `port`.
-    pub(crate) fn begin(&self, run: TaskRun, port: &ShardPort) {
+    pub(super) fn begin(&self, run: TaskRun, lease: TaskLease, port: &ShardPort) {
         if run.task.name == PORT_CHECK_TASK && run.key.nonce == 0 {
             self.runtime.spawn_boxed(check_port(run, port.clone()));
             return;
@@ -73,7 +75,10 @@ impl TaskRunner {
             let (key, number, epoch) = (run.key, run.number, run.epoch);
             let (name, service) = (run.task.name.clone(), runner.tasks.service(&run));
             let began = Instant::now();
-            let outcome = runner.outcome(run, permit).await;
+            let Some(outcome) = runner.outcome(run, lease, permit).await.transpose() else {
+                log::debug!(?key, name, "task stopped: another run has replaced it");
+                return;
+            };
             if let Err(error) = &outcome {
                 runner.counters.tasks_failed.one();
                 log::debug!(?key, name, %error, "task failed");
@@ -126,32 +131,48 @@ impl TaskRunner {
         }
     }
 
+    /// Returns the run's result, or `None` if its lease is revoked.
     async fn outcome(
         &self,
         run: TaskRun,
+        mut lease: TaskLease,
         permit: Result<OwnedSemaphorePermit, TryAcquireError>,
-    ) -> TaskOutcome {
+    ) -> Result<Option<Bytes>, TaskError> {
         let _permit = permit.map_err(|_| TaskError::Busy)?;
         let span = run.task.timeout;
-        let future = self.tasks.begin(run).ok_or(TaskError::Unknown)?;
-        let ended = timeout(span, catch_panic(future)).await;
-        let result = ended.map_err(|_| TaskError::TimedOut)?;
-        let result =
-            result.ok_or_else(|| TaskError::Failed("the task's function panicked".into()))?;
-        result.map_err(TaskError::Failed)
+        while lease.acquire().await {
+            let future = catch_panic(self.tasks.begin(run.clone()).ok_or(TaskError::Unknown)?);
+            let ended = match self.tasks.is_fenced(&run) {
+                true => lease.run(span, future).await,
+                false => timeout(span, future).await.or(Err(Interruption::TimedOut)),
+            };
+
+            match ended {
+                Ok(Some(result)) => return result.map(Some).map_err(TaskError::Failed),
+                Ok(None) => return Err(TaskError::Failed("the task's function panicked".into())),
+                Err(Interruption::TimedOut) => return Err(TaskError::TimedOut),
+                // With a new lease, the task starts again as it would at a successor.
+                Err(Interruption::LeaseLost) => {}
+            }
+        }
+        Ok(None)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
     use std::time::Duration;
 
-    use bytes::Bytes;
     use callring_proto::app::Task;
+    use callring_proto::shard::TaskRight;
+    use tokio::time::sleep;
 
     use super::super::shard_loop::port;
+    use super::super::task_lease::TaskLeases;
     use super::*;
     use crate::tasks::TaskResult;
+    use crate::util::{Clock, locked};
 
     fn run(name: &str) -> TaskRun {
         TaskRun {
@@ -169,8 +190,61 @@ mod tests {
         panic!("as asked");
     }
 
+    /// Runs a task that makes five attempts, a second apart, and returns the numbers of those that
+    /// it has made. Each right lasts for a second, and `None` is a stall of the shard.
+    async fn attempts(is_fenced: bool, rights: &[Option<TaskRight>]) -> Vec<u32> {
+        let made = Arc::new(Mutex::new(Vec::new()));
+        let shared = made.clone();
+        let tasks = Tasks::new().with("retries", move |_| {
+            let made = shared.clone();
+            async move {
+                for attempt in 0..5 {
+                    sleep(Duration::from_millis(500)).await;
+                    locked(&made).push(attempt);
+                    sleep(Duration::from_millis(490)).await;
+                }
+                TaskResult::Ok(Bytes::new())
+            }
+        });
+        let tasks = tasks.fenced(if is_fenced { &["retries"] } else { &[] });
+
+        let (mut leases, clock) = (TaskLeases::default(), Clock::start());
+        let mut run = run("retries");
+        run.task.timeout = Duration::from_secs(3);
+        let lease = leases.add(&run);
+        TaskRunner::new(tasks, Arc::default()).begin(run, lease, &port().0);
+
+        for right in rights.iter().flat_map(|right| [*right; 20]) {
+            if let Some(right) = right {
+                leases.renew(clock, clock.now(), |_| right);
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+        locked(&made).clone()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fenced_run_acts_only_under_a_lease() {
+        let [go, wait, stop] =
+            [TaskRight::Granted, TaskRight::Suspended, TaskRight::Revoked].map(Some);
+        assert_eq!(attempts(true, &[go, wait, wait]).await, [0]);
+        assert_eq!(attempts(true, &[go, None, None]).await, [0]);
+        assert_eq!(attempts(true, &[go, stop, go]).await, [0]);
+
+        // A short pause continues the run beyond its timeout, and a long one restarts it.
+        assert_eq!(attempts(true, &[go, wait, wait, go]).await, [0, 1, 2]);
+        assert_eq!(
+            attempts(true, &[go, wait, wait, wait, wait, go]).await,
+            [0, 0]
+        );
+
+        // Any other function needs the lease only to start.
+        assert!(attempts(false, &[wait, stop, go]).await.is_empty());
+        assert_eq!(attempts(false, &[go, wait, stop]).await, [0, 1, 2]);
+    }
+
     /// Covers functions that succeed, fail, panic, hang or do not exist.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn every_run_reports_one_outcome() {
         let tasks = Tasks::new()
             .with(
@@ -184,7 +258,9 @@ mod tests {
         let runner = TaskRunner::new(tasks, Arc::clone(&counters));
         let (port, mut queues) = port();
         let mut check = async |name: &str, expected: TaskOutcome| {
-            runner.begin(run(name), &port);
+            let (mut leases, clock) = (TaskLeases::default(), Clock::start());
+            runner.begin(run(name), leases.add(&run(name)), &port);
+            leases.renew(clock, clock.now(), |_| TaskRight::Granted);
             let (ids, outcome) = queues.next_task().await;
             assert_eq!((ids, outcome), ((3, 4), expected), "{name}");
         };

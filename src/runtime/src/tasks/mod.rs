@@ -31,6 +31,8 @@ pub struct Tasks {
     functions: HashMap<String, Arc<Function>>,
     /// The functions whose errors are not reported under their own name.
     services: HashMap<&'static str, Arc<ServiceOf>>,
+    /// The functions that are paused and dropped when their call may have another owner.
+    fenced: Vec<&'static str>,
     errors: ServiceErrors,
     http: SharedHttpSettings,
 }
@@ -100,6 +102,19 @@ impl Tasks {
     ) -> Self {
         self.services.insert(name, Arc::new(service));
         self
+    }
+
+    /// Makes these functions run only while the node may act for their call. They must tolerate
+    /// being paused, dropped and restarted at any `await`. Others need that right only to start.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fenced(mut self, names: &[&'static str]) -> Self {
+        self.fenced.extend(names);
+        self
+    }
+
+    pub(crate) fn is_fenced(&self, run: &TaskRun) -> bool {
+        self.fenced.contains(&&*run.task.name)
     }
 
     /// Returns the service that a run uses, or `None` if its function reports its errors itself.

@@ -53,6 +53,17 @@ pub enum FabricError {
     Link(String),
 }
 
+/// The sending side of a request. It is reset when it is dropped, because QUIC would otherwise
+/// deliver an abandoned request when a failed link returns.
+struct RequestStream(quinn::SendStream);
+
+impl Drop for RequestStream {
+    fn drop(&mut self) {
+        // This fails if the whole request has been acknowledged.
+        let _ = self.0.reset(quinn::VarInt::from_u32(0));
+    }
+}
+
 /// Sends a request to the remote member and returns its response.
 pub(super) async fn request(
     connection: &quinn::Connection,
@@ -60,9 +71,10 @@ pub(super) async fn request(
 ) -> Result<Bytes, FabricError> {
     let exchange = async {
         let link = |error: &dyn std::fmt::Display| FabricError::Link(error.to_string());
-        let (mut send, mut receive) = connection.open_bi().await.map_err(|e| link(&e))?;
-        send.write_all(request).await.map_err(|e| link(&e))?;
-        send.finish().map_err(|e| link(&e))?;
+        let (send, mut receive) = connection.open_bi().await.map_err(|e| link(&e))?;
+        let mut send = RequestStream(send);
+        send.0.write_all(request).await.map_err(|e| link(&e))?;
+        send.0.finish().map_err(|e| link(&e))?;
         let response = receive.read_to_end(RESPONSE_BYTES_MAX).await;
         let mut response = Bytes::from(response.map_err(|error| match error {
             quinn::ReadToEndError::TooLong => FabricError::TooLarge(RESPONSE_BYTES_MAX),

@@ -5,7 +5,7 @@ use callring_proto::base::flow::{Connection, Flow};
 use callring_proto::base::ids::MemberId;
 use callring_proto::base::time::Instant;
 use callring_proto::io::{Input, Output, Step};
-use callring_proto::shard::Shard;
+use callring_proto::shard::{Shard, TaskRight};
 use callring_proto::wire;
 
 use super::{EXISTING_CALL_RESERVE, LocalInput, ShardLoop, ShardMachine};
@@ -70,7 +70,8 @@ impl<M: ShardMachine> ShardLoop<M> {
             Output::Task(run) => {
                 if let Some(port) = self.ports.get(usize::from(self.shard)) {
                     self.recorder.task_started(&run);
-                    self.tasks.begin(run, port);
+                    let lease = self.leases.add(&run);
+                    self.tasks.begin(run, lease, port);
                 }
             }
             Output::Resolve(query) => {
@@ -120,6 +121,12 @@ impl<M: ShardMachine> ShardLoop<M> {
         for socket in &mut self.sockets {
             socket.flush(&self.counters);
         }
+
+        // This follows the outputs, because the shard detects a stall when it is polled.
+        self.leases.renew(self.clock, now, |run| {
+            let shard = self.machine.shard();
+            shard.map_or(TaskRight::Granted, |shard| shard.task_right(run, now))
+        });
     }
 
     /// Returns the link to the store and its shard, if the node has a store.

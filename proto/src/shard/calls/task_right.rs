@@ -1,0 +1,42 @@
+//! Decides whether a task that the gate has released may still have effects (PROTOCOL.md rule 24).
+
+use super::CallsHandler;
+use callring_base::task::TaskRun;
+use callring_base::time::Instant;
+
+/// Whether a run of a task may have effects now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskRight {
+    /// The run may proceed.
+    Granted,
+    /// Another member may have the call. The run must wait, and does not time out meanwhile.
+    Suspended,
+    /// The run must end. Its outcome would be ignored.
+    Revoked,
+}
+
+impl CallsHandler<'_> {
+    pub(crate) fn task_right(&mut self, run: &TaskRun, now: Instant) -> TaskRight {
+        let (key, cluster) = (run.key, &mut self.cx.cluster);
+        // No successor repeats the tasks of a shard or the webhooks of a named record.
+        if key.nonce == 0 || key.is_name() {
+            return TaskRight::Granted;
+        }
+        if cluster.has_yielded(key, run.epoch) {
+            return TaskRight::Revoked;
+        }
+        if !cluster.is_active(key) || cluster.may_run_tasks(key, now) {
+            return TaskRight::Granted;
+        }
+
+        // A run that the application has replaced must not resume after its replacement.
+        let call = self.calls.get_mut(key);
+        let is_replaced = call.is_some_and(|call| {
+            !call.tasks.restart_timeout(run.number, now) && call.sip.ended().is_none()
+        });
+        match is_replaced {
+            true => TaskRight::Revoked,
+            false => TaskRight::Suspended,
+        }
+    }
+}
