@@ -141,12 +141,10 @@ impl AdminHandler {
         let fan_out = self.fan_out.clone();
         node.set_admin_service(Arc::new(move |sender, request| {
             // Requests for the remote applications are passed on unparsed.
-            if let Some(streams) = &fan_out.streams {
-                if streams.apps.on_batch(sender, &request) {
-                    return Box::pin(async { Bytes::new() });
-                } else if let Some(reply) = streams.host.on_request(streams, &request) {
-                    return Box::pin(async { reply.into() });
-                }
+            if let Some(streams) = &fan_out.streams
+                && let Some(response) = streams.serve(sender, &request)
+            {
+                return response;
             }
             let fan_out = fan_out.clone();
             Box::pin(async move { fan_out.reply(&request).await })

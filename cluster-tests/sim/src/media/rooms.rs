@@ -154,7 +154,7 @@ impl RoomHosts {
             let is_running = Process::at(env, one).is_some_and(|it| it.is_running(env));
             is_running
                 && env.reaches_endpoints(one)
-                && replies(env, one, other)
+                && (one == other || !env.net.is_cut(one, other, env.now))
                 && is_alive_for(env, one, other)
         });
         self.whole_since = is_whole.then(|| self.whole_since.unwrap_or(env.now));

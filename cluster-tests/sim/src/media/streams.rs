@@ -50,10 +50,17 @@ pub(crate) struct Streams {
     pub(super) report: Option<RoomReport>,
 }
 
-/// Whether the node `host` replies to a request now. A closed port is a reply too.
+/// Whether the node `host` replies to a request now, directly or through a third node. A closed
+/// port is a reply too.
 pub(super) fn replies(env: &Env, owner: usize, host: usize) -> bool {
     let is_paused = env.nodes.get(host).is_some_and(|one| one.paused.is_some());
-    owner == host || !is_paused && !env.net.is_cut(owner, host, env.now)
+    let is_linked = |from, to| !env.net.is_cut(from, to, env.now);
+    let is_witness = |node| {
+        Process::at(env, node).is_some_and(|process| process.is_running(env))
+            && is_linked(owner, node)
+            && is_linked(node, host)
+    };
+    owner == host || !is_paused && (is_linked(owner, host) || (0..env.plan.nodes).any(is_witness))
 }
 
 impl Streams {

@@ -14,6 +14,7 @@ use tokio::sync::{Notify, SetOnce, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::health::AttemptOutcome;
+use super::member_paths::MemberPaths;
 use super::pool::{EventKey, WorkerCapacity, WorkerCriteria, WorkerJob};
 use super::{RemoteApps, locked};
 use crate::log;
@@ -51,6 +52,7 @@ pub(super) enum SyncMessage {
 #[derive(Default)]
 pub(super) struct ClusterSync {
     node: SetOnce<Node>,
+    paths: Arc<MemberPaths>,
     outboxes: Mutex<HashMap<NodeId, mpsc::Sender<Vec<u8>>>>,
     /// Notified when a local worker or watcher connects or disconnects.
     pub(super) changed: Notify,
@@ -72,7 +74,7 @@ impl ClusterSync {
         let mut outboxes = locked(&self.outboxes);
         let outbox = outboxes.entry(to).or_insert_with(|| {
             let (outbox, messages) = mpsc::channel(QUEUE_MAX);
-            spawn(send_batches(node.clone(), to, messages));
+            spawn(send_batches(node.clone(), self.paths.clone(), to, messages));
             outbox
         });
         let sheds = matches!(message, SyncMessage::Seen(..)) && outbox.capacity() < QUEUE_MAX / 2;
@@ -80,7 +82,12 @@ impl ClusterSync {
     }
 }
 
-async fn send_batches(node: Node, to: NodeId, mut messages: mpsc::Receiver<Vec<u8>>) {
+async fn send_batches(
+    node: Node,
+    paths: Arc<MemberPaths>,
+    to: NodeId,
+    mut messages: mpsc::Receiver<Vec<u8>>,
+) {
     while let Some(first) = messages.recv().await {
         let mut batch = [BATCH_PREFIX, &first].concat();
         while batch.len() < BATCH_BYTES
@@ -88,7 +95,7 @@ async fn send_batches(node: Node, to: NodeId, mut messages: mpsc::Receiver<Vec<u
         {
             batch.extend(message);
         }
-        if let Err(error) = node.query_member(to, batch.into()).await {
+        if let Err(error) = paths.query(&node, to, batch.into()).await {
             log::debug!(%error, "cannot send worker updates to a member");
             // The events queued meanwhile have been retried elsewhere.
             while messages.try_recv().is_ok() {}
@@ -97,6 +104,10 @@ async fn send_batches(node: Node, to: NodeId, mut messages: mpsc::Receiver<Vec<u
 }
 
 impl RemoteApps {
+    pub(crate) fn paths(&self) -> &MemberPaths {
+        &self.members.paths
+    }
+
     /// Waits for the node, whose recovered calls can run tasks before [`Self::serve`] is called.
     pub(super) async fn started_node(&self) -> &Node {
         self.members.node.wait().await

@@ -11,6 +11,7 @@ mod deliver;
 mod dial_to_lint;
 mod endpoints;
 mod health;
+pub(crate) mod member_paths;
 pub mod metrics;
 mod pool;
 mod signing;
@@ -218,6 +219,7 @@ impl RemoteApps {
         let (for_events, for_signals, for_uploads) = (self.clone(), self.clone(), self.clone());
         let (for_refreshes, for_callbacks) = (self.clone(), self.clone());
         tasks
+            .fenced(&[DELIVER_EVENT, SEND_CALLBACK, SEND_SIGNAL])
             .with_service(DELIVER_EVENT, |_| None)
             .with_service(SEND_CALLBACK, |_| None)
             .with(SEND_CALLBACK, move |run| {

@@ -20,6 +20,7 @@ use super::host::{HostReply, HostRequest, HostStatus, NewStream, REQUEST_PREFIX,
 use crate::log;
 use crate::node::Node;
 use crate::remote::RemoteApp;
+use crate::remote::member_paths::MemberPaths;
 use crate::runtime::is_port_closed;
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
@@ -32,6 +33,8 @@ const SILENT_INTERVALS: u32 = 7;
 /// The same limit while the sides of a partition merge. Healthy members then take new incarnations
 /// and reconnect.
 const MERGE_INTERVALS: u32 = 50;
+/// A ping and a request through a third member take this many round trips.
+const INDIRECT_ROUND_TRIPS: u32 = 4;
 /// For how long requests to a failed host fail without being sent.
 const FAILED_FOR: Duration = Duration::from_secs(2);
 /// The number of members that are asked to host a stream.
@@ -59,6 +62,18 @@ pub(super) struct HostMonitor {
     last_reply: Mutex<Option<(Instant, MemberId)>>,
 }
 
+/// Returns the time that a reply of `host` can spend on the links of a third member.
+fn indirect_delay(node: &Node, host: NodeId) -> Duration {
+    let links = node.fabric_stats().links;
+    let others = links.iter().any(|link| link.member.node != host);
+    let slowest = links
+        .iter()
+        .map(|link| link.rtt_us)
+        .max()
+        .filter(|_| others);
+    (Duration::from_micros(slowest.unwrap_or_default()) * INDIRECT_ROUND_TRIPS).min(FAILED_FOR)
+}
+
 impl HostMonitor {
     fn last_was(&self, host: NodeId, has_replied: bool, within: Duration) -> bool {
         let last = locked(&self.last).get(&host).copied();
@@ -71,7 +86,13 @@ impl HostMonitor {
     }
 
     /// Sends a request to another member. Returns `None` if that has failed.
-    async fn ask(&self, node: &Node, host: NodeId, request: Bytes) -> Option<Bytes> {
+    async fn ask(
+        &self,
+        node: &Node,
+        paths: &MemberPaths,
+        host: NodeId,
+        request: Bytes,
+    ) -> Option<Bytes> {
         let before = node.view();
         let known = before
             .node(host)
@@ -85,7 +106,7 @@ impl HostMonitor {
         }
         let reply = async {
             loop {
-                match node.query_member(host, request.clone()).await {
+                match paths.query(node, host, request.clone()).await {
                     Ok(reply) => return reply,
                     Err(_) => sleep(INTERVAL).await,
                 }
@@ -107,10 +128,18 @@ impl HostMonitor {
                     silent + 1
                 };
             }
+            sleep(indirect_delay(node, host)).await;
         };
         let is_closed = async {
             sleep(INTERVAL / 2).await;
-            is_port_closed(address, &[0]).await
+            if !is_port_closed(address, &[0]).await {
+                return false;
+            }
+
+            // A firewall that rejects the packets of one link also reports a closed port.
+            paths.suspect(node, host);
+            sleep(INTERVAL + indirect_delay(node, host)).await;
+            !paths.is_indirect(node, host)
         };
         let reply = tokio::select! {
             biased;
@@ -138,7 +167,10 @@ pub(super) async fn request(
         return Some(streams.host.handle(streams, request));
     }
     let request = [REQUEST_PREFIX, &serde_json::to_vec(request).ok()?].concat();
-    serde_json::from_slice(&streams.monitor.ask(node, host, request.into()).await?).ok()
+    let reply = streams
+        .monitor
+        .ask(node, streams.apps.paths(), host, request.into());
+    serde_json::from_slice(&reply.await?).ok()
 }
 
 /// Checks a host for as long as it has streams of this member's calls, and signals the calls whose

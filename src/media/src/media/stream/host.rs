@@ -15,11 +15,13 @@ use callring_stream::Route;
 use serde::{Deserialize, Serialize};
 
 use super::Streams;
+use super::attachment::has_detached;
 use super::conference::host::{RoomHost, RoomReply, RoomRequest};
 use super::connect::Bots;
 use super::reporter::Reporter;
 use super::task::StreamTask;
 use super::threads::{Thread, Threads};
+use crate::media::Engines;
 use crate::node::Node;
 use crate::remote::BotUrl;
 use crate::remote::RemoteApp;
@@ -119,6 +121,8 @@ pub(super) struct SharedState {
     pub(super) bot: Option<(u32, Result<Weak<HostedStream>, String>)>,
     /// The version of the last update.
     pub(super) version: Option<(u32, u32)>,
+    /// Whether that update has connected the stream to an engine.
+    is_attached: bool,
 }
 
 type Table = Arc<Mutex<HashMap<u64, Weak<HostedStream>>>>;
@@ -132,7 +136,8 @@ pub(super) struct HostedStream {
     pub(super) state: Mutex<SharedState>,
     /// The bytes in the queues of all this node's streams.
     pub(super) node_queues: Arc<AtomicUsize>,
-    node: Node,
+    pub(super) node: Node,
+    engines: Engines,
     port: u16,
     table: Table,
 }
@@ -158,8 +163,15 @@ impl HostedStream {
     }
 
     /// Returns a reporter that signals its call about the stream with this token.
-    pub(super) fn reporter(&self, token: u64) -> Reporter {
-        Reporter::new(self.node.clone(), self.new.call, (self.new.line, token))
+    pub(super) fn reporter(self: &Arc<Self>, token: u64) -> Reporter {
+        Reporter::new(self.clone(), token)
+    }
+
+    /// Asks the engines whether another owner of the call has replaced or ended the stream.
+    pub(super) fn is_replaced(&self) -> impl Future<Output = bool> + use<> {
+        let (engines, call, port) = (self.engines.clone(), self.new.call, self.port);
+        let is_attached = locked(&self.state).is_attached;
+        async move { is_attached && has_detached(&engines, call, port).await }
     }
 
     /// Applies an update to a participant. Returns `None` if it has lost its seat.
@@ -205,6 +217,7 @@ impl HostedStream {
                 state.digits += &update.digits;
             }
             (state.version, state.route) = (Some(update.version), Some(update.route.clone()));
+            state.is_attached = update.route.sources.iter().any(Option::is_some);
         }
         Some(HostStatus {
             status: state.status.clone(),
@@ -363,6 +376,7 @@ impl Host {
             }),
             node_queues: self.queues.clone(),
             node: node.clone(),
+            engines: streams.engines.clone(),
             port,
             table: self.table.clone(),
         });

@@ -4,6 +4,7 @@
 //! streams, and runs one `task` for each on the `threads`. The call's owner uses `client` to reach
 //! the host, which may be another member, and to detect its failure.
 
+mod attachment;
 mod client;
 pub mod conference;
 mod connect;
@@ -14,10 +15,13 @@ pub(super) mod steps;
 mod task;
 mod threads;
 
+use std::future::ready;
+use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use callring_proto::base::ids::CallId;
+use bytes::Bytes;
+use callring_proto::base::ids::{CallId, NodeId};
 
 use self::client::HostMonitor;
 pub(super) use self::conference::client::leave;
@@ -29,6 +33,7 @@ use self::host::Host;
 pub use self::host::StreamRow;
 use super::Engines;
 use super::prompt::PromptCache;
+use crate::remote::member_paths::{Indirect, forward};
 use crate::remote::{RemoteApp, RemoteApps, StreamCapacity};
 
 /// A node's part in audio streams, as their host and as the owner of their calls.
@@ -39,6 +44,7 @@ pub struct Streams {
     monitor: HostMonitor,
     bots: Arc<Bots>,
     rooms: RoomHost,
+    engines: Engines,
     me: Weak<Self>,
 }
 
@@ -51,10 +57,35 @@ impl Streams {
             monitor: HostMonitor::default(),
             bots: Arc::default(),
             rooms: RoomHost::new(engines.recording_dir()),
+            engines: engines.clone(),
             me: me.clone(),
         });
         apps.set_stream_capacity(Arc::<Self>::downgrade(&streams));
         streams
+    }
+
+    /// Serves another member's request about streams, rooms or workers. Returns `None` if it is for
+    /// another subsystem, which a forwarded request therefore cannot reach.
+    pub fn serve(
+        &self,
+        sender: NodeId,
+        request: &Bytes,
+    ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
+        let respond = |origin, request: &[u8]| match self.apps.on_batch(origin, request) {
+            true => Some(Vec::new()),
+            false => self.host.on_request(self, request),
+        };
+        let response = match Indirect::decode(request) {
+            Some(Indirect::To(to, request)) => {
+                let node = self.apps.node()?.clone();
+                return Some(Box::pin(forward(node, sender, to, request)));
+            }
+            Some(Indirect::From(origin, request)) => {
+                Indirect::response(&respond(origin, &request).unwrap_or_default())
+            }
+            None => respond(sender, request)?.into(),
+        };
+        Some(Box::pin(ready(response)))
     }
 }
 

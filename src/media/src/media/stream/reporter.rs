@@ -1,32 +1,36 @@
 //! Sends the signals that a stream's [`StreamReporter`] requests to its call (SIP.md S12).
 
-use callring_apps::media_commands::{LineId, Release, StreamReport, StreamReporter};
-use callring_proto::app::SignalError;
-use callring_proto::base::ids::CallId;
+use std::sync::Arc;
+
+use callring_apps::media_commands::{Release, StreamReport, StreamReporter};
+use callring_proto::app::{SignalError, SignalRejection};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::node::Node;
+use super::host::HostedStream;
 use crate::util::spawn;
 
 /// The call probes its endpoint after each period of this many ms without RTP.
 const RTP_TIMEOUT: u64 = 30_000;
+/// While signals fail, the engines are queried after each period of this many ms without RTP.
+const ENGINE_CHECK_AFTER: u64 = 2_000;
 
 pub(super) struct Reporter {
-    node: Node,
-    call: CallId,
+    stream: Arc<HostedStream>,
     pub(super) state: StreamReporter,
     /// The outcome of the signal in progress.
     pending: Option<oneshot::Receiver<Result<(), SignalError>>>,
     /// When the call was last notified that no RTP arrives.
     rtp_timeout_at: u64,
+    /// When the current period of `ENGINE_CHECK_AFTER` began.
+    unchecked_since: u64,
 }
 
 impl Reporter {
-    pub(super) const fn new(node: Node, call: CallId, stream: (LineId, u64)) -> Self {
+    pub(super) fn new(stream: Arc<HostedStream>, token: u64) -> Self {
         Self {
-            node,
-            call,
-            state: StreamReporter::new(call, stream),
+            state: StreamReporter::new(stream.new.call, (stream.new.line, token)),
+            stream,
+            unchecked_since: 0,
             pending: None,
             rtp_timeout_at: 0,
         }
@@ -34,6 +38,7 @@ impl Reporter {
 
     /// Reports each period in which the endpoint has sent no RTP.
     pub(super) fn check_rtp(&mut self, report: &mut StreamReport, last_packet_at: u64, now: u64) {
+        self.unchecked_since = self.unchecked_since.max(last_packet_at);
         if now >= last_packet_at.max(self.rtp_timeout_at) + RTP_TIMEOUT {
             self.rtp_timeout_at = now;
             report.rtp_timeouts += 1;
@@ -47,7 +52,7 @@ impl Reporter {
             Some(Err(TryRecvError::Closed)) => Err(SignalError::Mute),
             Some(Err(TryRecvError::Empty)) | None => {
                 if let Some(body) = self.state.poll_signal(now) {
-                    self.send(body);
+                    self.send(body, now);
                 }
                 return Ok(());
             }
@@ -56,12 +61,28 @@ impl Reporter {
         self.state.on_outcome(&outcome, now)
     }
 
-    fn send(&mut self, body: Vec<u8>) {
-        let (node, call, (sender, pending)) = (self.node.clone(), self.call, oneshot::channel());
+    fn send(&mut self, body: Vec<u8>, now: u64) {
+        let (node, call) = (self.stream.node.clone(), self.stream.new.call);
+        let (sender, pending) = oneshot::channel();
         self.pending = Some(pending);
+
+        let mut check = None;
+        if now >= self.unchecked_since + ENGINE_CHECK_AFTER {
+            self.unchecked_since = now;
+            check = Some(self.stream.is_replaced());
+        }
+
         spawn(async move {
+            let mut outcome = node.signal(call, body).await;
+            // The call would reject the token of a replaced stream, if the signal reached it.
+            if let (Err(SignalError::NoOwner | SignalError::Mute), Some(check)) = (&outcome, check)
+                && check.await
+            {
+                outcome = Err(SignalError::Refused(SignalRejection::Forbidden));
+            }
+
             // The stream may have ended.
-            let _ = sender.send(node.signal(call, body).await);
+            let _ = sender.send(outcome);
         });
     }
 }

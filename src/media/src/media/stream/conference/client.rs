@@ -61,7 +61,13 @@ pub(super) async fn ask_all(
                 question.clone(),
                 view.name(host).to_string(),
             );
-            replies.spawn_boxed(async move { (name, request(&streams, host, &question).await) });
+            replies.spawn_boxed(async move {
+                // A change of path repeats a request, so the path is found before a prompt is sent.
+                if matches!(*question, HostRequest::Room(RoomRequest::Play(..))) {
+                    request(&streams, host, &HostRequest::Check(Vec::new())).await;
+                }
+                (name, request(&streams, host, &question).await)
+            });
         }
     }
     replies.join_all().await

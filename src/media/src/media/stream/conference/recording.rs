@@ -6,10 +6,12 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use callring_proto::base::ids::CallId;
 use callring_proto::base::sort::DynSort as _;
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 use crate::log;
 use crate::media::pcm::{RATE, from_ulaw};
@@ -24,6 +26,8 @@ const CHUNK: usize = 200 * SAMPLES_PER_MS;
 const QUEUE_MAX: usize = 150;
 /// Another file is started if the audio is this many ms behind the clock, as after a stall.
 const DRIFT_MAX: u64 = 500;
+/// A host that was replaced drops its room within this time.
+const RELEASE_TIME: Duration = Duration::from_secs(10);
 
 fn prefix(app: &str, id: u64) -> String {
     format!("conference-{app}-{id:016x}-")
@@ -65,6 +69,17 @@ fn append(stem: &Path, position: Position, (end, chunk): (u64, Vec<u8>)) -> io::
     Ok(Some((path, at + length)))
 }
 
+/// Returns whether the file has been deleted, which follows the upload of its recording.
+async fn is_uploaded(position: Position) -> bool {
+    let Some((path, _)) = position else {
+        return false;
+    };
+    matches!(
+        spawn_blocking(move || path.try_exists()).await,
+        Ok(Ok(false))
+    )
+}
+
 impl RoomRecorder {
     /// Starts to record the room with this ID. Errors are reported for `call`.
     pub(super) fn start(
@@ -81,8 +96,16 @@ impl RoomRecorder {
                 );
             };
             let stem: Arc<Path> = dir.join(prefix(app.config.settings.name, id)).into();
-            let (mut position, mut has_failed) = (None, false);
+            let (mut position, mut has_failed) = (Position::None, false);
             while let Some(chunk) = chunks.recv().await {
+                // No member would upload or delete a new file, unless the room continues here.
+                if is_uploaded(position.clone()).await {
+                    sleep(RELEASE_TIME).await;
+                    if chunks.is_closed() {
+                        return;
+                    }
+                }
+
                 let (stem, at) = (stem.clone(), position.take());
                 let written = spawn_blocking(move || append(&stem, at, chunk)).await;
                 match written.map_err(io::Error::other).flatten() {
