@@ -126,7 +126,9 @@ async def dispatcher(site, at_once):
     """Kamailio is in the route set of both legs, and distributes requests round-robin. With
     `at_once`, the BYE is sent long before the owner is declared down."""
     alice, bob = await two_phones(site, Baresip)
-    await cluster(site, B2BUA + route(f"sip:bob@{PROXY}"), membership="wan" if at_once else "local")
+    # The cluster's scope needs no target refresh. One that crossed the BYE would get 481.
+    settings = {"membership": "wan", "scope": "cluster"} if at_once else {}
+    await cluster(site, B2BUA + route(f"sip:bob@{PROXY}"), **settings)
     nodes = Path("nodes").absolute()
     nodes.write_text("".join(f"1 sip:{address}:5060\n" for address in site.doors))
     await kamailio("kamailio.cfg", PROXY=PROXY, BOB=f'"{HERE}:{bob.port}"', NODES=f'"{nodes}"')

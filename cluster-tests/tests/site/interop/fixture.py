@@ -21,10 +21,12 @@ def routes_to(*phones):
     return "".join(route(f"sip:{one.user}@{HERE}:{one.port}", one.user) for one in phones)
 
 
-async def cluster(site, tables, count=3, membership="local", sip="", ack="one"):
+async def cluster(site, tables, count=3, membership="local", sip="", ack="one", scope="node"):
     def configuration(site, name, role, address, seeds, virtual):
         ports = dict(udp=5060, tcp=5060, tls=5061, ws=5066).items()
-        listeners = ", ".join(f'{{ listen = "{by}://{address}:{port}" }}' for by, port in ports)
+        listeners = ", ".join(
+            f'{{ listen = "{by}://{address}:{port}", scope = "{scope}" }}' for by, port in ports
+        )
         return f"""
             node = {{ name = "{name}", shards = 1 }}
             sip = {{ certificates = ["sip"], listener = [{listeners}]{sip} }}
