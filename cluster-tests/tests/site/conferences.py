@@ -11,7 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from documented_apps import Deployment
-from hosts import VIRTUAL, run, until, written
+from hosts import VIRTUAL, Node, Site, run, until, written
 from phones import Pjsip
 from streams import PATIENT, SPEECH, Bot, explains, no_streams, place_call
 from studio import LEVELS, ROW, TOP, Browser, Puppet, Softphone, Studio, share, sound
@@ -104,10 +104,10 @@ async def event(app, user, kind):
     return (await until(f"{user} gets {kind}", lambda: events(app, user, kind)))[-1]
 
 
-async def enter(studio, app, hz, law=0, **options):
+async def enter(studio, app, hz, law=0, via=None, **options):
     """Calls through the next node, so that the calls have different owners."""
     site = studio.site
-    site.move_to(site.living()[len(app.events) % len(site.living())])
+    site.move_to(via or site.living()[len(app.events) % len(site.living())])
     app.orders[f"u{hz}"].insert(0, [{"conference": {"name": "sales", **options}}])
     call = await (await studio.phone(hz=hz, law=law)).call(f"sip:u{hz}@{VIRTUAL}")
     call.key = (await event(app, f"u{hz}", "conference_joined"))["call"]
@@ -365,6 +365,70 @@ async def contact_centre(site):
     assert not re.search("Traceback|refused", written("application")), written("application")
 
 
+def block(node: Node, others: list[Node], incoming: str = "drop", outgoing: str = "drop") -> None:
+    """Applies these verdicts to the packets between a node and the others."""
+    members = ", ".join(other.address for other in others)
+    run(f"""ip netns exec {node.name} nft 'add table ip cut
+        add chain ip cut in {{ type filter hook input priority 0; }}
+        add chain ip cut out {{ type filter hook output priority 0; }}
+        add rule ip cut in ip saddr {{ {members} }} {incoming}
+        add rule ip cut out ip daddr {{ {members} }} {outgoing}'""")
+
+
+def unblock(node: Node) -> None:
+    run(f"ip netns exec {node.name} nft delete table ip cut")
+
+
+async def broken_link(site: Site, incoming: str, outgoing: str) -> None:
+    """The link between the host and an owner fails, and that owner then adds a participant."""
+    app, studio = await open_studio(site)
+    agent = await enter(studio, app, AGENT)
+    host = await host_of(site, 1)
+    far = next(node for node in reversed(site.nodes) if node is not host)
+    caller = await enter(studio, app, CALLER, via=far)
+    await all_receive(each_other(agent, caller))
+
+    block(host, [far], incoming, outgoing)
+    expert = await enter(studio, app, EXPERT, via=far)
+    await all_receive(each_other(agent, caller, expert))
+    assert host.metric("app_conference_participants") == 3
+
+    await far.command("conferences", "sales", "mute", caller.key)
+    await receives(agent, EXPERT)
+    assert site.metric("app_conferences") == 1
+
+
+async def cut_off_host(site: Site) -> None:
+    """A node that is cut off hosts a recorded room with a bot, and is retrying a webhook."""
+    (app, studio), bot = await open_studio(site), await Bot(8765, "").start()
+    agent = await enter(studio, app, AGENT, record=True, bot={"url": bot.url})
+    lone = await host_of(site, 1)
+    others = [node for node in site.nodes if node is not lone]
+    caller = await enter(studio, app, CALLER, via=lone)
+    await host_of(site, 2)
+
+    app.is_away = True
+    await caller.press(1)
+    await until("the webhook has failed", lambda: lone.metric("service_errors_total"))
+    block(lone, others)
+    site.move_to(others[0])
+
+    # Without the engine's response, a stream is abandoned only after 60 s.
+    await until("the old host has no stream", lambda: not lone.metric("app_streams"), 40)
+    await all_receive(each_other(agent, caller))
+
+    failures = lone.metric("service_errors_total")
+    least = site.metric("service_errors_total") + 3
+    await until("the webhook is retried", lambda: site.metric("service_errors_total") >= least)
+    assert lone.metric("service_errors_total") == failures, "the old owner has retried it"
+
+    app.is_away = False
+    await app.has(f"u{CALLER}", "1")
+    await asyncio.gather(agent.end(), caller.end())
+    await until("the recording", lambda: app.recordings)
+    await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])
+
+
 async def partition(site):
     """The host loses the other members but not the engines, and later vanishes."""
     app, studio = await open_studio(site)
@@ -372,18 +436,13 @@ async def partition(site):
     expected, host = each_other(*calls), await host_of(site, 3)
     await all_receive(expected)
     others = [one for one in site.nodes if one is not host]
-    nft = " ".join(host.on_host) + " nft"
-    members = ", ".join(one.address for one in others)
-    run(f"""{nft} 'add table ip cut; add chain ip cut in {{ type filter hook input priority 0; }}
-        add chain ip cut out {{ type filter hook output priority 0; }}
-        add rule ip cut in ip saddr {{ {members} }} drop
-        add rule ip cut out ip daddr {{ {members} }} drop'""")
+    block(host, others)
 
     async def is_down():
         return "down" in [one["state"] for one in await others[0].rows("members") or []]
 
     await until("the host is down for the others", is_down)
-    run(f"{nft} delete table ip cut")
+    unblock(host)
     await site.meet()
     healed = time.monotonic()
     await all_receive(expected)
@@ -483,6 +542,10 @@ SCENES = {
     "conference-wrong-pins": wrong_pins,
     "conference-example": contact_centre,
     "conference-partition": partition,
+    "conference-broken-link": partial(broken_link, incoming="drop", outgoing="drop"),
+    "conference-one-way-link": partial(broken_link, incoming="accept", outgoing="drop"),
+    "conference-rejected-link": partial(broken_link, incoming="reject", outgoing="accept"),
+    "conference-cut-off-host": cut_off_host,
     "conference-two-nodes": two_nodes,
     "conference-phones": real_phones,
 }
