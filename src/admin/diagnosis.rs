@@ -11,7 +11,7 @@ use callring_proto::io::DutySummary;
 pub(crate) use self::report::Finding;
 use self::report::Report;
 use super::api::{Member, Peer, State, Verdict};
-use super::fan_out::NodeSummary;
+use super::summaries::NodeSummary;
 use crate::media::{Capacity, EngineReport};
 use crate::remote::AppStats;
 use crate::runtime::{BACK_OFF_PERCENT, DuplicateNodeName, LinkLoss};

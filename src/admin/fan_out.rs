@@ -4,7 +4,7 @@
 //! Queries and replies between members are JSON, so that mixed versions interoperate: an unknown
 //! query gets an error reply and does not break the link.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -15,18 +15,18 @@ use callring_proto::base::ids::{CallId, MemberId, NodeId};
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::cluster::view::MemberState;
 use callring_proto::io::{
-    CallDetail, CallFilter, CallSummary, ControlRequest, ControlResponse, SourcesSummary, Summary,
+    CallDetail, CallFilter, CallSummary, ControlRequest, ControlResponse, SourcesSummary,
     TraceRules, UserFilter, UserSummary,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use super::aggregate::total;
-use super::api::{Flow, Peer, Reloaded};
-use super::convert::peer_row;
+use super::api::{Flow, Reloaded};
 use super::flows::FlowFilter;
 use super::node_api::NodeApi;
 use super::reload::SharedReloadState;
+use super::summaries::{NodeSummary, Summaries};
 use crate::capture::{self, Batch, CaptureSlot, Poll};
 use crate::config_reader::Setting;
 use crate::media::stream::{StreamRow, Streams};
@@ -35,8 +35,8 @@ use crate::node::replies::Replies;
 use crate::node::{Node, coverage};
 use crate::pki::CredentialBundle;
 use crate::pki::issuer::{Keyring, SecretFile};
-use crate::runtime::{LinkLoss, is_unassigned};
-use crate::service_errors::{CallError, FailingService, ServiceErrors};
+use crate::runtime::is_unassigned;
+use crate::service_errors::{CallError, ServiceErrors};
 use crate::store::Health;
 use crate::trace::{Entry, EntryQuery, Failure, TraceFilter, Tracer, now_us};
 use crate::util::locked;
@@ -122,211 +122,6 @@ pub(super) enum MemberReply {
     Yielded(MemberId, Option<u32>),
     Done,
     Error(String),
-}
-
-/// The sum over a node's shards.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct NodeSummary {
-    pub(super) summary: Summary,
-    pub(super) shards_mute: usize,
-    /// Bytes sent to each member over the current link.
-    #[serde(default)]
-    pub(super) sent_bytes: BTreeMap<String, u64>,
-    /// The recent packet loss of its links.
-    #[serde(default)]
-    pub(super) link_losses: Vec<LinkLoss>,
-    /// It runs another build, whose hash of the shared settings differs although they are equal.
-    #[serde(skip)]
-    pub(super) has_equal_settings: bool,
-    /// One of its records has moved to another owner while the members were counting.
-    #[serde(skip)]
-    pub(super) has_yielded: bool,
-    /// The names of the members that are down in its view.
-    #[serde(default)]
-    pub(super) down: Vec<String>,
-    /// The reason why its store is failing, if it is.
-    #[serde(default)]
-    pub(super) store_problem: Option<String>,
-    /// Whether it has a store.
-    #[serde(default)]
-    pub(super) has_store: bool,
-    /// Stored records that are neither restored nor dropped yet.
-    #[serde(default)]
-    pub(super) store_pending: usize,
-    /// The audio streams that it hosts.
-    #[serde(default)]
-    pub(super) streams: usize,
-    /// The reason why it rejected the issuer's keys, if it did.
-    #[serde(default)]
-    pub(super) keys_problem: Option<String>,
-    /// What the key rotation waits for, if it is the issuer and one is in progress.
-    #[serde(default)]
-    pub(super) rotation_waits_for: Option<String>,
-    /// The services whose last attempt failed.
-    #[serde(default)]
-    pub(super) failing_services: Vec<FailingService>,
-    /// What it has failed to reload.
-    #[serde(default)]
-    pub(super) failed_reload: Option<String>,
-    /// The address of each SIP listener, and whether its host has it. Earlier releases omit this.
-    #[serde(default)]
-    pub(super) sip_addresses: Option<Vec<(IpAddr, bool)>>,
-    /// Those of them whose listeners have the cluster's scope.
-    #[serde(default)]
-    pub(super) virtual_ips: Vec<IpAddr>,
-    /// The changed settings that take effect only after its restart.
-    #[serde(default)]
-    pub(super) restart_pending: Vec<String>,
-    /// A keyed hash of its password for each peer.
-    #[serde(default)]
-    pub(super) passwords: BTreeMap<String, u64>,
-    /// The seconds until each SIP certificate expires, by file name.
-    #[serde(default)]
-    pub(super) sip_certificates: Vec<(String, i64)>,
-    /// The same for its own certificate and the CA's, named `node` and `ca`.
-    #[serde(default)]
-    pub(super) cluster_certificates: Vec<(String, i64)>,
-}
-
-impl NodeSummary {
-    /// Returns each of its virtual IPs, and whether its host has it.
-    pub(super) fn virtual_ips(&self) -> BTreeMap<IpAddr, bool> {
-        let addresses = self.sip_addresses.iter().flatten().copied();
-        addresses
-            .filter(|(ip, _)| self.virtual_ips.contains(ip))
-            .collect()
-    }
-}
-
-/// Every member's summary.
-pub(super) struct Summaries(pub(super) Replies<Box<NodeSummary>>);
-
-impl std::ops::Deref for Summaries {
-    type Target = Replies<Box<NodeSummary>>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
-    }
-}
-
-impl Summaries {
-    /// The sum over all members.
-    pub(super) fn total(&self) -> Summary {
-        total(self.by_node.values().map(|node| &node.summary))
-    }
-
-    /// Returns whether the totals count every record, and none twice.
-    pub(super) fn is_complete(&self) -> bool {
-        self.unreachable.is_empty()
-            && self.by_node.values().all(|node| {
-                node.shards_mute == 0 && node.summary.ownerless == 0 && !node.has_yielded
-            })
-    }
-
-    /// Returns the names of the unreachable members that are not down.
-    pub(super) fn unresponsive(&self) -> Vec<String> {
-        let is_live = |name: &&String| {
-            self.view
-                .node(NodeId::of(name))
-                .is_some_and(|member| member.state.is_live())
-        };
-        self.unreachable.iter().filter(is_live).cloned().collect()
-    }
-
-    /// Returns the peers, summed over all members and sorted by name.
-    pub(super) fn peers(&self) -> Vec<Peer> {
-        let mut peers: Vec<Peer> = self.total().peers.into_iter().map(peer_row).collect();
-        peers.dyn_sort_by(|one, other| one.name.cmp(&other.name));
-        peers
-    }
-
-    /// The members that cannot deliver CDRs, by name, and the state of each failing sink.
-    pub(super) fn cdr_problems(&self) -> Vec<(String, String)> {
-        let mut problems = Vec::new();
-        for (node, one) in &self.by_node {
-            let sinks = one.summary.outcomes.cdr_sinks.iter();
-            let texts = sinks.filter_map(crate::cdr::problem);
-            problems.extend(texts.map(|text| (self.view.name(*node).to_string(), text)));
-        }
-        problems
-    }
-
-    /// Returns the links with heavy packet loss, each with the name of its sending member.
-    pub(super) fn lossy_links(&self) -> Vec<(String, LinkLoss)> {
-        let mut links = Vec::new();
-        for (node, one) in &self.by_node {
-            let heavy = one.link_losses.iter().filter(|link| link.is_heavy);
-            links.extend(heavy.map(|link| (self.view.name(*node).to_string(), link.clone())));
-        }
-        links
-    }
-
-    /// Returns the members that are down in another member's view and missing from this node's.
-    /// A node that starts learns only of the live ones.
-    pub(super) fn down_elsewhere(&self) -> Vec<String> {
-        let down = self.by_node.values().flat_map(|one| &one.down);
-        let unknown = down.filter(|name| self.view.node(NodeId::of(name)).is_none());
-        Vec::from_iter(BTreeSet::from_iter(unknown.cloned()))
-    }
-
-    /// Returns the members whose shared settings are known to equal this node's, despite the hash.
-    pub(super) fn with_equal_settings(&self) -> impl Iterator<Item = NodeId> {
-        let all = self.by_node.iter();
-        all.filter_map(|(node, one)| one.has_equal_settings.then_some(*node))
-    }
-
-    /// Returns the number of audio streams that each member hosts.
-    pub(super) fn streams(&self) -> Vec<(String, usize)> {
-        let nodes = self.by_node.iter();
-        nodes
-            .map(|(node, one)| (self.view.name(*node).to_string(), one.streams))
-            .collect()
-    }
-
-    /// Returns each member's name and summary, sorted by name.
-    pub(super) fn named(&self) -> Vec<(String, &NodeSummary)> {
-        let all = self.by_node.iter();
-        let mut all =
-            Vec::from_iter(all.map(|(node, one)| (self.view.name(*node).to_string(), &**one)));
-        all.dyn_sort_by(|one, other| one.0.cmp(&other.0));
-        all
-    }
-
-    /// Returns the names of the members whose hosts have each virtual IP.
-    pub(super) fn virtual_ips(&self) -> BTreeMap<String, Vec<String>> {
-        let mut all = BTreeMap::<_, Vec<_>>::new();
-        for (name, node) in self.named() {
-            for (address, is_held) in node.virtual_ips() {
-                all.entry(address.to_string())
-                    .or_default()
-                    .extend(is_held.then(|| name.clone()));
-            }
-        }
-        all
-    }
-
-    /// The failing services of each member, by name.
-    pub(super) fn failing_services(&self) -> Vec<(String, Vec<FailingService>)> {
-        let all = self.named().into_iter();
-        all.map(|(name, one)| (name, one.failing_services.clone()))
-            .collect()
-    }
-
-    /// The members that report a problem, by name, and their problems.
-    pub(super) fn problems(
-        &self,
-        of: fn(&NodeSummary) -> Option<&String>,
-    ) -> Vec<(String, String)> {
-        let all = self.named().into_iter();
-        all.filter_map(|(name, one)| Some((name, of(one)?.clone())))
-            .collect()
-    }
-
-    /// Returns the members whose users or passwords differ from those with the hash `own`.
-    pub(super) fn with_other_users(&self, own: Option<u64>) -> impl Iterator<Item = NodeId> {
-        let all = self.by_node.iter();
-        all.filter_map(move |(node, one)| (one.summary.users_hash? != own?).then_some(*node))
-    }
 }
 
 /// A closure that returns the content of one enum variant, and `None` for the others.

@@ -25,6 +25,7 @@ mod servers;
 mod service;
 mod sources;
 mod starting;
+mod summaries;
 #[cfg(test)]
 mod tests;
 mod watch;

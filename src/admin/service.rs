@@ -24,11 +24,12 @@ use super::api::{
 };
 use super::convert::{call_row, state_of};
 use super::diagnosis::{Finding, Observations, diagnose, summarize};
-use super::fan_out::{FanOut, MemberQuery, MemberReply, Summaries, content_of};
+use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
 use super::metrics::MetricsSnapshot;
 use super::node_api::NodeApi;
 use super::record_list;
 use super::safe_to_stop::{self, StateAtRisk};
+use super::summaries::Summaries;
 use super::watchers::Watchers;
 use crate::config_reader::Setting;
 use crate::http::server::HttpError;

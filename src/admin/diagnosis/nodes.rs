@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use callring_proto::base::sort::DynSort as _;
 
 use super::{Observations, Report, Verdict, pluralize};
-use crate::admin::fan_out::NodeSummary;
+use crate::admin::summaries::NodeSummary;
 
 const DAY_S: i64 = 24 * 60 * 60;
 /// From when the expiry of a SIP certificate is reported. It degrades the verdict only once it has
