@@ -21,7 +21,7 @@ pub(crate) fn expected(name: &str) -> Expected {
     }
     let holds = [
         "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
-        "G kept", "V kept", "P kept", "U kept",
+        "G kept", "V kept", "P kept", "U kept", "Y kept",
     ];
     if holds.iter().any(|letter| name.starts_with(letter)) {
         Expected::Holds
@@ -122,6 +122,10 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("P -acknowledged", Invariants::ROLLED_BACK, 200_000),
     ("P -own_report", Invariants::ROLLED_BACK.and(Invariants::RESURRECTION), 200_000),
     ("P -queued_request", Invariants::ROLLED_BACK, 200_000),
+    ("Y -unready", Invariants::TWO_OWNERS, 1000),
+    ("Y -drop_held", Invariants::TWO_OWNERS, 1000),
+    ("Y -new_contact", Invariants::TWO_OWNERS, 1000),
+    ("Y -returns", Invariants::UNSERVED, 1000),
     ("U -contact", Invariants::RINGS_AGAIN, 1000),
     ("U -arbitrate", Invariants::RINGS_AGAIN, 1000),
     ("U -expire", Invariants::RINGS_AGAIN, 1000),

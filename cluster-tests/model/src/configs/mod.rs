@@ -54,6 +54,7 @@ pub(crate) fn all() -> Vec<Configuration> {
         submodels::early_adoptions,
         submodels::indirect_paths,
         submodels::first_records,
+        submodels::stepping_aside,
         submodels::stream_hosts,
         submodels::room_hosts,
         submodels::divergences,

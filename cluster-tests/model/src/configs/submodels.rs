@@ -4,8 +4,8 @@ use super::table::{ALL, Method, Table, with};
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, stores,
-    stream_host, witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, step_aside,
+    stores, stream_host, witnesses,
 };
 
 pub(super) fn setups(table: &mut Table) {
@@ -158,6 +158,25 @@ pub(super) fn indirect_paths(table: &mut Table) {
         let wanted = Invariants::TWO_OWNERS.and(Invariants::LOST_OR_FORKED);
         let wanted = wanted.and(Invariants::LATE_ADOPTION.and(Invariants::UNSERVED));
         table.add(name, Method::Witnesses(rules), Rules::kept(), wanted);
+    }
+}
+
+pub(super) fn stepping_aside(table: &mut Table) {
+    let kept = step_aside::Rules {
+        unready: true,
+        drop_held: true,
+        new_contact: true,
+        returns: true,
+    };
+    for (name, rules) in [
+        ("Y kept", kept),
+        ("Y -unready", with!(kept, unready: false)),
+        ("Y -drop_held", with!(kept, drop_held: false)),
+        ("Y -new_contact", with!(kept, new_contact: false)),
+        ("Y -returns", with!(kept, returns: false)),
+    ] {
+        let wanted = Invariants::TWO_OWNERS.and(Invariants::UNSERVED);
+        table.add(name, Method::StepAside(rules), Rules::kept(), wanted);
     }
 }
 

@@ -3,8 +3,8 @@
 use crate::invariant::Invariants;
 use crate::rules::Rules;
 use crate::{
-    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, stores,
-    stream_host, witnesses,
+    divergence, duplicate_invite, early_adoption, first_record, room_host, setup, step_aside,
+    stores, stream_host, witnesses,
 };
 
 /// Copies a set of rules and changes some of its fields.
@@ -34,6 +34,8 @@ pub(crate) enum Method {
     Witnesses(witnesses::Rules),
     /// The model of a first record whose owner is unplugged.
     FirstRecord(first_record::Rules),
+    /// The model of a member that is cut off from the cluster alone.
+    StepAside(step_aside::Rules),
     /// A search of the audio streams of one call.
     StreamHost(stream_host::Rules),
     /// A search of the hosts of one conference room.
