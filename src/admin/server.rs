@@ -148,6 +148,10 @@ async fn readyz(handler: Handler) -> Response {
     if handler.is_draining() {
         return (StatusCode::SERVICE_UNAVAILABLE, "draining\n").into_response();
     }
+    if handler.is_cut_off() {
+        let text = "cut off from most members\n";
+        return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
+    }
     healthz(handler).await
 }
 

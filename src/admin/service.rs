@@ -587,6 +587,11 @@ impl AdminHandler {
         }
     }
 
+    /// Whether this node serves no SIP, because it is cut off from most members.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.fan_out.node_api.node().is_some_and(Node::is_cut_off)
+    }
+
     /// Whether this node is draining.
     pub(crate) fn is_draining(&self) -> bool {
         let view = self.fan_out.node_api.view();

@@ -63,6 +63,8 @@ pub struct AppConfig {
     pub session_expires: Option<u32>,
     /// See [`Apps::flow_wait`].
     pub flow_wait: Duration,
+    /// See [`Apps::wait_for_majority`].
+    pub(crate) needs_majority: bool,
     /// The per-source and per-node quotas.
     pub shares: Quotas,
     /// The credentials that callring presents to peers.
@@ -212,6 +214,7 @@ impl AppConfig {
             .with(relay)
             .session_expires(self.session_expires)
             .flow_wait(self.flow_wait)
+            .wait_for_majority(self.needs_majority)
             .shares(self.shares.clone());
         let checks_callers = !self.routes.peers.is_empty() || !self.routes.open;
         if let Some(users) = &self.users {

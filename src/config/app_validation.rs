@@ -62,6 +62,7 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
         media: media::config::validate(check, &draft.media),
         session_expires: session_expires(check, draft),
         flow_wait: flow_wait(check, draft),
+        needs_majority: check.choice(draft.minority.as_ref(), &keywords::MINORITY, false),
         shares: super::limits::quotas(check, draft),
         logins: peer_credentials::validate_logins(&draft.peers, &mut check.problems),
         refer_hidden: super::peer::refer_hidden(&draft.peers, &mut check.problems),

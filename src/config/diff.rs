@@ -23,7 +23,7 @@ pub(crate) struct ConfigDiff {
 fn is_rule(setting: &Setting) -> bool {
     match (&*setting.table, &*setting.key) {
         ("limits", "calls_per_position" | "connections" | "connections_per_source") => false,
-        ("sip", "session_expires_s" | "flow_wait_s") => true,
+        ("sip", "session_expires_s" | "flow_wait_s") | ("replication", "minority") => true,
         (table, _) => matches!(table, "app" | "peer" | "route" | "limits"),
     }
 }

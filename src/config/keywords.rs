@@ -32,6 +32,13 @@ pub(super) const fn ack(ack: AckPolicy) -> &'static str {
     }
 }
 
+/// The values of `minority`, each with whether the node waits for a majority.
+pub(super) const MINORITY: [(&str, bool); 2] = [(minority(false), false), (minority(true), true)];
+
+pub(super) const fn minority(needs_majority: bool) -> &'static str {
+    if needs_majority { "wait" } else { "serve" }
+}
+
 pub(super) const fn alone(alone: AlonePolicy) -> &'static str {
     match alone {
         AlonePolicy::Serve => "serve",

@@ -75,6 +75,7 @@ pub(crate) struct RawConfig {
     pub(crate) silence_ms: Option<Sourced<u64>>,
     pub(super) store: RawStore,
     pub(crate) alone: Option<Sourced<String>>,
+    pub(crate) minority: Option<Sourced<String>>,
     pub(crate) merged: Option<Sourced<String>>,
     pub(crate) flow_wait_s: Option<Sourced<u64>>,
     pub(crate) session_expires_s: Option<Sourced<u64>>,
@@ -240,6 +241,7 @@ impl RawConfig {
         self.app_data = replication.boolean("app_data");
         self.silence_ms = replication.number("silence_ms");
         self.alone = replication.string("alone");
+        self.minority = replication.string("minority");
         self.store = RawStore::read(&mut replication);
         replication.finish();
     }

@@ -244,6 +244,8 @@ fn replication(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     list.add("when", keywords::when(policy.when), &draft.when);
     list.add("silence_ms", millis(policy.silence), &draft.silence_ms);
     list.add("alone", keywords::alone(policy.alone), &draft.alone);
+    let minority = keywords::minority(config.app.needs_majority);
+    list.add("minority", minority, &draft.minority);
 }
 
 fn app(list: &mut SettingList, draft: &RawConfig, config: &Config) {

@@ -277,7 +277,8 @@ fn node_config(
             .granted()
             .unwrap_or(&config.app.shares)
             .clone();
-        let apps = embedded.apps.shares(quotas);
+        let waits = embedded.apps.needs_majority() || config.app.needs_majority;
+        let apps = embedded.apps.shares(quotas).wait_for_majority(waits);
         node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
         node.tasks = embedded.tasks;
     }

@@ -28,9 +28,10 @@ pub enum Exemption {
     /// An endpoint's response or ACK reached the other side of a partition. The call was
     /// dropped before the sides had merged, or was billed by one side's view of it.
     ReplyReachedOtherSide,
-    /// A request waited at a node that was cut off. It timed out, or was a BYE that was billed
-    /// until its response.
+    /// A request timed out at a node that was cut off.
     NodeReachedNoOwner,
+    /// A BYE arrived at a node without the owner in reach, and was billed until its response.
+    HangUpDelayed,
     /// A node on a side without the majority responded with 503.
     CutOffMemberResponds503,
     /// A node on a side without the majority rejected a call for a registered phone.
@@ -45,7 +46,7 @@ pub enum Exemption {
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -58,12 +59,28 @@ impl Exemption {
         Self::BothSidesServed,
         Self::ReplyReachedOtherSide,
         Self::NodeReachedNoOwner,
+        Self::HangUpDelayed,
         Self::CutOffMemberResponds503,
         Self::RegistrationOutOfReach,
         Self::BotKeptFormerHost,
         Self::ProbeLost,
         Self::SubscriptionNotStored,
     ];
+
+    /// Whether it can apply to one fault among three nodes whose address follows their readiness.
+    #[must_use]
+    pub const fn applies_to_one_fault(self) -> bool {
+        matches!(
+            self,
+            Self::OwnerFailedBeforeAnswer
+                | Self::InfoRepeated
+                | Self::RequestReachedNoNode
+                | Self::FencedRetransmission
+                | Self::RequestOvertaken
+                | Self::HangUpDelayed
+                | Self::ProbeLost
+        )
+    }
 
     /// The words of `docs/guarantees.md` that grant the exemption.
     #[must_use]
@@ -100,7 +117,8 @@ impl Exemption {
             }
             Self::ProbeLost => "Every copy of a probe to a server, or of its response, is lost.",
             Self::SubscriptionNotStored => "or all nodes lose power before it is stored.",
-            Self::NodeReachedNoOwner => "A hang-up is billed until it reaches the owner.",
+            Self::NodeReachedNoOwner => "Its message waits for the heal and can time out",
+            Self::HangUpDelayed => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {
                 "A member that is cut off from most others responds with 503, not 481"
             }

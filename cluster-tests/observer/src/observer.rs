@@ -26,6 +26,9 @@ pub struct Settings {
     pub streams_until_hangup: bool,
     /// Whether the cluster redials a callee that fails, so that the caller must stay connected.
     pub redials: bool,
+    /// Whether only one of three nodes fails at a time, and the address follows their readiness.
+    /// The exemptions for partitions do not apply then.
+    pub is_one_fault: bool,
 }
 
 impl Default for Settings {
@@ -36,6 +39,7 @@ impl Default for Settings {
             relays_info: false,
             streams_until_hangup: false,
             redials: false,
+            is_one_fault: false,
         }
     }
 }

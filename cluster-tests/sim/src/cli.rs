@@ -5,6 +5,8 @@
 //!
 //! - `--combined`: the seed picks a workload, a topology, an addressing and faults. `--workload`,
 //!   `--topology`, `--addressing` and `--fault` fix one of them, and imply `--combined`.
+//! - `--one-fault`: a combined run in which one of three nodes fails, without the exemptions for
+//!   partitions.
 //! - `--joined`: every call has two legs.
 //! - `--talks`: pairs of user agents renegotiate their media.
 //! - `--registered`: user agents register.
@@ -56,7 +58,8 @@ pub struct Args {
 const USAGE: &str = "usage: sim [--seeds N] [--from S] [--seed S] [-v] [--virtual-ip] [--joined | \
                      --talks | --registered | --remote | --sites | --trunk | --stores | --break \
                      RULE | --mutations | --replay FILE]\n       sim --combined [--workload W] \
-                     [--topology T] [--addressing A] [--fault F] [--break RULE | --mutations]";
+                     [--topology T] [--addressing A] [--fault F] [--one-fault] [--break RULE | \
+                     --mutations]";
 /// The maximum number of violations printed per seed.
 const PRINTED_MAX: usize = 3;
 
@@ -99,6 +102,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             }
             "--replay" => args.replay = Some(words.next().ok_or("--replay requires a file")?),
             "--combined" => is_combined = true,
+            "--one-fault" => fixed.is_one_fault = true,
             "--workload" => fixed.workload = dimension(&flag, words.next())?,
             "--topology" => fixed.topology = dimension(&flag, words.next())?,
             "--addressing" => fixed.addressing = dimension(&flag, words.next())?,

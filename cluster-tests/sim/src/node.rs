@@ -152,6 +152,11 @@ impl NodeInstance {
         self.membership.join(&seeds, self.clock.local(at));
     }
 
+    /// Returns whether the node is neither paused nor has stepped aside.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.paused.is_none() && !self.shards.iter().any(Shard::is_cut_off)
+    }
+
     /// Leaves the cluster gracefully.
     pub(crate) fn leave(&mut self, at: Instant) {
         self.membership.leave(self.clock.local(at));

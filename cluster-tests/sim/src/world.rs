@@ -106,7 +106,9 @@ impl World {
         let mut env = Env::new(plan, sabotage, verbose);
         // The endpoint checker knows only the dialogs that callring terminates.
         if (env.plan.combination).is_some_and(|one| one.workload != WorkloadKind::Pbx) {
-            env.observation.begin(workload.observer_settings());
+            let mut settings = workload.observer_settings();
+            settings.is_one_fault = env.plan.is_one_fault;
+            env.observation.begin(settings);
         }
         Self {
             env,

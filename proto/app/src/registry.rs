@@ -156,6 +156,7 @@ pub struct Apps {
     periodic: Vec<Periodic>,
     session_expires: Option<u32>,
     flow_wait: Duration,
+    needs_majority: bool,
     logins: Option<Arc<Logins>>,
     refer_hidden: Option<Arc<SourceFilter>>,
     users: Option<Arc<Users>>,
@@ -181,6 +182,7 @@ impl<A: App> From<A> for Apps {
             periodic: Vec::new(),
             session_expires: None,
             flow_wait: Self::FLOW_WAIT,
+            needs_majority: false,
             logins: None,
             refer_hidden: None,
             users: None,
@@ -242,6 +244,20 @@ impl Apps {
     pub fn flow_wait(mut self, span: Duration) -> Self {
         self.flow_wait = span;
         self
+    }
+
+    /// Sets whether a node that is cut off from most of three or more members serves nothing until
+    /// it has a majority again. By default it continues alone after 10 s.
+    #[must_use]
+    pub fn wait_for_majority(mut self, waits: bool) -> Self {
+        self.needs_majority = waits;
+        self
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn needs_majority(&self) -> bool {
+        self.needs_majority
     }
 
     /// Sets the per-source quotas. Without this call a node uses the default quotas, and a bare

@@ -282,6 +282,9 @@ impl<H> Cluster<H> {
         if !is_stale {
             self.handle_frame(shard, session, frame, now);
         }
+        if is_echo && self.cx.readiness.on_echo(from) && self.cx.readiness.is_aside() {
+            self.cx.complete_round(now);
+        }
         if was_silent {
             self.on_responding_again(shard, now);
         }
@@ -488,6 +491,11 @@ impl<H> Cluster<H> {
                     }
                     self.cx.send_heartbeats(is_empty, now);
                 }
+                ClusterTimer::Readiness => {
+                    if self.cx.check_readiness(now) {
+                        self.drop_held_sip(now);
+                    }
+                }
                 ClusterTimer::HandOver => self.maintenance().hand_over_some(now),
                 ClusterTimer::Adopt => self.maintenance().adopt_some(now),
                 ClusterTimer::Rebalance => self.maintenance().rebalance_some(now),
@@ -584,6 +592,28 @@ impl<H> Cluster<H> {
         let (cx, setup) = (&mut self.cx, &mut self.setup);
         let expired = grace.outlived_reservations();
         SetupHandler { cx, setup }.reopen_reservations(expired, is_early, now);
+    }
+
+    /// Drops the SIP messages that wait for an owner, and the claims that they have caused. Another
+    /// member may serve their retransmissions (rule 39).
+    fn drop_held_sip(&mut self, now: Instant) {
+        let has_queue = |role: &Role<H>| match role {
+            Role::Claiming(_) => true,
+            Role::Owned(owned) => !owned.is_running(),
+            Role::Replica(_) | Role::None => false,
+        };
+        for key in self.records.keys_where(|_, entry| has_queue(&entry.role)) {
+            if let Some(claim) = self.records.claiming(key) {
+                let ballot = claim.replica().record.ballot;
+                self.claimant().abort_claim(key, ballot, now);
+            } else if let Some(owned) = self.records.owned_mut(key) {
+                self.cx.stats.dropped += owned.drop_queued_sip();
+            }
+        }
+
+        // This moves the messages of those claims to the lookups.
+        self.run_pending(now);
+        self.cx.stats.dropped += self.lookups.drop_sip();
     }
 
     fn on_silent(&mut self, shard: MemberShard, now: Instant) {

@@ -122,6 +122,13 @@ impl MessageQueue {
         self.0.retain(|routed| keep(&routed.message));
     }
 
+    /// Drops the SIP messages, and returns their number.
+    pub(super) fn drop_sip(&mut self) -> u64 {
+        let before = self.0.len();
+        self.retain(|message| !matches!(message, RelayPayload::Sip { .. }));
+        (before - self.0.len()) as u64
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &RoutedMessage> {
         self.0.iter()
     }

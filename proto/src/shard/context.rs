@@ -70,6 +70,7 @@ impl ShardContext {
         let place = (config.view, config.shard);
         let mut cluster = Cluster::new(place, policy.clone(), kinds, rng::fork(&mut rng));
         cluster.report_superseded(config.apps.any_lingers());
+        cluster.require_majority(config.apps.needs_majority());
         let mut dns = DnsLookups::new(rng::fork(&mut rng), &config.listeners);
         let peers = config.apps.peers();
         let mut transport = TransportLayer::new(node.me().node, config.listeners, peers);

@@ -150,7 +150,7 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
         at: at.max(call.ended().unwrap_or_default()),
         text,
         exemption: is_delayed
-            .then_some(Exemption::NodeReachedNoOwner)
+            .then_some(Exemption::HangUpDelayed)
             .or(crossed)
             .or_else(|| judge.misrouted(call, call.began, at)),
     };

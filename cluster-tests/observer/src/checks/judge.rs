@@ -74,7 +74,8 @@ impl<'a> Judge<'a> {
                 let setup_end = call.answered().map_or(at, |answered| answered.min(at));
                 let exemption = self.power_cut(call.began, setup_end);
                 exemption.filter(|_| check != Check::RegistrationLost)
-            });
+            })
+            .filter(|exemption| !self.settings.is_one_fault || exemption.applies_to_one_fault());
         if self.counted.contains(&(check, exemption)) {
             return;
         }

@@ -28,7 +28,7 @@ use crate::invariants::checker::Checker;
 use crate::invariants::reference::remote_tag;
 use crate::log::{eprintln_line, first_line};
 use crate::net::Net;
-use crate::node::{Inbound, name, sealer, udp_input};
+use crate::node::{Inbound, NodeInstance, name, sealer, udp_input};
 use crate::plan::{CrashTrigger, Fault, FaultBudget, Plan};
 use crate::queue::EventQueue;
 use crate::random::{choose, random_us, seeded};
@@ -194,10 +194,7 @@ impl Env {
     /// Returns the members that pass a health check, because `/readyz` would return 200.
     pub(crate) fn ready_nodes(&self) -> Vec<usize> {
         let is_ready = |node: &usize| {
-            let is_running = self
-                .nodes
-                .get(*node)
-                .is_some_and(|one| one.paused.is_none());
+            let is_running = self.nodes.get(*node).is_some_and(NodeInstance::is_serving);
             let is_reached = self.reaches_endpoints(*node) && !self.plan.is_edge(*node);
             let metadata = &self.nodes.all[*node].metadata;
             is_running && is_reached && !metadata.draining && !metadata.night.waits()

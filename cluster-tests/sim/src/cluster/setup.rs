@@ -63,7 +63,9 @@ impl NodeSetup {
             _ => "",
         };
         let is_joining = plan.stores.is_some() || env.nodes.live().next().is_some();
-        let apps = apps.shares(Quotas::default());
+        let apps = apps
+            .shares(Quotas::default())
+            .wait_for_majority(plan.needs_majority);
         Self {
             identity: identity(node, Incarnation { number, boot }),
             clock: Clock::new(env.now, first, NOMINAL_PPM - plan.skew_ppm + skew),

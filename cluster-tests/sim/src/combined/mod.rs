@@ -28,6 +28,14 @@ const BY_REMAINDER: [(u64, WorkloadKind); 3] = [
     (11, WorkloadKind::Twiml),
 ];
 
+/// The ways in which one of three nodes fails. A partition cuts it off from the cluster alone.
+const ONE_FAULT: [FaultKind; 4] = [
+    FaultKind::Kill,
+    FaultKind::Pause,
+    FaultKind::Unplug,
+    FaultKind::Partition,
+];
+
 /// One dimension of a [`Combination`].
 pub trait Dimension: Copy + PartialEq + 'static {
     /// Each value, with its name on the command line and its relative frequency.
@@ -194,6 +202,8 @@ pub struct Selection {
     pub addressing: Option<Addressing>,
     /// The kind of fault.
     pub fault: Option<FaultKind>,
+    /// Whether one of three nodes fails, and no exemption for partitions applies.
+    pub is_one_fault: bool,
 }
 
 impl Selection {
@@ -203,11 +213,28 @@ impl Selection {
             && (self.fault != Some(FaultKind::Bridged) || topology != Topology::Two)
     }
 
+    /// Fixes the dimensions that a run with one fault among three nodes implies.
+    fn with_one_fault(self, rng: &mut Rng) -> Self {
+        let fault = ONE_FAULT[rng.random_range(0..ONE_FAULT.len())];
+        Self {
+            topology: Some(Topology::Three),
+            addressing: self.addressing.or(Some(Addressing::VirtualIp)),
+            fault: self.fault.or(Some(fault)),
+            ..self
+        }
+    }
+
     /// Checks that the fixed dimensions can be combined.
     ///
     /// # Errors
     /// If the topology lacks the edge or the third member that another dimension needs.
     pub fn check(self) -> Result<(), &'static str> {
+        let is_shared =
+            |addressing| matches!(addressing, Addressing::VirtualIp | Addressing::Anycast);
+        if self.is_one_fault && (self.topology.is_some() || !self.addressing.is_none_or(is_shared))
+        {
+            return Err("--one-fault has three nodes, with a virtual IP or anycast");
+        }
         match self.topology.is_none_or(|topology| self.fits(topology)) {
             true => Ok(()),
             false => Err("edge addressing needs sites-edge, and a bridge needs three nodes"),
@@ -268,6 +295,23 @@ impl Combination {
 /// Derives the plan from `seed`. The nodes have the product's default settings, except that some
 /// runs detect failures faster.
 pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
+    if !fixed.is_one_fault {
+        return draw_plan(seed, fixed);
+    }
+
+    let rng = &mut seeded(seed, 69, 69);
+    let mut plan = draw_plan(seed, fixed.with_one_fault(rng));
+    plan.is_one_fault = true;
+    plan.is_address_restless = false;
+    // Anycast leads to every node that is ready, so one that is cut off must not return.
+    plan.needs_majority = rng.random_ratio(1, 4) || plan.addressing == Addressing::Anycast;
+    if rng.random() {
+        plan.delay_us = rng.random_range(2_000..=150_000);
+    }
+    plan
+}
+
+fn draw_plan(seed: u64, fixed: Selection) -> Plan {
     let rng = &mut seeded(seed, 68, 68);
     let mut combination = Combination::draw(fixed, rng);
     let selected = BY_REMAINDER

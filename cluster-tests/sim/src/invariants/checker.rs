@@ -24,6 +24,8 @@ pub(crate) struct Checker {
     split_from: Option<Instant>,
     /// Whether the run has more faults at once than `ack` tolerates.
     exceeds_ack: bool,
+    /// Whether the exemptions for partitions do not apply.
+    is_one_fault: bool,
     /// Whether stores are damaged too, so that all nodes can forget an epoch and its CSeq numbers.
     loses_epochs: bool,
     /// When nodes lose power, if more do so at once than `ack` tolerates.
@@ -61,6 +63,7 @@ impl Checker {
         Self {
             split_from: first_fault.filter(|_| plan.budget == FaultBudget::Split),
             exceeds_ack: plan.exceeds_ack(),
+            is_one_fault: plan.is_one_fault,
             loses_epochs: plan.exceeds_ack()
                 && (plan.faults.iter()).any(|(_, fault)| matches!(fault, Fault::Store { .. })),
             power_cuts: (plan.faults.iter())
@@ -96,7 +99,7 @@ impl Checker {
         exemption: Option<Exemption>,
         (at, invariant, what): (Instant, Invariant, String),
     ) {
-        match exemption {
+        match exemption.filter(|exemption| !self.is_one_fault || exemption.applies_to_one_fault()) {
             Some(exemption) => *self.exemptions.entry(exemption).or_default() += 1,
             None => self.report(at, invariant, what),
         }

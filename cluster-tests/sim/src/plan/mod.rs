@@ -367,6 +367,10 @@ pub struct Plan {
     pub duplication: u32,
     /// Mean one-way delay between members, microseconds.
     pub delay_us: u64,
+    /// Whether the exemptions for partitions do not apply.
+    pub is_one_fault: bool,
+    /// Whether the nodes have `minority = "wait"`.
+    pub needs_majority: bool,
     /// Frames between members that need a retransmission, per mille.
     pub frame_loss: u32,
     /// Unordered frames that arrive twice, per mille.
@@ -422,6 +426,8 @@ impl Plan {
             loss: 0,
             duplication: 0,
             delay_us: 200,
+            is_one_fault: false,
+            needs_majority: false,
             frame_loss: 0,
             frame_duplication: 0,
             old_wire: 0,

@@ -105,6 +105,29 @@ impl<H> Cluster<H> {
         shards.any(|shard| self.cx.detector.is_overdue(shard, T1 / 2, now))
     }
 
+    /// Sets whether this member, once it has stepped aside, waits for the majority (rule 39).
+    pub fn require_majority(&mut self, is_required: bool) {
+        self.cx.readiness.needs_majority = is_required;
+    }
+
+    /// Returns whether this member is cut off, and leaves the endpoints to the others.
+    #[must_use]
+    pub fn is_aside(&self) -> bool {
+        self.cx.readiness.is_aside()
+    }
+
+    /// Returns whether it has been so for long enough that endpoints would reconnect elsewhere.
+    #[must_use]
+    pub fn closes_connections(&self) -> bool {
+        self.cx.readiness.closes_connections()
+    }
+
+    /// Returns whether it has stepped aside, and serves again without the majority.
+    #[must_use]
+    pub fn has_returned_alone(&self) -> bool {
+        self.cx.readiness.has_returned()
+    }
+
     /// Returns since when [`Cluster::may_be_split`] has been true.
     #[must_use]
     pub fn split_since(&self) -> Option<Instant> {

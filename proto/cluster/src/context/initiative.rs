@@ -28,6 +28,8 @@ const JOIN_TIME: Duration = Duration::from_secs(5);
 /// A virtual IP leaves a failed node within this time. One that arrives later may only show that
 /// this node's own network is back.
 const ADDRESS_FAILOVER: Duration = Duration::from_secs(5);
+/// A virtual IP that no other node has taken is back this soon after its node is ready again.
+const ADDRESS_RETURN: Duration = Duration::from_secs(8);
 /// After a longer time without the majority, others may have adopted this member's calls.
 const ADOPTION_AFTER: Duration = Duration::from_millis(800);
 /// A message that arrives this soon after the loss of the majority may have entered the cluster
@@ -56,6 +58,17 @@ struct Minority {
     /// From when contact with endpoints counts.
     contact_from: Option<Instant>,
     has_contact: bool,
+    /// The wait before the next contact counts, if this member has stepped aside (rule 39).
+    probation: Option<Probation>,
+}
+
+/// What a member that has stepped aside knows about its network.
+#[derive(Clone, Copy, Debug)]
+enum Probation {
+    /// Endpoints reached it, so the next contact counts at once.
+    Waived,
+    /// It has returned at this time, and may have lacked contact only for lack of its address.
+    ShortSince(Instant),
 }
 
 /// What this member knows about its own connectivity.
@@ -75,6 +88,8 @@ pub(crate) struct Initiative {
     first_contact_at: Option<Instant>,
     /// The shard polls for probes. Without them, the lack of contact proves nothing.
     can_probe: bool,
+    /// This member has stepped aside, so contact does not count.
+    is_aside: bool,
 }
 
 impl Initiative {
@@ -101,6 +116,7 @@ impl Initiative {
                 has_warned: false,
                 contact_from: None,
                 has_contact: false,
+                probation: None,
             });
             minority.total = total;
             if std::mem::replace(&mut minority.responding, responding) != responding {
@@ -115,6 +131,26 @@ impl Initiative {
                 self.resumes_at = Some(now + RECONNECT_TIME);
                 self.replugged_at = Some(now).filter(|_| !past.has_contact && past.responding <= 1);
             }
+        }
+    }
+
+    /// Stops counting contact, and probes while the shared address may still lead here.
+    pub(super) fn step_aside(&mut self) {
+        self.is_aside = true;
+        self.check_contact();
+    }
+
+    /// Counts contact again. Earlier contact shows only that the network works, because the
+    /// endpoints may have moved to other members since.
+    pub(super) fn end_step_aside(&mut self, now: Instant) {
+        self.is_aside = false;
+        if let Some(minority) = &mut self.minority {
+            minority.probation = Some(match minority.has_contact {
+                true => Probation::Waived,
+                false => Probation::ShortSince(now),
+            });
+            (minority.has_contact, minority.contact_from) = (false, None);
+            (minority.probes, minority.wants_probe) = (None, true);
         }
     }
 
@@ -170,7 +206,7 @@ impl Initiative {
     pub(crate) fn check_contact(&mut self) -> bool {
         self.minority.as_mut().is_some_and(|minority| {
             minority.wants_probe = minority.contact_from.is_none();
-            minority.has_contact
+            minority.has_contact && !self.is_aside
         })
     }
 
@@ -181,7 +217,7 @@ impl Initiative {
             .minority
             .as_ref()
             .is_some_and(|one| one.responding <= 1);
-        (is_alone || is_undecided) && self.can_probe && !self.check_contact()
+        (is_alone || is_undecided || self.is_aside) && self.can_probe && !self.check_contact()
     }
 
     /// Returns whether fewer than half of the members respond, and they may have lost the endpoints
@@ -215,12 +251,15 @@ impl Initiative {
             true => PROBE_TIMEOUT,
             false => PROBE_TIMEOUT_AFTER_START,
         };
-        minority.has_contact = now.since(first_probe) <= timeout && !has_just_returned;
-        minority.contact_from = Some(match minority.total {
-            _ if minority.has_contact => now,
-            ..=2 => now + PROBATION,
-            _ => now + PROBATION_AMONG_MANY,
-        });
+        let probation = match minority.probation {
+            Some(Probation::Waived) => Duration::ZERO,
+            Some(Probation::ShortSince(at)) if now.since(at) < ADDRESS_RETURN => PROBATION,
+            None if now.since(first_probe) <= timeout && !has_just_returned => Duration::ZERO,
+            _ if minority.total <= 2 || self.is_aside => PROBATION,
+            _ => PROBATION_AMONG_MANY,
+        };
+        minority.has_contact = probation.is_zero();
+        minority.contact_from = Some(now + probation);
         minority.wants_probe = false;
         tracing::debug!(counts_now = minority.has_contact, "an endpoint is in reach");
         minority.has_contact

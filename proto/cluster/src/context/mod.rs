@@ -15,6 +15,7 @@ mod initiative;
 mod links;
 mod majority;
 mod outages;
+mod readiness;
 mod release;
 pub(crate) mod replication_stream;
 pub(crate) mod stall;
@@ -37,6 +38,7 @@ use self::indirect_paths::IndirectPaths;
 use self::initiative::Initiative;
 use self::links::LinkHandler;
 use self::majority::Majority;
+use self::readiness::Readiness;
 pub(crate) use self::release::{ENDED, ReleaseMark};
 use self::streams::Streams;
 use self::takeover_log::TakeoverLog;
@@ -86,6 +88,7 @@ pub(crate) struct ClusterContext<H> {
     pub(crate) topology: Topology,
     pub(crate) majority: Majority,
     pub(crate) initiative: Initiative,
+    pub(crate) readiness: Readiness,
     pub(crate) detector: FailureDetector,
     pub(crate) paths: IndirectPaths,
     pub(crate) streams: Streams,
@@ -135,6 +138,7 @@ impl<H> ClusterContext<H> {
             majority: Majority::default(),
             paths: IndirectPaths::default(),
             initiative: Initiative::default(),
+            readiness: Readiness::default(),
             streams: Streams::default(),
             writes: DurableWrites::default(),
             waiters: Waiters::default(),
@@ -241,6 +245,7 @@ impl<H> ClusterContext<H> {
             self.links().up(MemberShard { member, shard }, session, now);
         }
         self.timers.arm(now, ClusterTimer::Pings);
+        self.timers.arm(now, ClusterTimer::Readiness);
     }
 
     /// Drops the state about a member that is gone. If its verdict is revocable, it keeps its

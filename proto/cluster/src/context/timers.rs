@@ -17,6 +17,8 @@ pub(crate) enum ClusterTimer {
     Sweep,
     /// Send heartbeat pings.
     Pings,
+    /// Check whether enough members respond for this one to serve endpoints.
+    Readiness,
     /// Continue to hand calls over.
     HandOver,
     /// Continue to adopt orphans.

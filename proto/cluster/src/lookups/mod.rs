@@ -80,6 +80,12 @@ impl Lookups {
         }
     }
 
+    /// Drops all queued SIP messages, and returns their number.
+    pub(super) fn drop_sip(&mut self) -> u64 {
+        let lookups = self.open.values_mut();
+        lookups.map(|lookup| lookup.queue.drop_sip()).sum()
+    }
+
     fn has_messages(&self, key: CallId) -> bool {
         self.open.get(&key).is_some_and(|one| !one.is_idle())
     }

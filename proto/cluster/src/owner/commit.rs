@@ -193,8 +193,9 @@ impl<H> OwnedCall<H> {
     /// reaches neither members nor endpoints would only pile up steps that nobody sees (rule 36).
     fn may_commit(&mut self, cx: &mut ClusterContext<H>, alone: bool, now: Instant) -> bool {
         let key = self.record.key;
+        let is_unsure = alone || cx.readiness.is_aside();
         // After the heal, a new replica may acknowledge before the next owner has fenced this one.
-        self.was_unplugged = (alone && !key.is_name() && cx.seems_unplugged(now))
+        self.was_unplugged = (is_unsure && !key.is_name() && cx.seems_unplugged(now))
             || (self.was_unplugged && !cx.is_connected(key, now));
         if self.was_unplugged {
             cx.retry_initiative(key, now);

@@ -351,6 +351,11 @@ impl<H> OwnedCall<H> {
         self.settle_holders(cx, now);
     }
 
+    /// Drops the SIP messages that wait for the activation, and returns their number.
+    pub(super) fn drop_queued_sip(&mut self) -> u64 {
+        self.transient.queue.drop_sip()
+    }
+
     /// Queues a message during activation. Returns `false` if the queue is full.
     pub(super) fn enqueue(&mut self, routed: RoutedMessage) -> bool {
         self.transient.queue.push(routed)

@@ -113,6 +113,15 @@ impl Identifiers {
         Locator { call, hint }
     }
 
+    /// Opens the locator in the To tag of a received request, or in the branch of a response.
+    pub(crate) fn locator_of(&self, message: &Message) -> Option<Locator> {
+        let call_id = message.call_id().as_bytes();
+        match message.is_request() {
+            true => self.sealer.open_tag(call_id, message.to_tag()?),
+            false => self.sealer.open_branch(call_id, message.branch()?),
+        }
+    }
+
     /// Returns a local tag for the leg with this Call-ID.
     pub(crate) fn seal_tag(&mut self, call: CallId, call_id: &str) -> Box<str> {
         let locator = self.locator(call);

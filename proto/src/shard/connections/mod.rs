@@ -492,6 +492,19 @@ impl ConnectionTable {
         }
     }
 
+    /// Returns the requests without a response, which the caller must reject. A BYE or CANCEL stays,
+    /// because endpoints do not repeat them and a second execution does no harm.
+    pub(crate) fn unanswered(&self) -> Vec<(Flow, Message)> {
+        let request = |transaction: &StreamTransaction| {
+            let request = Message::parse(transaction.received.clone()).ok()?;
+            let is_kept = matches!(request.method(), Method::Bye | Method::Cancel);
+            (!is_kept).then(|| (transaction.flow.clone(), request))
+        };
+        let all = self.transactions.values();
+        let unanswered = all.filter(|transaction| transaction.is_unanswered());
+        unanswered.filter_map(request).collect()
+    }
+
     /// Starts or stops closing inbound connections.
     pub(crate) fn set_draining(&mut self, draining: bool, now: Instant) {
         if draining == self.drain.is_active() {

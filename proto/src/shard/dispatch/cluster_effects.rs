@@ -451,14 +451,7 @@ impl Shard {
 
     /// Returns the owner hint in the message's locator.
     fn owner_hint(&self, message: &Message) -> Option<u16> {
-        let (sealer, call_id) = (&self.cx.ids.sealer, message.call_id().as_bytes());
-        let locator = match message.is_request() {
-            true => message
-                .to_tag()
-                .and_then(|tag| sealer.open_tag(call_id, tag)),
-            false => (message.branch()).and_then(|branch| sealer.open_branch(call_id, branch)),
-        };
-        locator.map(|one| one.hint)
+        Some(self.cx.ids.locator_of(message)?.hint)
     }
 
     /// Handles a SIP message for an unknown call. If this member is cut off from the majority, the

@@ -175,6 +175,20 @@ impl Shard {
         self.register_queue.next_deadline().is_some()
     }
 
+    /// Returns whether this member is cut off from most others, and serves no SIP. Health checks
+    /// should then send the endpoints to another node.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.cx.cluster.is_aside()
+    }
+
+    /// Returns whether it has been cut off for so long that all SIP connections must be closed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn closes_connections(&self) -> bool {
+        self.cx.cluster.closes_connections()
+    }
+
     // ---- reload ----
 
     /// Replaces the keys that seal and open locators. The position secret must not change.
@@ -213,6 +227,7 @@ impl Shard {
         self.calls.set_node_counts(node_counts);
         self.cx.peers.renew(apps.peers(), now);
         self.on_peers_changed(now);
+        self.cx.cluster.require_majority(apps.needs_majority());
         self.cx.apps = apps;
         self.cdrs.reload(&mut self.cx, now);
         self.cx.transport.update_single_peers(&self.cx.peers);
@@ -314,6 +329,7 @@ impl Shard {
             calls: &self.calls,
             logins: &self.connections.logins,
             discarded: &self.discarded,
+            is_redelivery: false,
         }
     }
 
@@ -422,7 +438,11 @@ impl Shard {
         self.cdrs.on_timeout(&mut self.cx, now);
         self.cx.cluster.on_timeout(now);
         self.cx.dns.on_timeout(now);
-        self.duties.on_timeout(&mut self.cx, now);
+        if self.closes_connections() {
+            self.reject_open_requests();
+        } else if !self.is_cut_off() {
+            self.duties.on_timeout(&mut self.cx, now);
+        }
         self.connections.close_reassigned(&mut self.cx, now);
         if self.peer_resolver.on_timeout(&mut self.cx, now) {
             self.apply_peer_addresses(now);
@@ -540,7 +560,7 @@ impl Shard {
             self.orphans.next_deadline(),
             self.probes.next_deadline(),
             self.discarded.next_deadline(),
-            self.duties.next_deadline(),
+            self.duties.next_deadline().filter(|_| !self.is_cut_off()),
             self.peer_resolver.next_deadline(),
             self.cx.peers.next_deadline(),
             self.scans.next_deadline(),
@@ -572,7 +592,7 @@ impl Shard {
         if why == FlowEnd::Moved {
             self.cx.sender().request_reset(flow, None);
         }
-        if flow.is_ours() && why != FlowEnd::Ours {
+        if flow.is_ours() && (why != FlowEnd::Ours || self.is_cut_off()) {
             self.duties.trunks.on_lost(flow, now);
             // Another shard may have registered over it. Forwarded notifications stop there.
             if self.cx.node.holds_connection(flow) {
@@ -593,11 +613,21 @@ impl Shard {
         }
     }
 
+    /// Rejects the requests that wait on connections, so that their senders try another node and
+    /// this one does not serve them later (PROTOCOL.md rule 39).
+    fn reject_open_requests(&mut self) {
+        for (flow, request) in self.connections.unanswered() {
+            self.cx.sender().respond(&request, &flow, 503);
+        }
+    }
+
     /// Feeds buffered SIP messages in again, as if they had just arrived.
     fn redeliver(&mut self, messages: Vec<Redelivery>, now: Instant) {
         for (flow, bytes) in messages {
             let parsed = Message::parse(bytes.clone());
-            let route = self.ingress().on_sip(flow, (bytes, parsed), now);
+            let mut ingress = self.ingress();
+            ingress.is_redelivery = true;
+            let route = ingress.on_sip(flow, (bytes, parsed), now);
             self.dispatch(route, now);
         }
     }
@@ -608,6 +638,11 @@ impl Shard {
         let shard = self.cx.node.connection_shard(&flow)?;
         if shard != self.cx.node.shard {
             return Some(forward(shard, Input::Leaving { flow, bytes }));
+        }
+        if self.closes_connections() && !bytes.starts_with(b"SIP/2.0 ") {
+            // The request would open a connection again.
+            self.cx.stats.rejected.count("cut_off");
+            return None;
         }
         if bytes.is_empty() && !flow.is_ours() {
             let left = self.connections.close_if_abandoned(&flow)?;

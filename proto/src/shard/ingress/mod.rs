@@ -3,6 +3,7 @@
 //! The sealed locator decides, never a host name (SIP.md S1.4). Foreign messages are rejected at
 //! constant cost. Ingress runs no call; it returns such messages to the dispatcher.
 
+mod cut_off;
 mod forwarded_response;
 mod out_of_dialog;
 mod proxy;
@@ -73,6 +74,8 @@ pub(crate) struct IngressHandler<'a> {
     pub(crate) calls: &'a CallTable,
     pub(crate) logins: &'a ConnectionLogins,
     pub(crate) discarded: &'a DiscardedRecords,
+    /// The message arrived earlier, and this shard has buffered it.
+    pub(crate) is_redelivery: bool,
 }
 
 impl IngressHandler<'_> {
@@ -114,6 +117,9 @@ impl IngressHandler<'_> {
         self.cx.stats.sip_in.count(label(&bytes));
         if self.startup.is_active(self.cx, now) {
             self.cx.stats.rejected.count("joining");
+            return None;
+        }
+        if self.cx.cluster.is_aside() && self.refuse_while_aside(&message, &flow, now) {
             return None;
         }
         if self.reject_large_sdp(&message, &flow) {
@@ -289,8 +295,9 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         let key = locator.call;
-        if !is_internal(&flow) {
-            self.cx.cluster.on_endpoint_contact(now);
+        match key.nonce {
+            0 => self.note_probe_response(&flow, now),
+            _ => self.note_contact(&flow, now),
         }
         if let Some(shard) = self.cx.node.other_shard(key.position) {
             self.cx.forward_sip(shard, flow, bytes, false);

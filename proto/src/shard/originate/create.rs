@@ -75,9 +75,10 @@ pub(super) fn check_capacity(cx: &ShardContext) -> Result<(), OriginateError> {
     Ok(())
 }
 
-/// Checks that the call would have a replica, if the policy requires one.
+/// Checks that the call would have a replica, if the policy requires one or this member is cut off.
 pub(super) fn check_replica(cx: &ShardContext, key: CallId) -> Result<(), OriginateError> {
-    if cx.policy.alone == AlonePolicy::Refuse && cx.cluster.is_alone(key) {
+    let is_refused = cx.policy.alone == AlonePolicy::Refuse && cx.cluster.is_alone(key);
+    if is_refused || cx.cluster.is_aside() {
         return Err(OriginateError::Alone);
     }
     Ok(())

@@ -67,6 +67,12 @@ impl TransportLayer {
         self.own_addresses = OwnAddresses::new(&self.listeners, view);
     }
 
+    /// Returns whether some listener's address outlives this node.
+    pub(crate) fn has_shared_address(&self) -> bool {
+        let mut listeners = self.listeners.iter();
+        listeners.any(|listener| listener.scope == Scope::Cluster)
+    }
+
     /// Returns the listener that a flow of this node refers to.
     pub(crate) fn listener(&self, index: u16) -> Option<&Listener> {
         let index = usize::from(index).checked_rem(self.listeners.len())?;

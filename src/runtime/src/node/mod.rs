@@ -283,6 +283,14 @@ impl Node {
         fabric.map_or_else(Vec::new, |fabric| fabric.link_losses())
     }
 
+    /// Whether this node serves no SIP, because it is cut off from most members. A health check
+    /// should then fail.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        let counters = &self.runtime.counters;
+        counters.cut_offs_begun.get() > counters.cut_offs_ended.get()
+    }
+
     /// Statistics on the shards' datagrams and queues.
     #[must_use]
     pub fn node_stats(&self) -> NodeStats {

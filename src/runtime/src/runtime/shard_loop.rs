@@ -35,6 +35,7 @@ use super::task_lease::TaskLeases;
 use super::task_runner::TaskRunner;
 use super::trace_tap::TraceTap;
 use super::udp::SipSocket;
+use crate::log;
 use crate::store::{StoreInput, StoreLink};
 use crate::util::Clock;
 use crate::util::memory_limit::MemoryMonitor;
@@ -305,6 +306,7 @@ pub(super) struct ShardLoop<M> {
     load: u32,
     outcomes: (u64, u64),
     refreshing_targets: bool,
+    is_cut_off: bool,
     stopping: bool,
     overload: overload::OverloadDetector,
 }
@@ -355,6 +357,7 @@ impl<M: ShardMachine> ShardLoop<M> {
             load: 0,
             outcomes: (0, 0),
             refreshing_targets: false,
+            is_cut_off: false,
             stopping: false,
             overload: overload::OverloadDetector::default(),
         })
@@ -451,6 +454,37 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.take_datagrams(more, now);
         self.drain(self.clock.now());
         self.update_counters();
+        self.update_readiness();
+    }
+
+    /// Publishes whether the shard is cut off from most members, and closes its connections if that
+    /// lasts (PROTOCOL.md rule 39).
+    fn update_readiness(&mut self) {
+        let Some(shard) = self.machine.shard() else {
+            return;
+        };
+        if shard.closes_connections() {
+            for (_, writer) in self.streams.drain() {
+                writer.close(false);
+            }
+        }
+        if shard.is_cut_off() == self.is_cut_off {
+            return;
+        }
+
+        self.is_cut_off = shard.is_cut_off();
+        match self.is_cut_off {
+            true => self.counters.cut_offs_begun.one(),
+            false => self.counters.cut_offs_ended.one(),
+        }
+        match (self.shard, self.is_cut_off) {
+            (0, true) => log::warn!(
+                "most members do not respond; this node is not ready and serves no SIP, so that \
+                 endpoints move to the others"
+            ),
+            (0, false) => log::info!("this node is ready and serves SIP again"),
+            _ => {}
+        }
     }
 
     /// Updates the node's counters from the shard's.

@@ -1,0 +1,148 @@
+//! Decides when a member that is cut off steps aside, so that endpoints move to the others
+//! (PROTOCOL.md rule 39).
+//!
+//! It counts rounds in which enough members must echo a stamp. The failure detector is not enough:
+//! its timeouts grow with the latency, and it does not watch the links of a shard without calls.
+
+use super::{ClusterContext, ClusterTimer, MemberShard};
+use crate::sabotage::Revert;
+use callring_base::ids::MemberId;
+use callring_base::time::{Duration, Instant};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A round is overdue at this check, a second after its first pings. Checks are counted instead of
+/// time, so that a stall of this member counts only once.
+const OVERDUE_CHECKS: u32 = 5;
+/// Connections are closed from this check, 3 s later. Endpoints that reconnected before their
+/// address had moved would return here.
+const DISCONNECT_CHECKS: u32 = OVERDUE_CHECKS + 12;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Serving,
+    Aside,
+    /// The member has stepped aside, and serves again without the majority.
+    Returned,
+}
+
+/// Whether a shard serves endpoints, and the round that decides it.
+#[derive(Debug, Default)]
+pub(crate) struct Readiness {
+    /// The setting `minority = "wait"`.
+    pub(crate) needs_majority: bool,
+    phase: Phase,
+    /// The members whose echoes have arrived in this round.
+    echoed: Vec<MemberId>,
+    /// The number of checks at which this round was incomplete.
+    checks: u32,
+}
+
+impl Readiness {
+    pub(crate) fn is_aside(&self) -> bool {
+        self.phase == Phase::Aside
+    }
+
+    pub(crate) fn has_returned(&self) -> bool {
+        self.phase == Phase::Returned
+    }
+
+    pub(crate) fn closes_connections(&self) -> bool {
+        self.is_aside() && self.checks >= DISCONNECT_CHECKS
+    }
+
+    /// Notes an echo. Returns whether it is the first of that member in this round.
+    pub(crate) fn on_echo(&mut self, member: MemberId) -> bool {
+        let is_first = !self.echoed.contains(&member);
+        if is_first {
+            self.echoed.push(member);
+        }
+        is_first
+    }
+}
+
+impl<H> ClusterContext<H> {
+    /// Runs the periodic check. Returns whether this member has just stepped aside.
+    pub(crate) fn check_readiness(&mut self, now: Instant) -> bool {
+        self.timers
+            .arm(now + CHECK_INTERVAL, ClusterTimer::Readiness);
+        if self.complete_round(now) {
+            return false;
+        }
+
+        self.readiness.checks = self.readiness.checks.saturating_add(1);
+        self.ping_unanswered(now);
+        if self.readiness.checks < OVERDUE_CHECKS {
+            return false;
+        }
+
+        let before = self.readiness.phase;
+        let must_wait =
+            self.readiness.needs_majority || (before != Phase::Returned && self.awaits_links(now));
+        if must_wait {
+            self.readiness.phase = Phase::Aside;
+            self.initiative.step_aside();
+        } else if before == Phase::Aside {
+            self.readiness.phase = Phase::Returned;
+            self.initiative.end_step_aside(now);
+        }
+        must_wait && before != Phase::Aside
+    }
+
+    /// Starts the next round, unless too many members have yet to echo. Returns whether it did.
+    pub(crate) fn complete_round(&mut self, now: Instant) -> bool {
+        if self.is_outnumbered() {
+            return false;
+        }
+
+        if std::mem::take(&mut self.readiness.phase) == Phase::Aside {
+            self.initiative.end_step_aside(now);
+        }
+        self.readiness.echoed.clear();
+        self.readiness.checks = 0;
+        true
+    }
+
+    fn has_echoed(&self, member: MemberId) -> bool {
+        self.readiness.echoed.contains(&member) || self.paths.reaches(member)
+    }
+
+    /// Returns whether the members without an echo may be serving the calls instead of this one.
+    fn is_outnumbered(&self) -> bool {
+        let total = self.majority.total();
+        if total <= 2 || self.sabotage.reverts(Revert::ActsWhileCutOff) {
+            return false;
+        }
+
+        let is_closed = |member| self.majority.port_closed.contains(&member);
+        let has_echoed = |member| self.has_echoed(member);
+        let is_known = |member| has_echoed(member) || is_closed(member);
+        let unknown = total - self.majority.count(&self.topology, is_known).0;
+        match self.readiness.needs_majority {
+            true => unknown >= self.majority.count(&self.topology, has_echoed).0,
+            false => unknown * 2 > total,
+        }
+    }
+
+    /// Returns whether rules 26 and 36 still keep this member from continuing without the others.
+    fn awaits_links(&mut self, now: Instant) -> bool {
+        self.must_await_majority(now)
+            || !self.initiative.is_in_minority()
+            || self.detector.is_in_grace_period()
+    }
+
+    /// Pings one shard of each member without an echo. If all replies fail together, the failure
+    /// detector finds this member isolated.
+    fn ping_unanswered(&mut self, now: Instant) {
+        let is_due = |cx: &Self, shard: MemberShard| {
+            cx.is_counterpart(shard) && !cx.has_echoed(shard.member)
+        };
+        self.ping_if(is_due, now);
+    }
+
+    /// Returns whether `other` is the one shard of its member that this shard pings.
+    fn is_counterpart(&self, other: MemberShard) -> bool {
+        let count = self.topology.shards.get(&other.member).copied();
+        self.effects.address(other).from_shard % count.unwrap_or(1).max(1) == other.shard
+    }
+}

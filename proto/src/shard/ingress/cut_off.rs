@@ -1,0 +1,68 @@
+//! Handles SIP at a member that is cut off from the others (PROTOCOL.md rules 36 and 39).
+
+use super::IngressHandler;
+use crate::shard::config::Scope;
+use callring_app::internal_dialog::is_internal;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+
+impl IngressHandler<'_> {
+    /// Drops or rejects a message while this member has stepped aside. Returns whether it did.
+    ///
+    /// A datagram is retransmitted, and may then reach another member. A message from a connection
+    /// is redelivered here, in case the other members return soon.
+    #[cold]
+    pub(super) fn refuse_while_aside(
+        &mut self,
+        message: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> bool {
+        let locator = self.cx.ids.locator_of(message);
+        if locator.is_some_and(|locator| locator.call.nonce == 0) {
+            // It responds to a probe, a ping or a trunk's registration, and changes no call.
+            return false;
+        }
+        if locator.is_some() || message.method().may_begin() {
+            self.note_contact(flow, now);
+        }
+
+        let is_initial = message.is_request() && message.to_tag().is_none();
+        let is_rejected = match message.method() {
+            Method::Options => is_initial,
+            Method::Invite => is_initial && flow.is_stream() && !self.is_redelivery,
+            _ => false,
+        };
+        if is_rejected {
+            // With Retry-After, a trunk would also avoid the next holder of a shared address.
+            self.cx
+                .admission()
+                .log_rejection(message, flow, 503, "cut_off");
+            self.cx.sender().respond(message, flow, 503);
+        } else {
+            self.cx.stats.rejected.count("cut_off");
+        }
+        true
+    }
+
+    /// Notes that an endpoint has sent a new INVITE, or a message of a call.
+    pub(super) fn note_contact(&mut self, flow: &Flow, now: Instant) {
+        let is_outdated = self.is_redelivery && self.cx.cluster.has_returned_alone();
+        if !is_internal(flow) && !is_outdated {
+            self.cx.cluster.on_endpoint_contact(now);
+        }
+    }
+
+    /// Notes the response to a probe or a ping. One that arrives at this node's own address does not
+    /// show that a shared address has returned here.
+    pub(super) fn note_probe_response(&mut self, flow: &Flow, now: Instant) {
+        let transport = &self.cx.transport;
+        let listener = transport.listener(flow.listener);
+        let is_shared = listener.is_some_and(|listener| listener.scope == Scope::Cluster);
+        if is_shared || !transport.has_shared_address() || !self.cx.cluster.has_returned_alone() {
+            self.note_contact(flow, now);
+        }
+    }
+}
