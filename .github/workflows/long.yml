@@ -18,7 +18,7 @@ jobs:
           store-faults-5, random-faults, interop, releases, last-release, engines,
           fuzz, features, connections-1, connections-2,
           crowds, applications, power-cuts, soak, capacity, schedules, two-nodes-1, two-nodes-2,
-          five-nodes-1, five-nodes-2
+          three-nodes, five-nodes-1, five-nodes-2
         ]
     steps:
       - uses: actions/checkout@v4

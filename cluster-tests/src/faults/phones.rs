@@ -84,7 +84,12 @@ pub(super) struct Phones {
 }
 
 impl Phones {
-    pub(super) fn new(switch: &Switch, cdr_files: Vec<CdrFile>, seed: u64) -> Self {
+    pub(super) fn new(
+        switch: &Switch,
+        cdr_files: Vec<CdrFile>,
+        seed: u64,
+        is_one_fault: bool,
+    ) -> Self {
         let bind = |side: Side| {
             let socket = UdpSocket::bind(side.address()).expect("the port is free");
             socket.set_nonblocking(true).expect("a socket option");
@@ -109,6 +114,7 @@ impl Phones {
                 call_name: by_from_user,
                 cdrs: true,
                 relays_info: true,
+                is_one_fault,
                 ..Settings::default()
             }),
             last_tick: Duration::ZERO,

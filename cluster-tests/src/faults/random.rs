@@ -27,6 +27,10 @@ pub struct Options {
     pub rate: f64,
     /// The kinds of fault to draw from.
     pub kinds: Vec<FaultKind>,
+    /// Whether the observer grants no exemption for partitions. A partition then leaves VRRP
+    /// working, and every second fault affects the holder of the virtual IP. This needs three
+    /// nodes, and kinds from [`FaultKind::ONE_FAULT`].
+    pub is_one_fault: bool,
 }
 
 impl Default for Options {
@@ -37,6 +41,7 @@ impl Default for Options {
             duration: Duration::from_secs(120),
             rate: 2.0,
             kinds: FaultKind::ALL.to_vec(),
+            is_one_fault: false,
         }
     }
 }
@@ -80,6 +85,15 @@ impl FaultKind {
         Self::Loss,
         Self::RestartInPartition,
     ];
+
+    /// The kinds that count as one fault among three nodes.
+    pub const ONE_FAULT: [Self; 5] = [
+        Self::Kill,
+        Self::PowerCut,
+        Self::Pause,
+        Self::Unplug,
+        Self::Partition,
+    ];
 }
 
 /// Runs a random schedule with a real keepalived.
@@ -90,46 +104,64 @@ pub fn run(options: &Options) -> Outcome {
         ack: if tolerated == 2 { "all" } else { "one" },
         ..NodeSpec::default()
     };
-    let mut run = Run::start(spec.times(options.nodes), Routing::Keepalived, options.seed);
+    let specs = spec.times(options.nodes);
+    let mut run = if options.is_one_fault {
+        Run::start_one_fault(specs, options.seed)
+    } else {
+        Run::start(specs, Routing::Keepalived, options.seed)
+    };
     run.start_traffic(options.rate, Duration::from_secs(60));
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
     let until = Instant::now() + options.duration;
     run.hold(Duration::from_secs(5));
+
+    let mut targets_holder = true;
     while Instant::now() < until {
         let kind = *options.kinds.choose(&mut rng).expect("a kind of fault");
         let mut group = run.others(&[]);
         group.shuffle(&mut rng);
+        if options.is_one_fault {
+            let holder = run.address_holder();
+            run.note(&format!("the holder of the virtual IP is {holder:?}"));
+            group.sort_by_key(|at| (Some(*at) == holder) != targets_holder);
+            targets_holder = !targets_holder;
+        }
         group.truncate(rng.random_range(1..=tolerated));
+
         // The ranges end before a member is declared down, soon after, and after SIP timeouts.
         let (shortest, longest) =
             [(0.2, 5.0), (5.0, 20.0), (5.0, 20.0), (20.0, 45.0)][rng.random_range(0..4)];
         let time = Duration::from_secs_f64(rng.random_range(shortest..longest));
         let time = time.min(options.duration / 3);
         run.note(&format!("{kind:?} of {group:?} for {time:.1?}"));
+
         // A fault draws a varying amount of randomness, so it has a generator of its own.
-        inject(
-            &mut run,
-            kind,
-            &group,
-            time,
-            &mut ChaCha8Rng::seed_from_u64(rng.random()),
-        );
+        let fault_rng = &mut ChaCha8Rng::seed_from_u64(rng.random());
+        // Without VRRP, both sides hold the virtual IP.
+        let traffic = if fault_rng.random_ratio(1, 3) && !options.is_one_fault {
+            Traffic::All
+        } else {
+            Traffic::Fabric
+        };
+        inject(&mut run, kind, &group, traffic, time, fault_rng);
+
         run.wait_recovered();
         run.hold(Duration::from_secs_f64(rng.random_range(1.0..12.0)));
     }
     run.finish()
 }
 
-/// Applies a fault for `time` and removes it.
-fn inject(run: &mut Run, kind: FaultKind, group: &[usize], time: Duration, rng: &mut ChaCha8Rng) {
+/// Applies a fault for `time` and removes it. A partition drops `traffic`.
+fn inject(
+    run: &mut Run,
+    kind: FaultKind,
+    group: &[usize],
+    traffic: Traffic,
+    time: Duration,
+    rng: &mut ChaCha8Rng,
+) {
     let others = run.others(group);
     let mut links = links_between(group, &others);
-    // Without VRRP, both sides hold the virtual IP.
-    let traffic = if rng.random_ratio(1, 3) {
-        Traffic::All
-    } else {
-        Traffic::Fabric
-    };
     match kind {
         FaultKind::Kill => group.iter().for_each(|at| run.kill(*at)),
         FaultKind::PowerCut => {

@@ -1,6 +1,7 @@
 //! One run of a fault schedule: the cluster, the faults and the final verdict.
 
 use std::fmt;
+use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
@@ -87,6 +88,15 @@ impl Run {
     /// Starts a B2BUA with a registrar and CDR files on these nodes, and waits until it serves SIP.
     #[must_use]
     pub fn start(specs: Vec<NodeSpec>, routing: Routing, seed: u64) -> Self {
+        Self::launch(specs, routing, seed, false)
+    }
+
+    /// Like [`Run::start`] with keepalived, but the observer grants no exemption for partitions.
+    pub(super) fn start_one_fault(specs: Vec<NodeSpec>, seed: u64) -> Self {
+        Self::launch(specs, Routing::Keepalived, seed, true)
+    }
+
+    fn launch(specs: Vec<NodeSpec>, routing: Routing, seed: u64, is_one_fault: bool) -> Self {
         let nodes = specs.len();
         let mut cluster = TestCluster::start_on(Network::switched(Switch::new(nodes)), []);
         let registrar = registrar_table(cluster.dir(), &USERS);
@@ -119,7 +129,8 @@ impl Run {
             Routing::Anycast => Vec::new(),
         };
         let cdr_files = cdr_paths.into_iter().map(CdrFile::new).collect();
-        let phones = Arc::new(Mutex::new(Phones::new(switch, cdr_files, seed)));
+        let phones = Phones::new(switch, cdr_files, seed, is_one_fault);
+        let phones = Arc::new(Mutex::new(phones));
         let weak = Arc::downgrade(&phones);
         std::thread::spawn(move || drive(&weak));
         let mut run = Self {
@@ -163,6 +174,12 @@ impl Run {
     #[must_use]
     pub fn others(&self, nodes: &[usize]) -> Vec<usize> {
         (0..self.nodes).filter(|at| !nodes.contains(at)).collect()
+    }
+
+    /// Returns the first node whose host has the virtual IP.
+    pub(super) fn address_holder(&self) -> Option<usize> {
+        let can_bind = || UdpSocket::bind((Switch::VIRTUAL_IP, 0)).is_ok();
+        (0..self.nodes).find(|at| self.switch().host(*at).enter(can_bind))
     }
 
     /// Prints a line with the time of the run.

@@ -116,6 +116,11 @@ long_runs! {
     }
 
     mod keepalived {
+        mod three_nodes {
+            "faults --one-fault --seed 15 --seconds 1200"
+                => one_fault_needs_no_exemption_for_partitions,
+        }
+
         mod two_nodes_1 {
             "faults --nodes 2 --seed 11 --seconds 1800" => guarantees_hold_under_random_faults,
         }

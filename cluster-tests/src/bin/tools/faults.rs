@@ -10,8 +10,8 @@ use cluster_tests::faults::scripted::{self, Schedule};
 
 fn usage() -> String {
     format!(
-        "usage: faults [--nodes N] [--seed S] [--seconds T] [--rate R] [--only KIND,...]\n       \
-         faults SCHEDULE\n\nkinds: {:?}\nschedules: {}",
+        "usage: faults [--nodes N | --one-fault] [--seed S] [--seconds T] [--rate R] \
+         [--only KIND,...]\n       faults SCHEDULE\n\nkinds: {:?}\nschedules: {}",
         FaultKind::ALL,
         scripted::ALL.map(|(name, _)| name).join(", ")
     )
@@ -31,6 +31,7 @@ fn kind(name: &str) -> Result<FaultKind, String> {
 
 fn parse_options(arguments: &[String]) -> Result<Options, String> {
     let mut options = Options::default();
+    let mut only: Option<Vec<FaultKind>> = None;
     let mut arguments = arguments.iter();
     while let Some(flag) = arguments.next() {
         let mut value = || arguments.next().ok_or(format!("{flag} requires a value"));
@@ -39,12 +40,26 @@ fn parse_options(arguments: &[String]) -> Result<Options, String> {
             "--seed" => options.seed = number(flag, value()?)?,
             "--seconds" => options.duration = Duration::from_secs(number(flag, value()?)?),
             "--rate" => options.rate = number(flag, value()?)?,
-            "--only" => options.kinds = value()?.split(',').map(kind).collect::<Result<_, _>>()?,
+            "--only" => only = Some(value()?.split(',').map(kind).collect::<Result<_, _>>()?),
+            "--one-fault" => options.is_one_fault = true,
             other => return Err(format!("unknown argument {other}")),
         }
     }
     if !(2..=9).contains(&options.nodes) || !(0.1..=40.0).contains(&options.rate) {
         return Err("--nodes must be 2 to 9, and --rate 0.1 to 40".into());
+    }
+
+    if options.is_one_fault {
+        let kinds = FaultKind::ONE_FAULT;
+        if options.nodes != 3 || only.iter().flatten().any(|kind| !kinds.contains(kind)) {
+            return Err(format!(
+                "--one-fault has three nodes and the kinds {kinds:?}"
+            ));
+        }
+        options.kinds = kinds.to_vec();
+    }
+    if let Some(only) = only {
+        options.kinds = only;
     }
     Ok(options)
 }
