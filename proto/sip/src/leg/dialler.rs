@@ -269,14 +269,23 @@ impl DialState {
     }
 
     /// Returns the unsent INVITE and targets for the record; `None` if there are none or the leg
-    /// was answered.
-    pub(super) fn pending_snapshot(&self) -> Option<PendingInviteSnapshot> {
+    /// was answered. A dialog that has moved keeps the targets, which select its credentials.
+    pub(super) fn pending_snapshot(&self, dialog: &Dialog) -> Option<PendingInviteSnapshot> {
+        if self.answered {
+            let dialled = self.target_set.as_ref()?.target()?.address.ip();
+            let has_moved = dialled != dialog.flow.remote.ip().to_canonical();
+            return has_moved.then(|| PendingInviteSnapshot {
+                unsent: None,
+                itinerary: self.target_set.clone(),
+            });
+        }
+
         let snapshot = PendingInviteSnapshot {
             unsent: self.again.as_ref().map(|(pending, _)| pending.clone()),
             itinerary: self.target_set.clone(),
         };
         let non_empty = snapshot.unsent.is_some() || snapshot.itinerary.is_some();
-        (non_empty && !self.answered).then_some(snapshot)
+        non_empty.then_some(snapshot)
     }
 
     pub(super) fn restore_pending(&mut self, snapshot: PendingInviteSnapshot, now: Instant) {

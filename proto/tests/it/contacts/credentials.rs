@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use callring_proto::app::Login;
-use callring_testkit::{MS, SECOND, World, Zone};
+use callring_testkit::{CALLER, MS, OFFER, SECOND, World, Zone, request};
 
 const ZONE: &str = "\
 carrier.example A 192.0.2.21
@@ -23,34 +23,37 @@ fn refresh_authenticates(dialled: &str, fails_over: bool) -> bool {
         })
     });
     world.zone = Zone::new(ZONE);
-    world.send(
+    let fields = format!("X-Dial: sip:b@{dialled}:5060\nX-Session: 200\n");
+    world.packet_from(
+        CALLER,
         0,
-        "INVITE",
-        "a",
-        1,
-        "i",
-        &format!("X-Dial: sip:b@{dialled}:5060\nX-Session: 90\n"),
+        request("INVITE", "a", 1, "i", &fields).sdp(OFFER).bytes(),
     );
     world.advance(100 * MS);
 
     let fields = "To-tag: peer\nContact: <sip:b@sbc.example:5060>\n\
-                  Session-Expires: 90;refresher=uac";
-    world.respond_on_flow(&world.latest("INVITE"), 200, fields, "v=0\r\n");
+                  Allow: UPDATE\nSession-Expires: 200;refresher=uac";
+    world.respond_on_flow(&world.latest("INVITE"), 200, fields, OFFER);
     world.advance(100 * MS);
     world.ack(0, "a", "k");
     world.advance(SECOND);
     if fails_over {
-        world.crash(0);
+        let owner = world.owners()[0];
+        world.crash(owner);
     }
-    world.advance(45 * SECOND);
+    let sent = world.advance(100 * SECOND);
 
-    let refresh = world.latest("INVITE");
-    assert_eq!(refresh.to.to_string(), "192.0.2.22:5060");
+    let refresh = world.latest("UPDATE");
+    assert_eq!(
+        refresh.to.to_string(),
+        "192.0.2.22:5060",
+        "{dialled}, {fails_over}: {sent}"
+    );
     let challenge = "WWW-Authenticate: Digest realm=\"carrier\", nonce=\"1\"\n";
     world.respond_on_flow(&refresh, 401, challenge, "");
     world.advance(100 * MS);
     world
-        .latest("INVITE")
+        .latest("UPDATE")
         .message
         .header_named("Authorization")
         .is_some()

@@ -172,13 +172,14 @@ impl Leg {
         if let TargetLookup::Switched(before) = &self.target_lookup {
             return Some(before.remote.ip());
         }
-        if !is_named_hop(&self.dialog, &hop_uri(&self.dialog), |_| true) {
-            return None;
-        }
 
-        // A successor has the moved flow, but not the state of the lookup.
-        let resolved = self.target().map(|target| target.address.ip());
-        resolved.or_else(|| self.next_hop_host()?.trim_matches(['[', ']']).parse().ok())
+        // A restored leg has the moved flow, but not the state of the lookup.
+        if let Some(target) = self.target() {
+            return Some(target.address.ip());
+        }
+        let is_named = is_named_hop(&self.dialog, &hop_uri(&self.dialog), |_| true);
+        let host = self.next_hop_host().filter(|_| is_named)?;
+        host.trim_matches(['[', ']']).parse().ok()
     }
 
     /// Whether an in-dialog request has been retransmitted so often that a live server would have

@@ -19,7 +19,7 @@ impl Leg {
     #[must_use]
     pub fn dial_snapshot(&self) -> Option<PendingInviteSnapshot> {
         let dialing = self.origin.dialing().filter(|_| self.ended().is_none())?;
-        dialing.pending_snapshot()
+        dialing.pending_snapshot(&self.dialog)
     }
 
     /// Restores the unsent INVITE and target set.
