@@ -19,7 +19,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, interval, sleep, timeout};
 
-use super::health::{CallRole, is_call_gone, role_for, signal_call};
+use super::dtmf_receipt::Receipt;
+use super::health::{CallRole, is_call_gone, role_for};
 use super::{Engine, bencode, hash, locked};
 use crate::log;
 use crate::node::Node;
@@ -132,18 +133,18 @@ async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
         sleep(RETRY_DELAY).await;
     }
     let mut checked_at = None;
+    let mut receipt = None::<Receipt>;
     while let Some(press) = engine.dtmf.next_pending(call) {
         if !has_record && checked_at.is_none_or(|at: Instant| at.elapsed() > PING) {
             has_record = role_for(&node, call).await != CallRole::Absent;
             checked_at = Some(Instant::now());
         }
         if has_record || is_own() {
-            let result = signal_call(
-                &node,
-                call,
-                &MediaEvent::Key(press.line, press.digit, press.mark),
-            )
-            .await;
+            receipt.take_if(|receipt| receipt.mark != press.mark);
+            let receipt =
+                receipt.get_or_insert_with(|| Receipt::new(engine.clone(), call, press.mark));
+            let digit = MediaEvent::Key(press.line, press.digit, press.mark);
+            let result = receipt.signal(&node, &digit, press.at.elapsed()).await;
             if result.is_ok() || is_call_gone(&result) {
                 engine.dtmf.acknowledge(call, press.mark);
                 continue;

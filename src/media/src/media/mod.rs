@@ -6,6 +6,7 @@ mod bencode;
 mod capacity;
 pub mod config;
 mod dtmf;
+mod dtmf_receipt;
 mod dtmf_sender;
 mod engines;
 mod health;
