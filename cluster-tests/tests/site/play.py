@@ -47,6 +47,7 @@ import outages
 import pbx_site
 import places
 import prompts
+import readiness
 import recipes
 import recovery
 import redials
@@ -72,7 +73,7 @@ SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
 SCENES.update({**conferences.SCENES, **twiml.SCENES})
-SCENES.update({**addresses.SCENES, **lists.SCENES})
+SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)
 SCENES.update(screens.SCENES)

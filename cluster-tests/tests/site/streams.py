@@ -225,14 +225,6 @@ async def failover(site):
     await no_streams(site)
 
 
-def isolate(node):
-    """Drops the node's cluster traffic. It still reaches the phones, the engines and the bots."""
-    run(f"""ip netns exec {node.name} nft 'add table ip cut
-        add chain ip cut in {{ type filter hook input priority 0; }}
-        add chain ip cut out {{ type filter hook output priority 0; }}
-        add rule ip cut in udp dport 7060 drop; add rule ip cut out udp sport 7060 drop'""")
-
-
 async def partition(site, is_owner, path):
     """The host is cut off from the cluster and handles a request, so both sides serve the call."""
     bot = await Bot(8765, path).start()
@@ -244,7 +236,7 @@ async def partition(site, is_owner, path):
         await host.command("drain", "--timeout", "1")
         await until("the call is handed over", lambda: host.metric("calls_owned") == 0)
     takeovers = host.metric("takeovers_total")
-    isolate(host)
+    host.isolate()
     await bot.receives("start", 1)
     await echoes(call)
 
@@ -256,7 +248,7 @@ async def partition(site, is_owner, path):
     assert host.metric("takeovers_total") == takeovers and len(bot.messages("start")) == 2
     await call.does("INVITE")
     await echoes(call)
-    run(f"ip netns exec {host.name} nft delete table ip cut")
+    host.reconnect()
     await site.meet()
     await until("one stream is left", lambda: site.metric("app_streams") == 1)
     await listed(site)

@@ -10,6 +10,19 @@ scenarios! {
     "outage-forget" => last_member_refreshes_targets_once_others_are_forgotten,
     "outage-long-partition" => ended_calls_stay_ended_after_a_long_partition,
 
+    mod readiness {
+        "readiness-two-killed" => last_member_stays_ready_when_the_others_are_killed,
+        "readiness-one-of-two" => member_of_two_stays_ready_when_the_other_vanishes,
+
+        mod firewall {
+            "readiness-idle" => idle_node_steps_aside_and_returns_alone,
+            "readiness-held-requests" => cut_off_node_does_not_replay_held_requests,
+            "readiness-connections" => cut_off_node_closes_its_connections,
+            "readiness-wait-heal" => waiting_minority_returns_with_the_heal,
+            "readiness-wait-forget" => waiting_minority_returns_once_the_others_are_forgotten,
+        }
+    }
+
     mod long {
         "full-join-rotation" => key_rotation_under_load_fails_no_call,
     }

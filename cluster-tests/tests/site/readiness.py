@@ -1,0 +1,180 @@
+"""A node that is cut off from most members steps aside, so that endpoints move to the others."""
+
+import asyncio
+from functools import partial
+
+from agent import Agent, beside
+from crowds import each
+from hosts import FAR, HERE, Node, Site, until, written
+from outages import PEER, Cluster, http_status
+
+STEPS_ASIDE = "this node is not ready and serves no SIP"
+
+
+async def readyz(node: Node) -> int:
+    return await asyncio.to_thread(http_status, node, "/readyz")
+
+
+async def wait_readyz(node: Node, status: int) -> None:
+    async def has_status() -> bool:
+        return await readyz(node) == status
+
+    await until(f"/readyz of {node.name} returns {status}", has_status, every=0.25)
+
+
+async def pings(agent: Agent) -> set[int]:
+    """Returns the statuses of several OPTIONS requests outside a dialog."""
+    finals = await each(lambda _: agent.dial("sip:example.com").ask("OPTIONS"), range(8))
+    return {final.status for final in finals}
+
+
+async def wait_pings(agent: Agent, status: int) -> None:
+    async def has_status() -> bool:
+        return await pings(agent) == {status}
+
+    await until(f"OPTIONS gets {status}", has_status, every=0.25)
+
+
+async def wait_alone(node: Node, status: int) -> None:
+    """Waits until the node has declared all others down. /readyz keeps `status` meanwhile."""
+
+    async def is_alone() -> bool:
+        states = [row["state"] for row in await node.rows("members") or []]
+        assert await readyz(node) == status
+        return states.count("down") == len(node.site.nodes) - 1
+
+    await until(f"{node.name} is alone", is_alone, every=0.25)
+
+
+async def start(site: Site, members: int = 3, replication: str = "") -> Cluster:
+    """Starts nodes with addresses of their own. The caller sends to the first."""
+    site.tables = f'[replication]\ncopies = {members}\nack = "all"\n{replication}\n{PEER}'
+    first, *_ = await site.cluster(["alice"], ["member"] * members, virtual=False)
+
+    cluster = Cluster(site)
+    cluster.near = await Agent("near", doors=lambda: [first.address]).listen((HERE, 5100))
+    cluster.far = await Agent("far").listen(FAR)
+    return cluster
+
+
+async def idle(site: Site) -> None:
+    """No call makes the shards watch their links."""
+    site.shards = 4
+    cluster = await start(site)
+    node, *others = site.nodes
+    await wait_pings(cluster.near, 200)
+
+    node.isolate()
+    await wait_pings(cluster.near, 503)
+    assert (await readyz(node), http_status(node, "/healthz")) == (503, 200)
+    assert await each(readyz, others) == [200, 200]
+
+    await wait_readyz(node, 200)
+    await wait_pings(cluster.near, 200)
+    await cluster.check(await cluster.calls(4))
+    assert STEPS_ASIDE in written(node.name)
+
+
+async def held_requests(site: Site) -> None:
+    """Requests arrive before and after the node steps aside. Another serves the retransmissions."""
+    cluster = await start(site)
+    owner, _, node = site.nodes
+    witness, *calls = await cluster.calls(7)
+
+    node.isolate()
+    cluster.near.doors = lambda: [node.address]
+    requests = [beside(caller.does("INFO")) for caller, _ in calls[:3]]
+    await wait_pings(cluster.near, 503)
+    requests += [beside(caller.does("INFO")) for caller, _ in calls[3:]]
+    await wait_pings(cluster.near, 503)
+
+    cluster.near.doors = lambda: [owner.address]
+    await asyncio.gather(*requests)
+
+    # Once the node serves a request alone, it would also have served those that it held.
+    cluster.near.doors = lambda: [node.address]
+    await wait_readyz(node, 200)
+    await witness[0].does("INFO")
+    await wait_alone(node, 200)
+    assert [callee.count("INFO") for _, callee in calls] == [1] * len(calls)
+
+
+async def connections(site: Site) -> None:
+    """No address moves, so only the close can make the phone and the trunk leave the node."""
+    site.far += ";transport=tcp"
+    node, other, _ = await site.cluster(["alice"], virtual=False)
+    trunk = await Agent("far", "tcp").listen(FAR)
+    phone = await Agent("alice", "tcp", lambda: [node.address]).register()
+    caller = await phone.call("sip:far@example.com")
+    callee = await trunk.call_for("far")
+    await callee.hears("ACK")
+    outbound = trunk.writer
+    assert outbound.get_extra_info("peername")[0] == node.address
+
+    phone.doors = lambda: [other.address]
+    node.isolate()
+    await until("both connections are closed", lambda: phone.ends and outbound.is_closing())
+    await until("the phone has registered again", phone.registered.is_set)
+
+    await caller.does("INFO")
+    await callee.does("INFO")
+    assert trunk.writer.get_extra_info("peername")[0] != node.address
+    assert (caller.count("INFO"), callee.count("INFO")) == (1, 1)
+    await callee.does("BYE")
+    await caller.hears("BYE")
+
+
+async def waits(site: Site, is_healed: bool) -> None:
+    """The node stays out after it has declared the others down."""
+    cluster = await start(site, replication='minority = "wait"')
+    node, *others = site.nodes
+    calls = await cluster.calls(4)
+
+    node.isolate()
+    if not is_healed:
+        for other in others:
+            other.freeze()
+        for other in others:
+            other.away()
+    await wait_readyz(node, 503)
+    await wait_alone(node, 503)
+
+    # The caller's 25 retransmissions outlast the 10 s after which the default continues alone.
+    dropped = partial(node.metric, 'sip_rejected_total{reason="cut_off"}')
+    target = dropped() + 25
+    request = beside(calls[0][0].does("INFO"))
+    await until("the retransmissions are dropped", lambda: dropped() >= target, every=1)
+    assert await readyz(node) == 503 and await pings(cluster.near) == {503}
+
+    if is_healed:
+        node.reconnect()
+    else:
+        for other in others:
+            assert await node.command("members", "forget", other.name)
+    await wait_readyz(node, 200)
+    await request
+    await cluster.check(calls)
+
+
+async def stays_ready(site: Site, members: int) -> None:
+    """Two of three processes are killed, or one of two hosts loses power."""
+    cluster = await start(site, members)
+    node, *others = site.nodes
+    calls = await cluster.calls(4)
+
+    for other in others:
+        other.away() if members == 2 else other.kill()
+    await wait_alone(node, 200)
+    await cluster.check(calls)
+    assert STEPS_ASIDE not in written(node.name)
+
+
+SCENES = {
+    "readiness-idle": idle,
+    "readiness-held-requests": held_requests,
+    "readiness-connections": connections,
+    "readiness-wait-heal": partial(waits, is_healed=True),
+    "readiness-wait-forget": partial(waits, is_healed=False),
+    "readiness-two-killed": partial(stays_ready, members=3),
+    "readiness-one-of-two": partial(stays_ready, members=2),
+}
