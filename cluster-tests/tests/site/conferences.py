@@ -417,13 +417,19 @@ async def cut_off_host(site: Site) -> None:
     await until("the old host has no stream", lambda: not lone.metric("app_streams"), 40)
     await all_receive(each_other(agent, caller))
 
+    # The engine reports the digit to the old owner too, which by now continues alone.
+    async def is_alone() -> bool:
+        return [member["state"] for member in await lone.rows("members") or []].count("down") == 2
+
     failures = lone.metric("service_errors_total")
+    await until("the old host is alone", is_alone)
+    await caller.press(2)
     least = site.metric("service_errors_total") + 3
     await until("the webhook is retried", lambda: site.metric("service_errors_total") >= least)
     assert lone.metric("service_errors_total") == failures, "the old owner has retried it"
 
     app.is_away = False
-    await app.has(f"u{CALLER}", "1")
+    await app.has(f"u{CALLER}", "12")
     await asyncio.gather(agent.end(), caller.end())
     await until("the recording", lambda: app.recordings)
     await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])

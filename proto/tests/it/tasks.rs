@@ -291,3 +291,26 @@ fn suspended_run_does_not_time_out() {
     world.advance(SECOND);
     assert_eq!(outcomes(&world), ["1 done"]);
 }
+
+#[test]
+fn path_through_a_lost_witness_grants_no_run() {
+    for delay in 0..10_u32 {
+        let mut world = answered();
+        signal(&mut world, "task 1 look-up 3");
+        world.cut(0, 1);
+        world.cut(1, 0);
+        world.advance(500 * MS + delay * 10 * MS);
+        world.cut_off(&[0]);
+        world.advance(SECOND);
+
+        let run = world.tasks[0].1.clone();
+        for _ in 0..240 {
+            world.advance(50 * MS);
+            let now = world.now;
+            assert_eq!(
+                world.shards_mut(0)[0].task_right(&run, now),
+                TaskRight::Suspended
+            );
+        }
+    }
+}

@@ -117,6 +117,21 @@ impl IndirectPaths {
         paths.any(|(_, path)| path.echo.is_some())
     }
 
+    /// Returns the shards of `member` that count towards the majority through a witness. That must
+    /// respond itself, because an isolated member does not check its paths.
+    pub(super) fn witnessed(
+        &self,
+        member: MemberId,
+        detector: &FailureDetector,
+    ) -> impl Iterator<Item = MemberShard> {
+        let responds = move |witness| detector.is_responsive(witness);
+        self.all
+            .range(MemberShard::first(member)..)
+            .take_while(move |(shard, _)| shard.member == member)
+            .filter(move |(_, path)| path.echo.is_some() && path.witness.is_some_and(responds))
+            .map(|(shard, _)| *shard)
+    }
+
     /// Returns whether a path to `shard` may still be found in time to prevent a takeover.
     pub(super) fn is_searching(&self, shard: MemberShard) -> bool {
         self.all.get(&shard).is_some_and(Path::is_searching)

@@ -380,7 +380,11 @@ impl<H> ClusterContext<H> {
     pub(crate) fn holds_majority(&self, key: CallId) -> bool {
         self.majority.is_held(&self.topology, |member| {
             let shard = self.topology.shard_of(member, key);
-            let is_indirect = self.detector.is_silent(shard) && self.paths.is_proven(shard);
+            let is_indirect = self.detector.is_silent(shard)
+                && self
+                    .paths
+                    .witnessed(member, &self.detector)
+                    .any(|other| other == shard);
             !self.view().is_gone(member) && (self.detector.is_responsive(shard) || is_indirect)
         })
     }
@@ -398,7 +402,11 @@ impl<H> ClusterContext<H> {
         let needs_frame = self.initiative.is_in_minority();
         !self.view().is_gone(member)
             && (self.streams.responds(member, &self.detector, needs_frame)
-                || self.paths.reaches(member))
+                || self
+                    .paths
+                    .witnessed(member, &self.detector)
+                    .next()
+                    .is_some())
     }
 
     /// Returns whether `owner` has restarted or left, and so cannot be across a partition.

@@ -1,8 +1,8 @@
 //! Lets a task run only while its shard has the right to act for the call (PROTOCOL.md rule 24).
 //!
-//! The shard renews a short lease for each run, and the run is polled only under a valid lease. That
-//! covers every retry and every wait in a queue. After a stall of the process, the lease has expired
-//! before the shard has noticed the stall.
+//! The shard renews a short lease for each run, and the run is polled only under a valid lease.
+//! That covers every retry and every wait in a queue. After a stall of the process, the lease has
+//! expired before the shard has noticed the stall.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -96,7 +96,9 @@ pub(super) struct TaskLease(watch::Receiver<Expiry>);
 impl TaskLease {
     /// Waits until the lease is valid. Returns false if it is revoked.
     pub(super) async fn acquire(&mut self) -> bool {
-        self.0.wait_for(|expiry| is_valid(*expiry)).await.is_ok()
+        let is_granted = self.0.wait_for(|expiry| is_valid(*expiry)).await.is_ok();
+        // A shard that has stopped leaves its last expiry behind.
+        is_granted && self.0.has_changed().is_ok()
     }
 
     /// Polls `work` while the lease is valid. Only that time counts towards `limit`.
