@@ -28,6 +28,8 @@ data:
 
     [replication]
     disk = "/var/lib/callring/store"
+    # A pod that is cut off from the other two stays unready.
+    minority = "wait"
 
     [admin]
     token_file = "/etc/callring/secrets/admin.tokens"

@@ -1,4 +1,4 @@
-//! The situations in which `docs/guarantees.md` permits a check to fail.
+//! The situations in which `docs/guarantees.md` and `docs/partitions.md` permit a check to fail.
 
 /// A documented limit of the guarantees. A report counts how often each one excused a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,7 +82,7 @@ impl Exemption {
         )
     }
 
-    /// The words of `docs/guarantees.md` that grant the exemption.
+    /// The words of those pages that grant the exemption.
     #[must_use]
     pub const fn quotation(self) -> &'static str {
         match self {

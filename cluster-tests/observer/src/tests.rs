@@ -31,11 +31,11 @@ struct Script {
 impl Script {
     fn new() -> Self {
         let settings = Settings {
-            redials: false,
             call_name: by_from_user,
             cdrs: true,
             relays_info: true,
             streams_until_hangup: true,
+            ..Settings::default()
         };
         Self {
             observer: Observer::new(settings),
@@ -213,7 +213,11 @@ impl Script {
 
 #[test]
 fn each_exemption_quotes_the_guarantees() {
-    let words = include_str!("../../../docs/guarantees.md").split_whitespace();
+    let pages = concat!(
+        include_str!("../../../docs/guarantees.md"),
+        include_str!("../../../docs/partitions.md")
+    );
+    let words = pages.split_whitespace();
     let guarantees = words.collect::<Vec<_>>().join(" ");
     for exemption in Exemption::ALL {
         assert!(guarantees.contains(exemption.quotation()), "{exemption:?}");

@@ -114,7 +114,7 @@ fn simulate(seed: u32) {
         office.refer(&desk, "201", consultation.as_ref());
         office.run(SECOND * 10);
     }
-    // docs/guarantees.md: the changes of one side of a partition are discarded.
+    // docs/partitions.md: the changes of one side of a partition are discarded.
     let is_split = matches!(fault, Fault::Partition);
     let is_undone =
         is_split && consultation.is_some() && office.connected() == Some([CARRIER, DESK]);
