@@ -55,6 +55,7 @@ mod sip_torture_uas;
 mod slow_links;
 mod stall;
 mod state_compat;
+mod step_aside;
 mod subscribe;
 mod target_refresh;
 mod tasks;

@@ -53,6 +53,29 @@ fn each_topology_is_clean() {
 }
 
 #[test]
+fn one_fault_among_three_needs_no_exemption_for_partitions() {
+    assert_clean(300, |workload| Selection {
+        workload,
+        is_one_fault: true,
+        ..Selection::default()
+    });
+}
+
+#[test]
+fn endpoints_notice_a_node_that_does_not_step_aside() {
+    let scenario = Scenario::Combined(Selection {
+        workload: Some(WorkloadKind::B2bua),
+        fault: Some(FaultKind::Partition),
+        is_one_fault: true,
+        ..Selection::default()
+    });
+    let sabotage = Sabotage::reverting(Revert::ActsWhileCutOff);
+    let runs = (0..30).map(|seed| sim::run_scenario(scenario, seed, sabotage, false));
+    let mut violations = runs.flat_map(|run| run.violations);
+    assert!(violations.any(|violation| matches!(violation.invariant, Invariant::Observed(_))));
+}
+
+#[test]
 fn a_seed_replays_exactly() {
     let [one, again, other] = [1, 1, 2].map(|seed| run(Selection::default(), seed).trace);
     assert_eq!(one, again);

@@ -1,0 +1,147 @@
+//! A member that is cut off from most others leaves the endpoints to them (PROTOCOL.md rule 39).
+
+use callring_proto::cluster::view::MemberState;
+use callring_testkit::{MS, SECOND, World};
+
+fn aside(world: &World) -> Vec<usize> {
+    let mut nodes = world.live();
+    nodes.retain(|node| world.shards(*node)[0].is_cut_off());
+    nodes
+}
+
+fn ping(world: &mut World, node: usize) -> String {
+    world.send(node, "OPTIONS", "ping", 1, "ping", "");
+    world.advance(10 * MS)
+}
+
+fn waiting_cluster(nodes: usize) -> World {
+    World::with_apps(nodes, |apps| apps.wait_for_majority(true))
+}
+
+#[test]
+fn idle_member_steps_aside_within_two_seconds_and_returns_after_ten() {
+    let mut world = World::new(3);
+    world.advance(SECOND);
+    world.cut_off(&[0]);
+    world.advance(2 * SECOND);
+    assert_eq!(aside(&world), [0]);
+    assert_eq!(ping(&mut world, 0), "503 OPTIONS");
+    assert_eq!(ping(&mut world, 1), "200 OPTIONS");
+    assert!(!world.shards(0)[0].closes_connections());
+
+    world.advance(7 * SECOND);
+    assert!(world.shards(0)[0].closes_connections());
+
+    world.advance(2 * SECOND);
+    assert_eq!(ping(&mut world, 0), "200 OPTIONS");
+}
+
+#[test]
+fn member_steps_aside_if_its_links_fail_in_one_direction() {
+    for links in [[(0, 1), (0, 2)], [(1, 0), (2, 0)]] {
+        let mut world = World::new(3);
+        world.establish("");
+        for (from, to) in links {
+            world.cut(from, to);
+        }
+
+        for span in [2 * SECOND, 7 * SECOND] {
+            world.advance(span);
+            assert_eq!(aside(&world), [0], "{links:?}");
+        }
+    }
+}
+
+#[test]
+fn member_stays_ready_if_the_others_cannot_be_a_majority() {
+    type Inject = fn(&mut World);
+    let faults: [(usize, Inject); 4] = [
+        (2, |world| world.cut_off(&[0])),
+        (4, |world| world.cut_off(&[0, 1])),
+        (3, |world| world.cut(0, 1)),
+        (3, |world| (1..3).for_each(|node| world.close_port(node))),
+    ];
+    for (nodes, inject) in faults {
+        let mut world = World::new(nodes);
+        world.establish("");
+        inject(&mut world);
+
+        for _ in 0..20 {
+            world.advance(200 * MS);
+            assert_eq!(aside(&world), [0; 0], "{nodes} nodes");
+        }
+    }
+}
+
+#[test]
+fn request_that_another_member_has_served_is_not_served_again() {
+    // Node 0 is the owner, and node 2 has a replica.
+    for (node, delay) in [(0, 300), (0, 4_000), (2, 300), (2, 4_000), (2, 9_000)] {
+        let mut world = World::new(3);
+        let tag = world.establish("");
+        world.cut_off(&[node]);
+        world.advance(delay * MS);
+        for receiver in [node, 1] {
+            world.send(receiver, "BYE", "c", 2, "bye", &tag);
+            world.advance(500 * MS);
+        }
+        world.advance(30 * SECOND);
+
+        let responses = world.sent.iter().filter(|sent| sent.label() == "200 BYE");
+        let senders = Vec::from_iter(responses.map(|sent| sent.node));
+        assert_eq!(senders, [1], "node {node} after {delay} ms");
+    }
+}
+
+#[test]
+fn last_survivor_serves_the_retransmission_that_follows_its_return() {
+    for survivor in [0, 2] {
+        let mut world = World::new(3);
+        let tag = world.establish("");
+        for node in (0..3).filter(|node| *node != survivor) {
+            world.kill(node);
+        }
+        world.advance(2 * SECOND);
+        world.send(survivor, "BYE", "c", 2, "bye", &tag);
+        assert!(!world.advance(12 * SECOND).contains("BYE"));
+
+        world.send(survivor, "BYE", "c", 2, "bye", &tag);
+        assert!(world.advance(SECOND).contains("200 BYE"), "{survivor}");
+    }
+}
+
+#[test]
+fn waiting_members_stay_out_until_the_heal() {
+    for (nodes, side) in [(3, &[0][..]), (5, &[0, 1])] {
+        let mut world = waiting_cluster(nodes);
+        let tag = world.establish("");
+        world.split(side);
+        world.advance(60 * SECOND);
+        assert_eq!(aside(&world), side);
+        world.send(0, "BYE", "c", 2, "bye", &tag);
+        assert!(!world.advance(SECOND).contains("BYE"));
+
+        world.heal();
+        world.advance(SECOND);
+        assert_eq!(aside(&world), [0; 0]);
+        world.send(0, "BYE", "c", 2, "bye", &tag);
+        assert!(world.advance(3 * SECOND).contains("200 BYE"));
+    }
+}
+
+#[test]
+fn waiting_member_serves_once_the_others_are_forgotten() {
+    let mut world = waiting_cluster(3);
+    let tag = world.establish("");
+    world.split(&[2]);
+    (0..2).for_each(|node| world.remove(node));
+    world.advance(60 * SECOND);
+    assert_eq!(aside(&world), [2]);
+
+    for node in 0..2 {
+        world.change(node, |info| info.state = MemberState::Left);
+    }
+    world.advance(SECOND);
+    world.send(2, "BYE", "c", 2, "bye", &tag);
+    assert!(world.advance(SECOND).contains("200 BYE"));
+}
