@@ -15,8 +15,8 @@ pub(crate) struct Rules {
     pub(crate) unready: bool,
     /// It drops the requests that wait for a claim.
     pub(crate) drop_held: bool,
-    /// Contact from before its return does not count.
-    pub(crate) new_contact: bool,
+    /// After its return, the outputs at the gate wait for a further message of their call.
+    pub(crate) retransmission: bool,
     /// It becomes ready again without the majority.
     pub(crate) returns: bool,
 }
@@ -45,6 +45,8 @@ struct State {
     phase: Phase,
     holder: Holder,
     holds_request: bool,
+    /// A copy of the request has arrived since the member's return.
+    is_repeated: bool,
     has_contact: bool,
     is_served_here: bool,
     is_served_by_others: bool,
@@ -92,7 +94,10 @@ impl Rules {
         let is_waiting = !state.is_served_here && !state.is_served_by_others;
         step(is_waiting, &|next| match next.holder {
             Holder::Member if is_aside => next.has_contact = true,
-            Holder::Member => (next.holds_request, next.has_contact) = (true, true),
+            Holder::Member => {
+                (next.holds_request, next.has_contact) = (true, true);
+                next.is_repeated = is_alone;
+            }
             Holder::Others => next.is_served_by_others = true,
             Holder::Nobody => {}
         });
@@ -115,12 +120,12 @@ impl Rules {
         });
         step(is_aside && !is_moving && self.returns, &|next| {
             next.phase = Phase::Alone;
-            next.has_contact &= !self.new_contact;
+            next.has_contact = false;
         });
-        // A request for another call reaches the member's own address. At an owner, that would be a
-        // partition in which both sides serve.
-        step(is_alone && !state.is_owner, &|next| next.has_contact = true);
-        step(is_alone && state.has_contact, &|next| {
+        // A request for another call reaches the member's own address.
+        step(is_alone, &|next| next.has_contact = true);
+        let is_withheld = state.is_owner && self.retransmission && !state.is_repeated;
+        step(is_alone && state.has_contact && !is_withheld, &|next| {
             next.is_served_here |= next.holds_request;
         });
         all

@@ -11,7 +11,7 @@ use crate::context::{ClusterContext, ClusterTimer, MemberShard, ViewChange};
 use crate::effect::Effect;
 use crate::lookups::{LookupHandler, Lookups};
 use crate::maintenance::{Maintenance, MaintenanceHandler};
-use crate::message_queue::MessageQueue;
+use crate::message_queue::{MessageQueue, is_sip};
 use crate::named_record::{NamedRecordMerge, RecordKinds};
 use crate::owner::OwnedCall;
 use crate::ownership::OwnerHandler;
@@ -22,7 +22,9 @@ use crate::replica::{DeferredClaims, PendingMerges, ReplicaHandler};
 use crate::sabotage::{Break, Sabotage};
 use crate::setup::{SetupHandler, SetupState};
 use crate::view::View;
-use crate::wire::{Address, Forwarded, Frame, NotOwner, Pong, Promise, Relay, ReservationResult};
+use crate::wire::{
+    Address, Forwarded, Frame, NotOwner, Pong, Promise, Relay, RelayPayload, ReservationResult,
+};
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::map::KeyedState;
@@ -493,7 +495,7 @@ impl<H> Cluster<H> {
                 }
                 ClusterTimer::Readiness => {
                     if self.cx.check_readiness(now) {
-                        self.drop_held_sip(now);
+                        self.drop_held(|_, message| is_sip(message), now);
                     }
                 }
                 ClusterTimer::HandOver => self.maintenance().hand_over_some(now),
@@ -592,11 +594,15 @@ impl<H> Cluster<H> {
         let (cx, setup) = (&mut self.cx, &mut self.setup);
         let expired = grace.outlived_reservations();
         SetupHandler { cx, setup }.reopen_reservations(expired, is_early, now);
+        if expired {
+            // So late, a REGISTER with an old CSeq would count as a restart (NAMES.md N13).
+            self.drop_held(|key, message| key.is_name() || is_sip(message), now);
+        }
     }
 
-    /// Drops the SIP messages that wait for an owner, and the claims that they have caused. Another
-    /// member may serve their retransmissions (rule 39).
-    fn drop_held_sip(&mut self, now: Instant) {
+    /// Aborts all claims, and drops the matching messages that wait for an owner. Another member may
+    /// serve their retransmissions (rules 26 and 39).
+    fn drop_held(&mut self, matches: fn(CallId, &RelayPayload) -> bool, now: Instant) {
         let has_queue = |role: &Role<H>| match role {
             Role::Claiming(_) => true,
             Role::Owned(owned) => !owned.is_running(),
@@ -607,13 +613,13 @@ impl<H> Cluster<H> {
                 let ballot = claim.replica().record.ballot;
                 self.claimant().abort_claim(key, ballot, now);
             } else if let Some(owned) = self.records.owned_mut(key) {
-                self.cx.stats.dropped += owned.drop_queued_sip();
+                self.cx.stats.dropped += owned.drop_queued(|message| matches(key, message));
             }
         }
 
         // This moves the messages of those claims to the lookups.
         self.run_pending(now);
-        self.cx.stats.dropped += self.lookups.drop_sip();
+        self.cx.stats.dropped += self.lookups.drop_all(matches);
     }
 
     fn on_silent(&mut self, shard: MemberShard, now: Instant) {

@@ -49,6 +49,10 @@ impl RoutedMessage {
     }
 }
 
+pub(super) const fn is_sip(message: &RelayPayload) -> bool {
+    matches!(message, RelayPayload::Sip { .. })
+}
+
 /// Returns whether a message is a member's report of a superseded record (rules 22 and 29).
 fn is_report(message: &RelayPayload) -> bool {
     matches!(message, RelayPayload::Signal { body, .. } if body.starts_with(RelayPayload::OUTBID))
@@ -118,14 +122,10 @@ impl MessageQueue {
         std::mem::take(&mut self.0)
     }
 
-    pub(super) fn retain(&mut self, keep: impl Fn(&RelayPayload) -> bool) {
-        self.0.retain(|routed| keep(&routed.message));
-    }
-
-    /// Drops the SIP messages, and returns their number.
-    pub(super) fn drop_sip(&mut self) -> u64 {
+    /// Removes the matching messages, and returns their number.
+    pub(super) fn remove(&mut self, matches: impl Fn(&RelayPayload) -> bool) -> u64 {
         let before = self.0.len();
-        self.retain(|message| !matches!(message, RelayPayload::Sip { .. }));
+        self.0.retain(|routed| !matches(&routed.message));
         (before - self.0.len()) as u64
     }
 

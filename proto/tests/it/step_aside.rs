@@ -27,10 +27,9 @@ fn idle_member_steps_aside_within_two_seconds_and_returns_after_ten() {
     assert_eq!(aside(&world), [0]);
     assert_eq!(ping(&mut world, 0), "503 OPTIONS");
     assert_eq!(ping(&mut world, 1), "200 OPTIONS");
-    assert!(!world.shards(0)[0].closes_connections());
 
     world.advance(7 * SECOND);
-    assert!(world.shards(0)[0].closes_connections());
+    assert_eq!(aside(&world), [0]);
 
     world.advance(2 * SECOND);
     assert_eq!(ping(&mut world, 0), "200 OPTIONS");
@@ -50,6 +49,19 @@ fn member_steps_aside_if_its_links_fail_in_one_direction() {
             assert_eq!(aside(&world), [0], "{links:?}");
         }
     }
+}
+
+#[test]
+fn member_steps_aside_if_it_loses_its_witness() {
+    let mut world = World::new(3);
+    world.establish("");
+    world.cut(0, 1);
+    world.cut(1, 0);
+    world.advance(3 * SECOND);
+
+    world.cut_off(&[0]);
+    world.advance(2 * SECOND);
+    assert_eq!(aside(&world), [0]);
 }
 
 #[test]
@@ -85,7 +97,11 @@ fn request_that_another_member_has_served_is_not_served_again() {
             world.send(receiver, "BYE", "c", 2, "bye", &tag);
             world.advance(500 * MS);
         }
-        world.advance(30 * SECOND);
+
+        // Another call reaches the member after its return.
+        world.advance(12 * SECOND);
+        world.send(node, "INVITE", "other", 1, "other", "");
+        world.advance(20 * SECOND);
 
         let responses = world.sent.iter().filter(|sent| sent.label() == "200 BYE");
         let senders = Vec::from_iter(responses.map(|sent| sent.node));

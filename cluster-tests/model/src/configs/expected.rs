@@ -124,7 +124,7 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("P -queued_request", Invariants::ROLLED_BACK, 200_000),
     ("Y -unready", Invariants::TWO_OWNERS, 1000),
     ("Y -drop_held", Invariants::TWO_OWNERS, 1000),
-    ("Y -new_contact", Invariants::TWO_OWNERS, 1000),
+    ("Y -retransmission", Invariants::TWO_OWNERS, 1000),
     ("Y -returns", Invariants::UNSERVED, 1000),
     ("U -contact", Invariants::RINGS_AGAIN, 1000),
     ("U -arbitrate", Invariants::RINGS_AGAIN, 1000),

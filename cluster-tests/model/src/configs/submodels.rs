@@ -165,14 +165,14 @@ pub(super) fn stepping_aside(table: &mut Table) {
     let kept = step_aside::Rules {
         unready: true,
         drop_held: true,
-        new_contact: true,
+        retransmission: true,
         returns: true,
     };
     for (name, rules) in [
         ("Y kept", kept),
         ("Y -unready", with!(kept, unready: false)),
         ("Y -drop_held", with!(kept, drop_held: false)),
-        ("Y -new_contact", with!(kept, new_contact: false)),
+        ("Y -retransmission", with!(kept, retransmission: false)),
         ("Y -returns", with!(kept, returns: false)),
     ] {
         let wanted = Invariants::TWO_OWNERS.and(Invariants::UNSERVED);

@@ -157,7 +157,7 @@ impl<'a> Judge<'a> {
     ) -> Option<Exemption> {
         let mut periods = self.faults.affecting(from, to);
         let served = periods.any(|period| call.was_served_by_both_sides(period));
-        served.then_some(Exemption::BothSidesServed)
+        (served && !self.settings.is_one_fault).then_some(Exemption::BothSidesServed)
     }
 
     /// The exemption for a call whose endpoint replied to the wrong side of a partition that
@@ -170,7 +170,7 @@ impl<'a> Judge<'a> {
     ) -> Option<Exemption> {
         let mut periods = self.faults.affecting(from, to);
         let is_misrouted = periods.any(|period| call.has_reply_at_other_side(period));
-        is_misrouted.then_some(Exemption::ReplyReachedOtherSide)
+        (is_misrouted && !self.settings.is_one_fault).then_some(Exemption::ReplyReachedOtherSide)
     }
 
     /// Whether any fault affected the cluster between `from` and `to`.

@@ -62,6 +62,22 @@ fn one_fault_among_three_needs_no_exemption_for_partitions() {
 }
 
 #[test]
+fn returning_node_sends_nothing_that_it_has_held() {
+    let selection = Selection {
+        is_one_fault: true,
+        ..Selection::default()
+    };
+    for (seed, held) in [
+        (463, "the fallback response of a replaced call"),
+        (544, "a retransmission"),
+        (802, "a REGISTER from before a long pause"),
+    ] {
+        let violations = run(selection, seed).violations;
+        assert!(violations.is_empty(), "{held}: {violations:?}");
+    }
+}
+
+#[test]
 fn endpoints_notice_a_node_that_does_not_step_aside() {
     let scenario = Scenario::Combined(Selection {
         workload: Some(WorkloadKind::B2bua),

@@ -38,7 +38,8 @@ impl<H> Cluster<H> {
         }
 
         let (cx, served_at) = (&self.cx, owned.served_at);
-        match cx.initiative.minority_since() {
+        let since = cx.initiative.minority_since();
+        match since.max(cx.readiness.returned_at()) {
             Some(since) => served_at >= since && !cx.detector.is_in_grace_period(),
             None => cx.holds_majority(key) && !cx.initiative.has_regained_since(served_at),
         }
@@ -116,16 +117,16 @@ impl<H> Cluster<H> {
         self.cx.readiness.is_aside()
     }
 
-    /// Returns whether it has been so for long enough that endpoints would reconnect elsewhere.
-    #[must_use]
-    pub fn closes_connections(&self) -> bool {
-        self.cx.readiness.closes_connections()
+    /// Returns whether it has stepped aside, and neither the majority nor endpoints are back.
+    pub fn is_out_of_service(&mut self) -> bool {
+        let has_returned = self.has_returned_alone() && self.may_be_split();
+        self.is_aside() || (has_returned && !self.cx.initiative.check_contact())
     }
 
     /// Returns whether it has stepped aside, and serves again without the majority.
     #[must_use]
     pub fn has_returned_alone(&self) -> bool {
-        self.cx.readiness.has_returned()
+        self.cx.readiness.returned_at().is_some()
     }
 
     /// Returns since when [`Cluster::may_be_split`] has been true.

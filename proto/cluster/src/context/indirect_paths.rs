@@ -110,13 +110,6 @@ impl IndirectPaths {
         self.all.get(&shard).is_some_and(|path| path.echo.is_some())
     }
 
-    /// Returns whether some shard of `member` responds through a witness.
-    pub(crate) fn reaches(&self, member: MemberId) -> bool {
-        let paths = self.all.range(MemberShard::first(member)..);
-        let mut paths = paths.take_while(|(shard, _)| shard.member == member);
-        paths.any(|(_, path)| path.echo.is_some())
-    }
-
     /// Returns the shards of `member` that count towards the majority through a witness. That must
     /// respond itself, because an isolated member does not check its paths.
     pub(super) fn witnessed(

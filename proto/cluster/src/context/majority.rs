@@ -64,7 +64,7 @@ impl Majority {
         is_most || (self.is_of_two() && present == 1)
     }
 
-    pub(super) fn total(&self) -> usize {
+    pub(crate) fn total(&self) -> usize {
         self.settled.len() + usize::from(self.expects_others)
     }
 

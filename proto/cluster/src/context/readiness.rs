@@ -13,17 +13,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A round is overdue at this check, a second after its first pings. Checks are counted instead of
 /// time, so that a stall of this member counts only once.
 const OVERDUE_CHECKS: u32 = 5;
-/// Connections are closed from this check, 3 s later. Endpoints that reconnected before their
-/// address had moved would return here.
-const DISCONNECT_CHECKS: u32 = OVERDUE_CHECKS + 12;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
     Serving,
     Aside,
-    /// The member has stepped aside, and serves again without the majority.
-    Returned,
+    /// The member has stepped aside, and serves again without the majority since this time.
+    Returned(Instant),
 }
 
 /// Whether a shard serves endpoints, and the round that decides it.
@@ -43,12 +40,12 @@ impl Readiness {
         self.phase == Phase::Aside
     }
 
-    pub(crate) fn has_returned(&self) -> bool {
-        self.phase == Phase::Returned
-    }
-
-    pub(crate) fn closes_connections(&self) -> bool {
-        self.is_aside() && self.checks >= DISCONNECT_CHECKS
+    /// Returns since when this member serves again without the majority.
+    pub(crate) fn returned_at(&self) -> Option<Instant> {
+        match self.phase {
+            Phase::Returned(at) => Some(at),
+            Phase::Serving | Phase::Aside => None,
+        }
     }
 
     /// Notes an echo. Returns whether it is the first of that member in this round.
@@ -77,13 +74,13 @@ impl<H> ClusterContext<H> {
         }
 
         let before = self.readiness.phase;
-        let must_wait =
-            self.readiness.needs_majority || (before != Phase::Returned && self.awaits_links(now));
+        let must_wait = self.readiness.needs_majority
+            || (self.readiness.returned_at().is_none() && self.awaits_links(now));
         if must_wait {
             self.readiness.phase = Phase::Aside;
             self.initiative.step_aside();
         } else if before == Phase::Aside {
-            self.readiness.phase = Phase::Returned;
+            self.readiness.phase = Phase::Returned(now);
             self.initiative.end_step_aside(now);
         }
         must_wait && before != Phase::Aside
@@ -104,13 +101,15 @@ impl<H> ClusterContext<H> {
     }
 
     fn has_echoed(&self, member: MemberId) -> bool {
-        self.readiness.echoed.contains(&member) || self.paths.reaches(member)
+        let mut paths = self.paths.witnessed(member, &self.detector);
+        self.readiness.echoed.contains(&member) || paths.next().is_some()
     }
 
     /// Returns whether the members without an echo may be serving the calls instead of this one.
     fn is_outnumbered(&self) -> bool {
         let total = self.majority.total();
-        if total <= 2 || self.sabotage.reverts(Revert::ActsWhileCutOff) {
+        let is_replaceable = self.policy.copies > 1 || self.readiness.needs_majority;
+        if total <= 2 || !is_replaceable || self.sabotage.reverts(Revert::ActsWhileCutOff) {
             return false;
         }
 

@@ -76,14 +76,16 @@ impl Lookups {
     /// Drops the queued messages for `key` that match.
     pub(super) fn drop_messages(&mut self, key: CallId, matches: impl Fn(&RelayPayload) -> bool) {
         if let Some(lookup) = self.open.get_mut(&key) {
-            lookup.queue.retain(|message| !matches(message));
+            lookup.queue.remove(matches);
         }
     }
 
-    /// Drops all queued SIP messages, and returns their number.
-    pub(super) fn drop_sip(&mut self) -> u64 {
-        let lookups = self.open.values_mut();
-        lookups.map(|lookup| lookup.queue.drop_sip()).sum()
+    /// Drops the matching messages of all lookups, and returns their number.
+    pub(super) fn drop_all(&mut self, matches: fn(CallId, &RelayPayload) -> bool) -> u64 {
+        let lookups = self.open.iter_mut();
+        lookups
+            .map(|(key, lookup)| lookup.queue.remove(|message| matches(*key, message)))
+            .sum()
     }
 
     fn has_messages(&self, key: CallId) -> bool {

@@ -189,6 +189,15 @@ impl<H> OwnedCall<H> {
         self.was_unplugged
     }
 
+    /// Returns whether this member holds the outputs of a message from before it stepped aside.
+    /// Another member has served that message, unless the call gets a further one here (rule 39).
+    fn awaits_retransmission(&self, cx: &ClusterContext<H>) -> bool {
+        let returned_at = cx.readiness.returned_at();
+        returned_at.is_some_and(|at| self.served_at < at)
+            && self.last_input > self.committed
+            && !self.gate.is_empty()
+    }
+
     /// Returns whether a version that meets the commit condition may be committed. A member that
     /// reaches neither members nor endpoints would only pile up steps that nobody sees (rule 36).
     fn may_commit(&mut self, cx: &mut ClusterContext<H>, alone: bool, now: Instant) -> bool {
@@ -196,7 +205,8 @@ impl<H> OwnedCall<H> {
         let is_unsure = alone || cx.readiness.is_aside();
         // After the heal, a new replica may acknowledge before the next owner has fenced this one.
         self.was_unplugged = (is_unsure && !key.is_name() && cx.seems_unplugged(now))
-            || (self.was_unplugged && !cx.is_connected(key, now));
+            || (self.was_unplugged && !cx.is_connected(key, now))
+            || self.awaits_retransmission(cx);
         if self.was_unplugged {
             cx.retry_initiative(key, now);
             return false;

@@ -25,7 +25,7 @@ use crate::effect::Effect;
 use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::sabotage::{Break, Revert};
-use crate::wire::{Ending, Frame, HandoverRequest, Members, Record};
+use crate::wire::{Ending, Frame, HandoverRequest, Members, Record, RelayPayload};
 use crate::work_queue::Work;
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::limits::{CSEQ_LEASE, T1_X64};
@@ -351,9 +351,9 @@ impl<H> OwnedCall<H> {
         self.settle_holders(cx, now);
     }
 
-    /// Drops the SIP messages that wait for the activation, and returns their number.
-    pub(super) fn drop_queued_sip(&mut self) -> u64 {
-        self.transient.queue.drop_sip()
+    /// Drops the matching messages that wait for the activation, and returns their number.
+    pub(super) fn drop_queued(&mut self, matches: impl Fn(&RelayPayload) -> bool) -> u64 {
+        self.transient.queue.remove(matches)
     }
 
     /// Queues a message during activation. Returns `false` if the queue is full.

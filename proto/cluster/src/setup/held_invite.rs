@@ -156,9 +156,22 @@ impl<H> SetupHandler<'_, H> {
     /// Leaves the INVITE to the caller's next retransmission. A call that has a record is kept for
     /// it: the other side may take the record over, and a heal merges only calls with one key.
     pub(super) fn await_retransmission(&mut self, key: CallId, now: Instant) {
-        match self.setup.own.get(&key).filter(|own| own.is_tentative) {
-            Some(own) if now.since(own.open_since) < HOLD_MAX => self.ask_all_again(key, now),
-            _ => self.give_up(key, now),
+        let Some(own) = self.setup.own.get(&key) else {
+            return;
+        };
+        let held_for = now.since(own.open_since);
+        if own.is_tentative && held_for < HOLD_MAX {
+            return self.ask_all_again(key, now);
+        }
+
+        // The majority may have replaced a ringing call, whose caller must then get no fallback
+        // response. Otherwise its arbiters send one within 64*T1.
+        let is_left_to_arbiters =
+            own.was_granted && self.cx.majority.total() > 2 && !self.cx.is_connected(key, now);
+        match is_left_to_arbiters {
+            true if held_for < T1_X64 => self.ask_all_again(key, now),
+            true => self.conclude(key, ReservationResult::Ended, now),
+            false => self.give_up(key, now),
         }
     }
 

@@ -236,6 +236,10 @@ impl CallRunner<'_> {
 
     /// Sends a leg's message, if the anti-amplification budget allows it.
     fn send(&mut self, leg: LegId, mut flow: Flow, bytes: Bytes, now: Instant) {
+        if self.cx.cluster.is_out_of_service() {
+            // PROTOCOL.md rule 39: a retransmission could follow the next owner's messages.
+            return self.cx.stats.rejected.count("cut_off");
+        }
         if leg == LegId::FIRST
             && let Some(budget) = &mut self.call.send_budget
         {

@@ -105,6 +105,11 @@ impl ConnectionTable {
         self.open.get_mut(&flow.connection.as_ref()?.number)
     }
 
+    pub(crate) fn is_open(&self, flow: &Flow) -> bool {
+        flow.id()
+            .is_some_and(|id| self.open.contains_key(&id.number))
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let due = self.due.first().map(|(at, _)| *at);
         let single = self.singles.iter().map(|(_, due)| *due).min();
@@ -490,19 +495,6 @@ impl ConnectionTable {
                 cx.outbox.push(Output::Close { flow, quietly });
             }
         }
-    }
-
-    /// Returns the requests without a response, which the caller must reject. A BYE or CANCEL stays,
-    /// because endpoints do not repeat them and a second execution does no harm.
-    pub(crate) fn unanswered(&self) -> Vec<(Flow, Message)> {
-        let request = |transaction: &StreamTransaction| {
-            let request = Message::parse(transaction.received.clone()).ok()?;
-            let is_kept = matches!(request.method(), Method::Bye | Method::Cancel);
-            (!is_kept).then(|| (transaction.flow.clone(), request))
-        };
-        let all = self.transactions.values();
-        let unanswered = all.filter(|transaction| transaction.is_unanswered());
-        unanswered.filter_map(request).collect()
     }
 
     /// Starts or stops closing inbound connections.

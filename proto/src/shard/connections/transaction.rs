@@ -140,11 +140,6 @@ impl StreamTransaction {
         }
     }
 
-    /// Returns whether the UA has sent a request, and has had no response at all.
-    pub(super) fn is_unanswered(&self) -> bool {
-        matches!(self.role, Role::Server { answered, .. } if answered == ResponseState::Nothing)
-    }
-
     /// Handles a further message from the UA. Returns whether to deliver it now.
     pub(super) fn on_received(&mut self, message: &Message, now: Instant) -> bool {
         match &mut self.role {

@@ -182,13 +182,6 @@ impl Shard {
         self.cx.cluster.is_aside()
     }
 
-    /// Returns whether it has been cut off for so long that all SIP connections must be closed.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn closes_connections(&self) -> bool {
-        self.cx.cluster.closes_connections()
-    }
-
     // ---- reload ----
 
     /// Replaces the keys that seal and open locators. The position secret must not change.
@@ -329,7 +322,6 @@ impl Shard {
             calls: &self.calls,
             logins: &self.connections.logins,
             discarded: &self.discarded,
-            is_redelivery: false,
         }
     }
 
@@ -438,9 +430,7 @@ impl Shard {
         self.cdrs.on_timeout(&mut self.cx, now);
         self.cx.cluster.on_timeout(now);
         self.cx.dns.on_timeout(now);
-        if self.closes_connections() {
-            self.reject_open_requests();
-        } else if !self.is_cut_off() {
+        if !self.is_cut_off() {
             self.duties.on_timeout(&mut self.cx, now);
         }
         self.connections.close_reassigned(&mut self.cx, now);
@@ -463,6 +453,12 @@ impl Shard {
             .abandoned
             .on_timeout(&mut self.cx, &mut self.orphans, now);
         let mut messages = self.connections.take_due(now);
+        if self.is_cut_off() || self.cx.cluster.has_returned_alone() {
+            // PROTOCOL.md rule 39: their senders may have repeated them at another member.
+            let cluster = &mut self.cx.cluster;
+            messages
+                .retain(|(flow, _)| self.connections.is_open(flow) && !cluster.is_out_of_service());
+        }
         messages.extend(self.pins.on_timeout(&mut self.cx.sender(), now));
         messages.extend(self.subscriptions.on_timeout(&mut self.cx, now));
         self.redeliver(messages, now);
@@ -603,6 +599,11 @@ impl Shard {
                 self.cx.outbox.broadcast(&self.cx.node, ended);
             }
         }
+        if self.cx.cluster.is_out_of_service() {
+            // A report would make this member claim the call. Owners find out when they next send.
+            self.connections.on_closed(&mut self.cx, flow, why);
+            return;
+        }
         if let Some(gone) = flow.id() {
             for user in self.connections.take_users(gone) {
                 report_connection_lost(&mut self.cx, user, gone, now);
@@ -613,21 +614,11 @@ impl Shard {
         }
     }
 
-    /// Rejects the requests that wait on connections, so that their senders try another node and
-    /// this one does not serve them later (PROTOCOL.md rule 39).
-    fn reject_open_requests(&mut self) {
-        for (flow, request) in self.connections.unanswered() {
-            self.cx.sender().respond(&request, &flow, 503);
-        }
-    }
-
     /// Feeds buffered SIP messages in again, as if they had just arrived.
     fn redeliver(&mut self, messages: Vec<Redelivery>, now: Instant) {
         for (flow, bytes) in messages {
             let parsed = Message::parse(bytes.clone());
-            let mut ingress = self.ingress();
-            ingress.is_redelivery = true;
-            let route = ingress.on_sip(flow, (bytes, parsed), now);
+            let route = self.ingress().on_sip(flow, (bytes, parsed), now);
             self.dispatch(route, now);
         }
     }
@@ -638,11 +629,6 @@ impl Shard {
         let shard = self.cx.node.connection_shard(&flow)?;
         if shard != self.cx.node.shard {
             return Some(forward(shard, Input::Leaving { flow, bytes }));
-        }
-        if self.closes_connections() && !bytes.starts_with(b"SIP/2.0 ") {
-            // The request would open a connection again.
-            self.cx.stats.rejected.count("cut_off");
-            return None;
         }
         if bytes.is_empty() && !flow.is_ours() {
             let left = self.connections.close_if_abandoned(&flow)?;

@@ -1,7 +1,6 @@
 //! Handles SIP at a member that is cut off from the others (PROTOCOL.md rules 36 and 39).
 
 use super::IngressHandler;
-use crate::shard::config::Scope;
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
@@ -12,7 +11,7 @@ impl IngressHandler<'_> {
     /// Drops or rejects a message while this member has stepped aside. Returns whether it did.
     ///
     /// A datagram is retransmitted, and may then reach another member. A message from a connection
-    /// is redelivered here, in case the other members return soon.
+    /// is redelivered here if this member serves again before it closes the connection.
     #[cold]
     pub(super) fn refuse_while_aside(
         &mut self,
@@ -26,13 +25,13 @@ impl IngressHandler<'_> {
             return false;
         }
         if locator.is_some() || message.method().may_begin() {
-            self.note_contact(flow, now);
+            self.note_contact(message, flow, now);
         }
 
         let is_initial = message.is_request() && message.to_tag().is_none();
         let is_rejected = match message.method() {
             Method::Options => is_initial,
-            Method::Invite => is_initial && flow.is_stream() && !self.is_redelivery,
+            Method::Invite => is_initial && flow.is_stream(),
             _ => false,
         };
         if is_rejected {
@@ -47,22 +46,14 @@ impl IngressHandler<'_> {
         true
     }
 
-    /// Notes that an endpoint has sent a new INVITE, or a message of a call.
-    pub(super) fn note_contact(&mut self, flow: &Flow, now: Instant) {
-        let is_outdated = self.is_redelivery && self.cx.cluster.has_returned_alone();
-        if !is_internal(flow) && !is_outdated {
+    /// Notes a message of a call, or the response to a probe.
+    pub(super) fn note_contact(&mut self, message: &Message, flow: &Flow, now: Instant) {
+        // Endpoints also respond to a node whose shared address has moved to another.
+        let is_inconclusive = self.cx.cluster.has_returned_alone()
+            && !message.is_request()
+            && self.cx.transport.bypasses_shared_address(flow);
+        if !is_internal(flow) && !is_inconclusive {
             self.cx.cluster.on_endpoint_contact(now);
-        }
-    }
-
-    /// Notes the response to a probe or a ping. One that arrives at this node's own address does not
-    /// show that a shared address has returned here.
-    pub(super) fn note_probe_response(&mut self, flow: &Flow, now: Instant) {
-        let transport = &self.cx.transport;
-        let listener = transport.listener(flow.listener);
-        let is_shared = listener.is_some_and(|listener| listener.scope == Scope::Cluster);
-        if is_shared || !transport.has_shared_address() || !self.cx.cluster.has_returned_alone() {
-            self.note_contact(flow, now);
         }
     }
 }

@@ -74,8 +74,6 @@ pub(crate) struct IngressHandler<'a> {
     pub(crate) calls: &'a CallTable,
     pub(crate) logins: &'a ConnectionLogins,
     pub(crate) discarded: &'a DiscardedRecords,
-    /// The message arrived earlier, and this shard has buffered it.
-    pub(crate) is_redelivery: bool,
 }
 
 impl IngressHandler<'_> {
@@ -295,10 +293,7 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         let key = locator.call;
-        match key.nonce {
-            0 => self.note_probe_response(&flow, now),
-            _ => self.note_contact(&flow, now),
-        }
+        self.note_contact(&message, &flow, now);
         if let Some(shard) = self.cx.node.other_shard(key.position) {
             self.cx.forward_sip(shard, flow, bytes, false);
         } else if key.nonce == 0 {

@@ -62,7 +62,7 @@ impl IngressHandler<'_> {
             return None;
         }
         if inbound.hops == 0 && inbound.request.method().may_begin() {
-            self.note_contact(&inbound.flow, now);
+            self.cx.cluster.on_endpoint_contact(now);
         }
         let own = server_key(&inbound.request);
         let invite = own.cancelled_invite().unwrap_or(own);

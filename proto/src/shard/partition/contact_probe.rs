@@ -45,7 +45,7 @@ fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
 
 impl ContactProbes {
     /// Sends one round of probes. A shard that knows no endpoint has nothing to protect, and counts
-    /// as connected.
+    /// as connected, unless it has stepped aside: its connections may hold old requests.
     pub(crate) fn send(&mut self, cx: &mut ShardContext, now: Instant) {
         let mut calls: Vec<_> = cx.cluster.probe_candidates().take(CALLS_MAX).collect();
         self.round += 1;
@@ -56,14 +56,19 @@ impl ContactProbes {
             knows_endpoint = true;
             // A flow of another member would need that member.
             let is_own = flow.ingress == cx.node.me().node;
-            if is_own && flows.iter().all(|other| other.remote != flow.remote) {
+            // A trunk could send calls on a connection that a member opens after stepping aside.
+            let is_barred = flow.is_ours()
+                && (cx.cluster.is_aside()
+                    || cx.cluster.has_returned_alone()
+                        && cx.transport.bypasses_shared_address(&flow));
+            if is_own && !is_barred && flows.iter().all(|other| other.remote != flow.remote) {
                 flows.push(flow);
             }
             if flows.len() == ADDRESSES_MAX {
                 break;
             }
         }
-        if !knows_endpoint {
+        if !knows_endpoint && !cx.cluster.has_returned_alone() {
             cx.cluster.on_endpoint_contact(now);
         }
         for flow in flows {

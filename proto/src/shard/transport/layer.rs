@@ -67,10 +67,11 @@ impl TransportLayer {
         self.own_addresses = OwnAddresses::new(&self.listeners, view);
     }
 
-    /// Returns whether some listener's address outlives this node.
-    pub(crate) fn has_shared_address(&self) -> bool {
-        let mut listeners = self.listeners.iter();
-        listeners.any(|listener| listener.scope == Scope::Cluster)
+    /// Returns whether this node has a shared address, but receives on `flow` at its own.
+    pub(crate) fn bypasses_shared_address(&self, flow: &Flow) -> bool {
+        let is_shared = |listener: &Listener| listener.scope == Scope::Cluster;
+        self.listeners.iter().any(is_shared)
+            && (flow.is_ours() || !self.listener(flow.listener).is_some_and(is_shared))
     }
 
     /// Returns the listener that a flow of this node refers to.

@@ -287,8 +287,8 @@ impl Node {
     /// should then fail.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
-        let counters = &self.runtime.counters;
-        counters.cut_offs_begun.get() > counters.cut_offs_ended.get()
+        let context = self.runtime.connection_context.get();
+        context.is_some_and(|context| context.readiness.is_cut_off())
     }
 
     /// Statistics on the shards' datagrams and queues.

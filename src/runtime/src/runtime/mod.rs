@@ -18,6 +18,7 @@ mod nonce_epoch;
 mod peer_gossip;
 mod pktinfo;
 mod quic;
+mod readiness;
 mod recorder;
 mod shard_loop;
 mod shard_requests;

@@ -35,7 +35,6 @@ use super::task_lease::TaskLeases;
 use super::task_runner::TaskRunner;
 use super::trace_tap::TraceTap;
 use super::udp::SipSocket;
-use crate::log;
 use crate::store::{StoreInput, StoreLink};
 use crate::util::Clock;
 use crate::util::memory_limit::MemoryMonitor;
@@ -457,33 +456,11 @@ impl<M: ShardMachine> ShardLoop<M> {
         self.update_readiness();
     }
 
-    /// Publishes whether the shard is cut off from most members, and closes its connections if that
-    /// lasts (PROTOCOL.md rule 39).
+    /// Publishes whether the shard is cut off from most members (PROTOCOL.md rule 39).
     fn update_readiness(&mut self) {
-        let Some(shard) = self.machine.shard() else {
-            return;
-        };
-        if shard.closes_connections() {
-            for (_, writer) in self.streams.drain() {
-                writer.close(false);
-            }
-        }
-        if shard.is_cut_off() == self.is_cut_off {
-            return;
-        }
-
-        self.is_cut_off = shard.is_cut_off();
-        match self.is_cut_off {
-            true => self.counters.cut_offs_begun.one(),
-            false => self.counters.cut_offs_ended.one(),
-        }
-        match (self.shard, self.is_cut_off) {
-            (0, true) => log::warn!(
-                "most members do not respond; this node is not ready and serves no SIP, so that \
-                 endpoints move to the others"
-            ),
-            (0, false) => log::info!("this node is ready and serves SIP again"),
-            _ => {}
+        let is_cut_off = self.machine.shard().is_some_and(|shard| shard.is_cut_off());
+        if is_cut_off != std::mem::replace(&mut self.is_cut_off, is_cut_off) {
+            self.dialer.readiness().report(is_cut_off);
         }
     }
 

@@ -85,10 +85,6 @@ counters! {
         tellings_begun,
         /// Times that a shard finished sending them.
         tellings_done,
-        /// Times that a shard stopped serving SIP, because most members did not respond.
-        cut_offs_begun,
-        /// Times that such a shard served SIP again.
-        cut_offs_ended,
         /// SIP datagrams received.
         datagrams_in,
         /// SIP datagrams sent.

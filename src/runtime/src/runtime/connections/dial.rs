@@ -29,6 +29,7 @@ use super::tls::{self, SipCertificates};
 use super::writer::{ConnectionWriter, WriteReceiver, write_queue};
 use super::{ConnectionContext, PendingListeners, StreamInput};
 use crate::log;
+use crate::runtime::readiness::Readiness;
 use crate::util::{Dscp, HandleExt as _, Stream, locked};
 
 /// The TCP connect timeout.
@@ -49,6 +50,11 @@ pub(crate) struct Dialer {
 }
 
 impl Dialer {
+    /// Returns the node's readiness, which decides whether its connections stay open.
+    pub(crate) fn readiness(&self) -> &Readiness {
+        &self.context.readiness
+    }
+
     /// Creates a dialer that uses the current tokio runtime.
     pub(crate) fn new(
         context: &Arc<ConnectionContext>,

@@ -40,6 +40,7 @@ pub use self::host_addresses::AddressWatcher;
 pub use self::host_addresses::is_unassigned;
 use self::stall_detector::StallDetector;
 use super::config::{NodeConfig, SipLimits, SipListener, StartError};
+use super::readiness::Readiness;
 use super::shard_loop::ShardPort;
 use crate::util::{Clock, Dscp, spawn};
 
@@ -87,6 +88,7 @@ pub(crate) struct ConnectionContext {
     addresses: AddressWatcher,
     counters: Arc<ConnectionCounters>,
     standing: registry::ConnectionRegistry,
+    pub(crate) readiness: Readiness,
     /// How many connections are closed or reset per second to move UAs to other members.
     move_rate: u32,
     /// The number of inbound connections so far.
@@ -108,6 +110,7 @@ impl ConnectionContext {
             addresses: AddressWatcher::default(),
             counters: parts.counters,
             standing: registry::ConnectionRegistry::default(),
+            readiness: Readiness::default(),
             move_rate: parts.limits.move_rate,
             count: AtomicU64::new(0),
             unfinished: AtomicUsize::new(0),
@@ -239,7 +242,7 @@ impl ListenerTasks {
         }
         let shared = context.clone();
         let monitors = spawn(async move {
-            let watching = shared.standing.watch_addresses();
+            let watching = shared.standing.watch_addresses(&shared.readiness);
             tokio::join!(shared.pulse.run(), shared.addresses.listen(), watching)
         });
         let mut tasks = vec![monitors.abort_handle()];

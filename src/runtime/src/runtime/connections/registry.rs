@@ -15,11 +15,19 @@ use super::ConnectionContext;
 use super::admission::ConnectionPermit;
 use super::host_addresses::is_unassigned;
 use super::writer::CloseSignal;
+use crate::runtime::readiness::Readiness;
 use crate::runtime::shard_loop::LocalInput;
 use crate::util::locked;
 
 /// How often to check that local addresses are still assigned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that is cut off closes its connections from this check. Endpoints that reconnected before
+/// their address had moved would return here.
+const DISCONNECT_CHECKS: u32 = 4;
+/// A node that is ready again after this many checks may be the last survivor.
+const LAST_SURVIVOR_CHECKS: u32 = 8;
+/// Its virtual IP then returns within this many checks.
+const ADDRESS_RETURN_CHECKS: u32 = 9;
 /// The interval while waiting for an address to arrive. It is shorter because UAs are waiting.
 const ARRIVAL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -86,22 +94,42 @@ impl ConnectionRegistry {
     }
 
     /// Closes inbound connections whose local address has left this host (FLOWS.md F2.3). The
-    /// kernel would keep them open, and accept writes, for 15 minutes. Runs for as long as it is
-    /// polled.
-    pub(super) async fn watch_addresses(&self) {
+    /// kernel would keep them open, and accept writes, for 15 minutes. A node that has stepped aside
+    /// closes the other connections instead (PROTOCOL.md rule 39). Runs for as long as it is polled.
+    pub(super) async fn watch_addresses(&self, readiness: &Readiness) {
+        let (mut checks_cut_off, mut checks_until_return) = (0_u32, 0_u32);
         loop {
             // Ignore kernel notifications here, because reconfiguring a network removes its
             // addresses briefly.
             tokio::time::sleep(CHECK_INTERVAL).await;
+            checks_cut_off = match readiness.is_cut_off() {
+                true => checks_cut_off.saturating_add(1),
+                false => 0,
+            };
+            checks_until_return = match checks_cut_off >= LAST_SURVIVOR_CHECKS {
+                true => ADDRESS_RETURN_CHECKS,
+                false => checks_until_return.saturating_sub(1),
+            };
+
+            // If another node takes the address, it resets these connections.
+            let may_return = checks_cut_off > 0 || checks_until_return > 0;
             let mut gone = BTreeMap::new();
             for entry in locked(&self.0).values() {
-                let inbound = entry.flow.connection.as_ref().filter(|one| !one.is_ours());
-                if let Some(address) = inbound.map(|one| one.local.ip().to_canonical())
-                    && *gone
+                let inbound = entry
+                    .flow
+                    .connection
+                    .as_ref()
+                    .filter(|_| !entry.flow.is_ours());
+                let has_moved = inbound.is_some_and(|connection| {
+                    let address = connection.local.ip().to_canonical();
+                    *gone
                         .entry(address)
                         .or_insert_with(|| is_unassigned(address))
-                {
+                });
+                if has_moved && !may_return {
                     entry.close_signal.end(FlowEnd::Moved);
+                } else if !has_moved && checks_cut_off >= DISCONNECT_CHECKS {
+                    entry.close_signal.end(FlowEnd::Ours);
                 }
             }
         }
