@@ -278,6 +278,20 @@ fn run_of_a_last_survivor_resumes_when_it_serves_the_call() {
 }
 
 #[test]
+fn run_for_an_unanswered_call_resumes_when_the_shared_address_is_back() {
+    let mut world = World::early(3);
+    world.send(0, "INVITE", "c", 1, "i", "X-Ring: 60000\n");
+    world.advance(SECOND);
+    signal(&mut world, "task 1 look-up 3");
+    world.kill(1);
+    world.kill(2);
+    assert_eq!(right_after(&mut world, 14), TaskRight::Suspended);
+
+    world.respond_on_flow(&world.latest("OPTIONS"), 200, "", "");
+    assert_eq!(right_after(&mut world, 4), TaskRight::Granted);
+}
+
+#[test]
 fn suspended_run_does_not_time_out() {
     let mut world = answered();
     signal(&mut world, "task 1 look-up 3");

@@ -29,6 +29,17 @@ impl CallsHandler<'_> {
             return TaskRight::Granted;
         }
 
+        // A caller that waits for an answer sends nothing more. A last survivor must serve it once
+        // the shared address is back (rule 39).
+        let call = self.calls.get(key);
+        if cluster.has_returned_alone()
+            && self.cx.transport.has_shared_address()
+            && cluster.is_connected(key, now)
+            && call.is_some_and(|call| call.accounting.answered_ms.is_none())
+        {
+            return TaskRight::Granted;
+        }
+
         // A run that the application has replaced must not resume after its replacement.
         let call = self.calls.get_mut(key);
         let is_replaced = call.is_some_and(|call| {

@@ -42,6 +42,10 @@ impl<'a> ConnectTarget<'a> {
     }
 }
 
+fn is_shared(listener: &Listener) -> bool {
+    listener.scope == Scope::Cluster
+}
+
 /// Builds the flows that leave from this node's own sockets.
 pub(crate) struct TransportLayer {
     node: NodeId,
@@ -67,10 +71,14 @@ impl TransportLayer {
         self.own_addresses = OwnAddresses::new(&self.listeners, view);
     }
 
+    /// Returns whether the address of some listener outlives this node.
+    pub(crate) fn has_shared_address(&self) -> bool {
+        self.listeners.iter().any(is_shared)
+    }
+
     /// Returns whether this node has a shared address, but receives on `flow` at its own.
     pub(crate) fn bypasses_shared_address(&self, flow: &Flow) -> bool {
-        let is_shared = |listener: &Listener| listener.scope == Scope::Cluster;
-        self.listeners.iter().any(is_shared)
+        self.has_shared_address()
             && (flow.is_ours() || !self.listener(flow.listener).is_some_and(is_shared))
     }
 
