@@ -1,14 +1,22 @@
 """A node that is cut off from most members steps aside, so that endpoints move to the others."""
 
 import asyncio
+import time
 from functools import partial
 
 from agent import Agent, beside
 from crowds import each
-from hosts import FAR, HERE, Node, Site, until, written
+from deaths import Scene, play
+from hosts import FAR, HERE, VIRTUAL, Node, Site, run, until, written
 from outages import PEER, Cluster, http_status
+from phones import Linphone, Pjsip
 
 STEPS_ASIDE = "this node is not ready and serves no SIP"
+CALLS_WAIT = "calls wait, because most members are lost"
+
+
+def dropped(node: Node) -> float:
+    return node.metric('sip_rejected_total{reason="cut_off"}')
 
 
 async def readyz(node: Node) -> int:
@@ -85,6 +93,10 @@ async def held_requests(site: Site) -> None:
     cluster.near.doors = lambda: [node.address]
     requests = [beside(caller.does("INFO")) for caller, _ in calls[:3]]
     await wait_pings(cluster.near, 503)
+
+    # Requests that arrive later would not expire in a queue before the node returns.
+    target = dropped(node) + 9
+    await until("three more copies of each are dropped", lambda: dropped(node) >= target)
     requests += [beside(caller.does("INFO")) for caller, _ in calls[3:]]
     await wait_pings(cluster.near, 503)
 
@@ -124,6 +136,77 @@ async def connections(site: Site) -> None:
     await caller.hears("BYE")
 
 
+async def former_holder(site: Site, transport: str) -> None:
+    """A node that is ready again without the virtual IP sends nothing that it has held."""
+    site.far += f";transport={transport}"
+    node, other, _ = await site.cluster(["alice"])
+    cluster = Cluster(site)
+    cluster.far = await Agent("far", transport).listen(FAR)
+    cluster.near = phone = await Agent("alice", "tcp", lambda: [VIRTUAL]).register()
+    calls = await cluster.calls(12)
+    await cluster.check(calls)
+
+    # These requests are lost with the connection.
+    node.isolate()
+    lost = [beside(caller.ask("INFO")) for caller, _ in calls[:6]]
+    await wait_pings(phone, 503)
+    lost += [beside(caller.ask("BYE")) for caller, _ in calls[6:]]
+    await wait_pings(phone, 503)
+    site.move_to(other)
+    phone.writer.close()
+    await until("the phone has reconnected", lambda: phone.ends and phone.registered.is_set())
+    for request in lost:
+        request.cancel()
+
+    await each(lambda call: call[0].does("BYE"), calls)
+    await each(lambda call: call[1].hears("BYE"), calls)
+
+    def is_waiting() -> bool:
+        counts = {(callee.count("INFO"), callee.count("BYE")) for _, callee in calls}
+        assert counts == {(1, 1)}, counts
+        return CALLS_WAIT in written(node.name)
+
+    await wait_readyz(node, 200)
+    await until("the node warns that its calls wait", is_waiting)
+
+
+async def address_returns(site: Site) -> None:
+    """A last survivor gets the virtual IP back, and a call from a TCP phone is still ringing."""
+    node, *others = await site.cluster(["alice"])
+    trunk = await Agent("far").listen(FAR)
+    trunk.answers = False
+    phone = await Agent("alice", "tcp", lambda: [VIRTUAL]).register()
+    calling = beside(phone.call("sip:far@example.com"))
+    callee = await trunk.call_for("far")
+
+    node.isolate()
+    for other in others:
+        other.away()
+    await wait_readyz(node, 503)
+    run(f"ip -n {node.name} address del {VIRTUAL}/32 dev eth0")
+    await wait_readyz(node, 200)
+
+    # With the documented settings, keepalived takes this long to add the address again.
+    await asyncio.sleep(4)
+    run(f"ip -n {node.name} address add {VIRTUAL}/32 dev eth0")
+    trunk.answers = True
+    callee.accept(callee.heard[0])
+    caller = await calling
+    await caller.does("BYE")
+    await callee.hears("BYE")
+
+
+async def next_srv_target(scene: Scene) -> None:
+    """A softphone tries the first target again, and moves on only if it cannot connect."""
+    scene.site.tables = '[replication]\nminority = "wait"'
+    call = await scene.talks()
+
+    scene.before, scene.since = scene.phone.count("registered"), time.monotonic()
+    scene.n1.isolate()
+    await scene.back()
+    await scene.kept(call)
+
+
 async def waits(site: Site, is_healed: bool) -> None:
     """The node stays out after it has declared the others down."""
     cluster = await start(site, replication='minority = "wait"')
@@ -140,10 +223,9 @@ async def waits(site: Site, is_healed: bool) -> None:
     await wait_alone(node, 503)
 
     # The caller's 25 retransmissions outlast the 10 s after which the default continues alone.
-    dropped = partial(node.metric, 'sip_rejected_total{reason="cut_off"}')
-    target = dropped() + 25
+    target = dropped(node) + 25
     request = beside(calls[0][0].does("INFO"))
-    await until("the retransmissions are dropped", lambda: dropped() >= target, every=1)
+    await until("the retransmissions are dropped", lambda: dropped(node) >= target, every=1)
     assert await readyz(node) == 503 and await pings(cluster.near) == {503}
 
     if is_healed:
@@ -173,6 +255,11 @@ SCENES = {
     "readiness-idle": idle,
     "readiness-held-requests": held_requests,
     "readiness-connections": connections,
+    "readiness-former-holder-udp": partial(former_holder, transport="udp"),
+    "readiness-former-holder-tcp": partial(former_holder, transport="tcp"),
+    "readiness-address-returns": address_returns,
+    "readiness-srv-pjsip": partial(play, next_srv_target, Pjsip, False),
+    "readiness-srv-linphone": partial(play, next_srv_target, Linphone, False),
     "readiness-wait-heal": partial(waits, is_healed=True),
     "readiness-wait-forget": partial(waits, is_healed=False),
     "readiness-two-killed": partial(stays_ready, members=3),

@@ -18,6 +18,8 @@ scenarios! {
             "readiness-idle" => idle_node_steps_aside_and_returns_alone,
             "readiness-held-requests" => cut_off_node_does_not_replay_held_requests,
             "readiness-connections" => cut_off_node_closes_its_connections,
+            "readiness-former-holder-tcp" => former_holder_sends_nothing_to_a_tcp_trunk,
+            "readiness-address-returns" => last_survivor_keeps_the_ringing_call_of_a_tcp_phone,
             "readiness-wait-heal" => waiting_minority_returns_with_the_heal,
             "readiness-wait-forget" => waiting_minority_returns_once_the_others_are_forgotten,
         }
@@ -25,5 +27,17 @@ scenarios! {
 
     mod long {
         "full-join-rotation" => key_rotation_under_load_fails_no_call,
+
+        mod firewall {
+            "readiness-former-holder-udp" => former_holder_sends_nothing_to_a_udp_trunk,
+
+            mod pjsip {
+                "readiness-srv-pjsip" => phone_leaves_a_cut_off_srv_target,
+            }
+
+            mod linphone {
+                "readiness-srv-linphone" => phone_leaves_a_cut_off_srv_target,
+            }
+        }
     }
 }
