@@ -600,8 +600,8 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Aborts all claims, and drops the matching messages that wait for an owner. Another member may
-    /// serve their retransmissions (rules 26 and 39).
+    /// Aborts all claims, and drops the matching messages that wait for an owner. Another member
+    /// may serve their retransmissions (rules 26 and 39).
     fn drop_held(&mut self, matches: fn(CallId, &RelayPayload) -> bool, now: Instant) {
         let has_queue = |role: &Role<H>| match role {
             Role::Claiming(_) => true,

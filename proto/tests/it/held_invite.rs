@@ -82,7 +82,7 @@ fn ringing_call_that_the_others_have_ended_is_not_answered() {
         sent.starts_with("500 INVITE") && !sent.contains("200"),
         "{sent}"
     );
-    assert_eq!(sent_by_first(&world), ["180 INVITE", "500 INVITE"]);
+    assert_eq!(sent_by_first(&world), ["180 INVITE"]);
     assert_eq!(world.tag_count(), 1);
 }
 
@@ -98,6 +98,9 @@ fn answer_of_the_other_side_outlasts_the_500_of_the_owner() {
     isolate(&mut world);
     assert!((0..100).any(|_| world.advance(100 * MS).contains("200 INVITE")));
     let tag = world.ack(1, "c", "a");
+
+    // Only contact after the owner's return counts (PROTOCOL.md rule 39).
+    world.advance(SECOND * 10);
     assert!((0..200).any(|_| world.advance(100 * MS).contains("OPTIONS")));
     let probe = world.latest("OPTIONS");
     world.respond_on_flow(&probe, 200, "", "");
@@ -308,7 +311,7 @@ fn minority_starts_no_call_while_its_links_flap() {
 
 /// Unlike an INVITE, a request in a dialog cannot start a second call.
 #[test]
-fn bye_that_arrives_during_an_isolation_is_relayed_without_a_retransmission() {
+fn bye_that_arrives_during_a_short_isolation_is_relayed_without_a_retransmission() {
     let mut world = World::new(3);
     let tag = world.establish("");
     let ingress = (world.owners()[0] + 1) % 3;
@@ -316,9 +319,9 @@ fn bye_that_arrives_during_an_isolation_is_relayed_without_a_retransmission() {
         world.cut(ingress, other);
         world.cut(other, ingress);
     }
-    world.advance(SECOND);
+    world.advance(400 * MS);
     world.send(ingress, "BYE", "c", 2, "b", &tag);
-    assert!(!world.advance(SECOND).contains("BYE"));
+    assert!(!world.advance(400 * MS).contains("BYE"));
     world.uncut();
     assert!(world.advance(SECOND * 2).contains("200 BYE"));
 }

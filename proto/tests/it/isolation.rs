@@ -68,7 +68,9 @@ fn isolate_replica(last: usize) {
         assert_eq!(world.summary(replica).calls_owned, 0, "last {last}");
     }
     world.send(0, "INFO", "c", 2, "info", &tag);
-    assert_eq!(world.advance(SECOND), "200 INFO");
+    let sent = world.advance(SECOND);
+    let without_probes = sent.split(", ").filter(|label| *label != "OPTIONS");
+    assert_eq!(Vec::from_iter(without_probes), ["200 INFO"]);
 }
 
 #[test]

@@ -117,10 +117,9 @@ impl<H> Cluster<H> {
         self.cx.readiness.is_aside()
     }
 
-    /// Returns whether it has stepped aside, and neither the majority nor endpoints are back.
+    /// Returns whether it has stepped aside, and has since reached neither members nor endpoints.
     pub fn is_out_of_service(&mut self) -> bool {
-        let has_returned = self.has_returned_alone() && self.may_be_split();
-        self.is_aside() || (has_returned && !self.cx.initiative.check_contact())
+        self.is_aside() || (self.has_returned_alone() && self.cx.initiative.seems_unplugged(false))
     }
 
     /// Returns whether it has stepped aside, and serves again without the majority.

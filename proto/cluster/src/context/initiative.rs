@@ -212,7 +212,7 @@ impl Initiative {
 
     /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so. It
     /// `is_undecided` while the last members are about to become silent.
-    pub(super) fn seems_unplugged(&mut self, is_undecided: bool) -> bool {
+    pub(crate) fn seems_unplugged(&mut self, is_undecided: bool) -> bool {
         let is_alone = self
             .minority
             .as_ref()

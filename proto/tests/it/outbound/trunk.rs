@@ -125,7 +125,7 @@ fn answer_that_only_a_cut_off_owner_has_received_gets_a_bye_at_the_heal() {
     let first = world.latest("INVITE");
     world.respond_on_flow(&first, 100, "", "");
     world.cut_off(&[0]);
-    world.advance(3 * SECOND);
+    world.advance(12 * SECOND); // It receives SIP again after 10 s.
     let second = world.latest("INVITE");
     assert_ne!(second.message.call_id(), first.message.call_id());
     world.respond_on_flow(&second, 200, contact, OFFER);

@@ -16,7 +16,7 @@ use crate::log;
 use crate::util::Dscp;
 
 /// The TCP listen backlog.
-const BACKLOG: i32 = 4_096;
+pub(super) const BACKLOG: i32 = 4_096;
 
 /// All bound SIP listeners of a node.
 pub(super) struct BoundListeners {

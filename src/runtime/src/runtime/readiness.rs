@@ -2,27 +2,52 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use tokio::sync::watch;
+
 use crate::log;
 
-/// The number of shards that have stepped aside.
+/// A node that is cut off closes its connections after this many seconds. Endpoints that
+/// reconnected before a load balancer had noticed would return here.
+pub(super) const DISCONNECT_AFTER_S: u32 = 4;
+/// The same for a shared IP address, whose endpoints have no other to try until it moves. By
+/// default, the node is ready again earlier.
+pub(super) const DISCONNECT_SHARED_AFTER_S: u32 = 12;
+
+/// Whether this node serves SIP.
 #[derive(Debug, Default)]
-pub(crate) struct Readiness(AtomicUsize);
+pub(crate) struct Readiness {
+    /// The number of shards that have stepped aside.
+    cut_off_shards: AtomicUsize,
+    /// For how many seconds that has lasted. The check of the connections counts them.
+    pub(super) cut_off_s: watch::Sender<u32>,
+}
 
 impl Readiness {
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.0.load(Ordering::Relaxed) > 0
+        self.cut_off_shards.load(Ordering::Relaxed) > 0
+    }
+
+    /// Counts a second, and returns for how many this node has been cut off.
+    pub(super) fn count_second(&self) -> u32 {
+        self.cut_off_s.send_if_modified(|seconds| {
+            let is_cut_off = self.is_cut_off();
+            *seconds = seconds.saturating_add(is_cut_off.into());
+            is_cut_off
+        });
+        *self.cut_off_s.borrow()
     }
 
     /// Notes that one shard has stepped aside, or serves again.
     pub(super) fn report(&self, is_cut_off: bool) {
         if is_cut_off {
-            if self.0.fetch_add(1, Ordering::Relaxed) == 0 {
+            if self.cut_off_shards.fetch_add(1, Ordering::Relaxed) == 0 {
                 log::warn!(
                     "most members do not respond; this node is not ready and serves no SIP, so \
                      that endpoints move to the others"
                 );
             }
-        } else if self.0.fetch_sub(1, Ordering::Relaxed) == 1 {
+        } else if self.cut_off_shards.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.cut_off_s.send_replace(0);
             log::info!("this node is ready and serves SIP again");
         }
     }

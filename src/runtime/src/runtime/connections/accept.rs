@@ -2,7 +2,7 @@
 //! the TLS and WebSocket handshakes.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Shutdown, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ use super::websocket::{HEAD_BYTES_MAX, SipWebSocket, UpgradePolicy};
 use super::{BoundStreamListener, ConnectionContext, all_support_connections, proxy_protocol};
 use crate::log;
 use crate::runtime::config::StartError;
+use crate::runtime::listeners::BACKLOG;
+use crate::runtime::readiness::{DISCONNECT_AFTER_S, DISCONNECT_SHARED_AFTER_S};
 use crate::util::spawn;
 
 /// The idle time before TCP keep-alive probes start, and their interval.
@@ -45,6 +47,8 @@ pub(super) struct StreamListener {
     pub(super) advertise: Arc<str>,
     /// The listener's IP address, if it is a virtual IP that can move between machines.
     pub(super) virtual_ip: Option<IpAddr>,
+    /// The seconds after which a node that is cut off closes this listener's connections.
+    pub(super) disconnect_after_s: u32,
     tls: Option<TlsAcceptor>,
     websocket: Option<UpgradePolicy>,
     proxies: Vec<IpAddr>,
@@ -69,9 +73,14 @@ impl StreamListener {
         let secure = config.transport.is_secure();
         let tls = secure.then(|| tls::acceptor(certificates, host, clients, sealer));
         let bound = Some(config.listen.ip()).filter(|address| !address.is_unspecified());
-        let address = bound.or_else(|| host.trim_matches(['[', ']']).parse().ok());
+        let advertised = host.trim_matches(['[', ']']).parse().ok();
+        let virtual_ip = bound.or(advertised).filter(|_| config.scope != Scope::Node);
         let listener = Self {
-            virtual_ip: address.filter(|_| config.scope != Scope::Node),
+            virtual_ip,
+            disconnect_after_s: match virtual_ip.is_some() && bound == advertised {
+                true => DISCONNECT_SHARED_AFTER_S,
+                false => DISCONNECT_AFTER_S,
+            },
             index,
             transport: config.transport,
             tls: tls.transpose()?,
@@ -111,13 +120,49 @@ pub(super) async fn serve(
             return;
         }
     }
-    let socket = match TcpListener::from_std(socket) {
-        Ok(socket) => socket,
-        Err(error) => {
-            log::error!(transport, advertise, %error, "cannot open a SIP listener");
-            return;
+    if let Err(error) = accept_while_ready(&context, &listener, socket).await {
+        log::error!(transport, advertise, %error, "cannot open a SIP listener");
+    }
+}
+
+/// Refuses connections while this node is cut off (PROTOCOL.md rule 39). Endpoints try their next
+/// address only if the connection fails, and not if it is closed after the handshake.
+async fn accept_while_ready(
+    context: &Arc<ConnectionContext>,
+    listener: &Arc<StreamListener>,
+    mut socket: std::net::TcpListener,
+) -> io::Result<()> {
+    let mut cut_off_s = context.readiness.cut_off_s.subscribe();
+    let address = socket.local_addr()?;
+    loop {
+        let listening = TcpListener::from_std(socket)?;
+        tokio::select! {
+            () = accept(context, listener, &listening) => return Ok(()),
+            // This precedes the close of the connections, because endpoints reconnect at once.
+            _ = cut_off_s.wait_for(|seconds| *seconds >= listener.disconnect_after_s - 1) => {}
         }
-    };
+
+        // Linux then resets new connections, and keeps the socket's address and options.
+        socket = listening.into_std()?;
+        if let Err(error) = SockRef::from(&socket).shutdown(Shutdown::Read) {
+            log::warn!(%address, %error, "cannot refuse SIP connections, so they wait instead");
+        }
+        // The context keeps the sender, so this cannot fail.
+        let _ = cut_off_s.wait_for(|seconds| *seconds == 0).await;
+
+        // Only a port that the kernel has chosen was released. Any other is still bound.
+        let _ = SockRef::from(&socket).bind(&address.into());
+        SockRef::from(&socket).listen(BACKLOG)?;
+    }
+}
+
+/// Accepts connections, and sets each up in a task of its own.
+async fn accept(
+    context: &Arc<ConnectionContext>,
+    listener: &Arc<StreamListener>,
+    socket: &TcpListener,
+) {
+    let (transport, advertise) = (listener.transport.uri_name(), &*listener.advertise);
     while let Ok(arrival) = context.pending_accepts.clone().acquire_owned().await {
         match socket.accept().await {
             Ok((stream, remote)) => {

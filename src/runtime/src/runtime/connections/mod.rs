@@ -240,9 +240,13 @@ impl ListenerTasks {
         if pending.listeners.is_empty() {
             return Self(Vec::new());
         }
+        let listeners = pending.listeners.iter().map(|pending| &pending.listener);
+        let delays = listeners
+            .map(|listener| (listener.index, listener.disconnect_after_s))
+            .collect();
         let shared = context.clone();
         let monitors = spawn(async move {
-            let watching = shared.standing.watch_addresses(&shared.readiness);
+            let watching = shared.standing.watch_addresses(&shared.readiness, delays);
             tokio::join!(shared.pulse.run(), shared.addresses.listen(), watching)
         });
         let mut tasks = vec![monitors.abort_handle()];

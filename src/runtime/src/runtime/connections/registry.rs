@@ -15,15 +15,12 @@ use super::ConnectionContext;
 use super::admission::ConnectionPermit;
 use super::host_addresses::is_unassigned;
 use super::writer::CloseSignal;
-use crate::runtime::readiness::Readiness;
+use crate::runtime::readiness::{DISCONNECT_AFTER_S, Readiness};
 use crate::runtime::shard_loop::LocalInput;
 use crate::util::locked;
 
 /// How often to check that local addresses are still assigned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that is cut off closes its connections from this check. Endpoints that reconnected before
-/// their address had moved would return here.
-const DISCONNECT_CHECKS: u32 = 4;
 /// A node that is ready again after this many checks may be the last survivor.
 const LAST_SURVIVOR_CHECKS: u32 = 8;
 /// Its virtual IP then returns within this many checks.
@@ -94,18 +91,16 @@ impl ConnectionRegistry {
     }
 
     /// Closes inbound connections whose local address has left this host (FLOWS.md F2.3). The
-    /// kernel would keep them open, and accept writes, for 15 minutes. A node that has stepped aside
-    /// closes the other connections instead (PROTOCOL.md rule 39). Runs for as long as it is polled.
-    pub(super) async fn watch_addresses(&self, readiness: &Readiness) {
-        let (mut checks_cut_off, mut checks_until_return) = (0_u32, 0_u32);
+    /// kernel would keep them open, and accept writes, for 15 minutes. A node that has stepped
+    /// aside closes the other connections instead (PROTOCOL.md rule 39), after the seconds that
+    /// `delays` has for their listener. Runs for as long as it is polled.
+    pub(super) async fn watch_addresses(&self, readiness: &Readiness, delays: BTreeMap<u16, u32>) {
+        let mut checks_until_return = 0_u32;
         loop {
             // Ignore kernel notifications here, because reconfiguring a network removes its
             // addresses briefly.
             tokio::time::sleep(CHECK_INTERVAL).await;
-            checks_cut_off = match readiness.is_cut_off() {
-                true => checks_cut_off.saturating_add(1),
-                false => 0,
-            };
+            let checks_cut_off = readiness.count_second();
             checks_until_return = match checks_cut_off >= LAST_SURVIVOR_CHECKS {
                 true => ADDRESS_RETURN_CHECKS,
                 false => checks_until_return.saturating_sub(1),
@@ -126,9 +121,10 @@ impl ConnectionRegistry {
                         .entry(address)
                         .or_insert_with(|| is_unassigned(address))
                 });
+                let delay = inbound.and(delays.get(&entry.flow.listener).copied());
                 if has_moved && !may_return {
                     entry.close_signal.end(FlowEnd::Moved);
-                } else if !has_moved && checks_cut_off >= DISCONNECT_CHECKS {
+                } else if !has_moved && checks_cut_off >= delay.unwrap_or(DISCONNECT_AFTER_S) {
                     entry.close_signal.end(FlowEnd::Ours);
                 }
             }

@@ -29,6 +29,8 @@ use crate::util::wall;
 
 /// The time from a failed host's last packet until its participants have reached the next host.
 const REHOST_TIME: Duration = Duration::from_secs(3);
+/// The time from the takeover of a call until its leg has entered its room again.
+const REJOIN_TIME: Duration = Duration::from_secs(1);
 /// The interval at which an incomplete list is collected again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -206,7 +208,9 @@ pub async fn list_complete(
         .node()
         .ok_or_else(|| unavailable("the node is starting"))?;
     let deadline = Instant::now() + 2 * REHOST_TIME;
+    let mut settled_at = Instant::now();
     loop {
+        let asked_at = Instant::now();
         let active = coverage::recently_active(node, REHOST_TIME);
         let found = list(streams, app.clone(), name.clone()).await;
         let missing = Vec::from_iter(found.unreachable.iter().map(|name| NodeId::of(name)));
@@ -222,15 +226,18 @@ pub async fn list_complete(
             return Ok(found.conferences);
         }
 
-        if active.iter().all(|member| !missing.contains(&member.node)) {
+        let has_just_failed = active.iter().any(|member| missing.contains(&member.node));
+        if !has_just_failed {
             coverage::check(node, &found.unreachable)
                 .await
                 .map_err(unavailable)?;
-            if !has_ownerless_calls(node).await {
-                return Ok(found.conferences);
-            }
         }
-        if Instant::now() >= deadline {
+        if has_just_failed || has_ownerless_calls(node).await {
+            settled_at = Instant::now() + REJOIN_TIME;
+        } else if asked_at >= settled_at {
+            return Ok(found.conferences);
+        }
+        if asked_at >= deadline {
             return Err(unavailable(Incomplete(found.unreachable)));
         }
         sleep(RETRY_INTERVAL).await;
