@@ -72,6 +72,8 @@ pub(super) struct Observations<'a> {
     pub(crate) uncovered: u64,
     /// Whether this member can reach too few members to act for the cluster.
     pub(crate) in_minority: bool,
+    /// Whether it has stepped aside for that reason.
+    pub(crate) is_cut_off: bool,
     /// Whether this member has no memory left for new calls.
     pub(crate) out_of_memory: bool,
     /// Messages sent without a replica, over all members.
@@ -228,16 +230,22 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
-    if observed.in_minority {
+    if observed.in_minority || observed.is_cut_off {
         let me = observed.me;
+        let effect = match observed.is_cut_off {
+            true => "it is not ready and serves no SIP, and the others may be serving its calls",
+            false => {
+                "calls of the missing members fail over only on their next SIP message, and timers \
+                 do not end calls"
+            }
+        };
         report.critical(
             "minority",
             me,
             format!(
-                "{me} can reach only half of the cluster or less: calls of the missing members \
-             fail over only on their next SIP message, and timers do not end calls. `callring \
-             members` lists the missing members: start them, repair the network, or run \
-             `callring members forget NAME` for each machine that is switched off"
+                "{me} can reach only half of the cluster or less: {effect}. `callring members` \
+                 lists the missing members: start them, repair the network, or run `callring \
+                 members forget NAME` for each machine that is switched off"
             ),
         );
     }
@@ -262,8 +270,8 @@ fn check_responsiveness(observed: &Observations<'_>, report: &mut Report) {
             "member_silent",
             &names,
             format!(
-                "{names}: not replying to {me}; a SIP message for any call that it still owns \
-             causes a takeover. If this persists, run `callring preflight` there"
+                "{names}: not replying to {me}; its calls are taken over unless another member \
+             still reaches it. If this persists, run `callring preflight` there"
             ),
         );
     }
@@ -404,9 +412,13 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
         |member: &&Member| is_live(member) && member.role == "member" && member.weight > 0;
     let holders = observed.members.iter().filter(may_hold).count();
     if holders <= 1 && observed.copies > 1 {
-        let text = "no other member is available: new calls have no replica and end with this \
-                    node; start another member (if it does not join, run `callring preflight` \
-                    there)";
+        let text = match observed.is_cut_off {
+            true => "no other member is available; run `callring preflight` to check the network",
+            false => {
+                "no other member is available: new calls have no replica and end with this node; \
+                 start another member (if it does not join, run `callring preflight` there)"
+            }
+        };
         report.critical("no_other_member", "", text.into());
     } else if holders < observed.copies {
         let copies = observed.copies;
@@ -622,6 +634,8 @@ mod tests {
         let found = advise(&all, |seen| seen.unresponsive_shards = 1);
         let text = "unresponsive shards (worker threads) on a: 1";
         check(found, Critical, text);
+        let text = "a can reach only half of the cluster or less: it is not ready";
+        check(advise(&all, |seen| seen.is_cut_off = true), Critical, text);
         let text = "`copies` is 4, but only 3 members can hold calls";
         check(advise(&all, |seen| seen.copies = 4), Degraded, text);
         let found = advise(&all, |seen| seen.under_replicated = 1);

@@ -276,21 +276,13 @@ impl FanOut {
             MemberQuery::Summary => MemberReply::Summary(Box::new(self.local_summary().await)),
             MemberQuery::Calls(filter) => {
                 let request = ControlRequest::Calls(Box::new(filter));
-                self.list(
-                    request,
-                    content_of!(ControlResponse::Calls),
-                    MemberReply::Calls,
-                )
-                .await
+                let pick = content_of!(ControlResponse::Calls);
+                self.list(request, pick, MemberReply::Calls).await
             }
             MemberQuery::Users(filter) => {
                 let request = ControlRequest::Users(Box::new(filter));
-                self.list(
-                    request,
-                    content_of!(ControlResponse::Users),
-                    MemberReply::Users,
-                )
-                .await
+                let pick = content_of!(ControlResponse::Users);
+                self.list(request, pick, MemberReply::Users).await
             }
             MemberQuery::Call(key) => self.local_call(key).await,
             MemberQuery::Yielded => self.last_yield().await,

@@ -249,6 +249,7 @@ impl AdminHandler {
             peers: &replies.peers(),
             duties: &sum.duties,
             unresponsive_shards: own.shards_mute,
+            is_cut_off: self.is_cut_off(),
             copies: self.info.copies,
             under_replicated: sum.under_replicated,
             uncovered: sum.uncovered,

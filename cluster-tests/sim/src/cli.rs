@@ -69,6 +69,13 @@ fn dimension<D: Dimension>(flag: &str, word: Option<String>) -> Result<Option<D>
     value.map(Some).map_err(|error| format!("{flag}: {error}"))
 }
 
+/// Parses the value of a flag that takes a number.
+fn number(word: Option<String>, flag: &str) -> Result<u64, String> {
+    let word = word.ok_or(format!("{flag} requires a number"))?;
+    word.parse()
+        .map_err(|_| format!("{flag}: {word} is not a number"))
+}
+
 fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
     let mut args = Args {
         from: 0,
@@ -82,11 +89,6 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         replay: None,
     };
     let (mut fixed, mut is_combined) = (Selection::default(), false);
-    let number = |arg: Option<String>, flag: &str| {
-        let arg = arg.ok_or(format!("{flag} requires a number"))?;
-        arg.parse::<u64>()
-            .map_err(|_| format!("{flag}: {arg} is not a number"))
-    };
     while let Some(flag) = words.next() {
         match flag.as_str() {
             "--seeds" => args.seeds = number(words.next(), "--seeds")?,

@@ -669,7 +669,7 @@ fn request_from_the_buffer_of_a_link_is_not_served_again() {
         site.world.cut_off(&minority);
         let tag = format!("To-tag: {}\n", site.world.tag_of("c"));
         let bytes = request("BYE", "c", 2, "b", &tag).bytes();
-        let sent = [500, 1_000, 2_000, 500].map(|wait| {
+        let sent = [500, 1_000, 2_500].map(|wait| {
             site.world.packet_from(CALLER, ingress, bytes.clone());
             site.run(MS * wait)
         });

@@ -65,11 +65,12 @@ fn member_steps_aside_if_it_loses_its_witness() {
 }
 
 #[test]
-fn member_stays_ready_if_the_others_cannot_be_a_majority() {
+fn member_stays_ready_unless_it_is_alone_against_a_majority() {
     type Inject = fn(&mut World);
-    let faults: [(usize, Inject); 4] = [
+    let faults: [(usize, Inject); 5] = [
         (2, |world| world.cut_off(&[0])),
         (4, |world| world.cut_off(&[0, 1])),
+        (5, |world| world.cut_off(&[0, 1])),
         (3, |world| world.cut(0, 1)),
         (3, |world| (1..3).for_each(|node| world.close_port(node))),
     ];
@@ -149,8 +150,13 @@ fn waiting_members_stay_out_until_the_heal() {
 fn waiting_member_serves_once_the_others_are_forgotten() {
     let mut world = waiting_cluster(3);
     let tag = world.establish("");
-    world.split(&[2]);
-    (0..2).for_each(|node| world.remove(node));
+    // A firewall that rejects packets also reports closed ports.
+    (0..2).for_each(|node| world.close_port(node));
+    world.advance(5 * SECOND);
+    for node in 0..2 {
+        world.close_port(node);
+        world.declare_down(node);
+    }
     world.advance(60 * SECOND);
     assert_eq!(aside(&world), [2]);
 

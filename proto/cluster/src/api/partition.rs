@@ -122,6 +122,12 @@ impl<H> Cluster<H> {
         self.is_aside() || (self.has_returned_alone() && self.cx.initiative.seems_unplugged(false))
     }
 
+    /// Returns whether it has stepped aside, and its endpoints may have moved to other members.
+    #[must_use]
+    pub fn may_be_deserted(&self) -> bool {
+        self.is_aside() || (self.has_returned_alone() && !self.cx.readiness.is_reached)
+    }
+
     /// Returns whether it has stepped aside, and serves again without the majority.
     #[must_use]
     pub fn has_returned_alone(&self) -> bool {
@@ -149,6 +155,12 @@ impl<H> Cluster<H> {
 
     /// Notes that an endpoint of some call has sent a message to this node.
     pub fn on_endpoint_contact(&mut self, now: Instant) {
+        self.cx.readiness.is_reached = true;
+        self.assume_contact(now);
+    }
+
+    /// Counts as having contact, without a message from an endpoint.
+    pub fn assume_contact(&mut self, now: Instant) {
         if self.cx.initiative.on_contact(now) {
             for shard in Vec::from_iter(self.cx.detector.silent()) {
                 self.wake_waiters(shard, now);

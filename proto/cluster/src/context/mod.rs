@@ -365,6 +365,10 @@ impl<H> ClusterContext<H> {
 
     /// Updates the view that defines the majority.
     pub(crate) fn settle_view(&mut self) {
+        if self.readiness.distrusts_closed_ports() {
+            self.majority.port_closed.clear();
+        }
+
         let responds = |member| {
             !self.topology.view.is_gone(member)
                 && self.streams.responds(member, &self.detector, false)

@@ -28,6 +28,8 @@ enum Phase {
 pub(crate) struct Readiness {
     /// The setting `minority = "wait"`.
     pub(crate) needs_majority: bool,
+    /// An endpoint has reached this shard since it last returned.
+    pub(crate) is_reached: bool,
     phase: Phase,
     /// The members whose echoes have arrived in this round.
     echoed: Vec<MemberId>,
@@ -38,6 +40,12 @@ pub(crate) struct Readiness {
 impl Readiness {
     pub(crate) fn is_aside(&self) -> bool {
         self.phase == Phase::Aside
+    }
+
+    /// Returns whether closed ports count for nothing. A firewall can report them too, so they must
+    /// not end a wait for the majority.
+    pub(super) fn distrusts_closed_ports(&self) -> bool {
+        self.needs_majority && self.is_aside()
     }
 
     /// Returns since when this member serves again without the majority.
@@ -81,6 +89,7 @@ impl<H> ClusterContext<H> {
             self.initiative.step_aside();
         } else if before == Phase::Aside {
             self.readiness.phase = Phase::Returned(now);
+            self.readiness.is_reached = false;
             self.initiative.end_step_aside(now);
         }
         must_wait && before != Phase::Aside
@@ -113,14 +122,16 @@ impl<H> ClusterContext<H> {
             return false;
         }
 
-        let is_closed = |member| self.majority.port_closed.contains(&member);
         let has_echoed = |member| self.has_echoed(member);
-        let is_known = |member| has_echoed(member) || is_closed(member);
-        let unknown = total - self.majority.count(&self.topology, is_known).0;
-        match self.readiness.needs_majority {
-            true => unknown >= self.majority.count(&self.topology, has_echoed).0,
-            false => unknown * 2 > total,
+        let (responding, is_most) = self.majority.count(&self.topology, has_echoed);
+        if self.readiness.needs_majority {
+            return !is_most;
         }
+
+        // Members that reach each other still replicate, and serve their calls without a pause.
+        let is_closed = |member| self.majority.port_closed.contains(&member);
+        let unknown = total - self.majority.count(&self.topology, is_closed).0;
+        responding <= 1 && unknown * 2 > total
     }
 
     /// Returns whether rules 26 and 36 still keep this member from continuing without the others.

@@ -86,10 +86,6 @@ impl Shard {
                 }
             }
             ControlRequest::Begin { order } => {
-                if self.cx.cluster.has_returned_alone() {
-                    // A last survivor that only dials out would never get contact otherwise.
-                    self.cx.cluster.on_endpoint_contact(now);
-                }
                 match originate::create(&mut self.cx, &self.calls, &order, now) {
                     Ok((key, call)) => {
                         self.requests.wait_for(id, PendingOp::Originate, now);

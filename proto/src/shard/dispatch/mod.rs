@@ -455,9 +455,9 @@ impl Shard {
         let mut messages = self.connections.take_due(now);
         if self.is_cut_off() || self.cx.cluster.has_returned_alone() {
             // PROTOCOL.md rule 39: their senders may have repeated them at another member.
-            let cluster = &mut self.cx.cluster;
+            let cluster = &self.cx.cluster;
             messages
-                .retain(|(flow, _)| self.connections.is_open(flow) && !cluster.is_out_of_service());
+                .retain(|(flow, _)| self.connections.is_open(flow) && !cluster.may_be_deserted());
         }
         messages.extend(self.pins.on_timeout(&mut self.cx.sender(), now));
         messages.extend(self.subscriptions.on_timeout(&mut self.cx, now));
@@ -599,7 +599,7 @@ impl Shard {
                 self.cx.outbox.broadcast(&self.cx.node, ended);
             }
         }
-        if self.cx.cluster.is_out_of_service() {
+        if self.cx.cluster.may_be_deserted() {
             // A report would make this member claim the call. Owners find out when they next send.
             self.connections.on_closed(&mut self.cx, flow, why);
             return;

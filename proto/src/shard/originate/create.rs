@@ -53,6 +53,10 @@ pub(crate) fn create(
     let key = key.traced(cx.tracer.matches_trace_rules(key.position, &[&dial.target]));
     check_replica(cx, key)?;
     let sip = first_leg(cx, key, &dial, &call_id, remote)?;
+    if cx.cluster.has_returned_alone() {
+        // A last survivor that only dials out would never get contact otherwise.
+        cx.cluster.assume_contact(now);
+    }
     cx.cluster.register_call(key, now);
     let mut call = Box::new(ActiveCall::new(sip, app, &cx.apps, now));
     call.state = state;

@@ -45,7 +45,7 @@ fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
 
 impl ContactProbes {
     /// Sends one round of probes. A shard that knows no endpoint has nothing to protect, and counts
-    /// as connected, unless it has stepped aside: its connections may hold old requests.
+    /// as connected.
     pub(crate) fn send(&mut self, cx: &mut ShardContext, now: Instant) {
         let mut calls: Vec<_> = cx.cluster.probe_candidates().take(CALLS_MAX).collect();
         self.round += 1;
@@ -68,8 +68,8 @@ impl ContactProbes {
                 break;
             }
         }
-        if !knows_endpoint && !cx.cluster.has_returned_alone() {
-            cx.cluster.on_endpoint_contact(now);
+        if !knows_endpoint {
+            cx.cluster.assume_contact(now);
         }
         for flow in flows {
             if let Some((_, ping)) = build_ping(cx, &flow, &format!("sip:{}", flow.remote), None) {
