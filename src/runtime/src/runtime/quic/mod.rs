@@ -9,6 +9,7 @@ mod dial;
 mod fabric;
 mod handshake_slots;
 mod hello;
+mod icmp;
 mod link;
 mod link_table;
 mod packet_loss;

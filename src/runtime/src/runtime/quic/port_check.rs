@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use super::fabric::{Fabric, FabricEvent};
-use super::socket::ERRORS_MAX;
+use super::icmp::{self, ERRORS_MAX};
 use crate::log;
 use crate::runtime::shard_loop::{FabricInput, ShardPort};
 
@@ -54,7 +54,7 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
 /// Notifies the shards if the member's port is closed.
 pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr, member: MemberId) {
     let is_displaced = address == fabric.address || fabric.table().displaced.contains(&member);
-    if is_displaced || is_port_closed(address, &[0]).await {
+    if is_displaced || is_closed_at_host(address).await {
         note_stopped(&fabric, member);
         report(&fabric.ports, member).await;
     }
@@ -73,21 +73,36 @@ async fn report(ports: &[ShardPort], member: MemberId) {
     }
 }
 
-/// Sends `datagram`, and returns whether the host reports the port as unreachable.
+/// Sends `datagram`, and returns whether the host or a firewall reports the port as unreachable.
 pub async fn is_port_closed(address: SocketAddr, datagram: &[u8]) -> bool {
+    refused_socket(address, datagram).await.is_some()
+}
+
+/// Returns whether the host itself reports a cluster port as unreachable.
+async fn is_closed_at_host(address: SocketAddr) -> bool {
+    let socket = refused_socket(address, &[0]).await;
+    socket.is_some_and(|socket| !icmp::read_closed_ports(&socket).is_empty())
+}
+
+/// Sends `datagram` from a new socket, and returns that if an ICMP port unreachable arrives.
+async fn refused_socket(address: SocketAddr, datagram: &[u8]) -> Option<UdpSocket> {
     let any: SocketAddr = if address.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
         (Ipv6Addr::UNSPECIFIED, 0).into()
     };
+    let socket = UdpSocket::bind(any).await.ok()?;
+    // The fabric's socket has logged it if the kernel lacks this option.
+    let _ = icmp::enable(&socket, address);
+
     let probe = async {
-        let socket = UdpSocket::bind(any).await?;
         socket.connect(address).await?;
         socket.send(datagram).await?;
         socket.recv(&mut [0]).await
     };
     let result = timeout(ICMP_TIMEOUT, probe).await;
     matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+        .then_some(socket)
 }
 
 #[cfg(test)]
@@ -101,5 +116,6 @@ mod tests {
         assert!(!is_port_closed(address, &[0]).await);
         drop(open);
         assert!(is_port_closed(address, &[0]).await);
+        assert!(is_closed_at_host(address).await);
     }
 }

@@ -5,26 +5,19 @@
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use nix::libc::ECONNREFUSED;
-use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 
+use super::icmp::{self, ERRORS_MAX};
 use crate::log;
-use crate::runtime::pktinfo::socket_addr;
 
-/// The errors that are read at a time, and the reports that are queued. Further reports are
-/// dropped.
-pub(super) const ERRORS_MAX: usize = 256;
 /// An ICMP error fails the next send to any address, so a datagram is tried this many times.
 const SEND_TRIES: usize = 4;
 
@@ -42,11 +35,7 @@ impl FabricSocket {
     pub(super) fn new(
         socket: std::net::UdpSocket,
     ) -> io::Result<(Arc<Self>, mpsc::Receiver<SocketAddr>)> {
-        let enabled = match socket.local_addr()? {
-            SocketAddr::V4(_) => setsockopt(&socket, Ipv4RecvErr, &true),
-            SocketAddr::V6(_) => setsockopt(&socket, Ipv6RecvErr, &true),
-        };
-        if let Err(error) = enabled {
+        if let Err(error) = icmp::enable(&socket, socket.local_addr()?) {
             log::warn!(%error, "cannot receive ICMP errors, so a failover takes longer");
         }
         let (closed_ports, receiver) = mpsc::channel(ERRORS_MAX);
@@ -59,23 +48,8 @@ impl FabricSocket {
     }
 
     fn read_errors(&self) {
-        let (fd, flags) = (self.io.as_raw_fd(), MsgFlags::MSG_ERRQUEUE);
-        let mut control = vec![0; 512];
-        for _ in 0..ERRORS_MAX {
-            let Ok(message) = recvmsg::<SockaddrStorage>(fd, &mut [], Some(&mut control), flags)
-            else {
-                return;
-            };
-            let is_refused = message.cmsgs().into_iter().flatten().any(|one| match one {
-                ControlMessageOwned::Ipv4RecvErr(error, _)
-                | ControlMessageOwned::Ipv6RecvErr(error, _) => {
-                    error.ee_errno == ECONNREFUSED.unsigned_abs()
-                }
-                _ => false,
-            });
-            if is_refused && let Some(address) = message.address.as_ref().and_then(socket_addr) {
-                let _ = self.closed_ports.try_send(address);
-            }
+        for address in icmp::read_closed_ports(&self.io) {
+            let _ = self.closed_ports.try_send(address);
         }
     }
 

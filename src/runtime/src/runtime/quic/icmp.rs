@@ -1,0 +1,58 @@
+//! Reads the ICMP errors of a UDP socket from its error queue (`IP_RECVERR`).
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd};
+
+use nix::libc::ECONNREFUSED;
+use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv6RecvErr};
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, setsockopt};
+
+use crate::runtime::pktinfo::socket_addr;
+
+/// The errors that are read at a time, and the reports that are queued. Further reports are
+/// dropped.
+pub(super) const ERRORS_MAX: usize = 256;
+
+/// Makes the kernel queue the errors of a socket that has the family of `address`.
+pub(super) fn enable(socket: &impl AsFd, address: SocketAddr) -> nix::Result<()> {
+    match address {
+        SocketAddr::V4(_) => setsockopt(socket, Ipv4RecvErr, &true),
+        SocketAddr::V6(_) => setsockopt(socket, Ipv6RecvErr, &true),
+    }
+}
+
+/// Returns the destinations whose own hosts have reported the port as unreachable.
+///
+/// A firewall on this host or on the path sends the same error from another address, although the
+/// destination's process may be running.
+pub(super) fn read_closed_ports(socket: &impl AsRawFd) -> Vec<SocketAddr> {
+    let (fd, flags) = (socket.as_raw_fd(), MsgFlags::MSG_ERRQUEUE);
+    let mut control = vec![0; 512];
+    let mut closed = Vec::new();
+    for _ in 0..ERRORS_MAX {
+        let Ok(message) = recvmsg::<SockaddrStorage>(fd, &mut [], Some(&mut control), flags) else {
+            break;
+        };
+
+        let mut errors = message.cmsgs().into_iter().flatten();
+        let reporter = errors.find_map(|error| reporter_of_closed_port(&error));
+        let destination = message.address.as_ref().and_then(socket_addr);
+        closed.extend(destination.filter(|address| Some(address.ip().to_canonical()) == reporter));
+    }
+    closed
+}
+
+/// Returns the source of an ICMP port unreachable, or `None` for any other message.
+fn reporter_of_closed_port(message: &ControlMessageOwned) -> Option<IpAddr> {
+    let (error, source): (_, IpAddr) = match message {
+        ControlMessageOwned::Ipv4RecvErr(error, Some(source)) => (
+            error,
+            Ipv4Addr::from(u32::from_be(source.sin_addr.s_addr)).into(),
+        ),
+        ControlMessageOwned::Ipv6RecvErr(error, Some(source)) => {
+            (error, source.sin6_addr.s6_addr.into())
+        }
+        _ => return None,
+    };
+    (error.ee_errno == ECONNREFUSED.unsigned_abs()).then(|| source.to_canonical())
+}
