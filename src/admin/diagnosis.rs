@@ -230,7 +230,18 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
-    if observed.in_minority || observed.is_cut_off {
+    if observed.is_cut_off && observed.members.len() == 1 {
+        let me = observed.me;
+        report.critical(
+            "minority",
+            me,
+            format!(
+                "{me} has met no other member since its start, so it is not ready and serves no \
+                 SIP. Start another member, check `seeds` and the network, or set `minority` to \
+                 \"serve\" and run `callring reload`"
+            ),
+        );
+    } else if observed.in_minority || observed.is_cut_off {
         let me = observed.me;
         let effect = match observed.is_cut_off {
             true => "it is not ready and serves no SIP, and the others may be serving its calls",

@@ -8,6 +8,8 @@ use super::diagnosis::pluralize;
 pub(crate) struct StateAtRisk {
     /// Whether the node is in a cluster.
     pub(crate) clustered: bool,
+    /// Whether the node has stepped aside.
+    pub(crate) is_cut_off: bool,
     /// Other live members.
     pub(crate) others: usize,
     /// Shards that did not respond.
@@ -51,6 +53,12 @@ pub(crate) fn assess(state: &StateAtRisk) -> (bool, String, Vec<String>) {
         (true, covered(state.owned.saturating_sub(state.in_setup)))
     } else if !state.clustered {
         let why = format!("this node is standalone: {lost} would end with it");
+        (false, why)
+    } else if state.is_cut_off {
+        let why = format!(
+            "this node is cut off, and cannot tell whether other members have taken over {lost}; \
+             check `callring status` on another node"
+        );
         (false, why)
     } else if state.others == 0 && state.has_store {
         let why = match is_stored {
@@ -146,6 +154,8 @@ mod tests {
         check(|it| it.uncovered = 3, false, text);
         let text = "this is the only live member: 3 calls";
         check(|it| (it.uncovered, it.others) = (3, 0), false, text);
+        let text = "this node is cut off";
+        check(|it| (it.uncovered, it.is_cut_off) = (3, true), false, text);
         let alone = |it: &mut StateAtRisk| (it.uncovered, it.others, it.clustered) = (3, 0, false);
         check(alone, false, "this node is standalone: 3 calls");
         let text = "unresponsive shards: 1";

@@ -514,6 +514,7 @@ impl AdminHandler {
         let own = self.fan_out.local_summary().await;
         let (safe, reason, mut notes) = safe_to_stop::assess(&StateAtRisk {
             clustered: !self.info.cluster.is_empty(),
+            is_cut_off: self.is_cut_off(),
             others: view.live().filter(|one| one.id != view.me).count(),
             unresponsive_shards: own.shards_mute,
             owned: own.summary.calls_owned,

@@ -116,12 +116,12 @@ class Node:
         run(f"ip link set {self.name} down")
         self.kill()
 
-    def isolate(self):
+    def isolate(self, verdict="drop"):
         """Drops the node's cluster traffic. It still reaches the phones, the engines and the bots."""
         run(f"""ip netns exec {self.name} nft 'add table ip cut
             add chain ip cut in {{ type filter hook input priority 0; }}
             add chain ip cut out {{ type filter hook output priority 0; }}
-            add rule ip cut in udp dport 7060 drop; add rule ip cut out udp sport 7060 drop'""")
+            add rule ip cut in udp dport 7060 {verdict}; add rule ip cut out udp sport 7060 {verdict}'""")
 
     def reconnect(self):
         """Ends the isolation."""

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from functools import partial
+from pathlib import Path
 
 from agent import Agent, beside
 from crowds import each
@@ -12,6 +13,7 @@ from outages import PEER, Cluster, http_status
 from phones import Linphone, Pjsip
 
 STEPS_ASIDE = "this node is not ready and serves no SIP"
+WAIT = 'minority = "wait"'
 CALLS_WAIT = "calls wait, because most members are lost"
 
 
@@ -65,14 +67,44 @@ async def start(site: Site, members: int = 3, replication: str = "") -> Cluster:
     return cluster
 
 
+async def stop_waiting(node: Node) -> None:
+    """Lets a node that waits for the majority serve alone."""
+    config = Path(f"{node.name}.toml")
+    config.write_text(config.read_text().replace(WAIT, ""))
+    assert await node.command("reload")
+    await wait_readyz(node, 200)
+
+
+async def restart(site: Site) -> None:
+    """A node restarts while it is cut off, and so knows no other member."""
+    cluster = await start(site, replication=WAIT)
+    node = site.nodes[-1]
+    cluster.near.doors = lambda: [node.address]
+
+    async def restart_cut_off() -> None:
+        node.isolate()
+        node.kill()
+        node.start()
+        await until("the node has started", lambda: node.rows("members"))
+        assert await readyz(node) == 503 and await pings(cluster.near) == {503}
+
+    await restart_cut_off()
+    node.reconnect()
+    await wait_readyz(node, 200)
+
+    await restart_cut_off()
+    await stop_waiting(node)
+    await cluster.check(await cluster.calls(1))
+
+
 async def idle(site: Site) -> None:
-    """No call makes the shards watch their links."""
+    """No call makes the shards watch their links. The node's own firewall reports closed ports."""
     site.shards = 4
     cluster = await start(site)
     node, *others = site.nodes
     await wait_pings(cluster.near, 200)
 
-    node.isolate()
+    node.isolate("reject")
     await wait_pings(cluster.near, 503)
     assert (await readyz(node), http_status(node, "/healthz")) == (503, 200)
     assert await each(readyz, others) == [200, 200]
@@ -85,7 +117,7 @@ async def idle(site: Site) -> None:
 
 async def held_requests(site: Site) -> None:
     """Requests arrive before and after the node steps aside. Another serves the retransmissions."""
-    cluster = await start(site)
+    cluster = await start(site, replication=WAIT)
     owner, _, node = site.nodes
     witness, *calls = await cluster.calls(7)
 
@@ -105,7 +137,7 @@ async def held_requests(site: Site) -> None:
 
     # Once the node serves a request alone, it would also have served those that it held.
     cluster.near.doors = lambda: [node.address]
-    await wait_readyz(node, 200)
+    await stop_waiting(node)
     await witness[0].does("INFO")
     await wait_alone(node, 200)
     assert [callee.count("INFO") for _, callee in calls] == [1] * len(calls)
@@ -209,7 +241,7 @@ async def next_srv_target(scene: Scene) -> None:
 
 async def waits(site: Site, is_healed: bool) -> None:
     """The node stays out after it has declared the others down."""
-    cluster = await start(site, replication='minority = "wait"')
+    cluster = await start(site, replication=WAIT)
     node, *others = site.nodes
     calls = await cluster.calls(4)
 
@@ -253,6 +285,7 @@ async def stays_ready(site: Site, members: int) -> None:
 
 SCENES = {
     "readiness-idle": idle,
+    "readiness-restart": restart,
     "readiness-held-requests": held_requests,
     "readiness-connections": connections,
     "readiness-former-holder-udp": partial(former_holder, transport="udp"),

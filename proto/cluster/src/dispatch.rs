@@ -27,6 +27,7 @@ use crate::wire::{
 };
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId, NodeId};
+use callring_base::limits::T1_X64;
 use callring_base::map::KeyedState;
 use callring_base::rng::Rng;
 use callring_base::time::{Duration, Instant};
@@ -590,9 +591,11 @@ impl<H> Cluster<H> {
         self.cx.links().start_grace_period(grace, now);
         self.cx.paths.start_grace_period(now);
         self.cx.update_initiative(now);
+        self.setup().give_up_backlog(&grace, now);
+
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
         let (cx, setup) = (&mut self.cx, &mut self.setup);
-        let expired = grace.outlived_reservations();
+        let expired = grace.follows_stall_of(T1_X64);
         SetupHandler { cx, setup }.reopen_reservations(expired, is_early, now);
         if expired {
             // So late, a REGISTER with an old CSeq would count as a restart (NAMES.md N13).

@@ -71,6 +71,9 @@ impl ShardContext {
         let mut cluster = Cluster::new(place, policy.clone(), kinds, rng::fork(&mut rng));
         cluster.report_superseded(config.apps.any_lingers());
         cluster.require_majority(config.apps.needs_majority());
+        if config.joined_by.is_none() {
+            cluster.start_without_seeds();
+        }
         let mut dns = DnsLookups::new(rng::fork(&mut rng), &config.listeners);
         let peers = config.apps.peers();
         let mut transport = TransportLayer::new(node.me().node, config.listeners, peers);

@@ -187,6 +187,25 @@ fn invite_in_the_buffer_of_a_long_stall_is_not_served() {
     }
 }
 
+/// A proxy has tried another node with another branch, and that call has ended.
+#[test]
+fn invite_in_the_buffer_is_not_served_after_a_proxy_has_failed_over() {
+    for timers_after in [0, 100_000] {
+        let mut world = World::new(3);
+        world.freeze(0);
+        world.send(0, "INVITE", "c", 1, "first", "");
+        world.advance(2 * SECOND);
+        world.send(1, "INVITE", "c", 1, "second", "");
+        assert_eq!(world.advance(300 * MS), "200 INVITE");
+        let tag = world.ack(1, "c", "a");
+        world.send(1, "BYE", "c", 2, "b", &tag);
+        assert_eq!(world.advance(6 * SECOND), "200 BYE");
+
+        world.thaw(0, (timers_after, 1), |_| {});
+        assert_eq!(world.advance(5 * SECOND), "");
+    }
+}
+
 /// An arbiter misses the outcome of a call, and the owner fails when the call is long forgotten.
 #[test]
 fn arbiter_that_was_cut_off_sends_no_500_for_a_forgotten_call() {

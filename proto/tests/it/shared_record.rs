@@ -247,7 +247,10 @@ fn isolated_member_does_not_report_absence() {
         fixture.world.advance(SECOND);
         // The member still reaches endpoints, so its calls continue.
         fixture.world.send(alone, "SUBSCRIBE", "other", 1, "s", "");
-        fixture.world.advance(13 * SECOND);
+        fixture.world.advance(12 * SECOND);
+        // They reach it again after it has stepped aside.
+        fixture.world.send(alone, "SUBSCRIBE", "later", 1, "t", "");
+        fixture.world.advance(SECOND);
         for what in ["get desk", "new desk thief", "get desk"] {
             let received = fixture.run(alone, what);
             assert!(

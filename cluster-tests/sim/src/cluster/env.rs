@@ -29,7 +29,7 @@ use crate::invariants::reference::remote_tag;
 use crate::log::{eprintln_line, first_line};
 use crate::net::Net;
 use crate::node::{Inbound, NodeInstance, name, sealer, udp_input};
-use crate::plan::{CrashTrigger, Fault, FaultBudget, Plan};
+use crate::plan::{CALLS_START, CrashTrigger, Fault, FaultBudget, Plan};
 use crate::queue::EventQueue;
 use crate::random::{choose, random_us, seeded};
 use crate::ua::UaContext;
@@ -193,8 +193,11 @@ impl Env {
 
     /// Returns the members that pass a health check, because `/readyz` would return 200.
     pub(crate) fn ready_nodes(&self) -> Vec<usize> {
+        // The virtual IP must not leave its planned holder while that waits for a first member.
+        let is_forming = self.plan.needs_majority && self.now < CALLS_START;
         let is_ready = |node: &usize| {
-            let is_running = self.nodes.get(*node).is_some_and(NodeInstance::is_serving);
+            let is_running =
+                is_forming || self.nodes.get(*node).is_some_and(NodeInstance::is_serving);
             let is_reached = self.reaches_endpoints(*node) && !self.plan.is_edge(*node);
             let metadata = &self.nodes.all[*node].metadata;
             is_running && is_reached && !metadata.draining && !metadata.night.waits()

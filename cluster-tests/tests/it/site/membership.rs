@@ -16,6 +16,7 @@ scenarios! {
 
         mod firewall {
             "readiness-idle" => idle_node_steps_aside_and_returns_alone,
+            "readiness-restart" => waiting_node_stays_out_after_a_restart,
             "readiness-held-requests" => cut_off_node_does_not_replay_held_requests,
             "readiness-connections" => cut_off_node_closes_its_connections,
             "readiness-former-holder-tcp" => former_holder_sends_nothing_to_a_tcp_trunk,

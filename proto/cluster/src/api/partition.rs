@@ -111,6 +111,12 @@ impl<H> Cluster<H> {
         self.cx.readiness.needs_majority = is_required;
     }
 
+    /// Notes that no other member was found at the start.
+    #[doc(hidden)]
+    pub fn start_without_seeds(&mut self) {
+        self.cx.start_without_seeds();
+    }
+
     /// Returns whether this member is cut off, and leaves the endpoints to the others.
     #[must_use]
     pub fn is_aside(&self) -> bool {

@@ -227,6 +227,9 @@ impl<H> ClusterContext<H> {
         view: Arc<View>,
         now: Instant,
     ) -> (ViewChange, BTreeSet<MemberId>) {
+        if self.awaits_first_member() {
+            self.timers.arm(now, ClusterTimer::Readiness);
+        }
         self.paths.on_view(now);
         let port_closed = &mut self.majority.port_closed;
         port_closed.retain(|one| view.member(*one).is_some());

@@ -95,9 +95,23 @@ impl<H> ClusterContext<H> {
         must_wait && before != Phase::Aside
     }
 
+    /// Returns whether this member waits for a majority, and has met no other since its start. It
+    /// may have restarted while it was cut off, and cannot know the size of the cluster.
+    pub(super) fn awaits_first_member(&self) -> bool {
+        self.readiness.needs_majority && self.has_started_alone()
+    }
+
+    /// Steps aside without a round, because no seed has responded.
+    pub(crate) fn start_without_seeds(&mut self) {
+        if self.awaits_first_member() {
+            self.readiness.phase = Phase::Aside;
+            self.initiative.step_aside();
+        }
+    }
+
     /// Starts the next round, unless too many members have yet to echo. Returns whether it did.
     pub(crate) fn complete_round(&mut self, now: Instant) -> bool {
-        if self.is_outnumbered() {
+        if self.is_outnumbered() || self.awaits_first_member() {
             return false;
         }
 

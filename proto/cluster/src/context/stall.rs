@@ -5,7 +5,6 @@
 //! silent and take over. This module sets the duration; the failure detector applies it to each
 //! member.
 
-use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
 
 /// T of rule 26: comfortably longer than lost links need to reconnect.
@@ -69,9 +68,9 @@ impl GracePeriod {
         self.isolated || self.span >= LONG_STALL
     }
 
-    /// Returns whether the stall lasted so long that the other members' reservations have expired.
-    pub(crate) fn outlived_reservations(&self) -> bool {
-        !self.isolated && self.span >= T1_X64
+    /// Returns whether this period follows a stall of at least `span`.
+    pub(crate) fn follows_stall_of(&self, span: Duration) -> bool {
+        !self.isolated && self.span >= span
     }
 
     /// Returns whether no echo has arrived.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::SetupHandler;
 use super::pending::OwnReservation;
 use super::placement::KeptRequest;
+use crate::context::stall::GracePeriod;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
 use crate::sabotage::Revert;
@@ -36,6 +37,21 @@ impl<H> SetupHandler<'_, H> {
             let is_held = has_others && own.in_doubt && !own.was_granted;
             is_held && now.since(own.open_since) >= HOLD_MAX && !self.serves_held()
         })
+    }
+
+    /// Gives up the new INVITEs that may have waited in buffers throughout a long stall.
+    pub(crate) fn give_up_backlog(&mut self, grace: &GracePeriod, now: Instant) {
+        if !grace.follows_stall_of(HOLD_MAX) {
+            return;
+        }
+        self.setup.backlog_until = Some(now + T1);
+
+        // These INVITEs were read before the stall was detected.
+        let is_new = |key: &CallId| self.setup.own.get(key).is_some_and(|own| !own.was_granted);
+        let undecided = self.setup.undecided.iter().copied();
+        for key in undecided.filter(is_new).collect::<Vec<_>>() {
+            self.give_up(key, now);
+        }
     }
 
     /// Returns whether this member has skipped arbiters that may be serving the INVITE on the other

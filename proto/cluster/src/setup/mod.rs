@@ -77,7 +77,7 @@ pub(super) struct SetupState {
     minority_since: Option<Instant>,
     /// The latest tick at which this member was isolated.
     isolated_at: Option<Instant>,
-    /// After a stall of 64*T1, the INVITEs that are read before this time may be as old.
+    /// After a long stall, the INVITEs that are read before this time may be as old.
     backlog_until: Option<Instant>,
     refreshes: Refreshes,
     /// The time of the next tick.

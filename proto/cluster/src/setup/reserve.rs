@@ -92,7 +92,12 @@ impl<H> SetupHandler<'_, H> {
         if own.decided || now < own.not_before {
             return;
         }
-        if self.is_held_too_long(key, now) {
+        // After a heal, the arbiters can tell whether the caller still needs a fallback response.
+        let initiative = &self.cx.initiative;
+        let needs_verdict = own.is_tentative
+            && !initiative.is_in_minority()
+            && initiative.has_regained_since(own.open_since);
+        if !needs_verdict && self.is_held_too_long(key, now) {
             return self.give_up(key, now);
         }
         self.replace_absent(key, now);
@@ -348,15 +353,6 @@ impl<H> SetupHandler<'_, H> {
         is_early: impl Fn(CallId) -> bool,
         now: Instant,
     ) {
-        if expired {
-            self.setup.backlog_until = Some(now + T1);
-            // These INVITEs were read before the stall was detected.
-            let is_new = |key: &CallId| self.setup.own.get(key).is_some_and(|own| !own.was_granted);
-            let undecided = self.setup.undecided.iter().copied();
-            for key in undecided.filter(is_new).collect::<Vec<_>>() {
-                self.give_up(key, now);
-            }
-        }
         for key in self.setup.reopen(is_early, now) {
             self.cx.effects.push(Effect::Unsure { key });
             if expired {
