@@ -33,6 +33,8 @@ pub(crate) struct Rules {
     pub(crate) rejection: bool,
     /// An answer that the caller has acknowledged prevails over a rejection, which was then lost.
     pub(crate) acknowledged: bool,
+    /// A rejection prevails over a CANCEL that was never committed.
+    pub(crate) held_cancel: bool,
     /// An owner that reconciles reports its former record if its new claim fails.
     pub(crate) own_report: bool,
     /// A request that arrived before the partition causes a claim only with contact.
@@ -61,6 +63,8 @@ struct Branch {
     phase: Phase,
     /// Whether the caller has ignored the answer, because it had been rejected.
     is_unacked: bool,
+    /// Whether it has ended by a CANCEL that was never committed.
+    holds_cancel: bool,
     cseq: u8,
     lease: u8,
     /// The steps that the state contains, as a bit set. Only the invariants read it.
@@ -131,6 +135,7 @@ fn first_state(majority: Option<usize>, reaches: [bool; 2], phase: Phase) -> Sta
         served: (1, 0, 1),
         phase,
         is_unacked: false,
+        holds_cancel: false,
         cseq: 0,
         lease: LEASE,
         steps: 0,
@@ -214,6 +219,10 @@ impl Rules {
                 }
             });
         }
+        if is_owner && (branch.phase, state.phase) == (Phase::Ringing, Phase::Rejected) {
+            // A CANCEL has crossed the other side's rejection, and its outputs stay at the gate.
+            add(&|_, branch| (branch.phase, branch.holds_cancel) = (Phase::HungUp, true));
+        }
         if is_owner && state.actions + 1 == ACTIONS {
             // A request arrives as the partition heals, and its outputs never leave the gate.
             add(&|_, branch| {
@@ -238,6 +247,9 @@ impl Rules {
             self.rejection && one.phase == Phase::Rejected && is_doubtful
         };
         let takes_loser = match served {
+            _ if self.held_cancel && (winner.holds_cancel || loser.holds_cancel) => {
+                winner.holds_cancel
+            }
             _ if winner.phase == Phase::HungUp => false,
             _ if loser.phase == Phase::HungUp => true,
             _ if has_rejected(winner, loser) => false,
@@ -279,6 +291,7 @@ impl Rules {
         let has_ended = matches!(state.phase, Phase::Rejected | Phase::HungUp);
         require(!has_ended || kept.has_ended(), Invariants::RESURRECTION);
         require(!state.has_false_cdr, Invariants::FALSE_CDR);
+        require(!kept.holds_cancel, Invariants::FALSE_CDR);
         if !has_ended {
             let of_one_side = state.steps.contains(&0);
             let lost = (state.steps[0] | state.steps[1]) & !kept.steps != 0;

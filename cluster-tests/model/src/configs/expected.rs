@@ -120,6 +120,7 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("P -keep_ends", Invariants::RESURRECTION, 200_000),
     ("P -rejection", Invariants::RESURRECTION, 200_000),
     ("P -acknowledged", Invariants::ROLLED_BACK, 200_000),
+    ("P -held_cancel", Invariants::FALSE_CDR, 200_000),
     ("P -own_report", Invariants::ROLLED_BACK.and(Invariants::RESURRECTION), 200_000),
     ("P -queued_request", Invariants::ROLLED_BACK, 200_000),
     ("Y -unready", Invariants::TWO_OWNERS, 1000),

@@ -253,6 +253,7 @@ pub(super) fn divergences(table: &mut Table) {
         keep_ends: true,
         rejection: true,
         acknowledged: true,
+        held_cancel: true,
         own_report: true,
         queued_request: true,
     };
@@ -267,6 +268,7 @@ pub(super) fn divergences(table: &mut Table) {
         ("P -keep_ends", with!(kept, keep_ends: false)),
         ("P -rejection", with!(kept, rejection: false)),
         ("P -acknowledged", with!(kept, acknowledged: false)),
+        ("P -held_cancel", with!(kept, held_cancel: false)),
         ("P -own_report", with!(kept, own_report: false)),
         ("P -queued_request", with!(kept, queued_request: false)),
     ] {

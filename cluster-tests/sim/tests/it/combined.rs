@@ -68,6 +68,7 @@ fn returning_node_sends_nothing_that_it_has_held() {
         ..Selection::default()
     };
     for (seed, held) in [
+        (189, "the 487 of a call that the others have rejected"),
         (463, "the fallback response of a replaced call"),
         (544, "a retransmission"),
         (802, "a REGISTER from before a long pause"),

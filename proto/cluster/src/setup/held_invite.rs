@@ -39,6 +39,16 @@ impl<H> SetupHandler<'_, H> {
         })
     }
 
+    /// Returns whether a heal lets the arbiters tell if another call has replaced this one, whose
+    /// caller must then get no fallback response (SIP.md S3.9).
+    pub(super) fn needs_verdict(&self, key: CallId, own: &OwnReservation) -> bool {
+        let cx = &*self.cx;
+        let was_cut_off =
+            cx.initiative.is_in_minority() || cx.initiative.has_regained_since(own.open_since);
+        let is_healed = cx.topology.others().any(|other| cx.is_present(other, key));
+        own.is_tentative && was_cut_off && is_healed
+    }
+
     /// Gives up the new INVITEs that may have waited in buffers throughout a long stall.
     pub(crate) fn give_up_backlog(&mut self, grace: &GracePeriod, now: Instant) {
         if !grace.follows_stall_of(HOLD_MAX) {

@@ -92,12 +92,7 @@ impl<H> SetupHandler<'_, H> {
         if own.decided || now < own.not_before {
             return;
         }
-        // After a heal, the arbiters can tell whether the caller still needs a fallback response.
-        let initiative = &self.cx.initiative;
-        let needs_verdict = own.is_tentative
-            && !initiative.is_in_minority()
-            && initiative.has_regained_since(own.open_since);
-        if !needs_verdict && self.is_held_too_long(key, now) {
+        if self.is_held_too_long(key, now) && !self.needs_verdict(key, own) {
             return self.give_up(key, now);
         }
         self.replace_absent(key, now);

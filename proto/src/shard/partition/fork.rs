@@ -243,6 +243,14 @@ impl Branch {
             && self.progress(other) == Progress::HungUp
     }
 
+    /// Returns whether this branch has never committed a CANCEL, and `other` has sent its CDR.
+    fn is_cancelled_too_late(&self, other: &Self) -> bool {
+        self.is_only_ended_unseen(other)
+            && self.call.accounting.answered_ms.is_none()
+            && other.has_sent_cdr
+            && !other.has_lost_caller()
+    }
+
     /// Returns whether this branch has dialled a leg that `other` does not know.
     pub(super) fn has_dialled_unlike(&self, other: &Self) -> bool {
         let is_known = |leg: &Leg| other.has_leg(&leg.dialog().call_id, |_| true);
@@ -264,6 +272,9 @@ impl Branch {
             {
                 self.served.is_some()
             }
+            // The caller has a final response, and the other branch has never sent its 487.
+            (Progress::HungUp, Progress::Rejected) if self.is_cancelled_too_late(own) => false,
+            (Progress::Rejected, Progress::HungUp) if own.is_cancelled_too_late(self) => true,
             (Progress::HungUp, _) => true,
             (_, Progress::HungUp) => false,
             // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
