@@ -8,6 +8,7 @@ use callring_proto::base::cdr::{CdrReceipt, RevisedCdr};
 use callring_proto::base::ids::Ballot;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::cluster::view::MemberState;
+use callring_proto::io::Input;
 use callring_proto::shard::Scope;
 use callring_proto::sip::Message;
 use callring_proto::wire::{Frame, LocateResult, Located, Relay, RelayPayload, TakeOver};
@@ -125,6 +126,20 @@ impl Site {
         };
         self.cdrs.iter().map(bill).collect()
     }
+}
+
+#[test]
+fn bye_that_a_cut_off_owner_has_held_causes_no_second_cdr() {
+    let mut site = Site::answered(3);
+    site.world.cut_off(&[0]);
+    site.caller_sends(0, "BYE", 2, "");
+    site.run(3 * SECOND);
+    site.hang_up(1, 2);
+
+    // It learns that it was declared down before it learns of the new owner.
+    site.world.input(0, Input::Renamed(member(0)));
+    site.heal();
+    assert_eq!(site.bills().len(), 1, "{:?}", site.bills());
 }
 
 #[test]

@@ -167,3 +167,23 @@ fn waiting_member_serves_once_the_others_are_forgotten() {
     world.send(2, "BYE", "c", 2, "bye", &tag);
     assert!(world.advance(SECOND).contains("200 BYE"));
 }
+
+/// VRRP gives the address to a node of higher priority that has become a master while unplugged.
+#[test]
+fn replugged_member_does_not_reject_requests_before_its_links_return() {
+    let mut world = World::new(3);
+    world.establish("");
+    world.split(&[0]);
+    world.advance(30 * SECOND);
+    world.send(1, "INVITE", "later", 1, "later", "");
+    world.advance(100 * MS);
+    let tag = world.ack(1, "later", "ack");
+
+    world.send(0, "BYE", "later", 2, "bye", &tag);
+    assert!(!world.advance(500 * MS).contains("BYE"));
+
+    world.heal();
+    world.advance(SECOND);
+    world.send(0, "BYE", "later", 2, "bye", &tag);
+    assert!(world.advance(2 * SECOND).contains("200 BYE"));
+}

@@ -131,7 +131,7 @@ impl<H> Cluster<H> {
     /// Returns whether it has stepped aside, and its endpoints may have moved to other members.
     #[must_use]
     pub fn may_be_deserted(&self) -> bool {
-        self.is_aside() || (self.has_returned_alone() && !self.cx.readiness.is_reached)
+        self.cx.readiness.may_be_deserted()
     }
 
     /// Returns whether it has stepped aside, and serves again without the majority.

@@ -42,6 +42,11 @@ impl Readiness {
         self.phase == Phase::Aside
     }
 
+    /// Returns whether this member has stepped aside, and no endpoint has returned to it.
+    pub(crate) fn may_be_deserted(&self) -> bool {
+        self.is_aside() || (self.returned_at().is_some() && !self.is_reached)
+    }
+
     /// Returns whether closed ports count for nothing. A firewall can report them too, so they must
     /// not end a wait for the majority.
     pub(super) fn distrusts_closed_ports(&self) -> bool {

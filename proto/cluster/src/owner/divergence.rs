@@ -217,8 +217,7 @@ impl<H> OwnedCall<H> {
         !self.absent().is_empty()
     }
 
-    /// Returns the record to report to the `next` owner, if that owner may lack steps of it. Steps
-    /// that are not committed do not count as served, because no endpoint has seen them.
+    /// Returns the record to report to the `next` owner, if that owner may lack steps of it.
     pub(crate) fn diverged(&mut self, next: MemberId, now: Instant) -> Option<Record> {
         let had_absent = self.divergence.as_ref().is_some_and(|one| one.had_absent);
         // This member may not have noticed that a replica was cut off.
@@ -230,12 +229,18 @@ impl<H> OwnedCall<H> {
         if self.was_unplugged && !self.has_committed_alone && self.last_input <= self.committed {
             return None; // Only timers have run since a replica acknowledged it, with no effect.
         }
+        Some(self.abandoned_record(now))
+    }
+
+    /// Returns the record of an owner that drops its held outputs. Steps that are not committed do
+    /// not count as served in it, because no endpoint has seen them.
+    pub(super) fn abandoned_record(&mut self, now: Instant) -> Record {
         let (mut record, committed) = (self.aged(now), self.committed);
         let divergence = self.divergence();
         let mut lineage = divergence.lineage.clone();
         lineage.served = divergence.served(committed);
         lineage.write(&mut record);
-        Some(record)
+        record
     }
 
     /// Compares a discarded record with this one. Returns `None` if this one contains it.

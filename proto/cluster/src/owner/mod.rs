@@ -413,7 +413,13 @@ impl<H> OwnedCall<H> {
         (ballot, is_handover): (Ballot, bool),
         now: Instant,
     ) -> Record {
-        let (key, record) = (self.record.key, self.aged(now));
+        // A tombstone is reported again when this member discards it as a replica (rule 22).
+        let holds_end = self.record.has_ended() && self.committed < self.record.version;
+        let key = self.record.key;
+        let record = match holds_end && !is_handover && !key.is_name() {
+            true => self.abandoned_record(now),
+            false => self.aged(now),
+        };
         let diverged = self.diverged(ballot.owner, now);
         match diverged.filter(|_| cx.reports_discarded) {
             _ if is_handover => {} // The promise carried the record.

@@ -192,8 +192,9 @@ impl<H> SetupHandler<'_, H> {
 
         // The majority may have replaced a ringing call, whose caller must then get no fallback
         // response. Otherwise its arbiters send one within 64*T1.
-        let is_left_to_arbiters =
-            own.was_granted && self.cx.majority.total() > 2 && !self.cx.is_connected(key, now);
+        let is_left_to_arbiters = own.was_granted
+            && self.cx.majority.total() > 2
+            && (!self.cx.is_connected(key, now) || self.cx.readiness.may_be_deserted());
         match is_left_to_arbiters {
             true if held_for < T1_X64 => self.ask_all_again(key, now),
             true => self.conclude(key, ReservationResult::Ended, now),

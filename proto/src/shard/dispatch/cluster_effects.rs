@@ -473,7 +473,9 @@ impl Shard {
         }
         if cut_off || self.may_run_unseen(key, &message) {
             self.cx.stats.rejected.count("cut_off");
-            if message.is_request() {
+            // A node that is plugged in again can get the virtual IP before its links are back. It
+            // can then forward the retransmission (PROTOCOL.md rule 39).
+            if message.is_request() && !self.cx.cluster.is_out_of_service() {
                 let mut admission = self.cx.admission();
                 admission.report_rejection(&message, &flow, 503, Reason::NoMember);
                 // RFC 3263 4.3: the UA may try another member, and the dialog survives.
