@@ -51,7 +51,9 @@ pub use control::{
     Summary,
 };
 pub use duties::{DutyKind, DutyState, DutySummary};
-pub use registrations::{PhoneSummary, SubscriptionSummary, UserFilter, UserSummary};
+pub use registrations::{
+    MissingRegistration, PhoneSummary, SubscriptionSummary, UserFilter, UserSummary,
+};
 pub use sources::{CallCounts, SourceSummary, SourcesSummary};
 pub use trace::{RejectedRequest, Step, TraceRules};
 

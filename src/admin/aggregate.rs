@@ -71,6 +71,7 @@ fn add(sum: &mut Summary, part: &Summary) {
         shared_records,
         shared_uncovered,
         subscriptions,
+        missing_registrations,
         has_heirs,
         names_merged_total,
         registers,
@@ -124,7 +125,7 @@ fn add(sum: &mut Summary, part: &Summary) {
     sum.users_hash = sum.users_hash.or(*users_hash);
     by! { add_outcomes, sum; outcomes }
     by! { add_histogram, sum; gate_hold takeover batch_records }
-    by! { add_to_set, sum; silent servers }
+    by! { add_to_set, sum; silent servers missing_registrations }
     add_peers(&mut sum.peers, peers);
     sum.duties.extend_from_slice(duties);
     add_round_trips(&mut sum.rtt_us, rtt_us);

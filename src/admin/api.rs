@@ -17,6 +17,7 @@ pub use crate::registrar::admin::{Contact, Registration, RegistrationsResponse};
 pub use crate::registrar::subscriptions::{Subscription, SubscriptionsResponse};
 pub use crate::service_errors::CallError;
 pub use crate::trace::admin::{TraceResponse, TracedCall};
+pub use callring_proto::io::MissingRegistration;
 
 /// The overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -612,6 +613,9 @@ pub struct DetailedStatus {
     /// The subscriptions that endpoints have at a PBX through callring.
     #[serde(default)]
     pub subscriptions: u64,
+    /// The users that a running server of their PBX does not know, up to 100 for each shard.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_registrations: Vec<MissingRegistration>,
     /// Whether the totals may be wrong, because members are missing or records are changing owners.
     #[serde(default)]
     pub incomplete: bool,

@@ -185,6 +185,7 @@ async fn status(handler: Handler) -> Response {
         virtual_ips: replies.virtual_ips(),
         registrations: total.registrations,
         subscriptions: total.subscriptions,
+        missing_registrations: total.missing_registrations,
         incomplete: !replies.is_complete(),
     };
     Json(Body {

@@ -1,8 +1,9 @@
 //! `callring status`: shows the cluster's health. The last lines list any problems and the commands
 //! that fix them.
 
-use callring::admin::api::{DetailedStatus, Status};
+use callring::admin::api::{DetailedStatus, MissingRegistration, Status};
 use callring::config::Env;
+use callring::proto::base::escape::Escaped;
 
 use super::Outcome;
 use super::table::paragraph;
@@ -66,7 +67,23 @@ fn render(detailed: &DetailedStatus) -> String {
         text.push('\n');
     }
     text.push('\n');
-    text + &verdict(status)
+    text + &render_missing(&detailed.missing_registrations) + &verdict(status)
+}
+
+/// Renders one paragraph for each server that lacks users.
+fn render_missing(all: &[MissingRegistration]) -> String {
+    let describe = |missing: &MissingRegistration| match missing.status {
+        Some(status) => format!("{} ({status})", Escaped(&missing.user)),
+        None => format!("{} (pending)", Escaped(&missing.user)),
+    };
+
+    let mut text = String::new();
+    for group in all.chunk_by(|left, right| left.server == right.server) {
+        let users = Vec::from_iter(group.iter().map(describe)).join(", ");
+        text += &paragraph("", &format!("unknown at {}: {users}", group[0].server));
+        text.push('\n');
+    }
+    text
 }
 
 /// Renders the verdict, followed by one item for each piece of advice.

@@ -11,9 +11,11 @@ use std::time::Duration;
 use callring_apps::b2bua::media_relay::Relay;
 use callring_apps::b2bua::routes::{DialPlan, Routes};
 use callring_apps::b2bua::{FarmOptions, RouteOptions, Router as _};
+use callring_apps::media_commands::MediaProfile;
 use callring_apps::remote::Remote;
 use callring_apps::{Answer, AnswerOptions, B2bua};
-use callring_proto::app::Apps;
+use callring_proto::app::pbx_rules::PbxRules;
+use callring_proto::app::{Apps, RegistrarUrls};
 use callring_proto::base::quota::Quotas;
 
 use super::peer_credentials::PeerLogin;
@@ -54,6 +56,8 @@ pub struct AppConfig {
     pub(super) route_options: BTreeMap<usize, RouteOptions>,
     /// The peers with `transfers = "execute"`.
     pub(super) transferring_peers: BTreeSet<String>,
+    /// The peers with `media_profile`.
+    pub(super) media_profiles: BTreeMap<String, MediaProfile>,
     /// The cluster-wide periodic tasks.
     pub tasks: Vec<TaskConfig>,
     /// The media servers.
@@ -73,6 +77,10 @@ pub struct AppConfig {
     pub(super) refer_hidden: Vec<String>,
     /// The users who can authenticate; `None` disables digest authentication.
     pub users: Option<UsersFile>,
+    /// The webhooks for the phones of a PBX, if there are no `users`.
+    pub(super) pbx_urls: RegistrarUrls,
+    /// The settings that callring applies in place of a peer's servers, by peer.
+    pub(super) pbx_rules: BTreeMap<String, PbxRules>,
 }
 
 impl AppKind {
@@ -123,9 +131,18 @@ impl AppConfig {
         if !self.farms.is_empty() {
             text += &format!(" {:?}", self.farms);
         }
-        if !self.route_options.is_empty() || !self.transferring_peers.is_empty() {
-            text += &format!(" {:?} {:?}", self.route_options, self.transferring_peers);
+        if !self.media_profiles.is_empty() {
+            text += &format!(" {:?}", self.media_profiles);
         }
+        if !self.route_options.is_empty() || !self.transferring_peers.is_empty() {
+            let options = format!(" {:?} {:?}", self.route_options, self.transferring_peers);
+            text += &options.replace(", permit: []", "");
+        }
+        if !self.pbx_rules.is_empty() {
+            text += &format!(" {:?}", self.pbx_rules);
+        }
+        text.extend(self.pbx_urls.push.as_ref().map(|_| " push"));
+        text.extend(self.pbx_urls.events.as_ref().map(|_| " events"));
         if let Some(users) = &self.users {
             text += &format!(" {:?} {:?}", users.domains, users.rules);
             // The URLs may differ, because each member may have its own local server.
@@ -168,11 +185,16 @@ impl AppConfig {
                 ServiceKind::Routing,
             );
         }
-        if let Some(users) = &self.users {
-            add(users.urls.push.as_ref(), ServiceKind::Push);
-            add(users.urls.events.as_ref(), ServiceKind::RegistrationEvents);
-        }
+        let urls = self.registrar_urls();
+        add(urls.push.as_ref(), ServiceKind::Push);
+        add(urls.events.as_ref(), ServiceKind::RegistrationEvents);
         kinds
+    }
+
+    fn registrar_urls(&self) -> &RegistrarUrls {
+        self.users
+            .as_ref()
+            .map_or(&self.pbx_urls, |users| &users.urls)
     }
 
     /// Builds the applications, with `media_address` as the address in their SDP.
@@ -215,11 +237,12 @@ impl AppConfig {
             .session_expires(self.session_expires)
             .flow_wait(self.flow_wait)
             .wait_for_majority(self.needs_majority)
+            .registrar_urls(self.registrar_urls().clone())
+            .with_pbx_rules(self.pbx_rules.clone())
             .shares(self.shares.clone());
         let checks_callers = !self.routes.peers.is_empty() || !self.routes.open;
         if let Some(users) = &self.users {
             apps = apps.users(users.read()?.into()).registrar(users.rules);
-            apps = apps.registrar_urls(users.urls.clone());
         }
         if bridges || checks_callers || !self.routes.routes.is_empty() || self.users.is_some() {
             apps = apps.chosen_by(dial_plan.clone());
@@ -254,6 +277,7 @@ impl AppConfig {
             .with_names(&self.route_names)
             .with_farms(self.farms.clone())
             .with_route_options(self.route_options.clone())
+            .with_media_profiles(self.media_profiles.clone())
             .with_transferring_peers(self.transferring_peers.clone())
     }
 }

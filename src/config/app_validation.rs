@@ -55,7 +55,12 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
         answer: answer(check, draft),
         farms: super::farm::validate(check, &draft.routes, (&routes, kind)),
         route_options: super::route_options::validate(check, &draft.routes, (&routes, kind)),
+        media_profiles: super::peer::media_profiles(check, &draft.peers, &draft.routes),
         transferring_peers: super::peer::transferring(check, &draft.peers),
+        pbx_rules: super::pbx_rules::validate(check, &draft.peers, &routes.peers, sip),
+        pbx_urls: draft
+            .registrar
+            .urls_without_users(check, routing::has_pbx(&routes)),
         routes,
         route_names: draft.routes.iter().map(RawRoute::name).collect(),
         tasks: periodic::validate(&draft.tasks, &mut check.problems),

@@ -15,6 +15,7 @@ mod limits;
 mod log_target_aliases;
 mod logging;
 mod pbx_route;
+mod pbx_rules;
 mod peer;
 mod peer_credentials;
 mod periodic;

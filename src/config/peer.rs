@@ -1,13 +1,14 @@
 //! Validates the `[[peer]]` tables, and derives the addresses that each peer is called
 //! and pinged at.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use callring_apps::b2bua::routes::{Peer, Route};
 use callring_apps::b2bua::template::with_sample_values;
+use callring_apps::media_commands::MediaProfile;
 use callring_proto::app::{PeerName, PeerRules};
 use callring_proto::base::flow::Transport;
 use callring_proto::sip::Uri;
@@ -18,6 +19,7 @@ use ipnet::IpNet;
 
 use super::peer_credentials::registration;
 use super::raw_peer::RawPeer;
+use super::raw_route::RawRoute;
 use crate::config_reader::address::is_host;
 use crate::config_reader::{Problem, Sourced, Validator, in_range, networks};
 
@@ -76,6 +78,33 @@ pub(super) fn transferring(check: &mut Validator, drafts: &[RawPeer]) -> BTreeSe
     };
     let drafts = drafts.iter().filter(executes);
     drafts.filter_map(|one| text(one.name.as_ref())).collect()
+}
+
+/// Returns the `media_profile` of each peer that has one.
+pub(super) fn media_profiles(
+    check: &mut Validator,
+    drafts: &[RawPeer],
+    routes: &[RawRoute],
+) -> BTreeMap<String, MediaProfile> {
+    let choices = [
+        ("any", None),
+        ("rtp", Some(MediaProfile::Rtp)),
+        ("srtp", Some(MediaProfile::Srtp)),
+    ];
+    let mut modes = routes.iter().filter_map(|route| route.media.as_ref());
+    let relays = modes.any(|mode| mode.value == "relay");
+
+    let profile_of = |draft: &RawPeer| {
+        let given = draft.media_profile.as_ref()?;
+        let profile = check.choice(Some(given), &choices, None)?;
+        if !relays {
+            let text =
+                "only relayed media is converted; set media = \"relay\" in this peer's routes";
+            check.problems.push(given.problem(text));
+        }
+        Some((text(draft.name.as_ref())?, profile))
+    };
+    drafts.iter().filter_map(profile_of).collect()
 }
 
 /// Validates `sources`, and splits it into networks and host names.

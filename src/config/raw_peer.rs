@@ -1,5 +1,6 @@
 //! Reads a `[[peer]]` table, without validating it.
 
+use super::pbx_rules::RawPbx;
 use crate::config_reader::{NOT_YET, Place, Problem, Section, Sourced};
 
 /// A `[[peer]]` as written.
@@ -25,7 +26,9 @@ pub(super) struct RawPeer {
     pub(super) accept: Vec<Sourced<String>>,
     pub(super) advertise_refer: Option<Sourced<bool>>,
     pub(super) transfers: Option<Sourced<String>>,
+    pub(super) media_profile: Option<Sourced<String>>,
     pub(super) trusted: Option<Sourced<bool>>,
+    pub(super) pbx: RawPbx,
     pub(super) pin: Option<Sourced<String>>,
     pub(super) connect: Option<Sourced<String>>,
 }
@@ -79,6 +82,8 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
         accept: peer.strings("accept"),
         advertise_refer: peer.boolean("advertise_refer"),
         transfers: peer.string("transfers"),
+        media_profile: peer.string("media_profile"),
+        pbx: RawPbx::read(&mut peer),
         pin: peer.string("pin"),
         connect: peer.string("connect"),
     };

@@ -91,6 +91,7 @@ pub(super) struct RawRouteOptions {
     pub(super) progress_timeout_s: Option<Sourced<u64>>,
     pub(super) transfers: Option<Sourced<String>>,
     pub(super) auth: Option<Sourced<String>>,
+    pub(super) permit: Vec<Sourced<String>>,
     pub(super) hash_on: Option<Sourced<String>>,
 }
 
@@ -101,6 +102,7 @@ fn read_options(route: &mut Section<'_, '_>) -> RawRouteOptions {
         progress_timeout_s: route.number("progress_timeout_s"),
         transfers: route.string("transfers"),
         auth: route.string("auth"),
+        permit: route.strings("permit"),
         hash_on: route.string("hash_on"),
     }
 }

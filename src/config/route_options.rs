@@ -66,12 +66,13 @@ pub(super) fn validate(
         }
         options.executes_transfers =
             check.choice(raw.transfers.as_ref(), &keywords::TRANSFERS, false);
+        options.permit = super::pbx_rules::permits(check, &raw.permit);
         if is_bridged(route, kind) {
             super::pbx_route::validate(check, (draft, route), routes, &mut options);
         } else if options != RouteOptions::default() || raw.auth.is_some() || raw.hash_on.is_some()
         {
             let text = "only b2bua routes have `retry_on`, `retry_after_ringing`, \
-                        `progress_timeout_s`, `transfers`, `auth` and `hash_on`";
+                        `progress_timeout_s`, `transfers`, `permit`, `auth` and `hash_on`";
             check.problems.push(draft.problem(text));
         }
         if options == RouteOptions::default() {

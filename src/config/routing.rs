@@ -330,12 +330,17 @@ pub(super) fn missing_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<Probl
         .collect()
 }
 
+/// Returns whether phones register at a server behind callring.
+pub(super) fn has_pbx(routes: &Routes) -> bool {
+    let registers = |route: &Route| route.matches.methods.contains(&Method::Register);
+    routes.routes.iter().any(registers)
+}
+
 /// Returns an error for each `registered:` target that the registrar cannot serve.
 pub(super) fn invalid_registered_targets(drafts: &[RawRoute], app: &AppConfig) -> Vec<Problem> {
     let targets = drafts.iter().flat_map(|draft| &draft.to);
     // The plain target also stands for the phones that have registered at a PBX.
-    let registers = |route: &Route| route.matches.methods.contains(&Method::Register);
-    let has_pbx = app.routes.routes.iter().any(registers);
+    let has_pbx = has_pbx(&app.routes);
     let targets = targets.filter(|to| is_registered(&to.value));
     let targets = targets.filter(|to| !(has_pbx && to.value == REGISTERED));
     let errors = targets.filter_map(|to| {

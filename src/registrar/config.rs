@@ -123,13 +123,6 @@ impl RawRegistrar {
         }
         let [url, push, events] = self.urls.each_ref().map(Option::as_ref);
         let users = self.users.as_ref().or(url);
-        let unused = [push, events]
-            .into_iter()
-            .flatten()
-            .filter(|_| users.is_none());
-        check
-            .problems
-            .extend(unused.map(|url| url.problem(NO_USERS)));
         if let Some(users) = users.filter(|_| self.domains.is_empty()) {
             let text = "users need a domain (the digest realm); set `domains`, e.g. domains = \
                         [\"example.com\"]";
@@ -149,6 +142,23 @@ impl RawRegistrar {
             },
             rules: self.rules(check),
         })
+    }
+
+    /// Returns the webhooks of a table without users. Only the phones of a PBX can use them.
+    pub(crate) fn urls_without_users(&self, check: &mut Validator, has_pbx: bool) -> RegistrarUrls {
+        let [url, push, events] = self.urls.each_ref().map(Option::as_ref);
+        if self.users.is_some() || url.is_some() {
+            return RegistrarUrls::default();
+        }
+
+        for given in [push, events].into_iter().flatten().filter(|_| !has_pbx) {
+            check.error(given, NO_USERS);
+        }
+        RegistrarUrls {
+            users: None,
+            push: config_reader::url(push, &mut check.problems),
+            events: config_reader::url(events, &mut check.problems),
+        }
     }
 
     /// Validates the limits on expiry times and on the number of contacts.

@@ -99,14 +99,18 @@ class Call:
             self.agent.said[final.transaction] = ack = self.write("ACK", branch)
             self.agent.send(ack, final.source)
             self.theirs = before if asked else self.theirs
-        if not asked or proof:
+        if not asked or proof and not self.answers_again(asked):
             return final
         said = dict(username=self.agent.user, realm=asked["realm"], nonce=asked["nonce"], uri=self.target)
         said.update(nc="00000001", cnonce="c", qop="auth")
         said.update({"opaque": asked["opaque"]} if "opaque" in asked else {})
-        said["response"] = digest(said, method, PASSWORD)
+        said["response"] = digest(said, method, self.agent.password)
         self.proof = ["Authorization: Digest " + ", ".join(f'{name}="{value}"' for name, value in said.items())]
         return await self.ask(method, direction, self.proof)
+
+    def answers_again(self, challenge):
+        """Whether it answers this challenge to a request that already had credentials."""
+        return False
 
     async def does(self, method, direction="sendrecv"):
         """The same for what has to succeed, at the latest when nothing else is under way."""
@@ -145,7 +149,7 @@ class Call:
 class Agent(asyncio.DatagramProtocol):
     """Over UDP it speaks to the addresses that `doors` gives, or where a URI says."""
 
-    new_call = Call
+    new_call, password = Call, PASSWORD
 
     def __init__(self, user, by="udp", doors=None):
         self.user, self.by, self.doors, self.place = user, by, doors, f"{user}.invalid"

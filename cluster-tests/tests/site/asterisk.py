@@ -133,6 +133,7 @@ def write_configuration(server, root, address, pjsip):
         "stasis": "",
         "extensions": server.dialplan,
         "pjsip": "[global]\ntype = global\ndebug = yes\n"
+        "endpoint_identifier_order = ip,username,anonymous,auth_username\n"
         f"[udp]\ntype = transport\nbind = {address}\n{pjsip}",
     }
     for name, text in {**files, **server.files}.items():

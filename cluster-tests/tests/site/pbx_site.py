@@ -56,7 +56,11 @@ VOICEMAIL = "[general]\npollmailboxes = yes\npollfreq = 1\n[office]\n" + "".join
 
 
 def configuration(_site, name, _role, address, _seeds, _virtual):
-    text = (DEPLOY / "pbx/callring.toml").read_text()
+    return localised((DEPLOY / "pbx/callring.toml").read_text(), name, address)
+
+
+def localised(text, name="", address=""):
+    """Replaces the manual's addresses and paths with those of the site and of this node."""
     for old, new in {
         **SERVERS,
         '"sip-1"': f'"{name}"\nshards = 2',
@@ -66,6 +70,9 @@ def configuration(_site, name, _role, address, _seeds, _virtual):
         "/etc/callring/tls/fullchain": "sip",
         "/etc/callring/tls/privkey.pem": "sip.key",
         "/var/lib/callring/": "",
+        "/var/lib/callring": str(Path(f"{name}-store").absolute()),
+        **{re.escape(old): re.escape(new) for old, new in SERVERS.items()},
+        re.escape("203.0.113.10"): re.escape(VIRTUAL),
         "pbx.example": "example",
         "pbx\\.example": "example",
     }.items():

@@ -43,8 +43,12 @@ import joins
 import lists
 import long_prompts
 import monitoring
+import office_day
 import outages
+import pbx_features
+import pbx_phones
 import pbx_site
+import peer_profiles
 import places
 import prompts
 import readiness
@@ -81,6 +85,9 @@ SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)
 SCENES.update(reloads.SCENES)
 SCENES.update({**recovery.SCENES, **redials.SCENES})
+SCENES.update({**office_day.SCENES, **pbx_features.SCENES})
+SCENES.update(pbx_phones.SCENES)
+SCENES.update(peer_profiles.SCENES)
 SCENES.update(dark.SCENES)
 SCENES.update(outages.SCENES)
 SCENES.update({**traces.SCENES, **joins.SCENES, **places.SCENES, **captures.SCENES})

@@ -1,5 +1,6 @@
 """A server behind the cluster fails during a call (docs/servers.md)."""
 
+import asyncio
 import json
 import time
 from functools import partial
@@ -101,7 +102,8 @@ async def maintenance(site):
     await call.gets(WELCOME)
     assert invite["X-Callring-Resumed"] == "2" and not call.heard
     assert "redial 2" in await other.command("why", invite["X-Callring-Call"])
-    assert site.metric('redials_total{stage="connected"}') == 2
+    # The server shares this event loop, and must keep responding to its probes.
+    assert await asyncio.to_thread(site.metric, 'redials_total{stage="connected"}') == 2
     await call.end()
     cdr = json.loads(await until("a CDR", Path(f"{owner.name}.cdr").read_text))
     assert [leg["destination"] for leg in cdr["lost_legs"]] == [f"{one}:5060" for one in SERVERS]

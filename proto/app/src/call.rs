@@ -109,6 +109,9 @@ pub enum Command {
     /// Adds a key and a server to the shard's recent challenges.
     #[doc(hidden)]
     ServerChallenge(u64, u32),
+    /// Reports a server's response to this login in the leg's open INVITE.
+    #[doc(hidden)]
+    LoginOutcome(u64, callring_sip::digest::relay::LoginOutcome),
 }
 
 /// The progress of replacing a leg whose server was lost.

@@ -11,6 +11,8 @@ mod event;
 #[doc(hidden)]
 pub mod internal_dialog;
 mod legacy;
+#[doc(hidden)]
+pub mod pbx_rules;
 mod peer_table;
 mod registry;
 #[doc(hidden)]

@@ -5,6 +5,7 @@
 //! their peers. The remote count is the sum of the live members' latest reports.
 
 mod local_domains;
+mod outages;
 mod servers;
 mod timed_addresses;
 
@@ -19,6 +20,7 @@ use callring_sip::digest::relay::RecentChallenges;
 use callring_sip::resolve::Target;
 use callring_sip::uri::Uri;
 
+use self::outages::Outages;
 use self::servers::Servers;
 use self::timed_addresses::TimedAddresses;
 use crate::source::Source;
@@ -57,6 +59,7 @@ pub struct PeerTable {
     /// The servers that have responded with 503 and Retry-After (RFC 3261 21.5.4).
     overloaded: TimedAddresses,
     servers: Servers,
+    outages: Outages,
     /// The challenges of servers that the shard has passed on.
     #[doc(hidden)]
     pub challenges: RecentChallenges,
@@ -316,6 +319,7 @@ impl PeerTable {
             indexes: index_by_name(&rules),
             overloaded: TimedAddresses::default(),
             servers: Servers::default(),
+            outages: Outages::default(),
             challenges: RecentChallenges::default(),
             allows_internal_dialogs: true,
             local_domains: Vec::new(),

@@ -1,6 +1,7 @@
 //! The registry of a node's applications. It selects the application for a new call and looks one
 //! up by name at a takeover. A call keeps its application when its owner changes.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use callring_base::{cdr::CdrSink, peer::PeerRules, quota::Quotas, task::Periodic
 use callring_sip::registrar::RegistrationLimits as RegistrarRules;
 use callring_sip::{Message, digest::Login, htdigest::Users};
 
+use crate::pbx_rules::PbxRules;
 use crate::{application::App, call::Command, erased::AnyApp, source::Source};
 
 use callring_sip::method::Method;
@@ -126,6 +128,8 @@ pub struct ProxyRoute {
     pub peer: Option<String>,
     /// See [`Choose::is_unverified`].
     pub is_unverified: bool,
+    /// Whether all calls of the sender go to one target, so that the others are spares.
+    pub has_spares: bool,
 }
 
 impl<F: Fn(&Message, Source<'_>) -> Result<AppSelection, u16> + Send + Sync + 'static> Choose
@@ -162,6 +166,7 @@ pub struct Apps {
     users: Option<Arc<Users>>,
     registrar: Option<RegistrarRules>,
     urls: Arc<RegistrarUrls>,
+    pbx_rules: Arc<BTreeMap<String, PbxRules>>,
     quotas: Option<Arc<Quotas>>,
     cdr_sinks: Vec<CdrSink>,
 }
@@ -188,6 +193,7 @@ impl<A: App> From<A> for Apps {
             users: None,
             registrar: None,
             urls: Arc::default(),
+            pbx_rules: Arc::default(),
             quotas: None,
             cdr_sinks: Vec::new(),
         }
@@ -464,6 +470,21 @@ impl Apps {
     pub fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
         let choose = self.choose.as_ref().ok_or(405_u16)?;
         choose.pass(request, source)
+    }
+
+    /// Sets the rules that callring applies in place of a peer's servers, by the peer's name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_pbx_rules(mut self, rules: BTreeMap<String, PbxRules>) -> Self {
+        self.pbx_rules = rules.into();
+        self
+    }
+
+    /// See [`Apps::with_pbx_rules`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pbx_rules(&self) -> &BTreeMap<String, PbxRules> {
+        &self.pbx_rules
     }
 
     /// Returns the router if it [proxies](Choose::proxies) this method.

@@ -19,6 +19,7 @@ mod in_dialog;
 mod legacy;
 pub mod media_relay;
 mod offer_answer;
+mod peer_profiles;
 #[doc(hidden)]
 pub mod peers;
 pub mod placement;
@@ -33,6 +34,7 @@ mod replaces;
 pub mod route_webhook;
 mod router;
 pub mod routes;
+mod silent_pbx;
 mod state;
 mod state_migration;
 #[doc(hidden)]
@@ -54,7 +56,7 @@ pub use crate::dialler::FailoverPolicy;
 use crate::dialler::forking::log_push_failure;
 
 /// The timer IDs that the submodules use.
-const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=replacement::RETRY_TIMER;
+const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=silent_pbx::LIMIT_TIMER;
 
 /// A back-to-back user agent that routes each incoming call and bridges the two legs.
 #[derive(Clone)]
@@ -169,6 +171,11 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
         }
         replaces::REFERRAL_TIMER => call.state.tail.expects = false,
         attempt::PROGRESS_TIMER => attempt::on_progress_timeout(router, call),
+        silent_pbx::CHECK_TIMER | silent_pbx::LIMIT_TIMER
+            if silent_pbx::on_timer(router, call, id) =>
+        {
+            attempt::on_progress_timeout(router, call)
+        }
         transfer::RELEASE_TIMER => transfer::on_release_timer(call),
         in_dialog::OVERDUE => in_dialog::on_overdue(call),
         reinvite::RETRY_TIMER => reinvite::on_retry(call),

@@ -139,12 +139,37 @@ pub const OVERLOAD_REPORT: &str = "\toverloaded";
 pub const MISSED_REPORT: &str = "\tmissed";
 /// The same for one address of each peer whose limits delay redials.
 pub const REDIALS_REPORT: &str = "\tredials";
+/// The same for the addresses that are down for silence, but not yet for [`STALL_MAX`].
+#[doc(hidden)]
+pub const STALLED_REPORT: &str = "\tstalled";
+/// The same for the silent addresses whose calls are being redialled.
+#[doc(hidden)]
+pub const REPLACED_REPORT: &str = "\treplaced";
+/// The same for the addresses whose UDP port has just been found closed.
+#[doc(hidden)]
+pub const CLOSED_REPORT: &str = "\tclosed";
+/// How long a silent server that nothing replaces keeps its calls. A request to it would time out
+/// 2 s later.
+#[doc(hidden)]
+pub const STALL_MAX: Duration = Duration::from_secs(30);
+/// The keys whose `down` is the union of all reports.
+const ADDRESS_SETS: &[&str] = &[
+    OVERLOAD_REPORT,
+    MISSED_REPORT,
+    REDIALS_REPORT,
+    STALLED_REPORT,
+    REPLACED_REPORT,
+    CLOSED_REPORT,
+];
 /// The prefix of the keys whose `calls` is a [`DrainSetting`].
 const DRAIN_PREFIX: &str = "\tdrain ";
 
 /// The task that checks a UDP port. Its payload is the address, which it returns if the port is
 /// closed.
 pub const PORT_CHECK_TASK: &str = "callring-port-check";
+/// The same for a TCP port.
+#[doc(hidden)]
+pub const TCP_PORT_CHECK_TASK: &str = "callring-tcp-port-check";
 
 /// Returns the key of the report whose `calls` counts the outgoing legs to a server.
 #[must_use]
@@ -242,7 +267,7 @@ pub fn merge_reports<'n>(parts: impl IntoIterator<Item = &'n PeerReportMap>) -> 
                 known.calls = known.calls.max(report.calls);
             }
             // One member's observation is enough.
-            Some(known) if [OVERLOAD_REPORT, MISSED_REPORT, REDIALS_REPORT].contains(&&**name) => {
+            Some(known) if ADDRESS_SETS.contains(&&**name) => {
                 let all = known.down.get_or_insert_default();
                 all.extend(report.down.iter().flatten());
                 all.sort_unstable();

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{DutySummary, SourcesSummary, UserFilter, UserSummary};
+use super::{DutySummary, MissingRegistration, SourcesSummary, UserFilter, UserSummary};
 use callring_base::error::{OriginateError, SignalError};
 use callring_base::ids::{CallId, MemberId, NodeId, Version};
 use callring_base::quota::Net;
@@ -290,6 +290,9 @@ pub struct Summary {
     pub shared_uncovered: u64,
     /// Gauge: proxied subscriptions whose records it owns.
     pub subscriptions: u64,
+    /// The users that a running server of their PBX does not know, up to 100 for each shard.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_registrations: Vec<MissingRegistration>,
     /// Whether another member could take over the owned records.
     pub has_heirs: bool,
     /// Named records that gained entries in a merge, because two members had accepted REGISTERs for

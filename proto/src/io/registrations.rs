@@ -96,3 +96,15 @@ pub struct PhoneSummary {
     /// Whether the UA is currently reachable.
     pub is_there: bool,
 }
+
+/// A user with an endpoint that one server of its PBX knows, and another does not.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MissingRegistration {
+    /// The server that lacks it, as the route names it.
+    pub server: String,
+    /// The address-of-record, such as `alice@example.com`.
+    pub user: String,
+    /// The status with which the server has refused it, if it has had the REGISTER.
+    pub status: Option<u16>,
+}

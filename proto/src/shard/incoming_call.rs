@@ -58,8 +58,8 @@ pub(crate) fn create(
     let selected = select_app(cx, invite, flow)?;
     let is_unverified =
         selected.user.is_none() && cx.apps.is_unverified(invite, cx.peers.source_of(flow));
-    if is_unverified && !cx.admission().admit_unverified(flow, now) {
-        cx.reject_unavailable(invite, flow, "unverified_per_s");
+    if is_unverified && let Err(label) = cx.admission().admit_unverified(invite, flow, now) {
+        cx.reject_unavailable(invite, flow, label);
         return None;
     }
     let authenticated = selected.nonce_hash.is_some();

@@ -44,3 +44,20 @@ fn media_server_is_validated_and_part_of_shared_hash() {
     let hash = |text: &str| load(text).expect("the settings are valid").shared_hash();
     assert_ne!(hash(MEDIA), hash(&MEDIA.replace(".5", ".6")));
 }
+
+#[test]
+fn media_profile_needs_a_relay_and_is_part_of_shared_hash() {
+    let with = |profile: &str, media: &str| {
+        load(&format!(
+            "{MEDIA}[app]\nkind = \"b2bua\"\n\
+             [[peer]]\nname = \"p\"\nsources = [\"10.0.0.9\"]\nmedia_profile = \"{profile}\"\n\
+             [[route]]\nto = [\"sip:10.0.0.9\"]\nmedia = \"{media}\"\n"
+        ))
+    };
+    assert!(with("any", "direct").is_ok());
+    assert!(with("srtp", "direct").is_err());
+    assert!(with("webrtc", "relay").is_err());
+
+    let hash = |profile| with(profile, "relay").unwrap().shared_hash();
+    assert_ne!(hash("rtp"), hash("srtp"));
+}

@@ -166,3 +166,20 @@ fn fragments_may_be_incomplete_but_not_wrong() {
         assert_eq!(found.len(), errors, "{text}: {found:?}");
     }
 }
+
+#[test]
+fn nftables_rule_covers_every_stream_listener_of_the_shipped_sites() {
+    let read = |path: &str| fs::read_to_string(Path::new(ROOT).join("deploy").join(path)).unwrap();
+    let rules = read("site/sip.nft");
+    let rule = rules.lines().find(|line| line.contains("sport")).unwrap();
+    let words = Vec::from_iter(rule.split([' ', ',']));
+
+    let sites = read("site/callring.toml") + &read("pbx/callring.toml");
+    let listeners = sites
+        .lines()
+        .filter_map(|line| line.strip_prefix("listen = \"")?.split_once("://"));
+    for (_, address) in listeners.filter(|(transport, _)| *transport != "udp") {
+        let mut host_and_port = address.split([':', '/', '"']).take(2);
+        assert!(host_and_port.all(|part| words.contains(&part)), "{address}");
+    }
+}

@@ -41,6 +41,8 @@ pub enum Invariant {
     BindingsKept,
     /// A phone gets the notifications of a running server.
     SubscriptionsKept,
+    /// A phone gets no refusal or notification of a spare PBX, and can be called after its 200.
+    SpareInvisible,
     /// One member keeps the trunk registered and monitored, and receives the responses.
     TrunkKept,
     /// The application responses that a call applied form one history, in the order of its events.

@@ -1,8 +1,10 @@
-//! The PBX workload (SIP.md S14): phones register and subscribe at two servers, of which the first
-//! dies in every other run. After the faults, each running server must reach each phone at its
-//! Contact, and each phone must get the NOTIFY of a running server.
+//! The PBX workload (SIP.md S14): phones register, restart, subscribe and call at two servers. The
+//! first may die, stall or return empty, and the spare may lack accounts. The phones must not
+//! notice a spare that is not needed. After the faults, each running server must reach each phone
+//! at its Contact, and each phone must get the NOTIFY of a running server.
 
 mod endpoint;
+mod outage;
 mod phone;
 mod server;
 
@@ -13,7 +15,8 @@ use callring_apps::b2bua::placement::PlacementRule;
 use callring_apps::b2bua::routes::{DialPlan, Matches, Peer, REGISTERED, Route, Routes};
 use callring_apps::b2bua::{B2bua, HeaderPolicy, Redirects, RouteOptions};
 use callring_observer::Exemption;
-use callring_proto::app::{Apps, PeerRules};
+use callring_proto::app::{Apps, PeerRules, TaskRun};
+use callring_proto::base::ids::MemberId;
 use callring_proto::base::peer::PeerReportMap;
 use callring_proto::base::time::{Duration, Instant};
 use callring_proto::sip::{HeaderName, Message, Method};
@@ -21,6 +24,7 @@ use callring_test_ua::{Outcome, TransactionNo};
 use rand::RngExt as _;
 
 use self::endpoint::Dialog;
+use self::outage::{Outage, OutageKind};
 use self::phone::Phone;
 use self::server::Server;
 use crate::cluster::driver::Workload;
@@ -40,13 +44,19 @@ const EXPIRES: &str = "3600";
 const LAST_STATE: &str = "last";
 /// The time from the audit to the checks. It outlasts a transaction.
 const CHECK_TIME: Duration = Duration::from_secs(33);
+/// The time in which the phones register at a server that has returned, and move there.
+const RETURN_TIME: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(crate) struct PbxSite {
     phones: Vec<Phone>,
     servers: Vec<Server>,
     reports: PeerReports,
-    dies_at: Option<Instant>,
+    outage: Outage,
+    /// When the servers begin the audit. A server that returns needs time to get the phones back.
+    audit_due: Option<Instant>,
+    /// The subscriptions that the first server has forgotten, by Call-ID.
+    forgotten: Vec<String>,
     audited_at: Option<Instant>,
     /// The OPTIONS requests of the audit, each with its server and user.
     qualified: Vec<(usize, String, TransactionNo)>,
@@ -73,8 +83,16 @@ fn dial_plan() -> DialPlan {
     let servers = addresses.iter().map(|one| format!("sip:{one}")).collect();
     let routes = Routes {
         routes: vec![
-            route(Some("pbx"), vec![Method::Options], vec![REGISTERED.into()]),
-            route(None, vec![Method::Register, Method::Subscribe], servers),
+            route(
+                Some("pbx"),
+                vec![Method::Options, Method::Notify],
+                vec![REGISTERED.into()],
+            ),
+            route(
+                None,
+                vec![Method::Register, Method::Subscribe, Method::Options],
+                servers,
+            ),
         ],
         peers: vec![Peer {
             sources: vec![addresses[0].ip().into()],
@@ -114,6 +132,66 @@ fn unstored(plan: &Plan, accepted: Instant) -> Option<Exemption> {
 }
 
 impl PbxSite {
+    fn run_outage(&mut self, env: &mut Env) {
+        let (outage, server) = (&mut self.outage, &mut self.servers[0]);
+        if outage.begins_at.take_if(|at| *at <= env.now).is_some() {
+            env.log(|| format!("server0 stops: {:?}", outage.kind));
+            env.exercise.server_failures += 1;
+            server.is_up = false;
+        }
+
+        if outage.ends_at.take_if(|at| *at <= env.now).is_some() {
+            env.log(|| "server0 returns".to_owned());
+            server.is_up = true;
+            if outage.kind == OutageKind::ReturnsEmpty {
+                server.bindings.clear();
+                self.forgotten
+                    .extend(std::mem::take(&mut server.subscriptions).into_keys());
+                for phone in &mut self.phones {
+                    phone.refresh_by(env.now + random_ms(&mut env.rng, 0..20_000));
+                }
+            }
+        }
+    }
+
+    fn check_return(&self, env: &mut Env) {
+        let first = &self.servers[0];
+        let phones = self.phones.iter().filter(|_| first.is_up);
+        for phone in phones.filter(|phone| phone.served_by != first.endpoint.label) {
+            let what = format!("{} stays on the spare", phone.endpoint.label);
+            env.report(Invariant::SpareInvisible, what);
+        }
+    }
+
+    fn audit(&mut self, env: &mut Env) {
+        self.audited_at = Some(env.now);
+        for (at, server) in self.servers.iter_mut().enumerate() {
+            if !server.is_up {
+                continue;
+            }
+            for dialog in server.subscriptions.clone().values() {
+                server.notify(env, dialog, LAST_STATE);
+            }
+            for user in self.phones.iter().map(|one| &one.endpoint.label) {
+                if server.refused.contains(user) {
+                    continue;
+                }
+                let Some(target) = server.bindings.get(user).cloned() else {
+                    env.report(Invariant::BindingsKept, format!("server{at} lacks {user}"));
+                    continue;
+                };
+                let contact = Dialog {
+                    target,
+                    ..Dialog::default()
+                };
+                if is_reachable(env, &contact) {
+                    let number = server.qualify(env, user, contact.target);
+                    self.qualified.push((at, user.clone(), number));
+                }
+            }
+        }
+    }
+
     fn check_bindings(&self, env: &mut Env) {
         for (server, user, number) in &self.qualified {
             let endpoint = &self.servers[*server].endpoint;
@@ -141,7 +219,8 @@ impl PbxSite {
                 );
                 let failure = (env.now, Invariant::SubscriptionsKept, what);
                 let mut failed = self.servers.iter().filter(|one| !one.is_up);
-                let has_failed = failed.any(|one| one.subscriptions.contains_key(call_id));
+                let has_failed = failed.any(|one| one.subscriptions.contains_key(call_id))
+                    || self.forgotten.contains(call_id);
                 let exemption = unstored(&env.plan, phone.subscribed_at).filter(|_| has_failed);
                 env.checker.report_unless(exemption, failure);
             }
@@ -163,17 +242,24 @@ impl Workload for PbxSite {
             self.phones.push(Phone::new(index, starts_at));
         }
         self.servers = vec![Server::new(0), Server::new(1)];
-        let at = fault_time(&env.plan, &mut env.rng);
-        self.dies_at = env.rng.random_bool(0.5).then_some(at);
+        self.outage = Outage::draw(env);
+
+        for phone in &mut self.phones {
+            let restarts_at = fault_time(&env.plan, &mut env.rng);
+            phone.restarts_at = env.rng.random_bool(0.3).then_some(restarts_at);
+            phone.needs_no_spare = !self.outage.needs_spare();
+            if phone.needs_no_spare && env.rng.random_bool(0.2) {
+                self.servers[1].refused.insert(phone.endpoint.label.clone());
+            }
+        }
         env.push(env.now, Event::UaTimer(TICK_TIMER));
     }
 
     fn on_timer(&mut self, env: &mut Env, _: usize) {
         env.push(env.now + TICK, Event::UaTimer(TICK_TIMER));
-        if self.dies_at.take_if(|at| *at <= env.now).is_some() {
-            env.log(|| "server0 dies".to_owned());
-            env.exercise.server_failures += 1;
-            self.servers[0].is_up = false;
+        self.run_outage(env);
+        if self.audit_due.take_if(|at| *at <= env.now).is_some() {
+            self.audit(env);
         }
         self.reports.on_tick(env);
         self.phones.iter_mut().for_each(|one| one.run(env));
@@ -197,34 +283,16 @@ impl Workload for PbxSite {
         }
     }
 
+    /// The only tasks are port checks, and the host of a stopped server does not respond.
+    fn on_task(&mut self, _: &mut Env, _: (usize, MemberId), _: &TaskRun) {}
+
     fn on_peer_reports(&mut self, env: &mut Env, node: usize, shard: u16, reports: PeerReportMap) {
         self.reports.publish(env, (node, shard), reports);
     }
 
     fn on_audit(&mut self, env: &mut Env) {
-        self.audited_at = Some(env.now);
-        for (at, server) in self.servers.iter_mut().enumerate() {
-            if !server.is_up {
-                continue;
-            }
-            for dialog in server.subscriptions.clone().values() {
-                server.notify(env, dialog, LAST_STATE);
-            }
-            for user in self.phones.iter().map(|one| &one.endpoint.label) {
-                let Some(target) = server.bindings.get(user).cloned() else {
-                    env.report(Invariant::BindingsKept, format!("server{at} lacks {user}"));
-                    continue;
-                };
-                let contact = Dialog {
-                    target,
-                    ..Dialog::default()
-                };
-                if is_reachable(env, &contact) {
-                    let number = server.qualify(env, user, contact.target);
-                    self.qualified.push((at, user.clone(), number));
-                }
-            }
-        }
+        let wait = RETURN_TIME * u32::from(self.outage.kind == OutageKind::ReturnsEmpty);
+        self.audit_due = Some(env.now + wait);
     }
 
     fn is_done(&self, env: &Env) -> bool {
@@ -234,6 +302,7 @@ impl Workload for PbxSite {
     fn finish(&mut self, env: &mut Env) {
         self.check_bindings(env);
         self.check_lamps(env);
+        self.check_return(env);
         let (now, nodes) = (env.now, env.nodes.all.iter_mut());
         let shards = nodes
             .flat_map(|one| &mut one.instance)
@@ -241,6 +310,7 @@ impl Workload for PbxSite {
         let counted: u64 = shards.map(|one| one.subscriptions).sum();
         // A server may have accepted a SUBSCRIBE that its phone has given up.
         let accepted: usize = self.servers.iter().map(|one| one.subscriptions.len()).sum();
+        let accepted = accepted + self.forgotten.len();
         if !(1..=accepted as u64).contains(&counted) {
             let what = format!("gauges report {counted} of {accepted} subscriptions");
             env.report(Invariant::CountersTrue, what);

@@ -8,17 +8,21 @@ use callring_test_ua::{Outcome, TransactionNo};
 use super::endpoint::{Dialog, Endpoint};
 use super::{DOMAIN, EXPIRES};
 use crate::cluster::env::Env;
+use crate::invariants::Invariant;
 use crate::ua::Host;
 
 /// The time after which a failed request is sent again.
 const RETRY: Duration = Duration::from_secs(1);
+/// The interval at which a registered phone calls its own number.
+const CALL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A request that is repeated until it succeeds.
 struct Attempt {
     due: Option<Instant>,
     pending: Option<TransactionNo>,
-    /// The credentials for the latest challenge, which are reused as real phones do.
+    /// The credentials for the latest challenge.
     credentials: String,
+    expires: &'static str,
 }
 
 pub(super) struct Phone {
@@ -31,6 +35,16 @@ pub(super) struct Phone {
     pub(super) subscribed_at: Instant,
     /// The state in the latest NOTIFY.
     pub(super) lamp: String,
+    repeats_credentials: bool,
+    /// When it unregisters, and registers again under a new Call-ID.
+    pub(super) restarts_at: Option<Instant>,
+    restarts: u32,
+    /// Whether the first server runs throughout, apart from a stall.
+    pub(super) needs_no_spare: bool,
+    next_call: Option<Instant>,
+    call: Option<TransactionNo>,
+    /// The server that has connected the latest call.
+    pub(super) served_by: String,
 }
 
 impl Attempt {
@@ -39,6 +53,7 @@ impl Attempt {
             due: Some(due),
             pending: None,
             credentials: String::new(),
+            expires: EXPIRES,
         }
     }
 
@@ -58,7 +73,7 @@ impl Attempt {
     }
 
     fn send(&mut self, env: &mut Env, endpoint: &mut Endpoint, request: (Method, &Dialog)) {
-        let mut headers = vec![("Expires", EXPIRES), ("Event", "dialog")];
+        let mut headers = vec![("Expires", self.expires), ("Event", "dialog")];
         headers.extend(Some(("Authorization", &*self.credentials)).filter(|one| !one.1.is_empty()));
         (self.due, self.pending) = (None, Some(endpoint.request(env, request, &headers)));
     }
@@ -74,6 +89,13 @@ impl Phone {
             subscriptions: 0,
             subscribed_at: starts_at,
             lamp: String::new(),
+            repeats_credentials: index.is_multiple_of(2),
+            restarts_at: None,
+            restarts: 0,
+            needs_no_spare: false,
+            next_call: None,
+            call: None,
+            served_by: String::new(),
         }
     }
 
@@ -88,20 +110,87 @@ impl Phone {
         }
     }
 
-    pub(super) fn run(&mut self, env: &mut Env) {
-        self.endpoint.run(env);
-        let label = self.endpoint.label.clone();
+    /// Refreshes the registration by this time, as if its expiry were shorter.
+    pub(super) fn refresh_by(&mut self, latest: Instant) {
+        self.register.due = self.register.due.map(|due| due.min(latest));
+    }
+
+    fn report(&self, env: &mut Env, what: &str) {
+        env.report(
+            Invariant::SpareInvisible,
+            format!("{} {what}", self.endpoint.label),
+        );
+    }
+
+    fn run_registration(&mut self, env: &mut Env) {
+        let outcome = self
+            .register
+            .pending
+            .and_then(|number| self.endpoint.outcome(number));
+        if matches!(outcome, Some(Outcome::Answered(response)) if response.status == 403) {
+            self.report(env, "is refused");
+        }
+
         if let Some(response) = self.register.poll(&self.endpoint, env.now) {
-            let contact = response.contact().expect("the 200 lists the binding");
-            let seconds = contact.params.value("expires").expect("an expiry").parse();
-            self.register.due = Some(env.now + Duration::from_secs(seconds.expect("a number")) / 2);
-            env.exercise.pbx_registrations += 1;
+            if !self.repeats_credentials {
+                self.register.credentials.clear();
+            }
+            if self.register.expires == EXPIRES {
+                let contact = response.contact().expect("the 200 lists the binding");
+                let seconds = contact.params.value("expires").expect("an expiry").parse();
+                self.register.due =
+                    Some(env.now + Duration::from_secs(seconds.expect("a number")) / 2);
+                self.next_call = Some(env.now);
+                env.exercise.pbx_registrations += 1;
+            } else {
+                (self.register.expires, self.register.due) = (EXPIRES, Some(env.now));
+                self.restarts += 1;
+            }
+        }
+
+        if self.register.due > Some(env.now)
+            && self.next_call.is_some()
+            && env.is_due(self.restarts_at)
+        {
+            (self.restarts_at, self.next_call, self.call) = (None, None, None);
+            (self.register.expires, self.register.due) = ("0", Some(env.now));
         }
         if env.is_due(self.register.due) {
-            let dialog = self.new_dialog(format!("register-{label}"), format!("sip:{DOMAIN}"));
+            let call_id = format!("register-{}-{}", self.endpoint.label, self.restarts);
+            let dialog = self.new_dialog(call_id, format!("sip:{DOMAIN}"));
             self.register
                 .send(env, &mut self.endpoint, (Method::Register, &dialog));
         }
+    }
+
+    fn run_calls(&mut self, env: &mut Env) {
+        if let Some(outcome) = self.call.and_then(|number| self.endpoint.outcome(number)) {
+            self.call = None;
+            if let Outcome::Answered(response) = outcome
+                && let Some(server) = response.message.header(HeaderName::Subject)
+            {
+                server.clone_into(&mut self.served_by);
+                // The first server may have failed before the spare's first turn.
+                if response.status == 404 && (self.needs_no_spare || server == "server0") {
+                    self.report(env, &format!("cannot be called at {server}"));
+                }
+            }
+        }
+
+        if self.call.is_none() && env.is_due(self.next_call) {
+            let label = &self.endpoint.label;
+            let dialog = self.new_dialog(format!("call-{label}"), format!("sip:{label}@{DOMAIN}"));
+            self.call = Some(self.endpoint.request(env, (Method::Options, &dialog), &[]));
+            self.next_call = Some(env.now + CALL_INTERVAL);
+        }
+    }
+
+    pub(super) fn run(&mut self, env: &mut Env) {
+        self.endpoint.run(env);
+        self.run_registration(env);
+        self.run_calls(env);
+
+        let label = self.endpoint.label.clone();
         if self.subscribe.poll(&self.endpoint, env.now).is_some() {
             self.subscribed_at = env.now;
         }
@@ -115,6 +204,13 @@ impl Phone {
     }
 
     pub(super) fn on_request(&mut self, env: &mut Env, node: usize, request: &Message) {
+        if request.header(HeaderName::Event) == Some("message-summary") {
+            if self.needs_no_spare && request.header(HeaderName::Subject) != Some("server0") {
+                self.report(env, "gets a NOTIFY of the spare");
+            }
+            return self.endpoint.respond(env, (node, request), 200, &[]);
+        }
+
         let is_notify = *request.method() == Method::Notify;
         if is_notify && request.call_id() != self.subscription.call_id {
             return self.endpoint.respond(env, (node, request), 481, &[]);

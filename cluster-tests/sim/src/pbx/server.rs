@@ -1,6 +1,6 @@
 //! A PBX that challenges REGISTER and SUBSCRIBE, and shares nothing with the other one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use callring_proto::sip::{HeaderName, Message, Method};
 use callring_test_ua::TransactionNo;
@@ -15,6 +15,10 @@ pub(super) struct Server {
     pub(super) is_up: bool,
     /// The Contact of each user.
     pub(super) bindings: BTreeMap<String, String>,
+    /// The CSeq of each user's latest REGISTER.
+    sequences: BTreeMap<String, u32>,
+    /// The users that have no account here.
+    pub(super) refused: BTreeSet<String>,
     /// By Call-ID.
     pub(super) subscriptions: BTreeMap<String, Dialog>,
 }
@@ -25,6 +29,8 @@ impl Server {
             endpoint: Endpoint::new(Host::Servers.address(index), format!("server{index}")),
             is_up: true,
             bindings: BTreeMap::new(),
+            sequences: BTreeMap::new(),
+            refused: BTreeSet::new(),
             subscriptions: BTreeMap::new(),
         }
     }
@@ -36,16 +42,17 @@ impl Server {
         // The node has removed its mark, and any credentials for the other server.
         let is_valid = |one: &str| one.starts_with(&challenge) && !one.contains("opaque");
         if *method == Method::Options {
-            self.endpoint.respond(env, to, 200, &[]);
+            // One with a user stands for a call.
+            let callee = request.uri().ok().and_then(|uri| uri.user);
+            let is_known = callee.is_none_or(|user| self.bindings.contains_key(user));
+            let status = if is_known { 200 } else { 404 };
+            self.endpoint
+                .respond(env, to, status, &[("Subject", &self.endpoint.label)]);
         } else if !credentials.is_some_and(is_valid) {
             self.endpoint
                 .respond(env, to, 401, &[("WWW-Authenticate", &challenge)]);
         } else if *method == Method::Register {
-            let user = request.to().ok().and_then(|one| one.uri.user);
-            let contact = request.contact().expect("a REGISTER has a Contact").uri;
-            let user = user.expect("To has a user").to_owned();
-            self.bindings.insert(user, contact.as_str().to_owned());
-            self.endpoint.respond(env, to, 200, &[("Expires", EXPIRES)]);
+            self.on_register(env, node, request);
         } else {
             let headers = [("Expires", EXPIRES), ("Contact", &self.endpoint.contact())];
             self.endpoint.respond(env, to, 200, &headers);
@@ -66,6 +73,38 @@ impl Server {
         }
     }
 
+    fn on_register(&mut self, env: &mut Env, node: usize, request: &Message) {
+        let user = request
+            .to()
+            .ok()
+            .and_then(|to| to.uri.user)
+            .expect("To has a user");
+        if self.refused.contains(user) {
+            return self.endpoint.respond(env, (node, request), 403, &[]);
+        }
+        self.endpoint
+            .respond(env, (node, request), 200, &[("Expires", EXPIRES)]);
+
+        let latest = self.sequences.entry(user.to_owned()).or_default();
+        if request.cseq_number() < *latest {
+            return;
+        }
+        *latest = request.cseq_number();
+        if request.expires() == Some(0) {
+            self.bindings.remove(user);
+            return;
+        }
+
+        let contact = request.contact().expect("a REGISTER has a Contact").uri;
+        self.bindings
+            .insert(user.to_owned(), contact.as_str().to_owned());
+        let dialog = self.dialog_with(user, contact.as_str().to_owned());
+        let label = self.endpoint.label.clone();
+        let headers = [("Event", "message-summary"), ("Subject", &label)];
+        self.endpoint
+            .request(env, (Method::Notify, &dialog), &headers);
+    }
+
     pub(super) fn notify(&mut self, env: &mut Env, dialog: &Dialog, lamp: &str) {
         let state = ("Subscription-State", "active");
         let headers = [("Event", "dialog"), state, ("Subject", lamp)];
@@ -75,13 +114,17 @@ impl Server {
 
     /// Sends OPTIONS to a Contact, as Asterisk does to qualify it.
     pub(super) fn qualify(&mut self, env: &mut Env, user: &str, target: String) -> TransactionNo {
-        let dialog = Dialog {
+        let dialog = self.dialog_with(user, target);
+        self.endpoint.request(env, (Method::Options, &dialog), &[])
+    }
+
+    fn dialog_with(&self, user: &str, target: String) -> Dialog {
+        Dialog {
             call_id: format!("qualify-{user}-{}", self.endpoint.label),
             local: format!("{};tag=q", self.endpoint.contact()),
             remote: format!("<{target}>"),
             target,
             routes: Vec::new(),
-        };
-        self.endpoint.request(env, (Method::Options, &dialog), &[])
+        }
     }
 }

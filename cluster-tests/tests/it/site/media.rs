@@ -2,6 +2,9 @@
 
 scenarios! {
     "sound-errors" => bad_prompt_and_rejected_upload_are_reported,
+    "sound-profile-to-srtp" => relay_converts_a_call_to_a_peer_that_requires_srtp,
+    "sound-profile-to-rtp" => relay_converts_a_call_to_a_peer_that_requires_rtp,
+    "sound-profile-plain" => keys_for_another_peer_do_not_reach_a_plain_call,
     "sound-srtp" => srtp_audio_continues_on_another_engine,
     "sound-moves" => recorded_call_survives_engine_drain_and_failure,
     "sound-waits" => application_outage_leads_to_hold_music_and_fallback,

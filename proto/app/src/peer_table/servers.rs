@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use callring_base::peer::{
-    DrainMode, DrainSetting, MISSED_REPORT, PeerReport, PeerReportMap, REDIALS_REPORT,
-    calls_report, placed_report,
+    CLOSED_REPORT, DrainMode, DrainSetting, MISSED_REPORT, PeerReport, PeerReportMap,
+    REDIALS_REPORT, REPLACED_REPORT, STALL_MAX, STALLED_REPORT, calls_report, placed_report,
 };
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
@@ -29,6 +29,9 @@ pub(super) struct Servers {
     remote: BTreeMap<String, u32>,
     drains: BTreeMap<SocketAddr, DrainMode>,
     missed: TimedAddresses,
+    stalled: TimedAddresses,
+    replaced: TimedAddresses,
+    pub(super) closed: TimedAddresses,
     /// One address of each peer whose limits delay redials.
     redials: TimedAddresses,
 }
@@ -39,12 +42,31 @@ impl Servers {
         counts.into_iter().flatten().fold(0, u32::saturating_add)
     }
 
+    pub(super) fn add(&mut self, name: String, change: i32) {
+        let count = self.counters.entry(name).or_default();
+        *count = count.saturating_add_signed(change);
+    }
+
+    /// Returns the names with this prefix whose counters are above zero on any shard.
+    pub(super) fn positive_counters(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
+        let named = [&self.counters, &self.remote]
+            .into_iter()
+            .flat_map(move |counters| {
+                let rest = counters.range(prefix.to_owned()..);
+                rest.take_while(move |(name, _)| name.starts_with(prefix))
+            });
+        named.filter_map(|(name, count)| (*count > 0).then_some(name.as_str()))
+    }
+
     pub(super) fn on_reports(&mut self, reports: &PeerReportMap) {
         let counts = reports.iter().map(|(name, one)| (name.clone(), one.calls));
         self.remote = counts.collect();
         let drains = DrainSetting::all(reports).map(|(address, one)| (address, one.mode));
         self.drains = drains.collect();
         self.missed.on_report(reports.get(MISSED_REPORT));
+        self.stalled.on_report(reports.get(STALLED_REPORT));
+        self.closed.on_report(reports.get(CLOSED_REPORT));
+        self.replaced.on_report(reports.get(REPLACED_REPORT));
         self.redials.on_report(reports.get(REDIALS_REPORT));
     }
 
@@ -55,6 +77,9 @@ impl Servers {
         }
         let sets = [
             (MISSED_REPORT, &mut self.missed),
+            (STALLED_REPORT, &mut self.stalled),
+            (CLOSED_REPORT, &mut self.closed),
+            (REPLACED_REPORT, &mut self.replaced),
             (REDIALS_REPORT, &mut self.redials),
         ];
         let deadlines = sets.into_iter().filter_map(|(name, set)| {
@@ -70,7 +95,7 @@ fn turn_report(route: usize) -> String {
 }
 
 impl PeerTable {
-    fn addresses_of(&self, peer: &str) -> impl Iterator<Item = SocketAddr> + Clone {
+    pub(super) fn addresses_of(&self, peer: &str) -> impl Iterator<Item = SocketAddr> + Clone {
         self.entry(peer).into_iter().flat_map(|entry| {
             let resolved = entry.resolved.iter().flat_map(|found| &found.targets);
             let configured = entry.rules.addresses.iter().copied();
@@ -126,7 +151,7 @@ impl PeerTable {
         self.sum_over(target, |address| self.servers.count(&calls_report(address)))
     }
 
-    fn sum_over(&self, target: &str, count: impl Fn(SocketAddr) -> u32) -> u32 {
+    pub(super) fn sum_over(&self, target: &str, count: impl Fn(SocketAddr) -> u32) -> u32 {
         if let Some(address) = next_hop_of(target, &[]).address() {
             return count(address);
         }
@@ -196,6 +221,55 @@ impl PeerTable {
     #[must_use]
     pub fn fails_pings(&self, server: SocketAddr) -> bool {
         self.peers.iter().any(|entry| entry.down.contains(&server))
+    }
+
+    /// Records that a server goes down for its silence.
+    #[doc(hidden)]
+    pub fn set_stalled(&mut self, server: SocketAddr, now: Instant) {
+        self.servers.stalled.insert(server, now + STALL_MAX);
+        self.changed(now);
+    }
+
+    /// Returns whether a server has gone down for its silence so recently that it may only be slow.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_stalled(&self, server: SocketAddr) -> bool {
+        self.servers.stalled.contains(server) && self.fails_pings(server)
+    }
+
+    /// Returns whether a server at the SIP URI `target` is down only because it is stalled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_target_stalled(&self, target: &str) -> bool {
+        let is_usable = |server| {
+            self.is_stalled(server) && !self.is_drained(server) && !self.is_overloaded(server)
+        };
+        self.sum_over(target, |server| is_usable(server).into()) > 0
+    }
+
+    /// Returns whether a call to the SIP URI `target` can reach another server than `lost`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_replace(&self, target: &str, lost: SocketAddr) -> bool {
+        let has_lost = self.sum_over(target, |server| (server == lost).into()) > 0;
+        let others = self.sum_over(target, |server| {
+            (server != lost && !self.is_down(server)).into()
+        });
+        !self.is_target_down(target) && (!has_lost || others > 0)
+    }
+
+    /// Records that a call of a silent server is redialled.
+    #[doc(hidden)]
+    pub fn set_replaced(&mut self, server: SocketAddr, now: Instant) {
+        self.servers.replaced.insert(server, now + STALL_MAX);
+        self.changed(now);
+    }
+
+    /// Returns whether any member has recently redialled a call for this server's silence.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_replaced(&self, server: SocketAddr) -> bool {
+        self.servers.replaced.contains(server)
     }
 
     /// Keeps new calls from `peer` for a moment, because a redial waits for its limits.

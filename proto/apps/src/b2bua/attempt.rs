@@ -22,11 +22,12 @@ use super::state::{Call, explain};
 use super::transfer::{self, TransferStage};
 use super::{
     challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
+    silent_pbx,
 };
 use crate::common::{check_limits, is_among, uri_of};
 use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, note_joined};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
-use crate::dialler::{FailoverPolicy, resolve_local, take_target};
+use crate::dialler::{FailoverPolicy, resolve_local};
 
 /// How often a target is redialled because the call's owner failed while it was ringing.
 const REDIALS_MAX: u8 = 3;
@@ -56,6 +57,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
                 let has_route = router.route_name(invite, source).is_some();
                 let reason = match rejection.status {
                     403 if !has_route => Reason::UnknownSource,
+                    403 if router.is_caller_unverified(invite, source) => Reason::Forbidden,
                     404 if has_route => Reason::UnknownUser,
                     404 => Reason::NoRoute,
                     484 => Reason::IncompleteAddress,
@@ -267,7 +269,7 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
     }
     loop {
         let mut targets = std::mem::take(&mut call.state.targets);
-        let target = take_target(call, &mut targets);
+        let target = silent_pbx::take_target(router, call, &mut targets);
         call.state.targets = targets;
         let Some(mut target) = target else {
             break;
@@ -317,6 +319,7 @@ fn try_target(
     let dial = complete_invite(call, dial, invite);
     let mut dial = replaces::direct_to_dialog(call, dial, invite);
     challenges::select_credentials(router, call, invite, &mut dial);
+    silent_pbx::begin_wait(router, call, &mut dial);
     if let Some(redial) = &call.state.tail.redial {
         redial.schedule.complete(call, &mut dial);
     }

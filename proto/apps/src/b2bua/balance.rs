@@ -34,13 +34,20 @@ pub(super) fn is_spread(farm: &FarmOptions, plan: &Plan) -> bool {
     plan.targets.len() > 1 && (farm.balance != Balance::Order || !plan.weights.is_empty())
 }
 
-/// Returns the targets of a new call in the order in which to try them. Those after the first
-/// are drawn by weight, so that the calls of a lost server spread over the others.
+/// Returns the targets of a new call in the order in which to try them.
 pub(super) fn ordered_targets<S>(
     farm: &FarmOptions,
     call: &mut Call<'_, S>,
     plan: &mut Plan,
 ) -> Vec<String> {
+    let mut targets = balanced_targets(farm, call, plan);
+    call.context().books.prefer_substitute(&mut targets);
+    targets
+}
+
+/// Orders the targets by the route's `balance`. Those after the first are drawn by weight, so that
+/// the calls of a lost server spread over the others.
+fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Plan) -> Vec<String> {
     if farm.balance == Balance::Order {
         return plan.ordered_targets(call.id().nonce);
     }

@@ -3,7 +3,9 @@
 
 use callring_app::{Command, Dial, EndedBy, Message, Reason, Reply, Source};
 use callring_base::sort::DynSort as _;
-use callring_sip::digest::relay::{DigestRelay, is_challenge, rejects_login, server_id};
+use callring_sip::digest::relay::{
+    DigestRelay, LoginOutcome, is_challenge, rejects_login, server_id,
+};
 use callring_sip::header::HeaderName;
 
 use super::balance::is_spread;
@@ -93,9 +95,9 @@ pub(super) fn on_response(
     let (source, is_unverified) = (caller(call), is_unverified(router, call, invite));
     if is_unverified {
         let is_rejected = credentials.is_some() && rejects_login(response);
-        if let Some(one) = credentials.filter(|_| is_rejected || !asks) {
+        if let Some((credentials, outcome)) = credentials.zip(LoginOutcome::of(response)) {
             let mut call = call.at(call.state.caller);
-            call.push_command(Command::ServerLogin(one.login, is_rejected));
+            call.push_command(Command::LoginOutcome(credentials.login, outcome));
         }
         if asks {
             let reason = [Reason::Challenged, Reason::WrongPassword][usize::from(is_rejected)];

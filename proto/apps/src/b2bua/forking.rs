@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use callring_app::{
-    Binding, Dial, HangupOptions, Leg, LegId, Message, Reply, Task, TaskId, TimerId,
+    Binding, Callee, Dial, HangupOptions, Leg, LegId, Message, Reply, Task, TaskId, TimerId,
 };
+use callring_sip::registrar::proxied;
 
 use super::bridge::{complete_invite, setup_invite};
+use super::header_policy::AddressField;
 use super::replaces;
 use super::router::Router;
 use super::state::{Call, explain};
@@ -68,6 +70,15 @@ impl ForkDialler<LegId> for Driver<'_> {
             false => Dial::to_phone(binding, from),
         };
         dial = complete_invite(call, dial, invite);
+        if Callee::of(&call.state.trying).is_some_and(proxied::is_token)
+            && let Some(uri) = proxied::uri_with_number(invite, binding)
+        {
+            // Some gateways take the number from To.
+            if call.state.rules.address(AddressField::To).is_none() {
+                dial.to = format!("<{uri}>");
+            }
+            dial.target = uri;
+        }
         dial = replaces::direct_to_dialog(call, dial, invite);
         // Waking takes longer than the failover timeout.
         dial.others &= binding.wake.is_none();

@@ -17,14 +17,15 @@ use callring_sip::dialog::{Session, has_sdp, sdp_of};
 use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
 use super::relay_queue::{self, CalleeKind, DeferredEvent, NeededOp, with_inner};
+use super::router::Router;
 use super::transfer::{self, TransferStage};
-use super::{B2bua, State, attempt, reinvite, replacement, route_webhook};
+use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement, route_webhook};
 use crate::common::unavailable;
 use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::STEPS_SKIPPED;
 use crate::media::commands::{MediaEvent, MediaResponse, StepResult};
 use crate::media::interworking::{self, Offerer};
-use crate::media::profile::drops_encryption;
+use crate::media::profile::{Requirement, drops_encryption};
 use crate::media::relay_session::RelaySession;
 use crate::media::relay_session::RelayStep;
 pub use crate::media::relay_session::{CallSide, RelayOp, RelayRequest, RelayedSdp, TASK};
@@ -52,6 +53,31 @@ impl Relay {
     /// The application's name in call records.
     pub const NAME: &'static str = "relay";
 
+    fn router(&self) -> &dyn Router {
+        &*self.0.router
+    }
+
+    /// Refuses unencrypted media of a peer that requires SRTP. Returns true if it has.
+    fn refuse_plain_rtp(&self, call: &mut Call<'_, Relayed>, event: &Event) -> bool {
+        let requirement =
+            peer_profiles::of_leg(self.router(), call, &call.state.joined, Some(call.leg()));
+        let leg = call.context().legs.leg(call.leg());
+        let is_used = leg.is_some_and(|leg| !leg.is_ending() && !leg.is_cancelled());
+        if requirement != Requirement::Srtp || !is_used || !peer_profiles::permits_plain_rtp(event)
+        {
+            return false;
+        }
+
+        let text = "a peer with media_profile = \"srtp\" sent SDP that permits unencrypted RTP";
+        tracing::warn!(key = ?call.id(), "{text}");
+        call.push_command(Command::Warning(text.to_owned()));
+        match event {
+            Event::Request { id, .. } => call.respond(*id, Reply::new(488)),
+            _ => relay_queue::fail_call(self.router(), call, &Reply::new(488)),
+        }
+        true
+    }
+
     /// Rejects the INVITE if the B2BUA would, before any engine port is allocated. Returns true if
     /// so.
     fn try_reject(&self, call: &mut Call<'_, Relayed>, invite: Event) -> bool {
@@ -60,7 +86,7 @@ impl Relay {
         self.0.handle_event(&mut trial, invite);
         let rejected = matches!(commands.last(), Some((_, Command::Respond(..))));
         if rejected {
-            relay_queue::intercept(call, commands);
+            relay_queue::intercept(self.router(), call, commands);
         }
         rejected
     }
@@ -114,7 +140,7 @@ impl Relay {
             Event::Task {
                 id: ENGINE_TASK,
                 outcome,
-            } => return on_engine_response(call, outcome),
+            } => return on_engine_response(self.router(), call, outcome),
             Event::Timer(RESYNC_TIMER) => state.paused = false,
             Event::Signal(body)
                 if matches!(serde_json::from_slice(body), Ok(MediaEvent::Lost {})) =>
@@ -137,7 +163,7 @@ impl Relay {
             },
             _ => {}
         }
-        with_inner(call, |call| self.0.handle_event(call, event));
+        with_inner(self.router(), call, |call| self.0.handle_event(call, event));
     }
 
     /// Returns the targets that the B2BUA would try for this INVITE.
@@ -168,25 +194,29 @@ impl Relay {
             }
             DeferredEvent::Invite { .. } => {
                 let targets = self.targets_of(&call, &invite);
-                prepare_offers(call.state, &invite, &targets)?;
+                prepare_offers(self.router(), call.state, &invite, &targets)?;
             }
-            DeferredEvent::Phones { .. } => prepare_offer(call.state, &invite, 1, true)?,
-            _ => prepare_offer(call.state, &invite, 1, false)?,
+            DeferredEvent::Phones { .. } => {
+                prepare_offer(self.router(), call.state, &invite, 1, true)?
+            }
+            _ => prepare_offer(self.router(), call.state, &invite, 1, false)?,
         }
         match (call.state.waits.take(), call.open_invite()) {
             (Some(DeferredEvent::Invite { came_back }), Some((id, _))) => {
                 let (mut context, mut commands) = (call.context(), Vec::new());
                 context.came_back = came_back;
                 let mut inner = Call::new(context, &mut call.state.joined, &mut commands);
-                attempt::on_invite(&*self.0.router, &mut inner, id, &invite);
-                relay_queue::intercept(&mut call, commands);
+                attempt::on_invite(self.router(), &mut inner, id, &invite);
+                relay_queue::intercept(self.router(), &mut call, commands);
             }
             (Some(DeferredEvent::Phones { user } | DeferredEvent::OtherFamily { user }), _) => {
                 call.look_up_bindings(&user);
             }
-            (Some(DeferredEvent::Route(response)), _) => with_inner(&mut call, |call| {
-                attempt::on_route_response(&*self.0.router, call, Ok(response));
-            }),
+            (Some(DeferredEvent::Route(response)), _) => {
+                with_inner(self.router(), &mut call, |call| {
+                    attempt::on_route_response(self.router(), call, Ok(response));
+                })
+            }
             _ => {}
         }
         Ok(())
@@ -207,8 +237,10 @@ impl Relay {
             });
         }
         let targets = call.state.joined.targets.clone();
-        prepare_offers(call.state, &invite, &targets)?;
-        with_inner(call, |call| attempt::dial_transfer(&*self.0.router, call));
+        prepare_offers(self.router(), call.state, &invite, &targets)?;
+        with_inner(self.router(), call, |call| {
+            attempt::dial_transfer(self.router(), call)
+        });
         Ok(())
     }
 
@@ -230,13 +262,13 @@ impl Relay {
         }
         self.start_transfer(call)?;
         if replacement::is_starting(&call.state.joined) {
-            relay_queue::release(call)?;
+            relay_queue::release(self.router(), call)?;
             retire_sessions(call);
         }
-        with_inner(call, replacement::advance);
+        with_inner(self.router(), call, replacement::advance);
         self.deliver_deferred(call)?;
-        relay_queue::release(call)?;
-        resync(call)
+        relay_queue::release(self.router(), call)?;
+        resync(self.router(), call)
     }
 }
 
@@ -261,6 +293,7 @@ fn needs_other_family(offers: &[Option<String>; 2], targets: &[String]) -> bool 
 
 /// Stores the offer of a session. That of the second is for browsers or the other address family.
 fn prepare_offer(
+    router: &dyn Router,
     state: &mut Relayed,
     invite: &Message,
     index: usize,
@@ -271,6 +304,7 @@ fn prepare_offer(
         side: CallSide::Caller,
         offer: &offer,
         local: &[],
+        recipient: peer_profiles::of_first_offer(router),
     };
     let first = state.offers[0].as_ref().filter(|_| index == 1);
     let family = first
@@ -284,13 +318,14 @@ fn prepare_offer(
 
 /// Stores the offers that these targets need.
 fn prepare_offers(
+    router: &dyn Router,
     state: &mut Relayed,
     invite: &Message,
     targets: &[String],
 ) -> Result<(), NeededOp> {
-    prepare_offer(state, invite, 0, false)?;
+    prepare_offer(router, state, invite, 0, false)?;
     match needs_other_family(&state.offers, targets) {
-        true => prepare_offer(state, invite, 1, false),
+        true => prepare_offer(router, state, invite, 1, false),
         false => Ok(()),
     }
 }
@@ -298,7 +333,7 @@ fn prepare_offers(
 /// Resynchronises the media engine and the UAs between offer/answer exchanges. A new or outdated
 /// engine receives the agreed SDP, and a UA that would send media to the wrong address receives a
 /// new offer.
-fn resync(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
+fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     let joined = &call.state.joined;
     let is_due = joined.answered && !call.state.paused && joined.replacement().is_none();
     let Some(callee) = joined.callee.filter(|_| is_due) else {
@@ -330,12 +365,14 @@ fn resync(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     if offer.is_empty() || answer.is_empty() {
         return call.state.free_retired();
     }
-    let rewritten = relay_queue::exchange(&call.at(ids[0]), at, offer, answer);
+    let rewritten = relay_queue::exchange(router, &call.at(ids[0]), at, offer, answer);
     let [offered, answered] = rewritten.map_err(|op| (at, op))?;
     let is_current =
         |which, sent: &[u8]| is_equivalent(sent, if which == first { &answered } else { &offered });
-    with_inner(call, |call| reinvite::sync_sdp(call, Some(&is_current)));
-    relay_queue::release(call)?;
+    with_inner(router, call, |call| {
+        reinvite::sync_sdp(call, Some(&is_current))
+    });
+    relay_queue::release(router, call)?;
     let joined = &call.state.joined;
     // A draining engine carries the media until both UAs have moved off it.
     if joined.conversation.mark != 0 || joined.renewal.is_some() || !joined.pending.is_empty() {
@@ -362,7 +399,7 @@ fn next_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
     })
 }
 
-fn on_engine_response(call: &mut Call<'_, Relayed>, outcome: &TaskOutcome) {
+fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome: &TaskOutcome) {
     let state = &mut *call.state;
     state.context = None;
     let Some((index, request)) = state.order.take().filter(|(index, _)| *index < 2) else {
@@ -404,7 +441,7 @@ fn on_engine_response(call: &mut Call<'_, Relayed>, outcome: &TaskOutcome) {
             (unavailable(), 1)
         }
     };
-    if !relay_queue::fail_first(call, &rejection) {
+    if !relay_queue::fail_first(router, call, &rejection) {
         call.state.paused = true;
         call.set_timer(RESYNC_TIMER, Duration::from_secs(pause));
     }
@@ -450,11 +487,14 @@ impl App for Relay {
     }
 
     fn on_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
-        let leg = call.context().legs.leg(call.leg());
-        if leg.is_some_and(|leg| drops_encryption(leg.dialog(), &event)) {
-            tracing::warn!(key = ?call.id(), "an endpoint turned off media encryption on its leg");
+        if !self.refuse_plain_rtp(call, &event) {
+            let leg = call.context().legs.leg(call.leg());
+            if leg.is_some_and(|leg| drops_encryption(leg.dialog(), &event)) {
+                let key = call.id();
+                tracing::warn!(?key, "an endpoint turned off media encryption on its leg");
+            }
+            self.handle_event(call, event);
         }
-        self.handle_event(call, event);
         if call.state.order.is_some() {
             return;
         }

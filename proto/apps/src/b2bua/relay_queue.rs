@@ -12,13 +12,14 @@ use callring_sip::dialog::{has_sdp, sdp_of};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::bridge::respond_to_caller;
+use super::router::Router;
 use super::state::State;
 use super::transfer::TransferStage;
-use super::{forking, in_dialog, replacement};
+use super::{forking, in_dialog, peer_profiles, replacement};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
 use crate::media::commands::MediaProfile;
 use crate::media::interworking::{self, Offerer};
-use crate::media::profile::{is_webrtc, is_websocket, profile_of};
+use crate::media::profile::{Requirement, is_webrtc, is_websocket, profile_of, requires_srtp};
 use crate::media::relay_session::{
     CallSide, RelayContext, RelayOp, RelayRequest, RelaySession, RelayStep,
 };
@@ -208,18 +209,26 @@ pub(super) fn is_browser_leg(call: &mut Call<'_, Relayed>, leg: LegId) -> bool {
 }
 
 /// Runs `act` on the inner `B2bua` and intercepts its commands.
-pub(super) fn with_inner(call: &mut Call<'_, Relayed>, act: impl FnOnce(&mut Call<'_, State>)) {
+pub(super) fn with_inner(
+    router: &dyn Router,
+    call: &mut Call<'_, Relayed>,
+    act: impl FnOnce(&mut Call<'_, State>),
+) {
     let (context, mut commands) = (call.context(), Vec::new());
     let state = &mut call.state.joined;
     act(&mut Call::new(context, state, &mut commands));
-    intercept(call, commands);
+    intercept(router, call, commands);
 }
 
 /// Executes the inner application's commands, and queues those that must wait for the engine.
-pub(super) fn intercept(call: &mut Call<'_, Relayed>, commands: Vec<(LegId, Command)>) {
+pub(super) fn intercept(
+    router: &dyn Router,
+    call: &mut Call<'_, Relayed>,
+    commands: Vec<(LegId, Command)>,
+) {
     let (from, caller) = (call.leg(), call.state.joined.caller);
     for (to, command) in commands {
-        if let Some(what) = execute_or_queue(&mut call.at(to), from, command) {
+        if let Some(what) = execute_or_queue(router, &mut call.at(to), from, command) {
             let callee = [to, from].into_iter().find(|leg| *leg != caller);
             let joined = &call.state.joined;
             let callee = joined.callee.filter(|_| joined.answered).or(callee);
@@ -232,6 +241,7 @@ pub(super) fn intercept(call: &mut Call<'_, Relayed>, commands: Vec<(LegId, Comm
 
 /// Executes a command, or returns the message to queue. `from` is the leg whose event caused it.
 fn execute_or_queue(
+    router: &dyn Router,
     call: &mut Call<'_, Relayed>,
     from: LegId,
     mut command: Command,
@@ -247,6 +257,15 @@ fn execute_or_queue(
                 _ => false,
             };
             if let Some(offer) = offers[usize::from(browser)].clone() {
+                let original = sdp_in(&dial.body).unwrap_or_default();
+                let offer = peer_profiles::adapt_offer(
+                    router,
+                    call,
+                    &call.state.joined,
+                    dial,
+                    original,
+                    offer,
+                );
                 replace_sdp(&mut dial.body, offer);
             }
             call.state.browsers.extend(browser.then_some(to));
@@ -294,19 +313,24 @@ fn execute_or_queue(
 }
 
 /// Sends queued messages in order, up to the first that needs an engine request.
-pub(super) fn release(call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
+pub(super) fn release(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     while let Some(QueuedMessage { to, browser, what }) = call.state.held.front().cloned() {
         let at = usize::from(browser);
         let leg = call.context().legs.leg(to);
         if leg.is_some_and(|leg| leg.ended().is_none()) {
-            send(&mut call.at(to), at, what).map_err(|op| (at, op))?;
+            send(router, &mut call.at(to), at, what).map_err(|op| (at, op))?;
         }
         call.state.held.pop_front();
     }
     Ok(())
 }
 
-fn send(call: &mut Call<'_, Relayed>, at: usize, content: QueuedContent) -> Result<(), RelayStep> {
+fn send(
+    router: &dyn Router,
+    call: &mut Call<'_, Relayed>,
+    at: usize,
+    content: QueuedContent,
+) -> Result<(), RelayStep> {
     let remote_sdp = &call.dialog().session.remote;
     match content {
         QueuedContent::Response(id, mut reply) => {
@@ -315,10 +339,10 @@ fn send(call: &mut Call<'_, Relayed>, at: usize, content: QueuedContent) -> Resu
             };
             if let Some(sdp) = sdp_in(&reply.body) {
                 let rewritten = match request.to_tag() {
-                    _ if !has_sdp(&request) => offer(call, at, sdp)?,
+                    _ if !has_sdp(&request) => offer(router, call, at, sdp)?,
                     // An UPDATE may have replaced the initial INVITE's offer.
-                    None => answer(call, at, remote_sdp, sdp)?,
-                    Some(_) => answer(call, at, &sdp_of(&request), sdp)?,
+                    None => answer(router, call, at, remote_sdp, sdp)?,
+                    Some(_) => answer(router, call, at, &sdp_of(&request), sdp)?,
                 };
                 replace_sdp(&mut reply.body, rewritten);
             }
@@ -330,7 +354,7 @@ fn send(call: &mut Call<'_, Relayed>, at: usize, content: QueuedContent) -> Resu
             headers,
             mut body,
         } => {
-            let rewritten = offer(call, at, sdp_in(&body).unwrap_or_default())?;
+            let rewritten = offer(router, call, at, sdp_in(&body).unwrap_or_default())?;
             replace_sdp(&mut body, rewritten);
             let method = match invite {
                 true => Method::Invite,
@@ -339,7 +363,7 @@ fn send(call: &mut Call<'_, Relayed>, at: usize, content: QueuedContent) -> Resu
             call.request_marked(mark, in_dialog_request(method, headers, body));
         }
         QueuedContent::Answer(sdp) => {
-            let rewritten = answer(call, at, remote_sdp, &sdp)?;
+            let rewritten = answer(router, call, at, remote_sdp, &sdp)?;
             call.answer(rewritten);
         }
     }
@@ -361,11 +385,38 @@ fn sent_to_other<'a>(call: &Call<'a, Relayed>) -> &'a [u8] {
     other.map_or(&[], |leg| &leg.dialog().session.local)
 }
 
+/// Returns what applies to the UA that has sent `answer` to this leg's offer.
+fn answerers_requirement(
+    router: &dyn Router,
+    call: &Call<'_, Relayed>,
+    answer: &[u8],
+) -> Requirement {
+    let joined = &call.state.joined;
+    match joined.other_leg(call.leg()).filter(|_| joined.answered) {
+        Some(other) => peer_profiles::of_leg(router, call, joined, Some(other)),
+        None if router.media_profiles().is_none() => Requirement::None,
+        // Early media may come from any fork, and its profile shows which offer that has got.
+        None if requires_srtp(&Description::parse(answer)) => Requirement::Srtp,
+        None => Requirement::Rtp,
+    }
+}
+
 /// Returns the other UA's offer, rewritten for this leg.
-fn offer(call: &Call<'_, Relayed>, at: usize, offer: &[u8]) -> Result<String, RelayStep> {
+fn offer(
+    router: &dyn Router,
+    call: &Call<'_, Relayed>,
+    at: usize,
+    offer: &[u8],
+) -> Result<String, RelayStep> {
     let (side, local, dialog) = (side(call).opposite(), sent_to_other(call), call.dialog());
     let browser = profile_of(dialog) == MediaProfile::Webrtc;
-    let from = Offerer { side, offer, local };
+    let recipient = peer_profiles::of_leg(router, call, &call.state.joined, Some(call.leg()));
+    let from = Offerer {
+        side,
+        offer,
+        local,
+        recipient,
+    };
     interworking::offer(
         &call.state.sessions[at],
         from,
@@ -376,13 +427,21 @@ fn offer(call: &Call<'_, Relayed>, at: usize, offer: &[u8]) -> Result<String, Re
 
 /// Returns the other UA's answer to this leg's offer, rewritten for this leg.
 fn answer(
+    router: &dyn Router,
     call: &mut Call<'_, Relayed>,
     at: usize,
     offer: &[u8],
     answer: &[u8],
 ) -> Result<String, RelayStep> {
     let (side, local) = (side(call), &call.dialog().session.local);
-    let (session, to) = (&call.state.sessions[at], Offerer { side, offer, local });
+    let recipient = answerers_requirement(router, call, answer);
+    let to = Offerer {
+        side,
+        offer,
+        local,
+        recipient,
+    };
+    let session = &call.state.sessions[at];
     let rewritten = interworking::answer(session, to, sent_to_other(call), answer)?;
     call.state.callee_offered = side == CallSide::Callee;
     Ok(rewritten)
@@ -390,23 +449,34 @@ fn answer(
 
 /// Returns the engine's rewritten versions of this leg's offer and of the answer to it.
 pub(super) fn exchange(
+    router: &dyn Router,
     call: &Call<'_, Relayed>,
     at: usize,
     offer: &[u8],
     answer: &[u8],
 ) -> Result<[String; 2], RelayStep> {
     let (side, local) = (side(call), &call.dialog().session.local);
-    let from = Offerer { side, offer, local };
+    let recipient = answerers_requirement(router, call, answer);
+    let from = Offerer {
+        side,
+        offer,
+        local,
+        recipient,
+    };
     interworking::exchange(&call.state.sessions[at], from, sent_to_other(call), answer)
 }
 
 /// Fails the first waiting message because the engine cannot serve it. Returns false if none
 /// waited.
-pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> bool {
+pub(super) fn fail_first(
+    router: &dyn Router,
+    call: &mut Call<'_, Relayed>,
+    rejection: &Reply,
+) -> bool {
     if let Some(transfer) = call.state.joined.transfer()
         && (transfer.stage != TransferStage::Dialling || call.state.waits.take().is_some())
     {
-        with_inner(call, |call| {
+        with_inner(router, call, |call| {
             for fork in Vec::from_iter(call.state.forks()) {
                 call.at(fork).hang_up();
             }
@@ -416,7 +486,7 @@ pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> boo
         return true;
     }
     if call.state.waits.take().is_some() {
-        fail_call(call, rejection);
+        fail_call(router, call, rejection);
         return true;
     }
     let Some(QueuedMessage { to, what, .. }) = call.state.held.pop_front() else {
@@ -425,7 +495,7 @@ pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> boo
     let is_initial = |request: Message| request.to_tag().is_none();
     match what {
         QueuedContent::Response(_, reply) if reply.status < 200 => {}
-        QueuedContent::Request { mark, .. } => with_inner(&mut call.at(to), |call| {
+        QueuedContent::Request { mark, .. } => with_inner(router, &mut call.at(to), |call| {
             match call.state.take_pending(|one| one.mark == mark) {
                 Some(request) => call.at(request.from).respond(request.id, rejection.clone()),
                 None if call.state.replacement().is_some() => {
@@ -441,7 +511,9 @@ pub(super) fn fail_first(call: &mut Call<'_, Relayed>, rejection: &Reply) -> boo
         QueuedContent::Answer(_) if !call.at(to).dialog().session.local.is_empty() => {
             ack_with_previous_sdp(call);
         }
-        QueuedContent::Response(..) | QueuedContent::Answer(_) => fail_call(call, rejection),
+        QueuedContent::Response(..) | QueuedContent::Answer(_) => {
+            fail_call(router, call, rejection)
+        }
     }
     true
 }
@@ -465,10 +537,10 @@ pub(super) fn ack_with_previous_sdp<S>(call: &mut Call<'_, S>) {
 }
 
 /// Ends a call whose media could not be set up.
-fn fail_call(call: &mut Call<'_, Relayed>, rejection: &Reply) {
+pub(super) fn fail_call(router: &dyn Router, call: &mut Call<'_, Relayed>, rejection: &Reply) {
     call.state.held.clear();
     call.explain_end(Reason::MediaFailed.by(EndedBy::Callring));
-    with_inner(call, |call| {
+    with_inner(router, call, |call| {
         call.state.targets.clear();
         forking::stop(call);
         respond_to_caller(call, rejection.clone());

@@ -1,15 +1,18 @@
 //! The `Router` trait and the routing `Plan` that it returns. Weighted targets are ordered by a
 //! seed from the call key, so every owner of the call computes the same order.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use callring_app::pbx_rules::Permit;
 use callring_app::{Message, PeerRules, Reply, Source, Task};
 use callring_sip::dialog::next_hop_of;
 use serde::{Deserialize, Serialize};
 
 use super::header_policy::HeaderPolicy;
 use crate::dialler::FailoverPolicy;
+use crate::media::commands::MediaProfile;
 
 /// How 3xx responses are handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +65,9 @@ pub struct RouteOptions {
     pub server_authenticates: bool,
     /// Whether the requests other than INVITE that the route names are passed to its targets.
     pub is_proxy: bool,
+    /// The networks to which some users of the route are restricted.
+    #[doc(hidden)]
+    pub permit: Vec<Permit>,
 }
 
 /// The routing decision for a call.
@@ -166,6 +172,19 @@ pub trait Router: Send + Sync + 'static {
     fn farm_options(&self, invite: &Message, source: Source<'_>) -> FarmOptions {
         let _ = (invite, source);
         FarmOptions::default()
+    }
+
+    /// Returns whether phones register at the server of `target`.
+    #[doc(hidden)]
+    fn is_pbx(&self, target: &str) -> bool {
+        let _ = target;
+        false
+    }
+
+    /// Returns the media profile that each peer requires, by name, if any peer has one.
+    #[doc(hidden)]
+    fn media_profiles(&self) -> Option<&BTreeMap<String, MediaProfile>> {
+        None
     }
 
     /// Returns the failover and transfer options of the route that matches `invite`.

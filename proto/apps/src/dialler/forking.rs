@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use callring_app::{Binding, Callee, EndCause, HangupOptions, Leg, Reason, Reply, Task, TaskId};
+use callring_sip::registrar::proxied;
 use serde::{Deserialize, Serialize};
 
 const PROBE_DELAY: Duration = Duration::from_millis(250);
@@ -81,7 +82,7 @@ pub(crate) struct Forking<Id> {
     asked: u8,
     /// The fork whose early media the caller receives.
     heard: Option<Id>,
-    /// The dialled devices that support push notifications.
+    /// The dialled devices that support push notifications, and the hashes of [`proxied::follow`].
     sleepers: Vec<u64>,
     /// The devices for which a push notification was sent.
     woken: Vec<u64>,
@@ -174,8 +175,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         bindings: &[Binding],
     ) -> Option<ForkingEnd> {
         let callee = Callee::of(target).filter(|one| one.user == user && self.user == user)?;
-        let selected = bindings.iter().filter(|binding| callee.means(binding));
-        let bindings: &[Binding] = &selected.cloned().collect::<Vec<_>>();
+        let bindings: &[Binding] = &proxied::follow(callee, bindings, &mut self.sleepers);
         self.update_unresponsive(driver, bindings);
         let mut silent = self.unresponsive(driver);
         silent.retain(|_| self.asked > 0); // Allow one poll interval for a response.

@@ -133,8 +133,12 @@ impl<'a> Target<'a> {
         // The parameter selects the outbound proxy, if several peers share the host.
         let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
         if dial.way.is_none() && call.is_target_down(&hop) {
-            call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
-            return Err(503);
+            if !(context.books.is_target_stalled(&hop) && router.is_pbx(&hop)) {
+                call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
+                return Err(503);
+            }
+            // The INVITE waits, because the stall is recent or the other targets are down too.
+            dial.others = false;
         }
         call.dial_peer(peer, dial).or(Err(503))
     }

@@ -4,7 +4,7 @@
 
 use callring_sip::dialog::Session;
 
-use super::profile::{KeyExchange, LegProfile, is_webrtc, requires_srtp};
+use super::profile::{KeyExchange, LegProfile, Requirement, is_webrtc, requires_srtp};
 use super::relay_session::{CallSide, RelaySession, RelayStep, RelayedSdp, Rewrite};
 use super::sdp::is_ipv6;
 use super::{bundle, payload_types};
@@ -17,6 +17,21 @@ pub(crate) struct Offerer<'a> {
     pub(crate) offer: &'a [u8],
     /// The SDP that we last sent to it.
     pub(crate) local: &'a [u8],
+    /// What the recipient of the offer requires.
+    pub(crate) recipient: Requirement,
+}
+
+/// Makes the engine convert an offer to the profile that its recipient requires, if there is one.
+fn require(input: &mut Rewrite, required: Option<LegProfile>) {
+    if let Some(required) = required.filter(|_| !input.sdp.to_browser) {
+        input.sdp.set_required_protocol(&required.protocol);
+        // The negotiated profile has the suite that is in use.
+        let negotiated = input
+            .profile
+            .take()
+            .filter(|profile| profile.keys == required.keys);
+        input.profile = negotiated.or(Some(required));
+    }
 }
 
 /// Prepares SDP for the engine.
@@ -83,6 +98,7 @@ pub(crate) fn offer(
     let profile = LegProfile::required(&offer, &remote, &local);
     let profile = profile.filter(|one| !is_upgrade || one.keys != KeyExchange::None);
     let mut input = rewrite(from.side, offer.clone(), to_browser, profile);
+    require(&mut input, from.recipient.profile(&offer, &remote));
     input
         .sdp
         .set_recipient_family(is_ipv6(&session.remote).or(to_ipv6));
@@ -149,6 +165,7 @@ pub(crate) fn exchange(
     let answerer = LegProfile::required(&offer, &answer, &answer);
     let offerer = LegProfile::negotiated(&original, &local);
     let mut input = rewrite(from.side, engine_offer, is_webrtc(&answer), answerer);
+    require(&mut input, from.recipient.profile(&offer, &answer));
     input.sdp.set_recipient_family(to_ipv6);
     let [offered, answered] = relay.offer_and_answer(
         input,

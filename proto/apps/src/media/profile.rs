@@ -51,7 +51,67 @@ fn suites(stream: &Stream) -> impl Iterator<Item = &str> {
     lines.filter_map(|line| line.strip_prefix("a=crypto:")?.split(' ').nth(1))
 }
 
+/// What the configuration requires of the offers to a leg.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Requirement {
+    None,
+    Rtp,
+    Srtp,
+    /// SRTP if the offer would otherwise have no keys.
+    AnyKeys,
+    /// RTP if the offer would otherwise have no keys. It undoes [`Self::AnyKeys`].
+    NoAddedKeys,
+}
+
+impl Requirement {
+    /// Returns the profile that `offer` must get for a UA whose latest SDP is `own`. Returns `None`
+    /// if nothing is required, or if the UA itself has chosen another way to exchange keys.
+    pub(crate) fn profile(self, offer: &Description, own: &Description) -> Option<LegProfile> {
+        let is_plain = |stream| KeyExchange::of(offer, stream) == KeyExchange::None;
+        let lacks_keys = || is_webrtc(offer) || offer.enabled().all(is_plain);
+        let (keys, protocol) = match self {
+            Self::Srtp => (KeyExchange::Sdes, "RTP/SAVP"),
+            Self::Rtp => (KeyExchange::None, "RTP/AVP"),
+            Self::AnyKeys if lacks_keys() => (KeyExchange::Sdes, "RTP/SAVP"),
+            Self::NoAddedKeys if lacks_keys() => {
+                let has_feedback = offer.enabled().all(|stream| stream.protocol == "RTP/AVPF");
+                (
+                    KeyExchange::None,
+                    if has_feedback { "RTP/AVPF" } else { "RTP/AVP" },
+                )
+            }
+            _ => return None,
+        };
+
+        // A fax over UDPTL is not converted.
+        offer.enabled().find(|stream| stream.is_rtp())?;
+        match LegProfile::negotiated(own, own) {
+            Some(current) => Some(current).filter(|current| current.keys == keys),
+            None => Some(LegProfile {
+                protocol: protocol.to_owned(),
+                keys,
+                suite: None,
+                is_ice_lite: false,
+            }),
+        }
+    }
+}
+
 impl LegProfile {
+    /// Gives an offer this protocol, and removes the keys that RTP or SDES does not use.
+    pub(crate) fn restrict(&self, offer: &mut Description) {
+        let is_kept = |line: &String| {
+            let is_dtls = ["a=fingerprint:", "a=setup:", "a=tls-id:"]
+                .iter()
+                .any(|name| line.starts_with(name));
+            !is_dtls && (self.keys == KeyExchange::Sdes || !line.starts_with("a=crypto:"))
+        };
+        for stream in offer.streams.iter_mut().filter(|stream| stream.is_rtp()) {
+            stream.protocol.clone_from(&self.protocol);
+            stream.lines.retain(is_kept);
+        }
+    }
+
     /// Returns the profile of each RTP stream that both of a leg's descriptions enable. Either may
     /// be the offer.
     fn per_stream(remote: &Description, local: &Description) -> Vec<Option<Self>> {

@@ -108,6 +108,9 @@ const fn family_line(is_ipv6: bool) -> &'static str {
     }
 }
 
+/// Begins the line that names a required protocol. It makes the fingerprint depend on that.
+const PROTOCOL_LINE: &str = "a=callring-protocol:";
+
 impl RelayedSdp {
     /// Returns whether this SDP itself uses DTLS-SRTP and ICE.
     #[must_use]
@@ -120,6 +123,20 @@ impl RelayedSdp {
     #[doc(hidden)]
     #[must_use]
     pub fn for_engine(&self) -> (&str, Option<bool>) {
+        let (text, is_ipv6) = self.without_family();
+        let last_line = text.trim_end().rfind('\n').map_or(0, |at| at + 1);
+        match text.split_at(last_line) {
+            (rest, line) if line.starts_with(PROTOCOL_LINE) => (rest, is_ipv6),
+            _ => (text, is_ipv6),
+        }
+    }
+
+    /// Notes the protocol that the recipient requires. This must precede its address family.
+    pub(crate) fn set_required_protocol(&mut self, protocol: &str) {
+        self.description.extend([PROTOCOL_LINE, protocol, "\r\n"]);
+    }
+
+    fn without_family(&self) -> (&str, Option<bool>) {
         let marked = |is_ipv6| {
             Some((
                 self.description.strip_suffix(family_line(is_ipv6))?,
@@ -143,7 +160,7 @@ impl RelayedSdp {
     fn fingerprint(&self) -> u64 {
         let mut hasher = siphasher::sip::SipHasher13::new();
         hasher.write_u8(2 + u8::from(self.by == CallSide::Caller));
-        let lines = self.for_engine().0.split_inclusive('\n');
+        let lines = self.without_family().0.split_inclusive('\n');
         lines
             .filter(|line| !line.starts_with("o="))
             .for_each(|line| hasher.write(line.as_bytes()));

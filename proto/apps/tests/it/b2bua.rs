@@ -12,6 +12,7 @@ mod failover;
 mod identity;
 mod interop;
 mod pbx;
+mod pbx_phones;
 mod peers;
 mod reasons;
 mod redial;

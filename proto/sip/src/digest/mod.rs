@@ -13,7 +13,7 @@ mod users;
 
 pub use client::{BadLogin, ChallengeOutcome, DigestClient, Login};
 pub use hash::{Hash, SignedRequest};
-pub use params::{nonce_of, realm_of};
+pub use params::{nonce_of, realm_of, username_of};
 pub use server::{AuthResult, ClaimedIdentity, DigestServer, Source};
 
 // The names of earlier releases.

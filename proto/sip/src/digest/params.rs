@@ -59,6 +59,13 @@ pub fn realm_of(value: &str) -> Option<&str> {
     DigestParams::parse(value)?.get("realm")
 }
 
+/// The user name of a credentials value, still escaped.
+#[doc(hidden)]
+#[must_use]
+pub fn username_of(value: &str) -> Option<&str> {
+    DigestParams::parse(value)?.get("username")
+}
+
 /// The nonce of a digest challenge or credentials value.
 #[must_use]
 pub fn nonce_of(value: &str) -> Option<&str> {

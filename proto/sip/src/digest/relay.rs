@@ -16,6 +16,7 @@ use super::params::DigestParams;
 use crate::header::HeaderName;
 use crate::locator::Sealer;
 use crate::message::Message;
+use crate::method::Method;
 use crate::scan;
 use crate::uri::Uri;
 
@@ -81,7 +82,34 @@ pub fn rejects_login(response: &Message) -> bool {
     let mut challenges = response.fields().filter(|one| is_challenge(one.name));
     match response.status() {
         Some(401 | 407) => !challenges.any(|one| is_stale(one.value)),
-        status => status == Some(403),
+        status => status == Some(403) && *response.method() == Method::Register,
+    }
+}
+
+/// What a server's final response shows of the credentials in its request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoginOutcome {
+    /// A 2xx.
+    Accepted,
+    /// The password is wrong.
+    Wrong,
+    /// A 403 to another request than REGISTER. The password is wrong, or the user lacks a right.
+    Forbidden,
+    /// Any other failure. The server may not have checked the password.
+    OtherFailure,
+}
+
+impl LoginOutcome {
+    /// Returns `None` for a challenge that only replaces a stale nonce.
+    #[must_use]
+    pub fn of(response: &Message) -> Option<Self> {
+        match response.status()? {
+            _ if rejects_login(response) => Some(Self::Wrong),
+            ..300 => Some(Self::Accepted),
+            401 | 407 => None,
+            403 => Some(Self::Forbidden),
+            _ => Some(Self::OtherFailure),
+        }
     }
 }
 
@@ -210,6 +238,12 @@ impl DigestRelay<'_> {
     pub fn credentials(&self) -> Option<MarkedCredentials> {
         let all = self.values().filter_map(|value| Some(self.read(value)?.0));
         all.min_by_key(|one| !one.is_retry)
+    }
+
+    /// Returns the login of each of the request's marked credentials.
+    pub fn logins(&self) -> impl Iterator<Item = u64> {
+        self.values()
+            .filter_map(|value| Some(self.read(value)?.0.login))
     }
 
     /// Returns the request's credentials for `server`.

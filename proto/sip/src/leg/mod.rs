@@ -470,12 +470,15 @@ impl Leg {
         let failed = status == 481 || status == 408 && !self.is_disconnected();
         // The failure of a subscription does not end the call in its dialog (RFC 5057 5.1).
         let is_event = matches!(method, Method::Notify | Method::Subscribe);
+        let is_probe = method == Method::Options;
         self.out.report(Event::Response {
             mark,
             method,
             message: outcome.response.cloned(),
         });
-        if failed && (!is_event || self.is_subscription()) {
+        if failed && is_probe {
+            self.give_up();
+        } else if failed && (!is_event || self.is_subscription()) {
             self.on_dialog_lost();
         }
     }

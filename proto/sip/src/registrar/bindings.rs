@@ -9,10 +9,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use callring_base::extension::Suffix;
+use callring_base::extension::{Extensions, Suffix, Tag};
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
+use super::at_servers::AtServers;
 use super::entry::{CSeqTrailer, Contact, EXPIRY_SLACK_MS, Entry, Registered};
 use super::request::{stable_hash, uri_of};
 use crate::resolve::target_of;
@@ -32,6 +33,8 @@ const UNREPORTED_MS: u32 = 86_400_000;
 /// The maximum number of closed connections recorded per user. Others are discovered when a call
 /// fails.
 const LOST_MAX: usize = 32;
+/// The extension field that holds [`AtServers`].
+const AT_SERVERS: Tag = 1;
 
 /// The bindings of one address-of-record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +50,11 @@ pub struct Bindings {
     /// Whether a registration was dropped on deserialisation because its retention time had passed.
     #[serde(skip)]
     faded: bool,
+    /// The registrations at the servers of a PBX. Earlier releases drop them, so
+    /// [`Bindings::has_all`] ignores them.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub at_servers: AtServers,
 }
 
 /// A registered contact and how to reach it.
@@ -167,7 +175,10 @@ impl Bindings {
         let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
         bindings.untold = suffix.section().ok()? == Some(UNREPORTED);
         CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;
-        suffix.finish().ok()?;
+        let at_servers = suffix.finish().ok()?.get(AT_SERVERS).ok()?;
+        bindings.at_servers = at_servers.unwrap_or_default();
+
+        bindings.at_servers.age_by(age_ms);
         bindings
             .entries
             .iter_mut()
@@ -187,7 +198,12 @@ impl Bindings {
         out.extend_from_slice(&retention.unwrap_or(0).to_le_bytes());
         let mut written = postcard::to_extend(self, out).unwrap_or_default();
         written.push(if self.untold { UNREPORTED } else { 0 });
-        let written = CSeqTrailer::write(&self.entries, written);
+        let mut written = CSeqTrailer::write(&self.entries, written);
+        if self.at_servers.version > 0 {
+            let mut extensions = Extensions::default();
+            extensions.set(AT_SERVERS, &self.at_servers);
+            written.extend(extensions.encode());
+        }
         Bytes::from(written.into_boxed_slice())
     }
 
@@ -220,6 +236,7 @@ impl Bindings {
             lost,
             untold: self.untold || other.untold,
             faded: self.faded || other.faded,
+            at_servers: self.at_servers.max(other.at_servers),
         }
     }
 

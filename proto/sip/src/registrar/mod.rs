@@ -1,6 +1,8 @@
 //! The registrar (RFC 3261 10.3): pure functions that apply REGISTER requests to a user's bindings
 //! and merge replicas. The caller provides storage, replication and time.
 
+#[doc(hidden)]
+pub mod at_servers;
 mod bindings;
 mod entry;
 mod gruu;

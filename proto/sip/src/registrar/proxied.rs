@@ -4,14 +4,23 @@
 //! The server gets a Contact whose user part is a *token*: `USER~HOST~ID`. The token is no secret.
 //! The name of the user's record includes the server's peer, so it leads only that peer to the
 //! binding.
+//!
+//! A URI parameter repeats the token, because a server replaces the user part with the number that
+//! it sends to a gateway.
 
-use super::Binding;
 use super::bindings::flow_hash;
 use super::request::stable_hash;
+use super::{Binding, Callee, PushParams};
 use crate::header::NameAddr;
-use crate::uri::escape;
-use callring_base::flow::Flow;
+use crate::message::Message;
+use crate::uri::{Uri, escape, unescape};
+use callring_base::flow::{Flow, Transport};
 
+const TOKEN_PARAM: &str = "cr";
+/// The longest token that is repeated. Asterisk rejects a Contact URI of more than 256 bytes.
+const REPEATED_MAX: usize = 80;
+/// The most hashes with which one request follows its endpoint.
+const FOLLOWED_MAX: usize = 40;
 const PEER_PARAM: &str = ";pbx=";
 /// The prefixes of the values of `Callee::instance` that select a binding by its token, and the
 /// binding that has replaced a flow.
@@ -33,6 +42,12 @@ pub fn bare_user(user: &str) -> &str {
         .map_or(user, |(bare, _)| bare)
 }
 
+/// Returns the peer at whose servers this user is registered.
+#[must_use]
+pub fn server_peer(user: &str) -> Option<&str> {
+    user.strip_prefix(bare_user(user))?.strip_prefix(PEER_PARAM)
+}
+
 /// Returns whether this user is registered at a server.
 #[must_use]
 pub fn is_proxied(user: &str) -> bool {
@@ -44,6 +59,18 @@ fn contact_id(instance: Option<&str>, uri: &str) -> String {
     format!("{:016x}", stable_hash(instance.unwrap_or(uri)))
 }
 
+/// Returns the last part of a binding's token.
+#[must_use]
+pub fn endpoint_id(binding: &Binding) -> String {
+    contact_id(binding.instance.as_deref(), &binding.uri)
+}
+
+/// Returns the [`endpoint_id`] that a `Callee::instance` selects.
+#[must_use]
+pub fn selected_id(instance: &str) -> Option<&str> {
+    instance.strip_prefix(BY_TOKEN)
+}
+
 /// Returns the escaped token for one Contact of `aor`.
 #[must_use]
 pub fn token(aor: &str, contact: &NameAddr<'_>) -> String {
@@ -53,6 +80,97 @@ pub fn token(aor: &str, contact: &NameAddr<'_>) -> String {
     let id = contact_id(instance.as_deref(), contact.uri.without_headers());
     let [user, host] = [user, host].map(|text| escape(text, b"-_.+"));
     format!("{user}~{host}~{id}")
+}
+
+/// Returns the Contact URI that a server gets for a token over the flow `out`.
+#[must_use]
+pub fn contact_uri(token: &str, out: &Flow) -> String {
+    let mut uri = format!("sip:{token}@{}", out.advertise);
+    if out.transport() != Transport::Udp {
+        uri.extend([";transport=", out.transport().uri_name()]);
+    }
+    if token.len() <= REPEATED_MAX {
+        uri.extend([";", TOKEN_PARAM, "=", token]);
+    }
+    uri
+}
+
+/// Returns the unescaped text of a Request-URI that may be a token. The parameter has precedence,
+/// because a caller can choose the number in the user part.
+#[must_use]
+pub fn token_in(uri: &Uri<'_>) -> Option<String> {
+    uri.param(TOKEN_PARAM).or(uri.user).map(unescape)
+}
+
+/// Returns the binding's URI with the number that a server has put in place of its token, if it
+/// has done so.
+#[must_use]
+pub fn uri_with_number(request: &Message, binding: &Binding) -> Option<String> {
+    let uri = request.uri().ok()?;
+    let token = unescape(uri.param(TOKEN_PARAM)?);
+    read_token(&token, "")?;
+    let number = uri.user.filter(|user| unescape(user) != token)?;
+
+    let (scheme, rest) = binding.uri.split_once(':')?;
+    let host = rest.split_once('@').map_or(rest, |(_, host)| host);
+    Some(format!("{scheme}:{number}@{host}"))
+}
+
+/// Returns whether the callee is one Contact that a server has got.
+#[must_use]
+pub fn is_token(callee: Callee<'_>) -> bool {
+    callee
+        .instance
+        .is_some_and(|instance| instance.starts_with(BY_TOKEN))
+}
+
+/// Returns the hashes by which a later binding of the same endpoint is recognised.
+fn endpoint_hashes(binding: &Binding) -> impl Iterator<Item = u64> {
+    push_hash(binding)
+        .into_iter()
+        .chain([flow_hash(&binding.flow)])
+}
+
+fn push_hash(binding: &Binding) -> Option<u64> {
+    PushParams::of(&binding.uri).map(|push| stable_hash(&(push.provider, push.prid, push.param)))
+}
+
+fn continues(binding: &Binding, hash: u64) -> bool {
+    binding.has_replaced(hash) || push_hash(binding) == Some(hash)
+}
+
+/// Returns whether the endpoint of `old` has since registered another of these bindings.
+#[must_use]
+pub fn is_superseded(old: &Binding, bindings: &[Binding]) -> bool {
+    // The Contacts of one Call-ID share their former flows, which exclude only the newest one's.
+    let is_newer = |binding: &Binding| {
+        binding.has_replaced(flow_hash(&old.flow)) && !old.came_by(&binding.flow)
+    };
+    bindings.iter().any(is_newer)
+}
+
+/// Returns the bindings that a pending request for `callee` goes to.
+///
+/// An endpoint without an instance ID gets a new token when it wakes up or reconnects from another
+/// port, but the server has sent the request to the old one. The request keeps hashes in `followed`
+/// to recognise the new binding. It ignores a binding that existed before it, because the server
+/// sends a request of its own there.
+pub fn follow(callee: Callee<'_>, bindings: &[Binding], followed: &mut Vec<u64>) -> Vec<Binding> {
+    let is_current = |binding: &Binding| is_token(callee) && !is_superseded(binding, bindings);
+    let named = bindings
+        .iter()
+        .filter(|binding| callee.means(binding) && is_current(binding));
+    for hash in named.flat_map(endpoint_hashes) {
+        if followed.len() < FOLLOWED_MAX && !followed.contains(&hash) {
+            followed.push(hash);
+        }
+    }
+
+    let is_selected = |binding: &&Binding| {
+        callee.means(binding)
+            || is_current(binding) && followed.iter().any(|hash| continues(binding, *hash))
+    };
+    bindings.iter().filter(is_selected).cloned().collect()
 }
 
 /// Returns the user and the `Callee::instance` that an unescaped token from `peer` refers to.
@@ -74,7 +192,7 @@ pub fn moved_from(flow: &Flow) -> String {
 /// Returns whether `instance` selects the binding, or `None` if it is an instance ID.
 pub(super) fn selects(instance: &str, binding: &Binding) -> Option<bool> {
     if let Some(id) = instance.strip_prefix(BY_TOKEN) {
-        return Some(id == contact_id(binding.instance.as_deref(), &binding.uri));
+        return Some(id == endpoint_id(binding));
     }
     let hash = u64::from_str_radix(instance.strip_prefix(BY_FORMER_FLOW)?, 16).ok()?;
     Some(binding.has_replaced(hash))

@@ -3,6 +3,7 @@
 //! A keyed hash selects the set, and a new source evicts the lightest entry. Spoofed sources
 //! therefore cannot fill the table or displace a heavy source.
 
+use super::failed_logins::FailedLogins;
 use callring_base::map::{KeyedState, hash_untrusted};
 use callring_base::quota::Net;
 
@@ -88,8 +89,8 @@ impl SecondCounts {
 pub(super) struct UnverifiedUse {
     /// The time in µs at which its requests so far would end at the allowed rate.
     pub(super) used_until_us: u64,
-    /// The login and the tick of each recent failure.
-    pub(super) failures: Vec<(u64, u64)>,
+    /// Allocated at the first login.
+    pub(super) logins: Option<Box<FailedLogins>>,
 }
 
 /// The load and counts of one source.

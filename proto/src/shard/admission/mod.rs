@@ -4,6 +4,7 @@
 //! out-of-dialog requests are dropped unparsed, and last its in-dialog messages.
 
 mod bans;
+mod failed_logins;
 mod heavy_hitters;
 mod reasons;
 mod rejections;
@@ -400,20 +401,26 @@ impl AdmissionControl<'_> {
         self.ban_source(flow, why, now);
     }
 
+    /// Returns how long an automatic ban of the source lasts. That of a peer is zero.
+    fn ban_span(&mut self, flow: &Flow) -> Duration {
+        let configured = self.apps.granted().and_then(|quotas| quotas.ban);
+        let sender = self.sources.table.find(Net::source(flow.remote.ip()));
+        match sender.map(|sender| &sender.class) {
+            Some(SourceClass::Unknown) => configured.unwrap_or(Quotas::BAN),
+            Some(SourceClass::Loopback) => configured.unwrap_or_default(),
+            Some(SourceClass::Peer(_)) | None => Duration::ZERO,
+        }
+    }
+
     /// Bans a source for `ban_s`, unless it is a peer.
     fn ban_source(&mut self, flow: &Flow, why: &str, now: Instant) {
         let address = flow.remote.ip();
         let net = Net::source(address);
-        let configured = self.apps.granted().and_then(|one| one.ban);
-        let Some(sender) = self.sources.table.find(net) else {
-            return;
-        };
-        sender.strikes = 0;
-        let span = match sender.class {
-            SourceClass::Unknown => configured.unwrap_or(Quotas::BAN),
-            SourceClass::Loopback => configured.unwrap_or_default(),
-            SourceClass::Peer(_) => return,
-        };
+        if let Some(sender) = self.sources.table.find(net) {
+            sender.strikes = 0;
+        }
+
+        let span = self.ban_span(flow);
         if !span.is_zero()
             && self.sources.bans.lookup(address, now).is_none()
             && self.issue_ban(net, BanStatus::Flood, span, now)

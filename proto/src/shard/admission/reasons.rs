@@ -7,7 +7,7 @@ pub(super) fn reason_of(label: &str, status: u16) -> Reason {
     match (label, status) {
         ("no_server", _) => Reason::UnknownDomain,
         ("no_server_up", _) => Reason::PeerDown,
-        ("not_server", _) => Reason::Forbidden,
+        ("not_server" | "permit", _) => Reason::Forbidden,
         ("not_served" | "no_route", 401 | 403) => Reason::UnknownSource,
         ("not_served" | "no_route", 404) => Reason::NoRoute,
         ("not_served" | "no_route", 484) => Reason::IncompleteAddress,
@@ -42,8 +42,10 @@ pub(super) fn explain(why: &str, status: u16) -> Option<&'static str> {
         ("no_server", _) => {
             "no route passes this REGISTER; an unknown source needs one with auth = \"server\""
         }
+        ("permit", _) => "the route's `permit` does not allow this user from this source",
         ("no_server_up", _) => "all servers of its route are down or drained",
         ("not_server", _) => "it is for a subscription, but does not come from its server",
+        ("login_blocked", _) => "a server has rejected this login too often; check its password",
         ("unverified_per_s", _) => "this source has reached [limits] `unverified_per_s`",
         ("no_way_out", _) => "no SIP listener can reach the target",
         ("loop", _) => "routing loop detected",

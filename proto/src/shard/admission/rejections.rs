@@ -72,7 +72,11 @@ impl AdmissionControl<'_> {
         if status != 503
             || matches!(
                 label,
-                "over_share" | "calls_per_source" | "setups_per_source" | "unverified_per_s"
+                "over_share"
+                    | "calls_per_source"
+                    | "setups_per_source"
+                    | "unverified_per_s"
+                    | "login_blocked"
             )
         {
             self.sources.count_rejection(flow);

@@ -1,17 +1,17 @@
 //! Limits the sources that only a server authenticates (SIP.md S14). The server gets all their
 //! requests from callring's address, so it can neither limit nor ban them itself.
 
-use super::heavy_hitters::{SourceEntry, TICKS_PER_SECOND};
+use super::failed_logins::{Attempt, Block, Endpoint};
+use super::heavy_hitters::SourceEntry;
 use super::{AdmissionControl, classify};
 use callring_base::flow::Flow;
 use callring_base::quota::Net;
 use callring_base::time::Instant;
+use callring_sip::digest::relay::{DigestRelay, LoginOutcome};
+use callring_sip::message::Message;
 
 /// A source may use the requests of this many seconds at once, as when an office starts.
 const BURST_S: u64 = 30;
-/// A source is banned at this many failed logins within `FAILURE_WINDOW_S`.
-const FAILURES_MAX: usize = 20;
-const FAILURE_WINDOW_S: u64 = 60;
 
 impl AdmissionControl<'_> {
     fn entry(&mut self, flow: &Flow, tick: u64) -> &mut SourceEntry {
@@ -21,8 +21,34 @@ impl AdmissionControl<'_> {
         self.sources.table.enter(net, tick, class)
     }
 
-    /// Counts a request for a server. Returns false if its source has exceeded its rate.
-    pub(crate) fn admit_unverified(&mut self, flow: &Flow, now: Instant) -> bool {
+    /// Counts a request for a server. The error is the counter label of its rejection.
+    pub(crate) fn admit_unverified(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        now: Instant,
+    ) -> Result<(), &'static str> {
+        let relay = DigestRelay {
+            sealer: self.sealer,
+            recent: &self.peers.challenges,
+            request,
+            source: flow.remote.ip(),
+        };
+        let (port, tick) = (flow.remote.port(), self.sources.tick(now));
+        let mut endpoints = relay.logins().map(|login| Endpoint { login, port });
+        if let Some(logins) = &self.entry(flow, tick).unverified.logins
+            && endpoints.any(|endpoint| logins.blocks(endpoint, request.method(), now))
+        {
+            return Err("login_blocked");
+        }
+
+        self.charge_rate(flow, now)
+            .then_some(())
+            .ok_or("unverified_per_s")
+    }
+
+    /// Returns false if the source has exceeded its rate.
+    fn charge_rate(&mut self, flow: &Flow, now: Instant) -> bool {
         let Some(quotas) = self.apps.granted() else {
             return true;
         };
@@ -37,25 +63,59 @@ impl AdmissionControl<'_> {
         has_room
     }
 
-    /// Counts a login that a server has rejected. One that it accepts cancels its own failures,
-    /// because a server may reject a nonce from before its restart without calling it stale.
+    /// Counts a server's response to the credentials in `request`.
     pub(crate) fn on_server_login(
         &mut self,
+        request: &Message,
         flow: &Flow,
-        (login, is_rejected): (u64, bool),
+        login: u64,
+        outcome: LoginOutcome,
         now: Instant,
     ) {
+        let (method, port) = (request.method(), flow.remote.port());
+        let to = request.to().map_or("", |to| to.uri.as_str());
+        let parts = [method.as_str(), request.request_uri(), to].map(str::as_bytes);
+        let attempt = Attempt {
+            endpoint: Endpoint { login, port },
+            method,
+            request: u64::try_from(self.sealer.fingerprint(&parts) >> 64).unwrap_or_default(),
+            at: now,
+        };
+
         let tick = self.sources.tick(now);
-        let failures = &mut self.entry(flow, tick).unverified.failures;
-        let is_recent = |at: u64| at + FAILURE_WINDOW_S * TICKS_PER_SECOND > tick;
-        failures.retain(|(own, at)| is_recent(*at) && (is_rejected || *own != login));
-        failures.extend(is_rejected.then_some((login, tick)));
-        if failures.len() >= FAILURES_MAX {
-            failures.clear();
-            self.ban_source(flow, "a server has rejected too many of its logins", now);
-        }
+        self.entry(flow, tick);
+        let span = self.ban_span(flow);
+        let logins = self
+            .entry(flow, tick)
+            .unverified
+            .logins
+            .get_or_insert_default();
+        let block = match outcome {
+            LoginOutcome::Accepted => {
+                logins.on_accepted(attempt);
+                None
+            }
+            LoginOutcome::Wrong => logins.on_wrong(attempt, span),
+            LoginOutcome::Forbidden => logins.on_forbidden(attempt, span),
+            LoginOutcome::OtherFailure => None,
+        };
+
+        let is_wrong = outcome == LoginOutcome::Wrong;
         self.stats
             .auth
-            .count(if is_rejected { "wrong" } else { "right" });
+            .count(if is_wrong { "wrong" } else { "right" });
+        match block.filter(|_| !span.is_zero()) {
+            Some(Block::Source) if is_wrong => {
+                self.ban_source(flow, "a server has rejected too many of its logins", now);
+            }
+            Some(_) => tracing::warn!(
+                target: "callring::refused",
+                source = %flow.remote,
+                %method,
+                seconds = span.as_secs(),
+                "login blocked, because a server has rejected it too often"
+            ),
+            None => {}
+        }
     }
 }

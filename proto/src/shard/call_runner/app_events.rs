@@ -17,6 +17,7 @@ use callring_app::{
 use callring_base::limits::PEERS_PER_CALL_MAX;
 use callring_base::reason::{EndedBy, Reason};
 use callring_base::time::Instant;
+use callring_sip::digest::relay::LoginOutcome;
 use callring_sip::effect::LegId;
 use callring_sip::leg::{CallError, Leg};
 use callring_sip::locator::Sealer;
@@ -204,7 +205,9 @@ impl CallRunner<'_> {
             Command::Redial(number, stage) => self.on_redial(id, number, stage),
             Command::AwaitPeer(peer) => self.cx.peers.reserve_for_redials(&peer, now),
             Command::TakeTurn(route) => self.cx.peers.take_turn(route, now),
-            Command::ServerLogin(login, failed) => self.on_server_login(id, (login, failed), now),
+            Command::ServerLogin(login, true) => self.on_login(id, login, LoginOutcome::Wrong, now),
+            Command::ServerLogin(login, _) => self.on_login(id, login, LoginOutcome::Accepted, now),
+            Command::LoginOutcome(login, outcome) => self.on_login(id, login, outcome, now),
             Command::ServerChallenge(key, server) => self.cx.peers.challenges.insert(key, server),
             Command::SetTimer(id, after) => call.set_timer(id, now + after),
             Command::CancelTimer(id) => call.timers.retain(|(other, _)| *other != id),
@@ -238,9 +241,13 @@ impl CallRunner<'_> {
         None
     }
 
-    fn on_server_login(&mut self, leg: LegId, outcome: (u64, bool), now: Instant) {
-        if let Some(flow) = self.call.sip.leg(leg).map(|leg| &leg.dialog().flow) {
-            self.cx.admission().on_server_login(flow, outcome, now);
+    fn on_login(&mut self, leg: LegId, login: u64, outcome: LoginOutcome, now: Instant) {
+        if let Some(leg) = self.call.sip.leg(leg)
+            && let Some((_, invite)) = leg.open_invite()
+        {
+            self.cx
+                .admission()
+                .on_server_login(&invite, &leg.dialog().flow, login, outcome, now);
         }
     }
 

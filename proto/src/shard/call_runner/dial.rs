@@ -35,7 +35,8 @@ impl Dialer<'_> {
         peer: Option<&str>,
         now: Instant,
     ) -> Option<Event> {
-        let deferred = apply_peer_rules(self.cx, dial, peer);
+        let has_pbx_rules = peer.is_some_and(|peer| self.cx.apps.pbx_rules().contains_key(peer));
+        let deferred = apply_peer_rules(self.cx, dial, peer) || has_pbx_rules;
         let begun = match udp_destination(&dial.target, &dial.routes) {
             _ if dial.way.is_some() => self.begin_to_binding(id, dial),
             Some(remote) => self.begin_leg(id, dial, remote, deferred),

@@ -222,7 +222,7 @@ impl CallRunner<'_> {
         for (id, effect) in self.call.sip.take_effects() {
             if let Effect::Send { flow, bytes } = effect {
                 if is_request {
-                    self.on_request_sent(&bytes, now);
+                    self.on_request_sent(id, &bytes, now);
                 }
                 if self.cx.flows(self.key).is_connection_unusable(&flow)
                     && let Some(leg) = self.call.sip.leg_mut(id)

@@ -344,6 +344,7 @@ impl RequestSender<'_> {
     /// measured against the peer's UDP limit, because credentials make it larger.
     fn dial_egress(&mut self, id: LegId) -> Option<Egress> {
         let mut egress = self.invite_egress(id)?;
+        let origin = self.sip.first().dialog().flow.clone();
         let leg = self.sip.leg_mut(id)?;
         let Some(target) = leg.target() else {
             return Some(egress);
@@ -352,6 +353,7 @@ impl RequestSender<'_> {
             self.cx.flows(self.key),
             leg.next_hop_host().unwrap_or_default(),
         );
+        let target = flows.keep_transport(&origin, &leg.dialog().local_uri, &name, target);
         let peer = peer_of_leg(self.cx, self.peers, id, &name, target.address);
         let identity = peer.and_then(|peer| peer.identity.as_deref());
         egress.flow = flows.flow_as(identity, Some(&leg.dialog().flow), target, &name)?;

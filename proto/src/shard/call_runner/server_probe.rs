@@ -12,6 +12,21 @@ const PROBE_MARK: u32 = u32::MAX - 1;
 const RETRANSMISSION_TIME: Duration = Duration::from_millis(1_600);
 
 impl CallRunner<'_> {
+    /// Takes a request that is being retransmitted as the leg's probe, if there is one. A server
+    /// that continues after a stall would reject it if an OPTIONS arrived first.
+    pub(crate) fn probe_by_open_request(&mut self, leg: LegId, now: Instant) -> bool {
+        let is_open = self.call.sip.leg(leg).is_some_and(Leg::is_retransmitting)
+            && self
+                .call
+                .app
+                .redial_targets(&*self.call.state, leg)
+                .is_none();
+        if is_open {
+            self.set_probe_time(leg, Some(now));
+        }
+        is_open
+    }
+
     /// Sends an OPTIONS on a leg. Returns false if it cannot.
     pub(crate) fn probe(&mut self, leg: LegId, now: Instant) -> bool {
         let request = InDialogRequest {
@@ -26,7 +41,7 @@ impl CallRunner<'_> {
         let may_overtake = self.cx.cluster.is_holding(self.key)
             || !self.call.deferred.is_empty()
             || (is_open && self.call.request_left_at.is_some_and(is_recent));
-        self.call.probe_left_at = None;
+        self.set_probe_time(leg, None);
         !may_overtake
             && self.cx.cluster.may_act(self.key, now)
             && self
@@ -35,10 +50,16 @@ impl CallRunner<'_> {
                 .is_ok()
     }
 
+    fn set_probe_time(&mut self, leg: LegId, left_at: Option<Instant>) {
+        let (times, sip) = (&mut self.call.probes_left_at, &self.call.sip);
+        times.retain(|(other, _)| *other != leg && sip.leg(*other).is_some());
+        times.extend(left_at.map(|at| (leg, at)));
+    }
+
     /// Notes when a request leaves. Until then it cannot time out.
-    pub(super) fn on_request_sent(&mut self, request: &[u8], now: Instant) {
+    pub(super) fn on_request_sent(&mut self, leg: LegId, request: &[u8], now: Instant) {
         match request.starts_with(b"OPTIONS ") {
-            true => self.call.probe_left_at = Some(now),
+            true => self.set_probe_time(leg, Some(now)),
             false => self.call.request_left_at = Some(now),
         }
     }

@@ -76,9 +76,9 @@ pub(crate) struct ActiveCall {
     pub(crate) faulted: bool,
     /// Whether this member has sent the caller anything, after which it stops retransmitting.
     pub(crate) has_responded: bool,
-    /// When the gate released the latest OPTIONS, unless another is waiting, and the latest other
-    /// request.
-    pub(crate) probe_left_at: Option<Instant>,
+    /// When the gate released the latest OPTIONS of each leg, unless another is waiting.
+    pub(crate) probes_left_at: Vec<(LegId, Instant)>,
+    /// When it released the latest other request.
     pub(crate) request_left_at: Option<Instant>,
     /// Why the application rejected the last signal.
     pub(crate) signal_rejection: Option<SignalRejection>,
@@ -253,7 +253,7 @@ impl ActiveCall {
             last_poll: (now, 0),
             faulted: false,
             has_responded: false,
-            probe_left_at: None,
+            probes_left_at: Vec::new(),
             request_left_at: None,
             signal_rejection: None,
             deferred: Vec::new(),

@@ -18,7 +18,6 @@ pub(super) mod task_right;
 use bytes::Bytes;
 
 pub(crate) use self::counts::NodeCounts;
-pub(crate) use self::server_loss::PORT_CHECKS;
 pub(crate) use self::table::CallTable;
 pub(crate) use self::target_refresh::TargetRefreshes;
 use super::auth::PinProbes;

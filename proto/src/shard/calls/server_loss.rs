@@ -6,24 +6,16 @@ use std::net::SocketAddr;
 
 use super::CallsHandler;
 use super::server_monitor::{CallLeg, LossCause, MonitorAction, PROBE_TIMEOUT};
-use crate::io::Output;
 use crate::shard::config::Scope;
 use crate::shard::context::ShardContext;
 use crate::shard::orphan_dialogs::OrphanDialogs;
+use crate::shard::peers::check_port;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
 use callring_base::limits::{T1, T1_X64};
-use callring_base::peer::PORT_CHECK_TASK;
-use callring_base::task::{Task, TaskRun};
 use callring_base::time::{Duration, Instant};
-use callring_sip::dialog::Dialog;
+use callring_sip::dialog::{Dialog, DialogState};
 use callring_sip::effect::EndCause;
-
-/// The key of the tasks that check a port. No call has the nonce 0.
-pub(crate) const PORT_CHECKS: CallId = CallId {
-    position: 0x706f_7274,
-    nonce: 0,
-};
 
 /// The dialogs that one shard keeps for unreachable servers, and for how long.
 const DIALOGS_MAX: usize = 10_000;
@@ -120,17 +112,17 @@ impl CallsHandler<'_> {
                 MonitorAction::Probe((key, id)) => {
                     self.resume(key, now);
                     let runner = self.runner(key);
-                    if !runner.is_some_and(|mut runner| runner.probe(id, now)) {
+                    if runner.is_some_and(|mut runner| runner.probe_by_open_request(id, now)) {
+                        self.calls.servers.await_request((key, id));
+                    } else if !self
+                        .runner(key)
+                        .is_some_and(|mut runner| runner.probe(id, now))
+                    {
                         self.calls.servers.on_probe_result((key, id), true, now);
                     }
                     self.drive(key, true, now);
                 }
-                MonitorAction::CheckPort(address) => self.cx.outbox.push(Output::Task(TaskRun {
-                    key: PORT_CHECKS,
-                    number: 0,
-                    epoch: 0,
-                    task: Task::new(PORT_CHECK_TASK, address.to_string()),
-                })),
+                MonitorAction::CheckPort(address) => check_port(self.cx, address),
                 MonitorAction::Abandon(leg, server, cause) => {
                     self.abandon_leg(leg, server, cause, now);
                 }
@@ -172,43 +164,61 @@ impl CallsHandler<'_> {
         let Some(call) = self.calls.get_mut(key) else {
             return;
         };
-        let mut targets = call
+        let Some(leg) = call.sip.leg(id) else {
+            return;
+        };
+        let (peers, is_confirmed) = (&self.cx.peers, leg.dialog().stage == DialogState::Confirmed);
+        let targets = call
             .app
             .redial_targets(&*call.state, id)
+            .filter(|_| is_confirmed);
+        let has_target = targets
             .into_iter()
-            .flatten();
-        let has_target = targets.any(|one| !self.cx.peers.is_target_down(one));
-        let flow = call.sip.leg(id).map(|leg| &leg.dialog().flow);
-        let lacks_address = flow.is_some_and(|flow| may_lack_address(self.cx, flow, now));
+            .flatten()
+            .any(|target| peers.can_replace(target, server));
+        // The phones that a replaced server has called must be free for its successor's calls.
+        let is_urgent = has_target || !leg.is_outgoing() && peers.is_replaced(server);
+        if cause == LossCause::NoResponse && !is_urgent {
+            return self.drive(key, true, now);
+        }
+
+        let is_silent = matches!(cause, LossCause::NoResponse | LossCause::LongSilence);
+        let lacks_address = may_lack_address(self.cx, &leg.dialog().flow, now);
         let cluster = &mut self.cx.cluster;
         // The probe may have waited at the gate. During a partition, the responses of all servers
         // may be reaching the other side.
-        let waited = call.probe_left_at.map(|at| now.since(at));
-        let is_in_doubt = waited.is_none_or(|waited| waited + T1 < PROBE_TIMEOUT)
-            || call
-                .probe_left_at
-                .is_some_and(|at| cluster.has_returned_since(at))
+        let probe = call.probes_left_at.iter().find(|(probed, _)| *probed == id);
+        let is_late = |at| now.since(at) + T1 < PROBE_TIMEOUT || cluster.has_returned_since(at);
+        let is_in_doubt = probe.map(|(_, at)| *at).map_or(is_confirmed, is_late)
             || (!has_target && (lacks_address || cluster.may_be_split()));
-        if !cluster.may_act(key, now) || (cause == LossCause::NoResponse && is_in_doubt) {
+        if !cluster.may_act(key, now) || (is_silent && is_in_doubt) {
             return self.calls.servers.on_probe_result((key, id), true, now);
         }
+
         let leg = call.sip.leg_mut(id);
         if let Some(leg) = leg.filter(|_| has_target || cause != LossCause::Drained)
-            && leg.declare_lost()
+            && !leg.is_ending()
         {
             let why = match cause {
                 LossCause::PortClosed => "its port is closed",
-                LossCause::NoResponse => "it does not respond",
+                LossCause::NoResponse | LossCause::LongSilence => "it does not respond",
                 LossCause::Drained => "it is drained",
             };
             tracing::info!(?key, %server, why, "giving up a call's leg to a server");
             let text = format!("the server {server} cannot keep the call, because {why}");
             self.cx.explain(key, text);
-            if cause != LossCause::Drained {
+
+            if cause == LossCause::Drained {
+                leg.declare_lost();
+            } else {
+                leg.give_up();
                 // The other shards then probe the calls that they do not sample.
                 self.cx.peers.set_missed(server, now);
             }
-            if cause == LossCause::NoResponse {
+            if is_silent && has_target {
+                self.cx.peers.set_replaced(server, now);
+            }
+            if is_silent && is_confirmed {
                 let dialog = leg.dialog().clone();
                 self.calls.abandoned.push(key, server, dialog, now);
             }

@@ -9,10 +9,11 @@ use std::net::SocketAddr;
 use crate::shard::call_state::ActiveCall;
 use callring_app::PeerTable;
 use callring_base::ids::CallId;
-use callring_base::peer::DrainMode;
+use callring_base::peer::{DrainMode, STALL_MAX};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::DialogState;
 use callring_sip::effect::LegId;
+use callring_sip::leg::Leg;
 use callring_sip::method::Method;
 
 /// The interval between two rounds, and the legs of one server that each round handles. The
@@ -21,9 +22,11 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 const LEGS_PER_ROUND: usize = 16;
 /// A probe is overdue when its first retransmission has had no response either.
 const OVERDUE: Duration = Duration::from_millis(600);
-/// A leg is lost if its probe has no response for this long.
+/// A leg that can be redialled is lost if its probe has no response for this long.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval between samples after a missed ping, and between attempts to move legs.
+/// The interval at which a leg whose probe has timed out is reported again.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between samples after a missed ping, port checks, and attempts to move legs.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) type CallLeg = (CallId, LegId);
@@ -40,7 +43,10 @@ pub(super) enum MonitorAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LossCause {
     PortClosed,
+    /// A probe has timed out, but the server may only be slow.
     NoResponse,
+    /// The server has been silent for [`STALL_MAX`].
+    LongSilence,
     /// The operator moves the server's calls.
     Drained,
 }
@@ -50,8 +56,19 @@ struct MonitoredLeg {
     server: SocketAddr,
     /// Whether the server is the caller.
     is_placed: bool,
-    /// Set once the leg is confirmed.
+    is_early: bool,
+    /// Set while the leg can be probed.
     rank: Option<Rank>,
+    /// Whether another request serves as its probe.
+    awaits_request: bool,
+}
+
+/// A probe that has had no response.
+#[derive(Clone, Copy, Debug)]
+struct Probe {
+    sent: Instant,
+    /// When its timeout is next reported.
+    report_at: Instant,
 }
 
 /// Orders the legs of a server. The first is the sample: only a dialog from before a restart can
@@ -72,9 +89,15 @@ struct Server {
     placed: u32,
     peer: String,
     is_udp: bool,
-    confirmed: BTreeSet<Rank>,
-    /// The unanswered probes, with the times at which they were sent.
-    probes: BTreeMap<Rank, Instant>,
+    ranked: BTreeSet<Rank>,
+    /// The legs that cannot be probed, each with whether it is unanswered.
+    unranked: BTreeMap<CallLeg, bool>,
+    /// Those of them that are to be given up.
+    unranked_lost: Vec<(CallLeg, LossCause)>,
+    probes: BTreeMap<Rank, Probe>,
+    /// When the pings found the server stalled.
+    stalled_at: Option<Instant>,
+    port_checked_at: Option<Instant>,
     sampled_at: Option<Instant>,
     /// When all legs were last queued.
     queued_at: Option<Instant>,
@@ -85,29 +108,79 @@ struct Server {
 impl Server {
     fn queue_all(&mut self, cause: Option<LossCause>, now: Instant) {
         self.queued_at = Some(now);
-        self.queue = self.confirmed.iter().map(|one| (*one, cause)).collect();
+        self.queue = self.ranked.iter().map(|one| (*one, cause)).collect();
     }
 
     /// Probes all legs because of a probe that was sent at `sent`, unless that has been done since.
-    fn probe_all(&mut self, sent: Instant, now: Instant) -> bool {
+    fn probe_all(&mut self, sent: Instant, now: Instant) {
         let is_new = self.sampled_at == Some(sent) && self.queued_at.is_none_or(|at| at < sent);
         if is_new {
             self.queue_all(None, now);
         }
-        is_new
     }
 
     fn probe(&mut self, rank: Rank, actions: &mut Vec<MonitorAction>, now: Instant) {
         self.probes.entry(rank).or_insert_with(|| {
             actions.push(MonitorAction::Probe(rank.leg));
-            now
+            Probe {
+                sent: now,
+                report_at: now + PROBE_TIMEOUT,
+            }
         });
+    }
+
+    /// Returns whether a probe is overdue or the pings have no response.
+    fn is_silent(&self, now: Instant) -> bool {
+        let mut probes = self.probes.values();
+        self.stalled_at.is_some() || probes.any(|probe| now.since(probe.sent) >= OVERDUE)
+    }
+
+    /// Checks the port of a silent server, and gives up the legs that cannot be probed. Returns
+    /// whether another round is needed.
+    fn watch_silence(
+        &mut self,
+        address: SocketAddr,
+        peers: &PeerTable,
+        actions: &mut Vec<MonitorAction>,
+        now: Instant,
+    ) -> bool {
+        if peers.is_stalled(address) {
+            self.stalled_at.get_or_insert(now);
+        } else if !peers.fails_pings(address) {
+            self.stalled_at = None;
+        } else if self
+            .stalled_at
+            .take_if(|at| now.since(*at) >= STALL_MAX)
+            .is_some()
+        {
+            let early = self.unranked.iter().filter(|(_, is_early)| **is_early);
+            self.unranked_lost = early
+                .map(|(leg, _)| (*leg, LossCause::LongSilence))
+                .collect();
+        }
+
+        let is_due = self
+            .port_checked_at
+            .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
+        // A probe is also overdue while its connection is being replaced.
+        if (self.is_udp || self.stalled_at.is_some()) && is_due && self.is_silent(now) {
+            self.port_checked_at = Some(now);
+            actions.push(MonitorAction::CheckPort(address));
+        }
+
+        let rest = self.unranked_lost.len().saturating_sub(LEGS_PER_ROUND);
+        let lost = self
+            .unranked_lost
+            .drain(rest..)
+            .filter(|(leg, _)| self.unranked.contains_key(leg));
+        actions.extend(lost.map(|(leg, cause)| MonitorAction::Abandon(leg, address, cause)));
+        self.stalled_at.is_some() || rest > 0
     }
 
     /// Returns when the next sample is due.
     fn next_sample(&self, address: SocketAddr, peers: &PeerTable) -> Option<Instant> {
         let (first, interval) = (
-            self.confirmed.first()?,
+            self.ranked.first()?,
             peers.named(&self.peer)?.options_interval?,
         );
         let interval = match peers.has_missed(address) {
@@ -121,15 +194,15 @@ impl Server {
     /// Runs one round, and returns when the next is due.
     fn advance(
         &mut self,
-        (address, peers): (SocketAddr, &PeerTable),
+        address: SocketAddr,
+        peers: &PeerTable,
         actions: &mut Vec<MonitorAction>,
         now: Instant,
     ) -> Option<Instant> {
-        let first = *self.confirmed.first()?;
-        let sample = self.probes.get(&first).copied();
-        let overdue = sample.filter(|sent| now.since(*sent) >= OVERDUE);
-        if overdue.is_some_and(|sent| self.probe_all(sent, now)) && self.is_udp {
-            actions.push(MonitorAction::CheckPort(address));
+        let first = *self.ranked.first()?;
+        let sample = self.probes.get(&first).map(|probe| probe.sent);
+        if let Some(sent) = sample.filter(|sent| now.since(*sent) >= OVERDUE) {
+            self.probe_all(sent, now);
         }
         let is_due = self.next_sample(address, peers).is_some_and(|at| at <= now);
         if is_due && sample.is_none() && self.queue.is_empty() {
@@ -145,7 +218,7 @@ impl Server {
         }
         for _ in 0..LEGS_PER_ROUND {
             match self.queue.pop_front() {
-                Some((rank, _)) if !self.confirmed.contains(&rank) => {}
+                Some((rank, _)) if !self.ranked.contains(&rank) => {}
                 Some((_, Some(LossCause::Drained))) if !moves => self.queue.clear(),
                 Some((rank, Some(cause))) => {
                     actions.push(MonitorAction::Abandon(rank.leg, address, cause));
@@ -156,17 +229,35 @@ impl Server {
         }
         // Ending a call takes more evidence than redialling it.
         let is_down = peers.fails_pings(address);
-        let lost = self.probes.iter().filter(|(rank, sent)| {
-            now.since(**sent) >= PROBE_TIMEOUT && (is_down || !rank.lacks_redial)
-        });
-        for (rank, _) in lost.take(LEGS_PER_ROUND) {
-            let cause = LossCause::NoResponse;
+        let lost = self
+            .probes
+            .iter_mut()
+            .filter(|(rank, probe)| probe.report_at <= now && (is_down || !rank.lacks_redial));
+        for (rank, probe) in lost.take(LEGS_PER_ROUND) {
+            probe.report_at = now + REPORT_INTERVAL;
+            let cause = match now.since(probe.sent) >= STALL_MAX {
+                true => LossCause::LongSilence,
+                false => LossCause::NoResponse,
+            };
             actions.push(MonitorAction::Abandon(rank.leg, address, cause));
         }
         match moves || !self.probes.is_empty() || !self.queue.is_empty() {
             true => Some(now),
             false => self.next_sample(address, peers),
         }
+    }
+}
+
+/// Returns whether the server knows the early dialog of a leg, and the call depends on that dialog.
+fn has_early_dialog(call: &ActiveCall, id: LegId, leg: &Leg) -> bool {
+    let mut others = call.sip.legs().filter(|(other, _)| *other != id);
+    if leg.is_outgoing() {
+        // A proxy ends a fork without notice, so a 481 for one of several shows nothing.
+        leg.dialog().is_established()
+            && others.all(|(other, _)| call.sip.root(other) != call.sip.root(id))
+    } else {
+        // The server gets our tag with the callee's provisional response.
+        others.any(|(_, callee)| callee.ended().is_none() && callee.dialog().is_established())
     }
 }
 
@@ -216,56 +307,104 @@ impl ServerMonitor {
         }
         for id in self.legs_of(key) {
             if call.sip.leg(id).is_none_or(|leg| leg.ended().is_some()) {
+                // The request that has served as its probe may have got 481.
+                if self
+                    .legs
+                    .get(&(key, id))
+                    .is_some_and(|leg| leg.awaits_request)
+                {
+                    self.on_probe_result((key, id), false, now);
+                }
                 self.remove(peers, (key, id), now);
             }
         }
-        for (id, leg) in call.sip.legs() {
-            let known = self.legs.get(&(key, id)).copied();
-            if leg.ended().is_some() || known.is_some_and(|one| one.rank.is_some()) {
-                continue;
+        for (id, leg) in call.sip.legs().filter(|(_, leg)| leg.ended().is_none()) {
+            if let Some(known) = self.legs.get_mut(&(key, id))
+                && known.awaits_request
+                && !leg.is_retransmitting()
+            {
+                known.awaits_request = false;
+                self.on_probe_result((key, id), true, now);
             }
-            let peer = call
-                .peers
-                .iter()
-                .find(|one| Some(one.0) == call.sip.root(id));
-            let Some(((_, peer), remote)) = peer.zip(leg.remote_address()) else {
-                continue;
-            };
-            let Some(address) = peers.server_at(peer, remote) else {
-                continue;
-            };
-            // A DNS failover changes the server of a leg that is not confirmed yet.
-            self.remove(peers, (key, id), now);
-            let lacks_redial = call.app.redial_targets(&*call.state, id).is_none();
-            let may_probe = !lacks_redial || leg.allows(&Method::Options);
-            let is_ready = leg.dialog().stage == DialogState::Confirmed && may_probe;
-            let rank = is_ready.then_some(Rank {
-                lacks_redial,
-                confirmed_at: if known.is_some() { now } else { call.started },
-                is_inherited: known.is_none(),
-                leg: (key, id),
-            });
-            let server = self.servers.entry(address).or_default();
-            server.calls += 1;
-            let is_placed = !leg.is_outgoing();
-            if is_placed {
-                server.placed += 1;
-                peers.set_placed_calls(address, server.placed, now);
-            }
-            server.peer.clone_from(peer);
-            server.is_udp = !leg.dialog().flow.is_stream();
-            server.confirmed.extend(rank);
-            peers.set_server_calls(address, server.calls, now);
-            self.legs.insert(
-                (key, id),
-                MonitoredLeg {
-                    server: address,
-                    is_placed,
-                    rank,
-                },
-            );
-            self.wake(now);
+            self.update_leg(peers, call, (key, id), now);
         }
+    }
+
+    /// Adds a leg, or ranks it again if its state has changed. Returns `None` if it has no server.
+    fn update_leg(
+        &mut self,
+        peers: &mut PeerTable,
+        call: &ActiveCall,
+        call_leg: CallLeg,
+        now: Instant,
+    ) -> Option<()> {
+        let known = self.legs.get(&call_leg).copied();
+        if known.is_some_and(|known| known.rank.is_some() && !known.is_early) {
+            return Some(());
+        }
+
+        let (_, id) = call_leg;
+        let (leg, root) = (call.sip.leg(id)?, call.sip.root(id)?);
+        let (_, peer) = call.peers.iter().find(|(counted, _)| *counted == root)?;
+        let address = peers.server_at(peer, leg.remote_address()?)?;
+        let (is_early, is_placed) = (leg.dialog().stage == DialogState::Early, !leg.is_outgoing());
+        let lacks_redial = is_early || call.app.redial_targets(&*call.state, id).is_none();
+        let may_probe = (!lacks_redial || leg.allows(&Method::Options))
+            && (!is_early || has_early_dialog(call, id, leg));
+        // A DNS failover changes the server of a leg that is not confirmed yet.
+        let before = known.map(|known| (known.server, known.is_early, known.rank.is_some()));
+        if before == Some((address, is_early, may_probe)) {
+            return Some(());
+        }
+
+        self.remove(peers, call_leg, now);
+        let rank = may_probe.then_some(Rank {
+            lacks_redial,
+            confirmed_at: if known.is_some() && !is_placed {
+                now
+            } else {
+                call.started
+            },
+            is_inherited: known.is_none(),
+            leg: call_leg,
+        });
+        let server = self.servers.entry(address).or_default();
+        server.calls += 1;
+        if is_placed {
+            server.placed += 1;
+            peers.set_placed_calls(address, server.placed, now);
+        }
+        server.peer.clone_from(peer);
+        // A server that is pinged over UDP may have some of its legs on connections.
+        let rules = peers
+            .named(peer)
+            .filter(|rules| rules.options_interval.is_some());
+        server.is_udp = !leg.dialog().flow.is_stream()
+            || rules.is_some_and(|rules| rules.addresses.contains(&address));
+        server.ranked.extend(rank);
+        // The pings show nothing about a process at another port.
+        if !may_probe && leg.remote_address() == Some(address) {
+            server.unranked.insert(call_leg, is_early);
+        }
+        peers.set_server_calls(address, server.calls, now);
+
+        let monitored = MonitoredLeg {
+            server: address,
+            is_placed,
+            is_early,
+            rank,
+            awaits_request: false,
+        };
+        self.legs.insert(call_leg, monitored);
+        self.wake(now);
+        Some(())
+    }
+
+    /// Keeps the leg's probe open until its other requests have had a response.
+    pub(super) fn await_request(&mut self, leg: CallLeg) {
+        self.legs
+            .entry(leg)
+            .and_modify(|known| known.awaits_request = true);
     }
 
     /// Removes the legs of a call that has left this shard.
@@ -280,10 +419,12 @@ impl ServerMonitor {
             server: address,
             is_placed,
             rank,
+            ..
         }) = self.legs.remove(&leg)
             && let Some(server) = self.servers.get_mut(&address)
         {
             server.calls -= 1;
+            server.unranked.remove(&leg);
             if is_placed {
                 server.placed -= 1;
                 peers.set_placed_calls(address, server.placed, now);
@@ -292,30 +433,30 @@ impl ServerMonitor {
             if server.calls == 0 {
                 self.servers.remove(&address);
             } else if let Some(rank) = rank {
-                server.confirmed.remove(&rank);
+                server.ranked.remove(&rank);
                 server.probes.remove(&rank);
             }
         }
     }
 
-    fn confirmed(&mut self, leg: CallLeg) -> Option<(Rank, &mut Server)> {
+    fn ranked(&mut self, leg: CallLeg) -> Option<(Rank, &mut Server)> {
         let known = self.legs.get(&leg)?;
         known.rank.zip(self.servers.get_mut(&known.server))
     }
 
     pub(super) fn on_probe_result(&mut self, leg: CallLeg, has_dialog: bool, now: Instant) {
-        if let Some((rank, server)) = self.confirmed(leg)
-            && let Some(sent) = server.probes.remove(&rank)
+        if let Some((rank, server)) = self.ranked(leg)
+            && let Some(probe) = server.probes.remove(&rank)
             && !has_dialog
         {
-            server.probe_all(sent, now);
+            server.probe_all(probe.sent, now);
         }
     }
 
     /// Ranks an inherited leg as new once it has responded. It may have been redialled after the
     /// server's restart, and would then hide older legs for ever.
     fn confirm_inherited(&mut self, leg: CallLeg, now: Instant) {
-        let Some((old, server)) = self.confirmed(leg).filter(|(rank, _)| rank.is_inherited) else {
+        let Some((old, server)) = self.ranked(leg).filter(|(rank, _)| rank.is_inherited) else {
             return;
         };
         let new = Rank {
@@ -323,15 +464,15 @@ impl ServerMonitor {
             is_inherited: false,
             ..old
         };
-        server.confirmed.remove(&old);
-        server.confirmed.insert(new);
+        server.ranked.remove(&old);
+        server.ranked.insert(new);
         self.legs.entry(leg).and_modify(|one| one.rank = Some(new));
     }
 
     /// Probes the legs of a call whose media has stopped.
     pub(super) fn suspect(&mut self, key: CallId, now: Instant) {
         for id in self.legs_of(key) {
-            if let Some((rank, server)) = self.confirmed((key, id))
+            if let Some((rank, server)) = self.ranked((key, id))
                 && !server.queue.contains(&(rank, None))
             {
                 server.queue.push_back((rank, None));
@@ -340,11 +481,13 @@ impl ServerMonitor {
         self.wake(now);
     }
 
-    /// Gives up the legs of a server whose port is closed, unless its sample has had a response.
+    /// Gives up the legs of a server whose port is closed, unless it has responded meanwhile.
     pub(crate) fn on_port_closed(&mut self, address: SocketAddr, now: Instant) {
         if let Some(server) = self.servers.get_mut(&address)
-            && server.probes.values().any(|at| now.since(*at) >= OVERDUE)
+            && server.is_silent(now)
         {
+            let unranked = server.unranked.keys();
+            server.unranked_lost = unranked.map(|leg| (*leg, LossCause::PortClosed)).collect();
             server.queue_all(Some(LossCause::PortClosed), now);
             self.next_round = Some(now);
         }
@@ -361,7 +504,9 @@ impl ServerMonitor {
             if now.since(due) >= OVERDUE {
                 server.probes.clear();
             }
-            server.advance((*address, peers), &mut actions, now)
+            let next = server.advance(*address, peers, &mut actions, now);
+            let is_busy = server.watch_silence(*address, peers, &mut actions, now);
+            is_busy.then_some(now).or(next)
         });
         self.next_round = next.min().map(|at| at.max(now + ROUND_INTERVAL));
         actions

@@ -159,7 +159,11 @@ impl TargetRefreshes {
         let moved = status < AddressStatus::Live
             && !risky
             && cx.flows(key).node_scoped_flow(dialog).is_some();
-        let due = reason != RefreshReason::Moved || moved || leg.is_session_overdue(now);
+        let has_new_port = dialog.flow.is_ours()
+            && dialog.flow.ingress != cx.node.me().node
+            && cx.flows(key).keeps_transport_to(dialog.flow.remote);
+        let due =
+            reason != RefreshReason::Moved || moved || has_new_port || leg.is_session_overdue(now);
         if dialog.stage != DialogState::Confirmed || !due {
             return;
         }

@@ -6,13 +6,13 @@ use super::Shard;
 use crate::io::{ControlResponse, Output, Step};
 use crate::shard::auth::DIRECTORY;
 use crate::shard::calls::CallsHandler;
-use crate::shard::calls::PORT_CHECKS;
 use crate::shard::cdr_queue::{CDR_TASKS, CdrQueue};
 use crate::shard::common::{GatedOutput, Requester, is_user};
 use crate::shard::context::NO_REPLY;
 use crate::shard::originate::{self, OriginateRequest};
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use crate::shard::partition::{DialogRepair, DiscardedRecord, Reconciler, SupersededLegs};
+use crate::shard::peers::PORT_CHECKS;
 use crate::shard::shared_record::{self, SharedMessage};
 use crate::shard::subscriptions::is_subscription;
 use crate::shard::trace::released_step;
@@ -223,6 +223,7 @@ impl Shard {
         } else if key == PORT_CHECKS {
             if let Ok(address) = String::from_utf8_lossy(&outcome.unwrap_or_default()).parse() {
                 self.calls.servers.on_port_closed(address, now);
+                self.cx.peers.set_closed(address, now);
             }
         } else if key == DIRECTORY {
             let directory = self.cx.auth.directory.as_mut();

@@ -161,6 +161,7 @@ impl Shard {
                         now,
                     );
                     summary.subscriptions = self.subscriptions.len() as u64;
+                    summary.missing_registrations = self.registrar.spares.missing(&self.cx.peers);
                     for id in requesters {
                         let response = ControlResponse::Summary(Box::new(summary.clone()));
                         self.cx.outbox.answer(id, response);

@@ -378,6 +378,7 @@ impl Shard {
             } => self.cx.on_frame(from, session, &bytes, now),
             Input::View(view) => {
                 let before = self.cx.set_view(view, now);
+                self.subscriptions.on_view(&self.cx, now);
                 self.refreshes.on_view(&self.cx, &before, now);
                 self.duties.reassign(&mut self.cx, now);
                 self.connections
@@ -529,6 +530,7 @@ impl Shard {
     fn on_peers_changed(&mut self, now: Instant) {
         self.calls.servers.wake(now);
         self.subscriptions.wake(now);
+        self.registrar.spares.on_peers_changed(&mut self.cx, now);
     }
 
     fn poll_peer_reports(&mut self, now: Instant) -> Option<Output> {

@@ -40,6 +40,7 @@ pub(crate) fn summary(
         shared_records: gauges.shared,
         shared_uncovered: gauges.shared_uncovered,
         subscriptions: 0,
+        missing_registrations: Vec::new(),
         has_heirs: cx.cluster.has_successors(),
         names_merged_total: stats.names_merged,
         users_hash: cx.auth.users.as_ref().map(|users| users.fingerprint()),

@@ -11,12 +11,13 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
+use super::port_check::check_port;
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
 use crate::io::{DutyKind, DutyState, DutySummary};
 use crate::shard::common::Deadlines;
 use crate::shard::context::ShardContext;
 use callring_app::{PeerRules, PeerTarget};
-use callring_base::flow::Flow;
+use callring_base::flow::{Flow, Transport};
 use callring_base::ids::CallId;
 use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
@@ -231,6 +232,15 @@ impl PingTarget {
                 self.due = Some(now);
             } else {
                 let address = self.destination.target.address;
+                if !self.is_down(cx) {
+                    cx.peers.set_stalled(address, now);
+                    // The phones of a PBX wait for one that is stalled, but not for a dead one.
+                    if self.destination.target.transport == Transport::Udp
+                        && cx.apps.proxying(&Method::Register).is_some()
+                    {
+                        check_port(cx, address);
+                    }
+                }
                 cx.peers.set_down(self.peer, address, true, now);
                 self.hurry_if_down(cx, now);
             }

@@ -12,8 +12,9 @@ use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::pushes::{self, PushReason, push_task};
+use super::qualify::Reconnecting;
 use super::record::{DUE_MAX, keep_best_flows, load_bindings, try_hold, try_run_task, user_of};
-use crate::shard::common::{Deadlines, GatedOutput};
+use crate::shard::common::{Deadlines, GatedOutput, earliest};
 use crate::shard::context::ShardContext;
 use crate::shard::transport::DialogRoute;
 use callring_base::flow::{Flow, Transport};
@@ -29,7 +30,7 @@ use callring_sip::leg::reply_flow;
 use callring_sip::locator::Locator;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
-use callring_sip::registrar::{Binding, Bindings, Callee};
+use callring_sip::registrar::{Binding, Bindings, Callee, proxied};
 use callring_sip::stateless_proxy::{Forwarding, forward_request, forward_response, upstream_via};
 
 /// How long to wait for the UAs. It is less than the sender's timeout of 64*T1.
@@ -50,6 +51,18 @@ pub(super) struct ForwardedMessage {
     pub(super) headers: Vec<(String, String)>,
     /// As in [`Callee`].
     pub(super) instance: Option<String>,
+}
+
+impl ForwardedMessage {
+    fn is_for_token(&self) -> bool {
+        let instance = self.instance.as_deref();
+        proxied::is_token(Callee { user: "", instance })
+    }
+
+    /// Asterisk sends the state of the mailbox to a new Contact before its 200 to the REGISTER.
+    pub(super) fn may_precede_binding(&self, request: &Message) -> bool {
+        *request.method() == Method::Notify && self.is_for_token()
+    }
 }
 
 /// The user's record key, and a hash of the sender's transaction.
@@ -86,6 +99,8 @@ struct Fork {
     branches: BTreeMap<u64, Branch>,
     /// The first 2xx, which has been forwarded, or else the best failure response.
     best: Option<Message>,
+    /// See [`proxied::follow`].
+    followed: Vec<u64>,
     interval: Duration,
     until: Instant,
 }
@@ -93,6 +108,11 @@ struct Fork {
 impl Fork {
     fn size(&self) -> usize {
         self.message.bytes.len() + OVERHEAD
+    }
+
+    /// Returns whether this is a server's OPTIONS request to a Contact that it has got from us.
+    fn is_qualify(&self) -> bool {
+        *self.request.method() == Method::Options && self.message.is_for_token()
     }
 
     fn is_delivered(&self) -> bool {
@@ -109,7 +129,8 @@ impl Fork {
             user: user_of(&bindings),
             instance: self.message.instance.as_deref(),
         };
-        let phones = target_bindings(cx, (key, &bindings), callee);
+        let phones = proxied::follow(callee, &bindings.phones(), &mut self.followed);
+        let phones = target_bindings(cx, key, &bindings, phones);
         self.branches
             .retain(|known, _| phones.iter().any(|(one, _)| one == known));
         for &(ua_id, ref binding) in &phones {
@@ -145,8 +166,9 @@ impl Fork {
                 route.record(&cx.ids.sealer, &self.request, flows, &mut headers);
             }
             let in_dialog = self.request.to_tag().map(|_| self.request.request_uri());
+            let numbered = proxied::uri_with_number(&self.request, binding);
             let onwards = Forwarding {
-                target: in_dialog.unwrap_or(&binding.uri),
+                target: in_dialog.or(numbered.as_deref()).unwrap_or(&binding.uri),
                 routes: &binding.routes,
                 flow: &out_flow,
                 branch: &branch.id,
@@ -162,7 +184,10 @@ impl Fork {
                 cx.cluster.ping(binding.flow.ingress, key, now);
             }
         }
-        self.branches.values().any(|branch| !branch.done)
+        // Asterisk takes any timely response to a qualify, even a 480, to mean "reachable".
+        let is_delayed = phones.is_empty()
+            && (self.is_qualify() || self.message.may_precede_binding(&self.request));
+        is_delayed || self.branches.values().any(|branch| !branch.done)
     }
 
     /// Forwards the best response to the sender.
@@ -204,11 +229,10 @@ fn reject_unavailable(cx: &mut ShardContext, request: &Message, flow: &Flow) {
 /// Returns the target bindings, each with an id that is the same for all flows of its UA.
 fn target_bindings(
     cx: &ShardContext,
-    (key, bindings): (CallId, &Bindings),
-    callee: Callee<'_>,
+    key: CallId,
+    bindings: &Bindings,
+    mut phones: Vec<Binding>,
 ) -> Vec<(u64, Binding)> {
-    let mut phones = bindings.phones();
-    phones.retain(|binding| callee.means(binding));
     for binding in &mut phones {
         binding.is_there &= cx.flows(key).can_reach(binding);
     }
@@ -256,6 +280,7 @@ pub(super) struct MessageForks {
     forks: BTreeMap<ForkKey, Box<Fork>>,
     due: Deadlines<ForkKey>,
     bytes: usize,
+    pub(super) reconnecting: Reconnecting,
 }
 
 impl MessageForks {
@@ -288,6 +313,7 @@ impl MessageForks {
             request,
             branches: BTreeMap::new(),
             best: None,
+            followed: Vec::new(),
             interval: T1,
             until: now + TIMEOUT,
         };
@@ -346,6 +372,16 @@ impl MessageForks {
             return;
         };
         let owned = cx.cluster.is_active(fork_id.0);
+        let instance = fork.message.instance.as_deref();
+        if owned
+            && fork.is_qualify()
+            && fork.best.is_none()
+            && self.reconnecting.is_expected(cx, fork_id.0, instance, now)
+        {
+            cx.sender().respond(&fork.request, &fork.message.flow, 200);
+            self.remove(fork_id);
+            return;
+        }
         if owned && now < fork.until && fork.send(cx, fork_id, again, now) {
             return;
         }
@@ -399,11 +435,12 @@ impl MessageForks {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.due.next()
+        earliest([self.due.next(), self.reconnecting.next_deadline()])
     }
 
     /// Retransmits to the UAs that have not responded (RFC 3261 17.1.2.2).
     pub(super) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
+        self.reconnecting.on_timeout(cx, now);
         for _ in 0..DUE_MAX {
             let Some(fork_id) = self.due.pop(now) else {
                 return;

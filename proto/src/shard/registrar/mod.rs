@@ -5,11 +5,15 @@
 //! requests.
 
 mod ingress;
+mod liveness;
 mod message_fork;
 mod pushes;
+mod qualify;
 mod queue;
 mod record;
 mod requests;
+mod server_outcome;
+mod spares;
 mod stale_bindings;
 mod waiting_calls;
 mod webhook;
@@ -27,6 +31,8 @@ pub(crate) use self::requests::{
     send_message, store_accepted,
 };
 use self::requests::{LIMIT_HEADER, RegistrarRequest};
+pub(crate) use self::server_outcome::{ServerOutcome, ServerVerdict, is_transient};
+use self::spares::Spares;
 use self::stale_bindings::StaleBindings;
 use self::waiting_calls::WaitingCalls;
 use self::webhook::Webhook;
@@ -43,7 +49,12 @@ use callring_base::task::TaskOutcome;
 use callring_base::time::Instant;
 use callring_cluster::wire::RelayPayload;
 use callring_sip::message::Message;
-use callring_sip::registrar::{BindingChange, Bindings, RegisterPolicy, aor_in, flow_to_bind};
+use callring_sip::registrar::{
+    BindingChange, Bindings, PushParams, RegisterPolicy, aor_in, flow_to_bind, proxied,
+};
+
+/// The longest expiry of a binding for which [`needs_server_connection`] holds.
+const CONNECTED_S: u32 = 60;
 
 /// The pending work for the users whose records this shard owns.
 #[derive(Debug, Default)]
@@ -53,6 +64,14 @@ pub(crate) struct Registrar {
     stale: StaleBindings,
     reminders: Reminders,
     webhook: Webhook,
+    pub(crate) spares: Spares,
+}
+
+/// What is known of a REGISTER that has been at a server.
+#[derive(Clone, Copy)]
+struct Proxied<'a> {
+    user: &'a str,
+    outcome: Option<&'a ServerOutcome>,
 }
 
 impl Registrar {
@@ -66,26 +85,24 @@ impl Registrar {
     ) -> Result<(), SignalError> {
         let load = |cx: &ShardContext| load_bindings(cx, key, now).unwrap_or_default();
         let body = body.strip_prefix(RelayPayload::CREATE).unwrap_or(body);
-        match postcard::from_bytes(body).map_err(|_| SignalError::NoCall)? {
+        let (request, rest) = postcard::take_from_bytes(body).map_err(|_| SignalError::NoCall)?;
+        match request {
             RegistrarRequest::Phones { call, user } => {
                 self.waiting.add(key, call, now);
                 send_bindings(cx, (key, &load(cx)), call, user, now);
             }
             RegistrarRequest::Accepted(accepted) => {
-                let request = Message::parse(accepted.bytes).map_err(|_| SignalError::NoCall)?;
-                let flow = &accepted.flow;
-                self.stale
-                    .on_message(key, &request, &flow_to_bind(&request, flow));
-                let mut policy = policy_for(cx, flow, Some(CONTACTS_MAX));
-                let rules = &mut policy.rules;
-                (rules.default_s, rules.max_s, rules.replaces) =
-                    (accepted.max_s, accepted.max_s, true);
-                rules.min_s = rules.min_s.min(accepted.max_s).min(accepted.requested_s);
-                self.register(cx, key, (&request, flow, policy), Some(&accepted.user), now);
+                let outcome: Option<ServerOutcome> = postcard::from_bytes(rest).unwrap_or_default();
+                self.on_accepted(cx, key, accepted, outcome.as_ref(), now)?;
             }
             RegistrarRequest::Gone { flow } => {
                 let mut bindings = load(cx);
                 if bindings.lose(flow) {
+                    if proxied::is_proxied(user_of(&bindings)) {
+                        self.messages
+                            .reconnecting
+                            .on_connection_lost(key, flow, now);
+                    }
                     cx.cluster.store_state(key, bindings.write(), now);
                 }
             }
@@ -110,9 +127,43 @@ impl Registrar {
                 }
             }
             RegistrarRequest::Message(forwarded) => {
-                self.messages.on_message(cx, key, forwarded, now);
+                if self.spares.on_request(cx, key, &forwarded, now) {
+                    self.messages.on_message(cx, key, forwarded, now);
+                }
             }
         }
+        Ok(())
+    }
+
+    /// Handles a REGISTER that has been at a server.
+    fn on_accepted(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        accepted: AcceptedRegister,
+        outcome: Option<&ServerOutcome>,
+        now: Instant,
+    ) -> Result<(), SignalError> {
+        let request = Message::parse(accepted.bytes).map_err(|_| SignalError::NoCall)?;
+        let flow = &accepted.flow;
+        self.stale
+            .on_message(key, &request, &flow_to_bind(&request, flow));
+        let mut policy = policy_for(cx, flow, Some(CONTACTS_MAX));
+        let binding_s = outcome.map_or(Some(accepted.max_s), |outcome| outcome.binding_s);
+        policy.proven = binding_s.is_some();
+
+        let (rules, max_s) = (&mut policy.rules, binding_s.unwrap_or(accepted.max_s));
+        (rules.default_s, rules.max_s, rules.replaces) = (max_s, max_s, true);
+        if needs_server_connection(cx, &accepted.user, &request, flow) {
+            rules.max_s = rules.max_s.min(CONNECTED_S);
+        }
+        rules.min_s = rules.min_s.min(rules.max_s).min(accepted.requested_s);
+
+        let proxied = Proxied {
+            user: &accepted.user,
+            outcome,
+        };
+        self.register(cx, key, (&request, flow, policy), Some(proxied), now);
         Ok(())
     }
 
@@ -126,6 +177,7 @@ impl Registrar {
     ) {
         if !message.is_request() {
             self.stale.on_message(key, message, flow);
+            self.spares.on_response(key, message, now);
             return self.messages.on_response(cx, key, message, now);
         }
         self.stale
@@ -135,14 +187,13 @@ impl Registrar {
         self.register(cx, key, (message, flow, policy), None, now);
     }
 
-    /// Applies a REGISTER to the user's bindings, and responds through the gate. `proxied` is the
-    /// user if a server has accepted the request.
+    /// Applies a REGISTER to the user's bindings, and responds through the gate.
     fn register(
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
         (request, flow, policy): (&Message, &Flow, RegisterPolicy),
-        proxied: Option<&str>,
+        proxied: Option<Proxied<'_>>,
         now: Instant,
     ) {
         if cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
@@ -150,7 +201,7 @@ impl Registrar {
             return cx.stats.rejected.count("held_outputs");
         }
         let users = cx.auth.users.as_ref();
-        let aor = proxied.map(|user| format!("sip:{user}"));
+        let aor = proxied.map(|proxied| format!("sip:{}", proxied.user));
         let aor = aor
             .or_else(|| aor_in(request, users?.domains()))
             .unwrap_or_default();
@@ -159,7 +210,12 @@ impl Registrar {
         let before = webhook::is_enabled(cx).then(|| (bindings.sweep(), bindings.print()));
         let phones = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
-        let response = bindings.take(request, flow, policy, is_lost);
+        let mut response = bindings.take(request, flow, policy, is_lost);
+        if let Some(outcome) = proxied.and_then(|proxied| proxied.outcome) {
+            outcome.apply(&mut bindings, request, &mut response);
+        }
+        server_outcome::forget_unbound(&mut bindings);
+
         let (status, reason, mut fields) = (response.status, response.reason, response.fields);
         fields.extend(proxied.map(|_| (RECORD_HEADER, key.to_string())));
         let mut change = response.change;
@@ -200,6 +256,10 @@ impl Registrar {
     /// Resumes the previous owner's pending work for a record that this shard has taken over.
     pub(crate) fn on_owned(&mut self, cx: &ShardContext, key: CallId, now: Instant) {
         if let Some(bindings) = load_bindings(cx, key, now) {
+            if proxied::is_proxied(user_of(&bindings)) {
+                self.reminders.on_owned(cx, key, &bindings, now);
+                self.messages.reconnecting.on_owned(cx, key, &bindings, now);
+            }
             self.schedule(cx, (key, &bindings), now);
         }
     }
@@ -230,6 +290,7 @@ impl Registrar {
     }
 
     fn schedule(&mut self, cx: &ShardContext, named: (CallId, &Bindings), now: Instant) {
+        self.spares.schedule(named.0, named.1, now);
         self.webhook.schedule(cx, named, now);
         self.reminders.schedule(cx, named, now);
     }
@@ -255,6 +316,7 @@ impl Registrar {
             self.stale.next_deadline(),
             self.reminders.next_deadline(),
             self.webhook.next_deadline(),
+            self.spares.next_deadline(),
         ])
     }
 
@@ -262,6 +324,7 @@ impl Registrar {
         self.messages.on_timeout(cx, now);
         self.reminders.on_timeout(cx, now);
         self.webhook.on_timeout(cx, now);
+        self.spares.on_timeout(cx, now);
         for _ in 0..DUE_MAX {
             if self.stale.next_deadline().is_none_or(|at| at > now) {
                 break;
@@ -276,6 +339,16 @@ impl Registrar {
             }
         }
     }
+}
+
+/// Returns whether the UA must refresh often, because its server drops the registration with our
+/// connection, whose end the UA cannot notice. A UA that sleeps cannot do so.
+fn needs_server_connection(cx: &ShardContext, user: &str, request: &Message, flow: &Flow) -> bool {
+    let rules = proxied::server_peer(user).and_then(|peer| cx.apps.pbx_rules().get(peer));
+    let push = || PushParams::of(request.contact()?.uri.as_str());
+    flow.is_stream()
+        && rules.is_some_and(|rules| rules.keeps_transport_of(user))
+        && push().is_none()
 }
 
 /// Returns the rules for a REGISTER from `flow`, with the user's binding limit `contacts`.

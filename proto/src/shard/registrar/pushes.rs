@@ -2,6 +2,8 @@
 //! reminders before its binding expires. They are posted to `push_url`, which contacts the push
 //! service.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::record::{DUE_MAX, load_bindings, try_run_task, user_of};
@@ -19,6 +21,12 @@ pub(super) const TASK_NUMBER: u32 = 0;
 const REMINDERS_S: [u32; 2] = [120, 60];
 /// The minimum seconds between reminders, however short the registration is.
 const APART_S: u32 = 30;
+/// The earliest reminder after a takeover. It leaves time for a virtual IP to move.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+/// The period over which the reminders after the failure of a node or a server are spread.
+const SPREAD_MS: u64 = 10_000;
+/// The interval at which the active servers of sleeping UAs are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason for a push.
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +76,11 @@ pub(crate) fn push_task(
     Some(Task::post(url, &request))
 }
 
+/// Returns whether a push can wake the UA.
+pub(super) fn can_wake(cx: &ShardContext, binding: &Binding) -> bool {
+    cx.apps.urls().push.is_some() && PushParams::of(&binding.uri).is_some()
+}
+
 /// Logs a failed push.
 pub(super) fn on_done(outcome: &TaskOutcome) {
     if let Err(why) = outcome {
@@ -75,11 +88,83 @@ pub(super) fn on_done(outcome: &TaskOutcome) {
     }
 }
 
+/// Returns the targets of each route with several servers at which the user is registered.
+fn routes_of(bindings: &Bindings) -> impl Iterator<Item = Vec<String>> {
+    let endpoints = bindings.at_servers.endpoints.iter();
+    endpoints.map(|endpoint| {
+        endpoint
+            .servers
+            .iter()
+            .map(|server| server.target.clone())
+            .collect()
+    })
+}
+
 /// When each user's next refresh reminder is due.
 #[derive(Debug, Default)]
-pub(super) struct Reminders(Deadlines<CallId>);
+pub(super) struct Reminders {
+    due: Deadlines<CallId>,
+    /// The bindings that their server may lack or soon drop, once for each reminder that is left.
+    uncertain: BTreeMap<CallId, Vec<u64>>,
+    /// The index of the active server, for the targets of each route with sleeping UAs.
+    active: BTreeMap<Vec<String>, usize>,
+    next_check: Option<Instant>,
+}
 
 impl Reminders {
+    /// Reminds the UAs of a user who is registered at a server. A takeover extends their bindings
+    /// (NAMES.md N10), so the regular reminders would come after the server's have expired.
+    pub(super) fn on_owned(
+        &mut self,
+        cx: &ShardContext,
+        key: CallId,
+        bindings: &Bindings,
+        now: Instant,
+    ) {
+        self.remind_all(cx, key, bindings, now + TAKEOVER_DELAY);
+    }
+
+    /// Reminds the UAs whose calls have moved to another server. A UA that wakes up registers only at
+    /// the active one, so the others may not know its Contact.
+    fn check_servers(&mut self, cx: &ShardContext, now: Instant) {
+        let mut changed = Vec::new();
+        for (targets, known) in &mut self.active {
+            if let Some(active) = cx.peers.active_target(targets)
+                && std::mem::replace(known, active) != active
+            {
+                changed.push(targets.clone());
+            }
+        }
+        self.next_check = self.due.next().map(|_| now + CHECK_INTERVAL);
+        if self.next_check.is_none() {
+            self.active.clear();
+        }
+        if changed.is_empty() {
+            return;
+        }
+
+        for key in Vec::from_iter(self.due.times().keys().copied()) {
+            if let Some(bindings) = load_bindings(cx, key, now)
+                && routes_of(&bindings).any(|targets| changed.contains(&targets))
+            {
+                self.remind_all(cx, key, &bindings, now);
+            }
+        }
+    }
+
+    fn remind_all(&mut self, cx: &ShardContext, key: CallId, bindings: &Bindings, from: Instant) {
+        let sleeping = bindings
+            .phones()
+            .into_iter()
+            .filter(|phone| can_wake(cx, phone));
+        let ids = Vec::from_iter(sleeping.flat_map(|phone| REMINDERS_S.map(|_| phone.id)));
+        if !ids.is_empty() {
+            let delay = key.position % SPREAD_MS;
+            self.due.set(key, Some(from + Duration::from_millis(delay)));
+            self.uncertain.insert(key, ids);
+        }
+    }
+
     pub(super) fn schedule(
         &mut self,
         cx: &ShardContext,
@@ -90,34 +175,55 @@ impl Reminders {
             return;
         }
         let phones = bindings.phones();
-        let wants_push = |one: &&Binding| PushParams::of(&one.uri).is_some();
-        let sleeping = phones.iter().filter(wants_push);
+        let sleeping = phones.iter().filter(|phone| can_wake(cx, phone));
         let spans =
             sleeping.flat_map(|one| REMINDERS_S.map(|before| one.expires_s.saturating_sub(before)));
         let next = spans.filter(|span| *span >= APART_S).min();
         let next = next.map(|span| now + Duration::from_secs(span.into()));
-        let planned = self.0.times().get(&key).copied();
-        self.0.set(key, earliest([next, planned]));
+        let planned = self.due.times().get(&key).copied();
+        self.due.set(key, earliest([next, planned]));
+
+        for targets in routes_of(bindings).filter(|_| next.is_some()) {
+            let active = cx.peers.active_target(&targets).unwrap_or_default();
+            self.active.entry(targets).or_insert(active);
+            self.next_check.get_or_insert(now + CHECK_INTERVAL);
+        }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.next()
+        earliest([self.due.next(), self.next_check])
     }
 
     pub(super) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
+        if self.next_check.is_some_and(|at| at <= now) {
+            self.check_servers(cx, now);
+        }
+
         for _ in 0..DUE_MAX {
-            let Some(key) = self.0.pop(now) else { return };
+            let Some(key) = self.due.pop(now) else { return };
+            let mut uncertain = self.uncertain.remove(&key).unwrap_or_default();
             let bindings = load_bindings(cx, key, now);
             let Some(bindings) = bindings.filter(|one| cx.auth.has_user(user_of(one))) else {
                 continue;
             };
             let user = user_of(&bindings);
-            for phone in &bindings.phones() {
-                if phone.expires_s < REMINDERS_S[0] + APART_S
+            let phones = bindings.phones();
+            uncertain.retain(|id| phones.iter().any(|phone| phone.id == *id));
+
+            for phone in &phones {
+                let at = uncertain.iter().position(|id| *id == phone.id);
+                let is_uncertain = at.map(|at| uncertain.swap_remove(at)).is_some();
+                if (is_uncertain || phone.expires_s < REMINDERS_S[0] + APART_S)
                     && let Some(task) = push_task(cx, (user, phone), PushReason::Refresh)
                 {
                     try_run_task(cx, (key, TASK_NUMBER), task, now);
                 }
+            }
+
+            if !uncertain.is_empty() {
+                self.uncertain.insert(key, uncertain);
+                self.due
+                    .set(key, Some(now + Duration::from_secs(APART_S.into())));
             }
             self.schedule(cx, (key, &bindings), now);
         }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::message_fork::ForwardedMessage;
+use super::server_outcome::ServerOutcome;
 use crate::io::ControlRequest;
 use crate::shard::common::key_of_user;
 use crate::shard::context::ShardContext;
@@ -50,11 +51,17 @@ pub(crate) struct AcceptedRegister {
     pub(crate) requested_s: u32,
 }
 
-/// Routes the request to the owner of the user's bindings, which responds to it.
-pub(crate) fn store_accepted(cx: &mut ShardContext, accepted: AcceptedRegister, now: Instant) {
+/// Routes the request to the owner of the user's bindings, which responds to it. The outcome
+/// follows the request, where earlier releases do not read.
+pub(crate) fn store_accepted(
+    cx: &mut ShardContext,
+    accepted: AcceptedRegister,
+    outcome: Option<&ServerOutcome>,
+    now: Instant,
+) {
     let key = key_of_user(&cx.ids.sealer, &accepted.user);
     let request = RegistrarRequest::Accepted(accepted);
-    let body = postcard::to_extend(&request, RelayPayload::CREATE.to_vec());
+    let body = postcard::to_extend(&(request, outcome), RelayPayload::CREATE.to_vec());
     cx.send_signal(key, body.unwrap_or_default().into(), now);
 }
 
@@ -143,11 +150,17 @@ pub(crate) fn respond_not_registered(cx: &mut ShardContext, request_body: &[u8],
                 cx.authenticator().reject_unverifiable(&request, &flow);
             }
         }
-        Ok(RegistrarRequest::Message(ForwardedMessage { flow, bytes, .. })) => {
+        Ok(RegistrarRequest::Message(forwarded)) => {
             // An in-dialog request is also sent over its own flow.
-            if let Ok(request) = Message::parse(bytes)
+            if let Ok(request) = Message::parse(forwarded.bytes.clone())
                 && request.to_tag().is_none()
             {
+                if forwarded.may_precede_binding(&request) {
+                    // A retransmission will find the record.
+                    return cx.stats.rejected.count("not_registered");
+                }
+
+                let flow = forwarded.flow;
                 let mut admission = cx.admission();
                 admission.report_rejection(&request, &flow, 480, Reason::NotRegistered);
                 cx.sender().respond(&request, &flow, 480);

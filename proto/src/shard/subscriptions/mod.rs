@@ -36,10 +36,13 @@ use callring_sip::resolve::Target;
 /// thus get at most 500 new subscriptions per second from one shard.
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 const ENDS_PER_ROUND: usize = 25;
+/// How long subscriptions stay on a running server after another has become active. By then all
+/// members send the new SUBSCRIBE there.
+const MOVE_DELAY: Duration = Duration::from_millis(1_500);
 /// How often the final NOTIFY is sent, at intervals that double from T1.
 const ATTEMPTS: u32 = 6;
 /// The CSeq of the final NOTIFY. It is above the server's, which is not recorded.
-const FINAL_CSEQ: u32 = 2_000_000_000;
+pub(crate) const FINAL_CSEQ: u32 = 2_000_000_000;
 
 /// Returns the record key of the dialog with these tags of the subscriber and the notifier.
 pub(crate) fn key_of(cx: &ShardContext, call_id: &str, tags: [Option<&str>; 2]) -> CallId {
@@ -99,6 +102,20 @@ fn better_servers<'a>(
     all.filter(|one| !peers.is_target_down(one))
 }
 
+/// Returns whether the subscriptions at `server` can move to the better `target` now.
+fn may_move(
+    peers: &PeerTable,
+    server: SocketAddr,
+    alternatives: &Alternatives,
+    target: &str,
+) -> bool {
+    let own = alternatives.others.first();
+    let is_substitute =
+        !peers.is_down(server) && own.is_some_and(|own| peers.is_substituted(target, own));
+    // While a virtual IP moves, all servers miss their pings, and one seems down first.
+    !is_substitute && !peers.keeps_endpoints(server) && !peers.has_target_missed(target)
+}
+
 /// Builds the NOTIFY that asks the subscriber to subscribe again at once (RFC 6665 4.1.3), as its
 /// server would send it to this member.
 fn final_notify(
@@ -138,6 +155,8 @@ pub(crate) struct Subscriptions {
     attempts: BTreeMap<CallId, u32>,
     retries: Deadlines<CallId>,
     next_round: Option<Instant>,
+    /// Since when each group has been able to move.
+    movable_since: BTreeMap<(SocketAddr, Alternatives), Instant>,
 }
 
 impl Subscriptions {
@@ -173,10 +192,33 @@ impl Subscriptions {
         };
         let lasts = Duration::from_millis(subscription.lasts_ms.into());
         self.expiries.set(key, Some(now + lasts));
-        if !self.attempts.contains_key(&key) {
+        if self.attempts.contains_key(&key) {
+            return;
+        }
+
+        // The member with the endpoint's connection also had the one to the server.
+        let route = &dialog.route;
+        if route.transport.is_stream()
+            && cx.node.is_connection_lost(&route.endpoint)
+            && cx.flows(key).keeps_transport_to(route.server)
+        {
+            self.attempts.insert(key, 0);
+            self.retries.set(key, Some(now + T1));
+        } else {
             let group = (dialog.route.server, dialog.alternatives.clone());
             self.groups.entry(group).or_default().insert(key);
             self.wake(now);
+        }
+    }
+
+    /// Finds the subscriptions that a server has lost with the connection of a failed member.
+    pub(crate) fn on_view(&mut self, cx: &ShardContext, now: Instant) {
+        let groups = self
+            .groups
+            .iter()
+            .filter(|((server, _), _)| cx.flows(None).keeps_transport_to(*server));
+        for key in Vec::from_iter(groups.flat_map(|(_, keys)| keys).copied()) {
+            self.on_changed(cx, key, now);
         }
     }
 
@@ -225,12 +267,18 @@ impl Subscriptions {
     /// Starts to end some of the subscriptions that belong on another server.
     fn run_round(&mut self, cx: &ShardContext, now: Instant) {
         let (mut due, mut is_pending) = (Vec::new(), false);
+        let before = std::mem::take(&mut self.movable_since);
         self.groups.retain(|group, keys| {
             is_pending |= better_servers(&cx.peers, group).next().is_some();
-            // While a virtual IP moves, all servers miss their pings, and one seems down first.
-            if better_servers(&cx.peers, group).any(|one| !cx.peers.has_target_missed(one)) {
-                let room = ENDS_PER_ROUND - due.len();
-                due.extend(std::iter::from_fn(|| keys.pop_first()).take(room));
+            if better_servers(&cx.peers, group)
+                .any(|target| may_move(&cx.peers, group.0, &group.1, target))
+            {
+                let since = before.get(group).copied().unwrap_or(now);
+                self.movable_since.insert(group.clone(), since);
+                if cx.peers.fails_pings(group.0) || now.since(since) >= MOVE_DELAY {
+                    let room = ENDS_PER_ROUND - due.len();
+                    due.extend(std::iter::from_fn(|| keys.pop_first()).take(room));
+                }
             }
             !keys.is_empty()
         });

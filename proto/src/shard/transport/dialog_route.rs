@@ -12,6 +12,7 @@ use callring_sip::header::{HeaderName, NameAddr};
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 use callring_sip::registrar::flow_to_bind;
+use callring_sip::resolve::Target;
 
 /// The URI parameter that identifies our values. One of them has the route as its value.
 const PARAM: &str = "callring";
@@ -44,11 +45,11 @@ fn param_of(value: &str) -> Option<&str> {
 
 impl DialogRoute {
     /// Returns the route of an endpoint's SUBSCRIBE, which goes from `flow` to `server`.
-    pub(crate) fn for_endpoint(request: &Message, flow: &Flow, server: &Flow) -> Self {
+    pub(crate) fn for_endpoint(request: &Message, flow: &Flow, server: Target) -> Self {
         Self {
             endpoint: flow_to_bind(request, flow),
-            server: server.remote,
-            transport: server.transport(),
+            server: server.address,
+            transport: server.transport,
             endpoint_subscribes: true,
         }
     }

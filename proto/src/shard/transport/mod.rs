@@ -2,6 +2,7 @@
 
 mod dialog_route;
 mod egress;
+mod external_media;
 mod inbound;
 mod layer;
 mod own_addresses;

@@ -14,12 +14,14 @@ use super::own_addresses::host_in;
 use crate::shard::common::{GatedCluster, Identifiers, LocalNode};
 use crate::shard::config::Scope;
 use callring_app::internal_dialog::{self, is_internal};
+use callring_app::pbx_rules::PbxRules;
 use callring_app::{Apps, PeerRules, PeerTable, PeerTarget};
 use callring_base::flow::{Flow, Transport, host_of};
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_cluster::view::{MemberInfo, Role};
 use callring_cluster::wire::NAMES_FLOWS;
 use callring_sip::dialog::{Dialog, dialog_target, next_hop_uri};
+use callring_sip::header::NameAddr;
 use callring_sip::leg::Leg;
 use callring_sip::registrar::Binding;
 use callring_sip::resolve::{Target, target_of, transport_of};
@@ -259,6 +261,47 @@ impl<'a> FlowSelector<'a> {
             && self.peer_at(host, address).is_some_and(is_trunk)
     }
 
+    fn pbx_rules_at(&self, host: &str, address: SocketAddr) -> Option<&'a PbxRules> {
+        let all = Some(self.apps.pbx_rules()).filter(|all| !all.is_empty())?;
+        all.get(&self.peers.called(host, address)?.name)
+    }
+
+    /// Returns the target of a request that has this From and has arrived on `origin`. It has the
+    /// transport of `origin` if the server at `host` requires that for the user.
+    pub(crate) fn keep_transport(
+        &self,
+        origin: &Flow,
+        from: &str,
+        host: &str,
+        target: Target,
+    ) -> Target {
+        let transport = origin.transport();
+        let is_kept = |rules: &PbxRules| {
+            let user = NameAddr::parse(from)
+                .ok()
+                .and_then(|from| from.uri.user_text());
+            (transport == Transport::Tcp
+                || transport == Transport::Tls && rules.tls_server.is_some())
+                && user.is_some_and(|user| rules.keeps_transport_of(&user))
+        };
+        let rules = self.pbx_rules_at(host, target.address);
+        match target.transport == Transport::Udp && rules.is_some_and(is_kept) {
+            true => Target {
+                transport,
+                ..target
+            },
+            false => target,
+        }
+    }
+
+    /// Returns whether `server` gets connections because of `keep_transport`. It may take their source
+    /// port for our address, so its dialogs do not outlive them without help.
+    pub(crate) fn keeps_transport_to(&self, server: SocketAddr) -> bool {
+        self.apps.pbx_rules().iter().any(|(peer, rules)| {
+            !rules.keep_transport.is_empty() && self.peers.server_at(peer, server).is_some()
+        })
+    }
+
     fn identity_at(&self, host: &str, address: SocketAddr) -> Option<&'a str> {
         let peer = self
             .peers
@@ -422,6 +465,15 @@ impl<'a> FlowSelector<'a> {
     fn connect_to(&self, like: Option<&Flow>, to: ConnectTarget<'_>) -> Option<Flow> {
         if self.node.common_wire() < NAMES_FLOWS {
             return None; // older members could not take over the call
+        }
+        // Everywhere else, a server is known by the address at which it is pinged.
+        let mut to = to;
+        if to.target.transport == Transport::Tls
+            && let Some(rules) = self.pbx_rules_at(to.name, to.target.address)
+            && let Some(server) = &rules.tls_server
+        {
+            to.target.address.set_port(server.port);
+            to.name = &server.name;
         }
         if let Some(peer) = self.transport.single_peer(to) {
             return member_connection(self.connecting_member(peer, to)?, to);

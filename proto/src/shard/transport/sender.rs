@@ -7,6 +7,7 @@
 
 use bytes::Bytes;
 
+use super::external_media;
 use super::layer::TransportLayer;
 use super::select_flow::FlowSelector;
 use super::stateless_response::{build_stateless, retry_after};
@@ -61,6 +62,9 @@ impl Sender<'_> {
     pub(crate) fn send_sip(&mut self, key: Option<CallId>, flow: Flow, mut bytes: Bytes) {
         if self.apps.hides_refer(|| self.peers.source_of(&flow)) {
             bytes = without_refer(&bytes);
+        }
+        if !self.apps.pbx_rules().is_empty() && !is_internal(&flow) {
+            bytes = external_media::rewrite(self.apps, flow.remote.ip(), &bytes).unwrap_or(bytes);
         }
         self.stats.sip_out.count(label(&bytes));
         let me = self.node.view.me.node;

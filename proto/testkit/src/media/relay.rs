@@ -50,7 +50,9 @@ impl MediaEngines {
         }
         let side = usize::from(sdp.by == CallSide::Callee);
         let host = host_name(self.live) + if sdp.to_browser { "-web" } else { "" };
-        let rewritten = (sdp.description)
+        let rewritten = sdp
+            .for_engine()
+            .0
             .replace(
                 &format!("c=IN IP4 {}", own.host),
                 &format!("c=IN IP4 {host}"),

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use callring_proto::base::ids::CallId;
-use callring_proto::base::peer::PORT_CHECK_TASK;
+use callring_proto::base::peer::{PORT_CHECK_TASK, TCP_PORT_CHECK_TASK};
 use callring_proto::base::task::{TaskError, TaskOutcome, TaskRun};
 use callring_proto::io::Input;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::time::{Instant, timeout};
 
-use super::quic::port_check::is_port_closed;
+use super::quic::port_check::{is_port_closed, is_tcp_port_closed};
 use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
 use super::task_lease::{Interruption, TaskLease};
@@ -25,12 +25,14 @@ use crate::util::HandleExt as _;
 /// The maximum number of concurrent runs per node. Further runs fail with [`TaskError::Busy`].
 const RUNS_MAX: usize = 4_096;
 
-/// Runs the built-in [`PORT_CHECK_TASK`]. A SIP server ignores the keep-alive that it sends.
+/// Runs a built-in port check. A SIP server ignores the keep-alive that it sends.
 async fn check_port(run: TaskRun, port: ShardPort) {
     let mut payload = run.task.payload;
     let address = String::from_utf8_lossy(&payload).parse();
+    let is_tcp = run.task.name == TCP_PORT_CHECK_TASK;
     match address {
-        Ok(address) if is_port_closed(address, b"\r\n\r\n").await => {}
+        Ok(address) if is_tcp && is_tcp_port_closed(address).await => {}
+        Ok(address) if !is_tcp && is_port_closed(address, b"\r\n\r\n").await => {}
         _ => payload.clear(),
     }
     let input = Input::TaskDone {
@@ -64,7 +66,7 @@ impl TaskRunner {
 
     /// Starts a run. Its outcome is sent to `port`.
     pub(super) fn begin(&self, run: TaskRun, lease: TaskLease, port: &ShardPort) {
-        if run.task.name == PORT_CHECK_TASK && run.key.nonce == 0 {
+        if [PORT_CHECK_TASK, TCP_PORT_CHECK_TASK].contains(&&*run.task.name) && run.key.nonce == 0 {
             self.runtime.spawn_boxed(check_port(run, port.clone()));
             return;
         }

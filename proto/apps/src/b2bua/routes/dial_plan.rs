@@ -9,6 +9,7 @@ use callring_app::{
     Reply, Source,
 };
 use callring_base::sort::DynSort as _;
+use callring_sip::digest::relay::server_id;
 
 use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
@@ -16,6 +17,8 @@ use super::lookup::{Lookup, OptionTable};
 use super::matching::MatchInput;
 use super::{Peer, Routes, TestCall};
 use crate::b2bua::router::{FarmOptions, Plan, RouteOptions, Router};
+use crate::b2bua::template::with_sample_values;
+use crate::media::commands::MediaProfile;
 
 /// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number
 /// of routes. It makes the same decisions as the table itself. Clones share the table.
@@ -31,6 +34,7 @@ pub struct DialPlan {
     farms: Arc<[FarmOptions]>,
     options: Arc<OptionTable>,
     transferring_peers: Arc<BTreeSet<String>>,
+    media_profiles: Arc<BTreeMap<String, MediaProfile>>,
 }
 
 impl DialPlan {
@@ -44,6 +48,7 @@ impl DialPlan {
             farms: Arc::default(),
             options: Arc::default(),
             transferring_peers: Arc::default(),
+            media_profiles: Arc::default(),
         }
     }
 
@@ -74,6 +79,14 @@ impl DialPlan {
     #[must_use]
     pub fn with_transferring_peers(mut self, names: BTreeSet<String>) -> Self {
         self.transferring_peers = names.into();
+        self
+    }
+
+    /// Sets the peers that require RTP or SRTP in relayed calls, by name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_media_profiles(mut self, profiles: BTreeMap<String, MediaProfile>) -> Self {
+        self.media_profiles = profiles.into();
         self
     }
 
@@ -208,6 +221,23 @@ impl Router for DialPlan {
         };
         let options = self.options.by_route.first_key_value().and_then(find);
         options.cloned().unwrap_or_default()
+    }
+
+    fn is_pbx(&self, target: &str) -> bool {
+        let proxies = self
+            .options
+            .by_route
+            .iter()
+            .filter(|(_, options)| options.is_proxy);
+        proxies
+            .filter_map(|(position, _)| self.table.routes.get(*position))
+            .filter(|route| route.matches.methods.contains(&Method::Register))
+            .flat_map(|route| &route.to)
+            .any(|server| server_id(&with_sample_values(server)) == server_id(target))
+    }
+
+    fn media_profiles(&self) -> Option<&BTreeMap<String, MediaProfile>> {
+        Some(&*self.media_profiles).filter(|profiles| !profiles.is_empty())
     }
 
     fn executes_transfers(&self, source: Source<'_>) -> bool {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use callring_app::pbx_rules::Permit;
 use callring_app::{
     AppSelection, Callee, Message, Method, OutOfDialogRoute, PlacementHint, Reply, Source,
 };
@@ -245,6 +246,13 @@ impl<'t> Lookup<'t> {
             RouteRejection::new(404, "no route matches")
         });
         let (at, route, groups) = self.find(input).ok_or_else(no_route)?;
+        if let Some(options) = self.options(at).filter(|_| !input.is_of_application)
+            && let Some(user) = Permit::denied_user(&options.permit, request, source.address)
+        {
+            let reason = format!("`permit` does not allow {user} from {}", source.address);
+            return Err(RouteRejection::new(403, reason));
+        }
+
         let variables = Variables {
             matches: &route.matches,
             groups,
@@ -310,7 +318,7 @@ impl<'t> Lookup<'t> {
     fn token_target(self, input: &MatchInput<'_>) -> Option<Result<String, RouteRejection>> {
         self.site
             .filter(|site| site.proxied.contains(&Method::Register))?;
-        let token = input.request.uri().ok()?.user_text()?;
+        let token = proxied::token_in(&input.request.uri().ok()?)?;
         let (user, instance) = proxied::read_token(&token, input.peer.unwrap_or_default())?;
         let (user, instance) = (user.as_str(), Some(instance.as_str()));
         let target = input.peer.map(|_| Callee { user, instance }.to_string());

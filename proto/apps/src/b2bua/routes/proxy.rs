@@ -53,7 +53,8 @@ pub(super) fn route(
         return None;
     }
     // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server.
-    if is_spread(dial_plan.farm(at).unwrap_or(&FarmOptions::default()), &plan) {
+    let spreads = is_spread(dial_plan.farm(at).unwrap_or(&FarmOptions::default()), &plan);
+    if spreads {
         order_by_hash(&mut plan, header_uri(request, "From"));
     }
     let from = Party::from_request(lookup.table, request, source);
@@ -70,5 +71,6 @@ pub(super) fn route(
         headers: route.headers,
         peer: peer.map(str::to_owned),
         is_unverified,
+        has_spares: !spreads,
     }))
 }

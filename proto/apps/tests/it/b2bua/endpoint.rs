@@ -31,6 +31,8 @@ pub(super) struct Endpoint {
     pub(super) address: &'static str,
     pub(super) health: Health,
     pub(super) answer_delay: Duration,
+    /// Its provisional response, if that is not 180.
+    pub(super) progress: Option<u16>,
     /// The status with which it rejects calls.
     pub(super) rejects: Option<u16>,
     /// The Contact of its rejections.
@@ -75,7 +77,7 @@ impl Endpoint {
         let request = &to.message;
         let has_sdp = *request.method() == Method::Invite || !request.body().is_empty();
         let own_sdp = || sdp(self.host(), "").replace("AVP 0", &format!("AVP {}", self.format));
-        let body = (status == 200 && has_sdp).then(own_sdp);
+        let body = (matches!(status, 183 | 200) && has_sdp).then(own_sdp);
         let tag = if request.to_tag().is_none() {
             "To-tag: b\n"
         } else {
@@ -161,7 +163,7 @@ impl Endpoint {
                 );
             }
         }
-        self.respond(sent, self.rejects.unwrap_or(180));
+        self.respond(sent, self.rejects.or(self.progress).unwrap_or(180));
     }
 
     fn end(&mut self, call: &str) {

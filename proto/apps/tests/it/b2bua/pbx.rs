@@ -1,5 +1,9 @@
 //! Phones that register, subscribe and call at a PBX which has their passwords (SIP.md S14).
 
+mod logins;
+mod office;
+mod spare;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use callring_apps::b2bua::placement::PlacementRule;
@@ -26,6 +30,7 @@ fn dial_plan(balance: Balance, hash_on: Option<&str>) -> DialPlan {
                 Method::Publish,
                 Method::Message,
                 Method::Options,
+                Method::Notify,
             ],
             ..matches
         },
@@ -116,7 +121,10 @@ impl Site {
         for _ in 0..steps {
             self.world.advance(100 * MS);
             for sent in std::mem::take(&mut self.world.sent) {
-                if sent.label() != "OPTIONS" || sent.to.to_string() == CALLER {
+                if sent.label() != "OPTIONS"
+                    || sent.message.request_uri() == INVITE.1
+                    || sent.to.to_string() == CALLER
+                {
                     others.push(sent);
                 } else if self.running.contains(&&*sent.to.to_string()) {
                     self.world.respond_on_flow(&sent, 200, "", "");
@@ -189,7 +197,7 @@ const INVITE: (&str, &str) = ("INVITE", "sip:202@a.pbx.example");
 #[test]
 fn refreshes_go_to_the_servers_in_turn() {
     let mut site = Site::new(1);
-    for (server, seconds) in [(0, 10), (1, 200), (0, 200)] {
+    for (server, seconds) in [(0, 10), (1, 10), (0, 200), (0, 200)] {
         let [first, retry] = site.log_in(REGISTER);
         assert_eq!(
             [first.to, retry.to].map(|to| to.to_string()),
@@ -202,20 +210,6 @@ fn refreshes_go_to_the_servers_in_turn() {
         let contact = format!("<sip:201@{CALLER}>;expires={seconds}");
         assert_eq!(response.header(HeaderName::Contact), Some(&*contact));
     }
-}
-
-#[test]
-fn turns_continue_at_another_node() {
-    let mut site = Site::new(3);
-    let first = site.send(CALLER, REGISTER, "");
-    let challenge = site.respond(&first, 401, CHALLENGE).message;
-    let challenge = challenge.header(HeaderName::WwwAuthenticate).unwrap();
-    let credentials = format!("Authorization: {challenge}, username=\"201\"\n");
-    let retry = site.send(CALLER, REGISTER, &credentials);
-    site.respond(&retry, 200, "Expires: 600\n");
-    site.node = 1;
-    let refresh = site.send(CALLER, REGISTER, &credentials);
-    assert_eq!([retry.to, refresh.to].map(|to| to.to_string()), SERVERS);
 }
 
 #[test]
@@ -268,19 +262,6 @@ fn phone_cannot_assert_an_identity_or_send_credentials_unasked() {
         for name in ["P-Asserted-Identity", "Authorization"] {
             assert_eq!(request.message.header_named(name), None, "{method}");
         }
-    }
-}
-
-#[test]
-fn wrong_passwords_lead_to_a_ban() {
-    for request in [REGISTER, INVITE] {
-        let mut site = Site::new(1);
-        for _ in 0..20 {
-            let [_, retry] = site.log_in(request);
-            site.respond(&retry, 401, CHALLENGE);
-        }
-        assert!(site.try_send(CALLER, REGISTER, "").is_none());
-        assert_eq!(site.send(STRANGER, REGISTER, "").label(), "REGISTER");
     }
 }
 
@@ -385,7 +366,12 @@ fn loss_of_a_server_ends_its_subscriptions_and_the_calls_that_it_placed() {
         .message
         .header(HeaderName::SubscriptionState);
     assert_eq!(state, Some("terminated;reason=deactivated"));
-    to_phone("BYE");
+    let later = site.run(260);
+    assert!(
+        later
+            .iter()
+            .any(|sent| sent.label() == "BYE" && sent.to.to_string() == CALLER)
+    );
     let again = site.send(CALLER, ("SUBSCRIBE", INVITE.1), "Event: dialog\n");
     assert_eq!(again.to.to_string(), SERVERS[1]);
 }
@@ -413,10 +399,16 @@ fn failure_of_an_authenticated_call_is_final() {
 }
 
 #[test]
-fn requests_get_503_while_no_server_is_up() {
+fn requests_get_503_only_after_a_long_silence_of_all_servers() {
     let mut site = Site::new(1);
     site.running.clear();
-    site.run(80);
+    site.run(200);
+    for method in ["REGISTER", "SUBSCRIBE", "MESSAGE", "INVITE"] {
+        let request = site.send(CALLER, (method, INVITE.1), "");
+        assert_eq!(request.to.to_string(), SERVERS[0], "{method}");
+    }
+
+    site.run(150);
     for method in ["REGISTER", "SUBSCRIBE", "MESSAGE"] {
         assert_eq!(
             site.send(CALLER, (method, INVITE.1), "").message.status(),

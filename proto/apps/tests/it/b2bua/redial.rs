@@ -2,6 +2,7 @@
 
 mod farm;
 mod faults;
+mod stalls;
 
 use callring_apps::b2bua::Balance;
 use callring_proto::app::Method;

@@ -2,6 +2,7 @@
 //! and no session is leaked.
 
 mod interworking;
+mod peer_profiles;
 
 use callring_apps::B2bua;
 use callring_apps::b2bua::media_relay::{Relay, RelayOp, RelayRequest};

@@ -116,6 +116,21 @@ impl Leg {
         is_up
     }
 
+    /// Ends a leg in any state without waiting for its peer, which has lost the call. An unanswered
+    /// INVITE of ours ends as after a transport failure.
+    #[doc(hidden)]
+    pub fn give_up(&mut self) {
+        if self.is_outgoing() && self.dialog.stage == DialogState::Early {
+            self.hang_up();
+            return self.end(EndCause::Rejected);
+        }
+
+        if let Some(up) = self.lifecycle.up_mut() {
+            up.unacked.on_ack();
+        }
+        self.on_dialog_lost();
+    }
+
     /// Ends the dialog after a 481 or 408 (RFC 3261 12.2.1.2). A confirmed call still sends a BYE.
     pub(in crate::leg) fn on_dialog_lost(&mut self) {
         if self.dialog.stage != DialogState::Confirmed || self.is_subscription() {

@@ -82,6 +82,13 @@ impl Leg {
         self.dialog.stage == DialogState::Confirmed && self.clients.iter().any(ClientTx::is_open)
     }
 
+    /// Whether an in-dialog request is being retransmitted over UDP without any response.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_retransmitting(&self) -> bool {
+        self.clients.iter().any(ClientTx::is_unanswered_udp)
+    }
+
     /// Whether a response matches one of this leg's client transactions.
     #[must_use]
     pub fn matches_response(&self, response: &Message) -> bool {

@@ -189,6 +189,15 @@ impl Leg {
         self.clients.iter().any(ClientTx::is_unresponsive)
     }
 
+    /// Whether the initial INVITE is open and has had no response.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_first_response(&self) -> bool {
+        self.clients
+            .open_dial()
+            .is_some_and(|invite| !invite.is_proceeding())
+    }
+
     /// Resets the retransmission counts, and returns the next-hop URI to resolve if it is a host
     /// name.
     pub fn take_unresponsive_hop(&mut self) -> Option<String> {

@@ -4,14 +4,18 @@
 //! If a member fails, the UA's retransmission takes the same route through another one. For a UA on
 //! a connection, the node retransmits on its behalf until a response passes.
 
+mod deactivated;
 mod register;
 mod response;
 mod subscription;
 mod transactions;
+mod turns;
 
-use self::register::Rotation;
+use self::deactivated::Deactivated;
+use self::register::Servers;
 pub(super) use self::response::as_accepted_notify;
 use self::transactions::{Exchange, Purpose, Transaction, Transactions};
+use self::turns::Turns;
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;
 use crate::shard::subscriptions::Alternatives;
@@ -21,7 +25,7 @@ use callring_base::flow::{Flow, Transport};
 use callring_base::time::Instant;
 use callring_sip::dialog::{next_hop_uri, udp_destination};
 use callring_sip::digest::relay::{DigestRelay, server_id};
-use callring_sip::header::Via;
+use callring_sip::header::{HeaderName, Via};
 use callring_sip::leg::ALLOW;
 use callring_sip::locator::owner_hint;
 use callring_sip::message::Message;
@@ -45,7 +49,8 @@ const NO_ROUTE: Rejection = (480, "no_route");
 #[derive(Default)]
 pub(crate) struct ProxyState {
     transactions: Transactions,
-    rotation: Rotation,
+    turns: Turns,
+    deactivated: Deactivated,
 }
 
 /// Borrows the shard state that is needed to proxy requests.
@@ -194,11 +199,18 @@ impl Proxy<'_> {
         }
     }
 
-    fn admit(&mut self, is_unverified: bool, flow: &Flow, now: Instant) -> Result<(), Rejection> {
-        match is_unverified && !self.cx.admission().admit_unverified(flow, now) {
-            true => Err((503, "unverified_per_s")),
-            false => Ok(()),
+    fn admit(
+        &mut self,
+        request: &Message,
+        is_unverified: bool,
+        flow: &Flow,
+        now: Instant,
+    ) -> Result<(), Rejection> {
+        if !is_unverified {
+            return Ok(());
         }
+        let admitted = self.cx.admission().admit_unverified(request, flow, now);
+        admitted.map_err(|label| (503, label))
     }
 
     /// Returns `None` if no route passes the request on.
@@ -223,6 +235,7 @@ impl Proxy<'_> {
                 headers: route.headers,
                 peer: None,
                 is_unverified: false,
+                has_spares: false,
             }))
         })?;
         if cx
@@ -236,28 +249,32 @@ impl Proxy<'_> {
                 cx.auth.strip_own_auth(&mut route.headers);
                 Ok(route)
             }
+            // A route has matched, so its `permit` is the cause.
+            Err(403) if cx.apps.is_unverified(request, source) => Err((403, "permit")),
             Err(403) if is_register => Err((403, "no_server")),
             Err(status) => Err((status, "no_route")),
         })
     }
 
-    /// Returns the first target that is up. A REGISTER goes to each in turn, but its retry with
-    /// credentials goes to the server that has asked for them.
-    fn select_target(&self, request: &Message, flow: &Flow, targets: &[String]) -> Option<String> {
-        let mut up = targets
-            .iter()
-            .filter(|one| !self.cx.peers.is_target_down(one));
-        let target = if *request.method() == Method::Register && targets.len() > 1 {
-            let credentials = self.digest_relay(request, flow).credentials();
-            let challenger = credentials.as_ref().map(|one| one.server);
-            let retry = credentials.filter(|one| one.is_retry);
-            let asked = retry.and_then(|retry| up.find(|one| server_id(one) == retry.server));
-            let rotation = &self.state.rotation;
-            asked.or_else(|| rotation.next(self.cx, (request, challenger), targets))
-        } else {
-            up.next()
+    /// Returns the first target that is up, or the active server of a PBX. If that has none, the
+    /// request waits for one that is stalled.
+    fn select_target(&self, route: &ProxyRoute) -> Result<String, Rejection> {
+        let (peers, targets) = (&self.cx.peers, &route.targets);
+        if route.peer.is_none() {
+            let up = targets.iter().find(|target| !peers.is_target_down(target));
+            return up.or(targets.first()).cloned().ok_or(NO_ROUTE);
+        }
+
+        let active = peers.active_target(targets).map(|index| &targets[index]);
+        let stalled = || {
+            targets
+                .iter()
+                .find(|target| peers.is_target_stalled(target))
         };
-        target.or(targets.first()).cloned()
+        active
+            .or_else(stalled)
+            .cloned()
+            .ok_or((503, "no_server_up"))
     }
 
     fn try_proxy(
@@ -267,13 +284,26 @@ impl Proxy<'_> {
         route: ProxyRoute,
         now: Instant,
     ) -> Result<(), Rejection> {
-        self.admit(route.is_unverified, flow, now)?;
-        let target = self
-            .select_target(request, flow, &route.targets)
-            .ok_or(NO_ROUTE)?;
-        if route.peer.is_some() && self.cx.peers.is_target_down(&target) {
-            return Err((503, "no_server_up"));
-        }
+        self.admit(request, route.is_unverified, flow, now)?;
+
+        let active = self.select_target(&route)?;
+        let target = match *request.method() == Method::Register && route.targets.len() > 1 {
+            true => self.take_turn(request, flow, &route, active, now)?,
+            false => Some(active),
+        };
+        target.map_or(Ok(()), |target| {
+            self.proxy_to(request, flow, target, route, now)
+        })
+    }
+
+    fn proxy_to(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        target: String,
+        route: ProxyRoute,
+        now: Instant,
+    ) -> Result<(), Rejection> {
         let registered = self.cx.peers.registered_target(&target);
         if let Some(callee) = Callee::of(registered.as_ref().unwrap_or(&target)) {
             if !self.cx.auth.has_user(callee.user) {
@@ -329,27 +359,26 @@ impl Proxy<'_> {
         &mut self,
         (request, flow): (&Message, &Flow),
         (target, to): (&str, Target),
-        route: ProxyRoute,
+        mut route: ProxyRoute,
         now: Instant,
     ) -> Result<(), Rejection> {
         let routes = self.routes_to(target);
         let hop = next_hop_uri(target, &routes);
         let uri = Uri::parse(&hop).ok();
         let name = uri.as_ref().map_or("", |uri| uri.host.as_str());
+        let from = request.header(HeaderName::From).unwrap_or_default();
+        let to = self.cx.flows(None).keep_transport(flow, from, name, to);
         let out_flow = self.cx.flows(None).flow_to_target(flow, to, name);
         let out_flow = out_flow.ok_or((480, "no_way_out"))?;
-        let mut headers = route.headers;
+        let mut headers = std::mem::take(&mut route.headers);
         let purpose = match request.method() {
             Method::Message if !route.is_unverified => None,
             Method::Register => {
                 register::rewrite(request, &out_flow, &mut headers).ok_or(BAD_REQUEST)?;
-                Some(Purpose::Register(
-                    route.peer.ok_or(NO_ROUTE)?,
-                    route.targets,
-                ))
+                Some(Purpose::Register(Servers::of(&route)?))
             }
             Method::Subscribe => {
-                let dialog = DialogRoute::for_endpoint(request, flow, &out_flow);
+                let dialog = DialogRoute::for_endpoint(request, flow, to);
                 dialog.record(
                     &self.cx.ids.sealer,
                     request,
@@ -365,7 +394,7 @@ impl Proxy<'_> {
         };
         let exchange = purpose.map(|purpose| Exchange {
             request: request.clone(),
-            recipient: out_flow.remote,
+            recipient: to.address,
             server: Some(server_id(target)),
             is_unverified: route.is_unverified,
             purpose,

@@ -1,30 +1,95 @@
-//! Proxies an endpoint's REGISTER to the servers of a PBX, in turn (NAMES.md N25).
-//!
-//! callring lacks the password, so it cannot register the endpoint itself. It sends each refresh to
-//! the server that has waited longest, and grants so little time that no server's binding expires.
-
-use std::collections::BTreeMap;
+//! Proxies an endpoint's REGISTER to a server of its PBX, and hides a spare's refusal
+//! (NAMES.md N25).
 
 use bytes::Bytes;
 
-use crate::shard::common::Deadlines;
+use super::turns::{Refresh, Turn};
+use super::{BAD_REQUEST, NO_ROUTE, Proxy, Rejection};
 use crate::shard::context::ShardContext;
-use crate::shard::registrar::{AcceptedRegister, store_accepted};
-use callring_app::PeerTable;
-use callring_base::flow::{Flow, Transport};
-use callring_base::time::{Duration, Instant};
+use crate::shard::registrar::{AcceptedRegister, ServerOutcome, ServerVerdict, store_accepted};
+use callring_app::ProxyRoute;
+use callring_base::flow::Flow;
+use callring_base::time::Instant;
 use callring_sip::digest::relay::server_id;
 use callring_sip::header::{HeaderName, NameAddr};
 use callring_sip::message::Message;
-use callring_sip::registrar::{aor_of, proxied};
+use callring_sip::registrar::{PushParams, aor_of, proxied};
 
 /// The expiry of a Contact that names none (RFC 3261 10.2.1.1).
 const DEFAULT_S: u32 = 3_600;
-/// The longest grant while a server has not had the endpoint's REGISTER, and while one is down.
-const UNVISITED_S: u32 = 10;
-const SERVER_DOWN_S: u32 = 60;
-/// The most endpoints whose turns one shard keeps. Further ones stay with their first server.
-const ENDPOINTS_MAX: usize = 200_000;
+
+/// The servers of a REGISTER's route.
+pub(super) struct Servers {
+    peer: String,
+    pub(super) targets: Vec<String>,
+    has_spares: bool,
+}
+
+impl Servers {
+    pub(super) fn of(route: &ProxyRoute) -> Result<Self, Rejection> {
+        Ok(Self {
+            peer: route.peer.clone().ok_or(NO_ROUTE)?,
+            targets: route.targets.clone(),
+            has_spares: route.has_spares,
+        })
+    }
+}
+
+/// An endpoint's REGISTER that has been sent to a server.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt<'a> {
+    pub(super) request: &'a Message,
+    pub(super) flow: &'a Flow,
+    pub(super) servers: &'a Servers,
+    /// The `server_id` of the recipient.
+    pub(super) server: u32,
+}
+
+impl Attempt<'_> {
+    fn refresh(&self, cx: &ShardContext) -> Option<Refresh> {
+        read_refresh(cx, self.request, self.flow, self.servers)
+    }
+
+    fn target(&self) -> Option<&String> {
+        self.servers
+            .targets
+            .iter()
+            .find(|target| server_id(target) == self.server)
+    }
+
+    fn is_active(&self, cx: &ShardContext) -> bool {
+        let targets = &self.servers.targets;
+        cx.peers
+            .active_target(targets)
+            .is_none_or(|index| server_id(&targets[index]) == self.server)
+    }
+
+    /// Returns the first server that is not lost, unless that is the recipient.
+    fn preferred(&self, cx: &ShardContext) -> Option<&String> {
+        let mut targets = self.servers.targets.iter();
+        let first = targets.find(|target| !cx.peers.is_target_lost(target));
+        first.filter(|target| server_id(target) != self.server)
+    }
+
+    /// Passes the request to the owner of the user's bindings, which sends the response.
+    fn store(
+        &self,
+        cx: &mut ShardContext,
+        max_s: u32,
+        outcome: Option<&ServerOutcome>,
+        now: Instant,
+    ) -> Option<()> {
+        let accepted = AcceptedRegister {
+            user: proxied::user_at(&aor(self.request)?, &self.servers.peer),
+            flow: self.flow.clone(),
+            bytes: Bytes::copy_from_slice(self.request.bytes()),
+            max_s,
+            requested_s: binding(self.request).map_or(1, |(_, seconds)| seconds),
+        };
+        store_accepted(cx, accepted, outcome, now);
+        Some(())
+    }
+}
 
 fn aor(request: &Message) -> Option<String> {
     aor_of(&request.to().ok()?.uri)
@@ -70,10 +135,6 @@ pub(super) fn rewrite(
             _ => true,
         },
     );
-    let transport = match out.transport() {
-        Transport::Udp => String::new(),
-        other => format!(";transport={}", other.uri_name()),
-    };
     let bound = binding(request).map(|(token, _)| token);
     for contact in contacts(request) {
         let token = proxied::token(&aor, &contact);
@@ -81,7 +142,7 @@ pub(super) fn rewrite(
         if expiry(request, &contact) == Some(0) && bound.as_ref() == Some(&token) {
             continue;
         }
-        let mut value = format!("<sip:{token}@{}{transport}>", out.advertise);
+        let mut value = format!("<{}>", proxied::contact_uri(&token, out));
         for param in contact
             .params
             .iter()
@@ -94,109 +155,218 @@ pub(super) fn rewrite(
     Some(())
 }
 
-/// The servers that have had each endpoint's REGISTER through this shard, the latest last. If this
-/// is lost, the turns begin again.
-#[derive(Default)]
-pub(super) struct Rotation {
-    visits: BTreeMap<u64, Vec<u32>>,
-    expiries: Deadlines<u64>,
+/// Returns the last part of a token.
+fn endpoint_id(token: &str) -> &str {
+    token.rsplit('~').next().unwrap_or_default()
 }
 
-impl Rotation {
-    /// Returns the target that is up and has waited longest for this endpoint. Of those that this
-    /// shard has not tried, it is the first after `challenger`, the server that the request's
-    /// credentials are for. The turns thus continue when the endpoint reaches another node.
-    pub(super) fn next<'t>(
-        &self,
-        cx: &ShardContext,
-        (request, challenger): (&Message, Option<u32>),
-        targets: &'t [String],
-    ) -> Option<&'t String> {
-        let key = binding(request).map(|(token, _)| cx.ids.position(&token));
-        let visits = key.and_then(|key| self.visits.get(&key));
-        let is_challenger = |one: &String| key.is_some() && Some(server_id(one)) == challenger;
-        let first = targets
-            .iter()
-            .position(is_challenger)
-            .map_or(0, |at| at + 1);
-        let (earlier, later) = targets.split_at(first);
-        let in_turn = later.iter().chain(earlier);
-        let up = in_turn.filter(|one| !cx.peers.is_target_down(one));
-        up.min_by_key(|target| visits?.iter().position(|one| *one == server_id(target)))
+fn user_key(cx: &ShardContext, aor: &str, servers: &Servers) -> u64 {
+    cx.ids.position(&proxied::user_at(aor, &servers.peer))
+}
+
+/// Returns `None` unless the request binds a Contact on a route with several servers.
+fn read_refresh(
+    cx: &ShardContext,
+    request: &Message,
+    flow: &Flow,
+    servers: &Servers,
+) -> Option<Refresh> {
+    let (token, requested_s) = binding(request).filter(|_| servers.targets.len() > 1)?;
+    let aor = aor(request)?;
+    let (removed, bound): (Vec<_>, Vec<_>) =
+        contacts(request).partition(|contact| expiry(request, contact) == Some(0));
+
+    let mut contents = format!("{} {:?}", flow.remote, flow.id());
+    let uris = bound.iter().map(|contact| contact.uri.as_str());
+    for part in uris.chain(request.values(HeaderName::Path)) {
+        contents.extend([" ", part]);
     }
 
-    /// Notes a server's rejection, so that the endpoint's next attempt goes to another.
-    pub(super) fn on_rejected(&mut self, cx: &ShardContext, request: &Message, server: u32) {
-        let key = binding(request).map(|(token, _)| cx.ids.position(&token));
-        if let Some(visits) = key.and_then(|key| self.visits.get_mut(&key)) {
-            visit(visits, server);
-        }
-    }
+    Some(Refresh {
+        user: user_key(cx, &aor, servers),
+        call_id: cx.ids.position(request.call_id()),
+        contents: cx.ids.position(&contents),
+        endpoint: endpoint_id(&token).to_owned(),
+        cseq: request.cseq_number(),
+        requested_s,
+        removes_contact: !removed.is_empty(),
+        sleeps: cx.apps.urls().push.is_some()
+            && PushParams::of(bound.first()?.uri.as_str()).is_some(),
+    })
+}
 
-    /// Notes that `server` has granted `seconds`, and returns what the endpoint gets.
-    fn grant(
+impl Proxy<'_> {
+    /// Returns the server whose turn it is, or `None` if the request needs no server any longer.
+    /// A retry with credentials goes to the server that has asked for them.
+    pub(super) fn take_turn(
         &mut self,
-        key: u64,
-        (server, seconds): (u32, u32),
-        (peers, targets): (&PeerTable, &[String]),
+        request: &Message,
+        flow: &Flow,
+        route: &ProxyRoute,
+        active: String,
         now: Instant,
-    ) -> u32 {
-        // Each call removes up to two expired entries, so no timer is needed.
-        for expired in [(); 2].map(|()| self.expiries.pop(now)).iter().flatten() {
-            self.visits.remove(expired);
-        }
-        if targets.len() < 2
-            || self.visits.len() >= ENDPOINTS_MAX && !self.visits.contains_key(&key)
+    ) -> Result<Option<String>, Rejection> {
+        let (servers, targets) = (&Servers::of(route)?, &route.targets);
+        let refresh = read_refresh(self.cx, request, flow, servers);
+
+        // The retry skips a CSeq number if the endpoint has one counter for all its requests.
+        let open = refresh
+            .as_ref()
+            .and_then(|refresh| self.state.turns.open_turn(refresh, now));
+        let credentials = self.digest_relay(request, flow).credentials();
+        let retry = credentials.filter(|marked| marked.is_retry || open == Some(marked.server));
+        let challenger = retry.and_then(|retry| {
+            let target = targets
+                .iter()
+                .find(|target| server_id(target) == retry.server);
+            target.filter(|target| !self.cx.peers.is_target_lost(target))
+        });
+        let Some(refresh) = refresh else {
+            return Ok(Some(challenger.cloned().unwrap_or(active)));
+        };
+
+        match self
+            .state
+            .turns
+            .select(&self.cx.peers, &refresh, targets, challenger, now)
         {
-            return seconds;
+            Some(Turn::Server(target)) => Ok(Some(target.clone())),
+            Some(Turn::TimedOut(spare)) => {
+                let via = request.top_via().map_err(|_| BAD_REQUEST)?;
+                let key = self.cx.ids.position(&self.proxy_branch(request, &via));
+                self.state.transactions.remove(key);
+
+                let attempt = Attempt {
+                    request,
+                    flow,
+                    servers,
+                    server: server_id(spare),
+                };
+                Ok((!self.hide_refusal(attempt, 408, now)).then_some(active))
+            }
+            None => Ok(Some(active)),
         }
-        self.expiries
-            .set(key, Some(now + Duration::from_secs(seconds.into())));
-        let visits = self.visits.entry(key).or_default();
-        visit(visits, server);
-        let limits = targets
-            .iter()
-            .filter_map(|target| match peers.is_target_down(target) {
-                true => Some(SERVER_DOWN_S),
-                false => (!visits.contains(&server_id(target))).then_some(UNVISITED_S),
-            });
-        // One more share is left for a refresh that is late, or that repeats a server.
-        let shares = u32::try_from(targets.len() + 1).unwrap_or(u32::MAX);
-        limits.fold(seconds / shares, u32::min).max(1)
     }
 
-    /// Handles a server's 2xx. The owner of the user's bindings sends the endpoint's response.
-    pub(super) fn on_accepted(
+    /// Handles a server's 2xx.
+    pub(super) fn on_registered(
         &mut self,
-        cx: &mut ShardContext,
-        (request, flow, response): (&Message, Flow, &Message),
-        (server, peer, targets): (u32, &str, &[String]),
+        attempt: Attempt<'_>,
+        response: &Message,
         now: Instant,
     ) -> Option<()> {
-        let mut accepted = AcceptedRegister {
-            user: proxied::user_at(&aor(request)?, peer),
-            flow,
-            bytes: Bytes::copy_from_slice(request.bytes()),
-            max_s: DEFAULT_S,
-            requested_s: 1,
+        self.forget_removed(attempt);
+        let Some((token, requested_s)) = binding(attempt.request) else {
+            return attempt.store(self.cx, DEFAULT_S, None, now);
         };
-        if let Some((token, requested_s)) = binding(request) {
-            let name = callring_sip::uri::unescape(&token);
-            let own = contacts(response).find(|one| one.uri.user_text().as_ref() == Some(&name));
-            let granted = own
-                .and_then(|one| expiry(response, &one))
-                .or_else(|| response.expires());
-            let granted = (server, granted.unwrap_or(requested_s).max(1));
-            accepted.max_s =
-                self.grant(cx.ids.position(&token), granted, (&cx.peers, targets), now);
-            accepted.requested_s = requested_s;
-        }
-        store_accepted(cx, accepted, now);
+
+        let name = callring_sip::uri::unescape(&token);
+        let own =
+            contacts(response).find(|contact| contact.uri.user_text().as_ref() == Some(&name));
+        let granted = own.as_ref().and_then(|contact| expiry(response, contact));
+        let seconds = granted
+            .or_else(|| response.expires())
+            .unwrap_or(requested_s)
+            .max(1);
+        let Some(refresh) = attempt.refresh(self.cx) else {
+            return attempt.store(self.cx, seconds, None, now);
+        };
+
+        let tokens = contacts(response).filter_map(|contact| contact.uri.user_text());
+        let listed = own.map(|_| tokens.map(|token| endpoint_id(&token).to_owned()).collect());
+        self.conclude(
+            attempt,
+            &refresh,
+            ServerVerdict::Accepted { seconds, listed },
+            now,
+        )
+    }
+
+    fn forget_removed(&mut self, attempt: Attempt<'_>) -> Option<()> {
+        let (request, aor) = (attempt.request, aor(attempt.request)?);
+        let removes_all = request
+            .values(HeaderName::Contact)
+            .any(|value| value.trim() == "*");
+        let removed = contacts(request).filter(|contact| expiry(request, contact) == Some(0));
+        let tokens = Vec::from_iter(removed.map(|contact| proxied::token(&aor, &contact)));
+
+        let is_removed =
+            |id: &str| removes_all || tokens.iter().any(|token| endpoint_id(token) == id);
+        self.state
+            .turns
+            .forget(user_key(self.cx, &aor, attempt.servers), is_removed);
         Some(())
     }
-}
 
-fn visit(visits: &mut Vec<u32>, server: u32) {
-    visits.retain(|one| *one != server);
-    visits.push(server);
+    /// Accepts a request that a spare has refused, if it only repeats what the active server has
+    /// accepted. Returns whether it does so. The response then shows nothing about the password.
+    pub(super) fn hide_refusal(&mut self, attempt: Attempt<'_>, status: u16, now: Instant) -> bool {
+        let refresh = attempt.refresh(self.cx);
+        let Some(refresh) = refresh.filter(|refresh| self.state.turns.is_repetition(refresh, now))
+        else {
+            return false;
+        };
+        if attempt.is_active(self.cx) && attempt.preferred(self.cx).is_none() {
+            self.state
+                .turns
+                .forget(refresh.user, |id| id == refresh.endpoint);
+            return false;
+        }
+
+        self.conclude(attempt, &refresh, ServerVerdict::Refused(status), now)
+            .is_some()
+    }
+
+    /// Sends any other request that a spare has refused to the preferred server, whose challenge
+    /// will be stale. Returns false if the refusal is final.
+    pub(super) fn retry_at_preferred(&mut self, attempt: Attempt<'_>, now: Instant) -> bool {
+        let Attempt { request, flow, .. } = attempt;
+        let Some(target) = attempt.preferred(self.cx).cloned() else {
+            return false;
+        };
+        let Some(Ok(route)) = self.route(request, flow) else {
+            return false;
+        };
+
+        self.proxy_to(request, flow, target, route, now).is_ok()
+    }
+
+    /// Notes a server's verdict, and has the endpoint's 200 sent.
+    fn conclude(
+        &mut self,
+        attempt: Attempt<'_>,
+        refresh: &Refresh,
+        verdict: ServerVerdict,
+        now: Instant,
+    ) -> Option<()> {
+        let (target, targets) = (attempt.target()?, &attempt.servers.targets);
+        let active_s = match verdict {
+            ServerVerdict::Accepted { seconds, .. } if attempt.is_active(self.cx) => Some(seconds),
+            _ => None,
+        };
+
+        let turns = &mut self.state.turns;
+        if let Some(seconds) = active_s {
+            turns.begin_round(refresh, seconds, now);
+        }
+        turns.record(refresh, target, &verdict, now);
+        let granted_s = match active_s {
+            Some(seconds) => turns.grant(&self.cx.peers, refresh, targets, seconds, now),
+            None => turns.grant_after_spare(refresh, targets),
+        };
+
+        // The push notification for a refresh is sent before the binding ends.
+        let needs_push = refresh.sleeps && matches!(verdict, ServerVerdict::Accepted { .. });
+        let outcome = ServerOutcome {
+            endpoint: refresh.endpoint.clone(),
+            targets: targets.clone(),
+            has_spares: attempt.servers.has_spares,
+            target: target.clone(),
+            is_active: active_s.is_some(),
+            verdict,
+            granted_s,
+            binding_s: needs_push.then_some(granted_s).or(active_s),
+        };
+        attempt.store(self.cx, granted_s, Some(&outcome), now)
+    }
 }

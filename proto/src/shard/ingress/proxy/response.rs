@@ -9,7 +9,7 @@ use crate::shard::registrar::status_label;
 use callring_base::flow::Flow;
 use callring_base::reason::Reason;
 use callring_base::time::Instant;
-use callring_sip::digest::relay::{is_challenge, rejects_login};
+use callring_sip::digest::relay::{LoginOutcome, is_challenge, rejects_login, server_id};
 use callring_sip::leg::reply_flow;
 use callring_sip::message::{Field, Message};
 use callring_sip::method::Method;
@@ -60,6 +60,8 @@ impl Proxy<'_> {
             if self.is_for_other_shard(response, flow) {
                 return true;
             }
+            self.state.deactivated.on_response(self.cx, response);
+
             let key = self.cx.ids.position(response.branch().unwrap_or_default());
             if let Some(known) = self.state.transactions.get(key) {
                 match &known.exchange {
@@ -85,8 +87,21 @@ impl Proxy<'_> {
         true
     }
 
-    /// A server with several addresses may respond from another one.
+    /// A server with several addresses may respond from another one. The retransmission of a
+    /// REGISTER may have gone to another server, however, and the first may still respond.
     fn is_from_recipient(&self, flow: &Flow, exchange: &Exchange) -> bool {
+        if let Purpose::Register(servers) = &exchange.purpose
+            && flow.remote != exchange.recipient
+        {
+            let mut others = servers
+                .targets
+                .iter()
+                .filter(|target| Some(server_id(target)) != exchange.server);
+            if others.any(|target| self.cx.peers.leads_to(target, flow.remote)) {
+                return false;
+            }
+        }
+
         flow.remote.ip() == exchange.recipient.ip() || self.cx.peer_of(flow).is_some()
     }
 
@@ -115,10 +130,21 @@ impl Proxy<'_> {
             .and_then(|server| relay.credentials_for(server));
         let is_rejected = credentials.is_some() && rejects_login(response);
         let is_challenge_only = matches!(status, 401 | 407) && !is_rejected;
-        if let Some(one) = credentials.filter(|_| exchange.is_unverified && !is_challenge_only) {
+
+        let attempt = exchange.attempt(&flow);
+        // An endpoint may take a second challenge for a refusal.
+        let is_retry = credentials.is_some_and(|credentials| credentials.is_retry);
+        let refused = attempt.filter(|_| status >= 300 && (is_retry || !is_challenge_only));
+        if refused.is_some_and(|attempt| self.hide_refusal(attempt, status, now)) {
+            return;
+        }
+
+        if exchange.is_unverified
+            && let Some((credentials, outcome)) = credentials.zip(LoginOutcome::of(response))
+        {
             self.cx
                 .admission()
-                .on_server_login(&flow, (one.login, is_rejected), now);
+                .on_server_login(request, &flow, credentials.login, outcome, now);
         }
         // A 423 is the normal negotiation of the expiry.
         let has_failed =
@@ -134,24 +160,18 @@ impl Proxy<'_> {
                 .admission()
                 .report_server_rejection(from, server, (status, reason));
         }
-        match (exchange.purpose, exchange.server) {
-            (Purpose::Register(peer, targets), Some(server)) if status < 300 => {
-                let (messages, servers) = ((request, flow, response), (server, &*peer, &*targets));
-                self.state
-                    .rotation
-                    .on_accepted(self.cx, messages, servers, now);
+
+        if let Some(attempt) = attempt {
+            if status < 300 {
+                self.on_registered(attempt, response, now);
                 return;
             }
-            (Purpose::Register(..), Some(server)) => {
-                self.cx.stats.registers.count(status_label(status));
-                if has_failed {
-                    self.state.rotation.on_rejected(self.cx, request, server);
-                }
+            if refused.is_some() && self.retry_at_preferred(attempt, now) {
+                return;
             }
-            (Purpose::Subscription(route, alternatives), _) => {
-                subscription::on_response(self.cx, (request, response), (route, alternatives), now);
-            }
-            _ => {}
+            self.cx.stats.registers.count(status_label(status));
+        } else if let Purpose::Subscription(route, alternatives) = exchange.purpose {
+            subscription::on_response(self.cx, (request, response), (route, alternatives), now);
         }
         self.forward_marked((request, &flow), response, exchange.server);
     }

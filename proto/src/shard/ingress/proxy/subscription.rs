@@ -77,7 +77,7 @@ impl Proxy<'_> {
         let is_unverified = is_for_server && self.cx.peer_of(flow).is_none();
         let mut headers = end_to_end_fields(request);
         let out_flow = if is_for_server {
-            self.admit(is_unverified, flow, now)?;
+            self.admit(request, is_unverified, flow, now)?;
             let target = Target {
                 transport: route.transport,
                 address: route.server,
@@ -93,6 +93,10 @@ impl Proxy<'_> {
             if flow.remote.ip() != route.server.ip() && (peer.is_none() || cx.peer_of(flow) != peer)
             {
                 return Err((403, "not_server"));
+            }
+            if self.state.deactivated.contains(self.cx, request) {
+                self.cx.sender().respond(request, flow, 481);
+                return Ok(());
             }
             if route.endpoint.is_stream() {
                 self.send_to_new_connection((request, flow), &route, &headers, now);

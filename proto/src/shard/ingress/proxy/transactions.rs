@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
+use super::register::{Attempt, Servers};
 use crate::shard::subscriptions::Alternatives;
 use crate::shard::transport::DialogRoute;
 use callring_base::flow::Flow;
@@ -21,8 +22,7 @@ const BYTES_MAX: usize = 32 << 20;
 /// What a request is for, as far as its response depends on that.
 pub(super) enum Purpose {
     Other,
-    /// A REGISTER at the servers of this peer, with the targets of its route.
-    Register(String, Vec<String>),
+    Register(Servers),
     /// A request of a subscription.
     Subscription(DialogRoute, Alternatives),
 }
@@ -35,6 +35,21 @@ pub(super) struct Exchange {
     pub(super) server: Option<u32>,
     pub(super) is_unverified: bool,
     pub(super) purpose: Purpose,
+}
+
+impl Exchange {
+    /// Returns the details of a REGISTER that has arrived on `flow`.
+    pub(super) fn attempt<'a>(&'a self, flow: &'a Flow) -> Option<Attempt<'a>> {
+        let Purpose::Register(servers) = &self.purpose else {
+            return None;
+        };
+        Some(Attempt {
+            request: &self.request,
+            flow,
+            servers,
+            server: self.server?,
+        })
+    }
 }
 
 /// The source flow of a request whose response cannot be routed by Via alone.

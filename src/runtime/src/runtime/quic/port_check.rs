@@ -105,9 +105,25 @@ async fn refused_socket(address: SocketAddr, datagram: &[u8]) -> Option<UdpSocke
         .then_some(socket)
 }
 
+/// Returns whether the host refuses a TCP connection. The kernel accepts one for a stalled process.
+pub(crate) async fn is_tcp_port_closed(address: SocketAddr) -> bool {
+    let result = timeout(ICMP_TIMEOUT, tokio::net::TcpStream::connect(address)).await;
+    matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn tcp_port_is_open_although_its_process_accepts_nothing() {
+        let open = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        assert!(!is_tcp_port_closed(open.local_addr().unwrap()).await);
+
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        assert!(is_tcp_port_closed(closed.local_addr().unwrap()).await);
+    }
 
     #[tokio::test]
     async fn only_a_closed_port_is_reported_closed() {

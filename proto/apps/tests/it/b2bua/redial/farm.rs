@@ -24,6 +24,7 @@ const SERVERS: [&str; 3] = [CALLEE, OTHER, "192.0.2.40:5060"];
 #[derive(Clone, Debug, Default)]
 pub(super) struct Setup {
     pub(super) hangs_up: bool,
+    pub(super) ring_timeout: Option<Duration>,
     pub(super) relays: bool,
     pub(super) ping_interval: Option<Duration>,
     /// Whether a dead node's address moves to another node.
@@ -46,6 +47,7 @@ impl Setup {
             .map(|one| format!("{}/32", Endpoint::new(one).host()).parse().unwrap())
             .into();
         let mut route = route_to(SERVERS.map(|one| format!("sip:ivr@{one}")).into());
+        route.ring_timeout = self.ring_timeout.unwrap_or(route.ring_timeout);
         route.weights.clone_from(&self.weights);
         let mut farm = FarmOptions::default();
         (farm.balance, farm.redial) = (self.balance, !self.hangs_up);
@@ -233,7 +235,9 @@ impl Farm {
             {
                 to.on_request(sent, self.world.now);
             }
-        } else if (message.method(), message.status()) == (&Method::Invite, Some(200)) {
+        } else if (message.method(), message.status()) == (&Method::Invite, Some(200))
+            && CALLER.parse() == Ok(sent.to)
+        {
             self.caller
                 .dialogs
                 .insert(call.to_owned(), host(message.body()));

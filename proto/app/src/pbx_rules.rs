@@ -1,0 +1,109 @@
+//! The settings of a PBX that depend on a phone's address or transport. The PBX sees only those of
+//! callring, so callring applies them in its place.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use callring_sip::digest::username_of;
+use callring_sip::header::HeaderName;
+use callring_sip::message::Message;
+use ipnet::IpNet;
+
+/// A user name, or a prefix that ends in `*`. Case is ignored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UserPattern(pub String);
+
+impl UserPattern {
+    /// Returns whether the pattern covers `user`, apart from its domain and its parameters.
+    #[must_use]
+    pub fn matches(&self, user: &str) -> bool {
+        let user = user.split(['@', ';']).next().unwrap_or_default();
+        match self.0.strip_suffix('*') {
+            Some(prefix) => user
+                .get(..prefix.len())
+                .is_some_and(|start| start.eq_ignore_ascii_case(prefix)),
+            None => user.eq_ignore_ascii_case(&self.0),
+        }
+    }
+}
+
+fn contains(networks: &[IpNet], address: IpAddr) -> bool {
+    networks
+        .iter()
+        .any(|network| network.contains(&address.to_canonical()))
+}
+
+/// The networks from which some users may send requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Permit {
+    /// The users.
+    pub users: UserPattern,
+    /// Their networks.
+    pub networks: Vec<IpNet>,
+}
+
+impl Permit {
+    /// Returns a user that `request` names as its sender, and whose first rule excludes `source`.
+    /// A server may identify the sender by From or by the credentials, so both are checked.
+    #[must_use]
+    pub fn denied_user(rules: &[Self], request: &Message, source: IpAddr) -> Option<String> {
+        rules.first()?;
+        let from = request.from().ok().and_then(|from| from.uri.user_text());
+        let from = from.filter(|user| !user.eq_ignore_ascii_case("anonymous"));
+        let credentials = request.fields().filter(|field| {
+            matches!(
+                field.name,
+                HeaderName::Authorization | HeaderName::ProxyAuthorization
+            )
+        });
+        let logins = credentials.filter_map(|field| username_of(field.value));
+
+        logins
+            .map(|login| login.replace('\\', ""))
+            .chain(from)
+            .find(|user| {
+                let rule = rules.iter().find(|rule| rule.users.matches(user));
+                rule.is_some_and(|rule| !contains(&rule.networks, source))
+            })
+    }
+}
+
+/// Where the servers of a peer accept TLS.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsServer {
+    /// The name in their certificates.
+    pub name: String,
+    /// The port at each server's address.
+    pub port: u16,
+}
+
+/// The settings of one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PbxRules {
+    /// The networks that reach the servers at their own addresses.
+    pub local_networks: Vec<IpNet>,
+    /// The address at which other networks reach each server's RTP ports.
+    pub external_media: BTreeMap<IpAddr, IpAddr>,
+    /// The users whose requests over TCP or TLS reach the servers over the same transport.
+    pub keep_transport: Vec<UserPattern>,
+    /// Where the servers accept TLS.
+    pub tls_server: Option<TlsServer>,
+}
+
+impl PbxRules {
+    /// Returns whether SDP for `recipient` must have the external addresses.
+    #[must_use]
+    pub fn is_external(&self, recipient: IpAddr) -> bool {
+        !self.external_media.is_empty()
+            && !contains(&self.local_networks, recipient)
+            && !self.external_media.contains_key(&recipient.to_canonical())
+    }
+
+    /// Returns whether `keep_transport` covers this user.
+    #[must_use]
+    pub fn keeps_transport_of(&self, user: &str) -> bool {
+        self.keep_transport
+            .iter()
+            .any(|pattern| pattern.matches(user))
+    }
+}

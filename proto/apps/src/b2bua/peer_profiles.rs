@@ -1,0 +1,141 @@
+//! Applies the `media_profile` of peers to the legs of a relayed call (docs/media.md).
+//!
+//! The engine writes the first offer before all callees are known. If any peer requires SRTP, that
+//! offer has keys, and they are removed for each callee that does not need them. The engine is set
+//! to a callee's profile when that callee sends SDP.
+
+use callring_app::{Call, Callee, Dial, Event, Leg, LegId, Method, Source};
+use callring_base::flow::Flow;
+use callring_sip::dialog::DialogState;
+use callring_sip::sdp::description::Description;
+
+use super::router::Router;
+use super::state::State;
+use crate::dialler::internal::is_internal_leg;
+use crate::media::commands::MediaProfile;
+use crate::media::profile::{Requirement, is_webrtc};
+
+/// Returns what applies to a UA that belongs to this peer, or to none.
+pub(super) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
+    let Some(profiles) = router.media_profiles() else {
+        return Requirement::None;
+    };
+    match peer.and_then(|peer| profiles.get(peer)) {
+        Some(MediaProfile::Rtp) => Requirement::Rtp,
+        Some(MediaProfile::Srtp) => Requirement::Srtp,
+        _ if profiles
+            .values()
+            .any(|profile| *profile == MediaProfile::Srtp) =>
+        {
+            Requirement::NoAddedKeys
+        }
+        _ => Requirement::None,
+    }
+}
+
+/// Returns what applies to the offer from which those of all callees are derived.
+pub(super) fn of_first_offer(router: &dyn Router) -> Requirement {
+    match of_peer(router, None) {
+        Requirement::NoAddedKeys => Requirement::AnyKeys,
+        _ => Requirement::None,
+    }
+}
+
+/// Returns what applies to the callee at `target`. A registered phone is identified by its `flow`.
+fn of_callee<S>(
+    router: &dyn Router,
+    call: &Call<'_, S>,
+    target: &str,
+    flow: Option<&Flow>,
+) -> Requirement {
+    let user = Callee::of(target).map(|callee| callee.user);
+    let by_flow = || {
+        router.peer_from(Source {
+            user,
+            ..call.context().books.source_of(flow?)
+        })
+    };
+    of_peer(router, router.peer_of(target).or_else(by_flow))
+}
+
+/// Returns what applies to the UA of a leg.
+pub(super) fn of_leg<S>(
+    router: &dyn Router,
+    call: &Call<'_, S>,
+    state: &State,
+    id: Option<LegId>,
+) -> Requirement {
+    let context = call.context();
+    let leg = router.media_profiles().and_then(|_| context.legs.leg(id?));
+    let Some(flow) = leg.map(|leg| &leg.dialog().flow) else {
+        return Requirement::None;
+    };
+
+    // After a transfer, the latest target is not that of an earlier callee.
+    let is_current = |leg: &Leg| {
+        id == state.callee
+            || leg.dialog().stage == DialogState::Early
+            || !state.answered
+                && id
+                    .and_then(|id| context.legs.root(id))
+                    .is_some_and(|root| state.is_callee(root))
+    };
+    let is_internal = id.is_some_and(|id| is_internal_leg(call, id));
+    if is_internal {
+        return of_peer(router, None);
+    } else if leg.is_some_and(|leg| leg.is_outgoing() && is_current(leg)) {
+        return of_callee(router, call, &state.trying, Some(flow));
+    }
+    let user = context.user.filter(|(own, _)| Some(*own) == id);
+    let source = Source {
+        user: user.map(|(_, user)| user.as_str()),
+        ..context.books.source_of(flow)
+    };
+    of_peer(router, router.peer_from(source))
+}
+
+/// Adapts the engine's first offer to the callee of `dial`. `original` is the caller's SDP.
+pub(super) fn adapt_offer<S>(
+    router: &dyn Router,
+    call: &Call<'_, S>,
+    state: &State,
+    dial: &Dial,
+    original: &[u8],
+    offer: String,
+) -> String {
+    if router.media_profiles().is_none() {
+        return offer;
+    }
+
+    let requirement = of_callee(router, call, &state.trying, dial.way.as_deref());
+    let mut sdp = Description::parse(&offer);
+    let profile = requirement.profile(&Description::parse(original), &Description::parse(""));
+    match profile.filter(|_| !is_webrtc(&sdp)) {
+        Some(profile) => {
+            profile.restrict(&mut sdp);
+            sdp.to_string()
+        }
+        None => offer,
+    }
+}
+
+/// Returns whether the event carries an offer or answer that permits unencrypted RTP.
+pub(super) fn permits_plain_rtp(event: &Event) -> bool {
+    let (Event::Request { message, .. }
+    | Event::Response {
+        message: Some(message),
+        ..
+    }
+    | Event::Progress { message, .. }
+    | Event::Ack { message }
+    | Event::Redescribed { message }) = event
+    else {
+        return false;
+    };
+
+    let sdp = Description::parse(message.sdp());
+    let is_plain = sdp
+        .enabled()
+        .any(|stream| stream.is_rtp() && !stream.protocol.contains("SAVP"));
+    is_plain && *message.method() != Method::Options && message.status() < Some(300)
+}

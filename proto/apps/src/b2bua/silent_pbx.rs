@@ -1,0 +1,58 @@
+//! Lets a new call wait for a silent PBX as long as its phones do (NAMES.md N27). The spare may
+//! lack the trunk, and a call that begins there stays there.
+
+use std::time::Duration;
+
+use callring_app::{Dial, TimerId};
+use callring_sip::leg::Leg;
+
+use super::router::Router;
+use super::state::Call;
+use crate::dialler;
+
+/// Checks whether the pings have given the PBX up.
+pub(super) const CHECK_TIMER: TimerId = 13;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Ends the wait whatever the pings show. It follows the INVITE's retransmission at 7.5 s.
+pub(super) const LIMIT_TIMER: TimerId = 14;
+const LIMIT: Duration = Duration::from_secs(8);
+
+/// Removes and returns the next target. A PBX that has just stalled keeps its place.
+pub(super) fn take_target(
+    router: &dyn Router,
+    call: &Call<'_>,
+    targets: &mut Vec<String>,
+) -> Option<String> {
+    let peers = call.context().books;
+    let first = targets
+        .iter()
+        .position(|target| !peers.is_target_lost(target));
+    match first.filter(|at| call.is_target_down(&targets[*at]) && router.is_pbx(&targets[*at])) {
+        Some(stalled) => Some(targets.remove(stalled)),
+        None => dialler::take_target(call, targets),
+    }
+}
+
+/// Replaces the leg's own timeout for silence if the current target is a PBX.
+pub(super) fn begin_wait(router: &dyn Router, call: &mut Call<'_>, dial: &mut Dial) {
+    if dial.others && router.is_pbx(&call.state.trying) {
+        dial.others = false;
+        call.set_timer(CHECK_TIMER, CHECK_INTERVAL);
+        call.set_timer(LIMIT_TIMER, LIMIT);
+    }
+}
+
+/// Handles one of the timers. Returns whether to try the next target.
+pub(super) fn on_timer(router: &dyn Router, call: &mut Call<'_>, id: TimerId) -> bool {
+    let context = call.context();
+    let leg = call.state.callee.and_then(|leg| context.legs.leg(leg));
+    if !leg.is_some_and(Leg::awaits_first_response) || !router.is_pbx(&call.state.trying) {
+        call.cancel_timer(LIMIT_TIMER);
+        return false;
+    }
+
+    call.set_timer(CHECK_TIMER, CHECK_INTERVAL);
+    let mut others = call.state.targets.iter();
+    others.any(|target| !call.is_target_down(target))
+        && (id == LIMIT_TIMER || context.books.is_target_lost(&call.state.trying))
+}

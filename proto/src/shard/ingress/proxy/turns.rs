@@ -1,0 +1,379 @@
+//! Decides which server of a PBX gets an endpoint's REGISTER, and when the next is due (NAMES.md
+//! N25).
+//!
+//! callring lacks the password, and an endpoint may respond to only one challenge. Each REGISTER
+//! therefore reaches one server. That is the active one, unless this shard knows that the active
+//! one does not need it. The loss of this state thus only delays a spare's turn.
+
+use std::collections::BTreeMap;
+
+use crate::shard::common::Deadlines;
+use crate::shard::registrar::{ServerVerdict, is_transient};
+use callring_app::PeerTable;
+use callring_base::limits::{CONTACTS_MAX, T1_X64};
+use callring_base::time::{Duration, Instant};
+use callring_sip::digest::relay::server_id;
+
+/// The longest grant before and after a spare's turn.
+const SHORT_S: u32 = 10;
+/// The longest grant while a spare is active, and while a spare is down or failing.
+const SUBSTITUTED_S: u32 = 30;
+const SPARE_DOWN_S: u32 = 60;
+/// What replaces these for an endpoint that needs a push notification to refresh.
+const SLEEPING_S: u32 = 300;
+/// How long a request waits for a spare.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The successive failures of a spare after which it counts as failing.
+const FAILURES_MAX: u8 = 3;
+/// The most users whose turns one shard keeps, and the most endpoints of each. Further ones
+/// register only at the active server.
+const USERS_MAX: usize = 200_000;
+const ENDPOINTS_MAX: usize = CONTACTS_MAX;
+
+/// A REGISTER that adds or refreshes a binding. The numbers without a comment are keyed hashes.
+#[derive(Clone)]
+pub(super) struct Refresh {
+    pub(super) user: u64,
+    pub(super) call_id: u64,
+    /// A keyed hash of the flow, the Path and the Contacts that remain.
+    pub(super) contents: u64,
+    /// The last part of the token.
+    pub(super) endpoint: String,
+    /// The number in CSeq.
+    pub(super) cseq: u32,
+    /// The expiry of the first Contact.
+    pub(super) requested_s: u32,
+    pub(super) removes_contact: bool,
+    /// Whether push notifications wake the endpoint.
+    pub(super) sleeps: bool,
+}
+
+/// Where a REGISTER goes.
+pub(super) enum Turn<'t> {
+    Server(&'t String),
+    /// This spare has had the request, and has not responded in time.
+    TimedOut(&'t String),
+}
+
+/// The latest outcome of an endpoint's REGISTERs at one server.
+#[derive(Clone, Copy)]
+enum Visit {
+    Accepted { at: Instant, seconds: u32 },
+    Refused { at: Instant },
+    Failed { count: u8 },
+}
+
+impl Visit {
+    const fn completed_at(self) -> Option<Instant> {
+        match self {
+            Self::Accepted { at, .. } | Self::Refused { at } => Some(at),
+            Self::Failed { .. } => None,
+        }
+    }
+}
+
+/// The latest request that has gone to a spare.
+#[derive(Clone, Copy)]
+struct SpareRequest {
+    server: u32,
+    call_id: u64,
+    cseq: u32,
+    sent_at: Instant,
+    has_outcome: bool,
+}
+
+struct Endpoint {
+    /// The latest REGISTER that the active server has accepted.
+    accepted: Refresh,
+    expires_at: Instant,
+    /// How many successive ones of those had a new Call-ID.
+    new_call_ids: u8,
+    /// The spare's turn since then.
+    turn: Option<SpareRequest>,
+    visits: BTreeMap<u32, Visit>,
+}
+
+impl Endpoint {
+    fn visit(&self, target: &str) -> Option<Visit> {
+        self.visits.get(&server_id(target)).copied()
+    }
+
+    /// Returns whether a request changes nothing. One after a restart does not count, because the
+    /// active server must send the state of the lamps. Some endpoints never keep their Call-ID.
+    fn is_repeated_by(&self, refresh: &Refresh) -> bool {
+        let continues = match self.accepted.call_id == refresh.call_id {
+            true => refresh.cseq > self.accepted.cseq,
+            false => self.new_call_ids >= 2,
+        };
+        continues && self.accepted.contents == refresh.contents && !refresh.removes_contact
+    }
+
+    /// Returns the shortest expiry that a server has granted.
+    fn expiry_s(&self) -> u32 {
+        let granted = self.visits.values().filter_map(|visit| match visit {
+            Visit::Accepted { seconds, .. } => Some(*seconds),
+            _ => None,
+        });
+        granted.fold(self.accepted.requested_s, u32::min)
+    }
+
+    /// Returns the spare that has waited longest, if it is due and `active` can wait.
+    fn due_spare<'t>(
+        &self,
+        peers: &PeerTable,
+        targets: &'t [String],
+        active: &str,
+        now: Instant,
+    ) -> Option<&'t String> {
+        let Visit::Accepted { at, seconds } = self.visit(active)? else {
+            return None;
+        };
+        if now.since(at) > duration(seconds) / 2 {
+            return None;
+        }
+
+        // An endpoint may refresh after half of its grant.
+        let interval = duration(share(self.expiry_s(), targets)) * 3 / 8;
+        let visited_at = |target: &String| self.visit(target).and_then(Visit::completed_at);
+        let is_due = |target: &&String| {
+            visited_at(target).is_none_or(|at| now.since(at) >= interval)
+                || peers.is_substituted(target, active)
+        };
+        // A spare that keeps failing must not take the turns of the others.
+        let rank = |target: &&String| (self.is_failing(target), visited_at(target));
+        let spares = targets.iter().filter(|target| *target != active);
+        let running = spares.filter(|target| !peers.is_target_down(target));
+        running.filter(is_due).min_by_key(rank)
+    }
+
+    fn is_failing(&self, target: &str) -> bool {
+        matches!(self.visit(target), Some(Visit::Failed { count }) if count >= FAILURES_MAX)
+    }
+
+    /// Returns the longest grant that a server allows.
+    fn limit_s(&self, peers: &PeerTable, target: &str, now: Instant) -> u32 {
+        if peers.is_target_down(target) || self.is_failing(target) {
+            return SPARE_DOWN_S;
+        }
+
+        match self.visit(target).and_then(Visit::completed_at) {
+            Some(at) if now.since(at) <= duration(self.expiry_s()) / 2 => u32::MAX,
+            _ => SHORT_S,
+        }
+    }
+}
+
+fn duration(seconds: u32) -> Duration {
+    Duration::from_secs(seconds.into())
+}
+
+/// Divides an expiry among the servers. One more share is left for a refresh that is late.
+fn share(seconds: u32, targets: &[String]) -> u32 {
+    seconds / u32::try_from(targets.len() + 1).unwrap_or(u32::MAX)
+}
+
+/// The endpoints that have registered through this shard, by user.
+#[derive(Default)]
+pub(super) struct Turns {
+    users: BTreeMap<u64, Vec<Endpoint>>,
+    expiries: Deadlines<u64>,
+}
+
+impl Turns {
+    fn get(&self, refresh: &Refresh) -> Option<&Endpoint> {
+        let mut endpoints = self.users.get(&refresh.user)?.iter();
+        endpoints.find(|known| known.accepted.endpoint == refresh.endpoint)
+    }
+
+    fn get_mut(&mut self, refresh: &Refresh) -> Option<&mut Endpoint> {
+        let mut endpoints = self.users.get_mut(&refresh.user)?.iter_mut();
+        endpoints.find(|known| known.accepted.endpoint == refresh.endpoint)
+    }
+
+    /// Returns whether a request only repeats a registration that is still valid.
+    pub(super) fn is_repetition(&self, refresh: &Refresh, now: Instant) -> bool {
+        self.get(refresh)
+            .is_some_and(|known| known.is_repeated_by(refresh) && now < known.expires_at)
+    }
+
+    /// Returns the spare whose turn waits for the endpoint's credentials.
+    pub(super) fn open_turn(&self, refresh: &Refresh, now: Instant) -> Option<u32> {
+        let endpoint = self
+            .get(refresh)
+            .filter(|known| known.is_repeated_by(refresh));
+        let turn = endpoint?.turn?;
+        (!turn.has_outcome && now.since(turn.sent_at) < T1_X64).then_some(turn.server)
+    }
+
+    /// Selects the server. `challenger` is the one to whose challenge the request responds.
+    pub(super) fn select<'t>(
+        &mut self,
+        peers: &PeerTable,
+        refresh: &Refresh,
+        targets: &'t [String],
+        challenger: Option<&'t String>,
+        now: Instant,
+    ) -> Option<Turn<'t>> {
+        let active = &targets[peers.active_target(targets)?];
+        let endpoint = self.get_mut(refresh).filter(|known| {
+            // An endpoint that wakes usually has a new connection.
+            let is_new =
+                (refresh.call_id, refresh.cseq) != (known.accepted.call_id, known.accepted.cseq);
+            let wakes = refresh.sleeps && is_new && !refresh.removes_contact;
+            challenger != Some(active) && (wakes || known.is_repeated_by(refresh))
+        });
+        let Some(endpoint) = endpoint else {
+            return Some(Turn::Server(challenger.unwrap_or(active)));
+        };
+
+        if let Some(turn) = endpoint.turn
+            && (turn.call_id, turn.cseq) == (refresh.call_id, refresh.cseq)
+            && let Some(spare) = targets.iter().find(|to| server_id(to) == turn.server)
+        {
+            return Some(
+                match now.since(turn.sent_at) < SPARE_TIMEOUT || spare == active {
+                    true => Turn::Server(spare),
+                    false => Turn::TimedOut(spare),
+                },
+            );
+        }
+
+        let due = endpoint.due_spare(peers, targets, active, now);
+        let Some(spare) = challenger.or(due.filter(|_| endpoint.turn.is_none())) else {
+            return Some(Turn::Server(active));
+        };
+
+        // The turn counts as failed until it has an outcome, because the endpoint may abandon it.
+        let server = server_id(spare);
+        if endpoint.turn.is_none() {
+            let count = match endpoint.visit(spare) {
+                Some(Visit::Failed { count }) => count.saturating_add(1),
+                _ => 1,
+            };
+            endpoint.visits.insert(server, Visit::Failed { count });
+        }
+        endpoint.turn = Some(SpareRequest {
+            server,
+            call_id: refresh.call_id,
+            cseq: refresh.cseq,
+            sent_at: now,
+            has_outcome: false,
+        });
+        Some(Turn::Server(spare))
+    }
+
+    /// Begins a round, because the active server has accepted a REGISTER for `seconds`.
+    pub(super) fn begin_round(&mut self, refresh: &Refresh, seconds: u32, now: Instant) {
+        // Each call removes up to two expired users, so no timer is needed.
+        for expired in [(); 2].map(|()| self.expiries.pop(now)).iter().flatten() {
+            self.users.remove(expired);
+        }
+
+        let expires_at = now + duration(seconds);
+        if let Some(known) = self.get_mut(refresh) {
+            known.new_call_ids = match known.accepted.call_id == refresh.call_id {
+                true => 0,
+                false => known.new_call_ids.saturating_add(1),
+            };
+            (known.accepted, known.expires_at, known.turn) = (refresh.clone(), expires_at, None);
+        } else if self.users.len() < USERS_MAX {
+            let endpoints = self.users.entry(refresh.user).or_default();
+            endpoints.retain(|known| known.expires_at > now);
+            endpoints.truncate(ENDPOINTS_MAX - 1);
+            endpoints.push(Endpoint {
+                accepted: refresh.clone(),
+                expires_at,
+                new_call_ids: 0,
+                turn: None,
+                visits: BTreeMap::new(),
+            });
+        }
+
+        let endpoints = self.users.get(&refresh.user).into_iter().flatten();
+        let last = endpoints.map(|known| known.expires_at).max();
+        self.expiries.set(refresh.user, last);
+    }
+
+    /// Notes a server's final response.
+    pub(super) fn record(
+        &mut self,
+        refresh: &Refresh,
+        target: &str,
+        verdict: &ServerVerdict,
+        now: Instant,
+    ) {
+        let server = server_id(target);
+        for known in self.users.get_mut(&refresh.user).into_iter().flatten() {
+            let is_sender = known.accepted.endpoint == refresh.endpoint;
+            if let Some(turn) = &mut known.turn {
+                turn.has_outcome |= is_sender;
+            }
+
+            match verdict {
+                &ServerVerdict::Accepted { seconds, .. } if is_sender => {
+                    let visit = Visit::Accepted { at: now, seconds };
+                    known.visits.insert(server, visit);
+                }
+                ServerVerdict::Accepted {
+                    listed: Some(listed),
+                    ..
+                } if !listed.contains(&known.accepted.endpoint) => {
+                    known.visits.remove(&server);
+                }
+                ServerVerdict::Refused(status) if is_sender && !is_transient(*status) => {
+                    known.visits.insert(server, Visit::Refused { at: now });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Forgets the endpoints of a user that have unregistered.
+    pub(super) fn forget(&mut self, user: u64, is_removed: impl Fn(&str) -> bool) {
+        if let Some(endpoints) = self.users.get_mut(&user) {
+            endpoints.retain(|known| !is_removed(&known.accepted.endpoint));
+        }
+    }
+
+    /// Returns the expiry for an endpoint that the active server has accepted for `seconds`.
+    pub(super) fn grant(
+        &mut self,
+        peers: &PeerTable,
+        refresh: &Refresh,
+        targets: &[String],
+        seconds: u32,
+        now: Instant,
+    ) -> u32 {
+        let Some(endpoint) = self.get_mut(refresh) else {
+            return seconds;
+        };
+
+        let mut limit_s = match peers.active_target(targets) {
+            Some(0) => u32::MAX,
+            _ => SUBSTITUTED_S,
+        };
+        for target in targets {
+            limit_s = limit_s.min(endpoint.limit_s(peers, target, now));
+            // It may return without its registrations.
+            if peers.is_target_lost(target) {
+                endpoint.visits.remove(&server_id(target));
+            }
+        }
+        limited(refresh, share(endpoint.expiry_s(), targets), limit_s).min(seconds)
+    }
+
+    /// Returns the expiry after a spare's turn. The active server soon has a REGISTER again, in
+    /// case it has lost the registration.
+    pub(super) fn grant_after_spare(&self, refresh: &Refresh, targets: &[String]) -> u32 {
+        let known = self.get(refresh);
+        let expiry_s = known.map_or(refresh.requested_s, Endpoint::expiry_s);
+        limited(refresh, share(expiry_s, targets), SHORT_S).min(expiry_s.div_ceil(2))
+    }
+}
+
+fn limited(refresh: &Refresh, seconds: u32, limit_s: u32) -> u32 {
+    match refresh.sleeps {
+        true => seconds.min(limit_s).max(SLEEPING_S),
+        false => seconds.min(limit_s).max(1),
+    }
+}

@@ -1,0 +1,151 @@
+//! Applies the response of one of a PBX's servers to the user's record (NAMES.md N25, N27).
+
+use serde::{Deserialize, Serialize};
+
+use callring_sip::header::{HeaderName, NameAddr};
+use callring_sip::message::Message;
+use callring_sip::registrar::at_servers::{AtServer, EndpointAtServers};
+use callring_sip::registrar::{BindingChange, Bindings, RegisterResponse, proxied};
+
+/// Returns whether a server may accept a REGISTER soon after it has failed with this status.
+pub(crate) const fn is_transient(status: u16) -> bool {
+    matches!(status, 408 | 500..600)
+}
+
+/// A server's final response to a REGISTER.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ServerVerdict {
+    Accepted {
+        seconds: u32,
+        /// The IDs of all the user's endpoints at the server, if its response lists them.
+        listed: Option<Vec<String>>,
+    },
+    Refused(u16),
+}
+
+/// The outcome of a REGISTER on a route with several servers.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ServerOutcome {
+    /// The last part of the endpoint's token.
+    pub(crate) endpoint: String,
+    pub(crate) targets: Vec<String>,
+    pub(crate) has_spares: bool,
+    /// The target that had the request, and whether it is the active server.
+    pub(crate) target: String,
+    pub(crate) is_active: bool,
+    pub(crate) verdict: ServerVerdict,
+    /// The expiry that the endpoint gets.
+    pub(crate) granted_s: u32,
+    /// The lifetime of its binding. Without one, the request cannot shorten the binding.
+    pub(crate) binding_s: Option<u32>,
+}
+
+impl ServerOutcome {
+    /// Completes a REGISTER that has been applied to `bindings`.
+    pub(super) fn apply(
+        &self,
+        bindings: &mut Bindings,
+        request: &Message,
+        response: &mut RegisterResponse,
+    ) {
+        if response.status == 200 {
+            let granted_s = self.shorten_expiries(request, response);
+            self.record(bindings, granted_s);
+            response.change = BindingChange::Fresh;
+        }
+    }
+
+    fn record(&self, bindings: &mut Bindings, granted_s: u32) {
+        let endpoints = &mut bindings.at_servers.endpoints;
+        let position = endpoints.iter().position(|old| old.id == self.endpoint);
+        let before = match position {
+            Some(index) => endpoints.remove(index).servers,
+            None if self.is_active => Vec::new(),
+            // The active server would seem to lack the endpoint, and lose its calls.
+            None => return,
+        };
+
+        if let ServerVerdict::Accepted {
+            listed: Some(listed),
+            ..
+        } = &self.verdict
+        {
+            let replaced = endpoints.iter_mut().filter(|old| !listed.contains(&old.id));
+            let servers = replaced.flat_map(|old| &mut old.servers);
+            for server in servers.filter(|server| server.target == self.target) {
+                (server.left_ms, server.is_awaiting) = (0, false);
+            }
+        }
+
+        let updated = self
+            .targets
+            .iter()
+            .map(|target| self.updated(target, &before));
+        let mut servers = Vec::from_iter(updated);
+        for preferred in servers
+            .iter_mut()
+            .take_while(|server| server.target != self.target)
+        {
+            preferred.is_awaiting |= self.is_active;
+        }
+
+        endpoints.push(EndpointAtServers {
+            id: self.endpoint.clone(),
+            has_spares: self.has_spares,
+            servers,
+            refresh_ms: granted_s.saturating_mul(1_000),
+        });
+        bindings.at_servers.version += 1;
+    }
+
+    fn updated(&self, target: &str, before: &[AtServer]) -> AtServer {
+        let unknown = AtServer {
+            target: target.to_owned(),
+            ..AtServer::default()
+        };
+        let old = before.iter().find(|server| server.target == target);
+
+        match self.verdict {
+            _ if target != self.target => old.cloned().unwrap_or(unknown),
+            ServerVerdict::Accepted { seconds, .. } => AtServer {
+                left_ms: seconds.saturating_mul(1_000),
+                ..unknown
+            },
+            ServerVerdict::Refused(status) => AtServer {
+                refusal: Some(status),
+                ..old.cloned().unwrap_or(unknown)
+            },
+        }
+    }
+
+    /// Makes the endpoint refresh before its binding requires that. Returns the expiry, which the
+    /// registrar's own limits may have shortened further.
+    fn shorten_expiries(&self, request: &Message, response: &mut RegisterResponse) -> u32 {
+        let mut granted_s = self.granted_s;
+        let uri = |value: &str| Some(NameAddr::parse(value).ok()?.uri.as_str().to_owned());
+        let own = Vec::from_iter(request.values(HeaderName::Contact).filter_map(uri));
+
+        for (name, value) in &mut response.fields {
+            if *name == "Contact"
+                && uri(value).is_some_and(|uri| own.contains(&uri))
+                && let Some((contact, seconds)) = value.rsplit_once(";expires=")
+                && let Ok(seconds) = seconds.parse::<u32>()
+            {
+                *value = format!("{contact};expires={}", seconds.min(self.granted_s));
+                granted_s = granted_s.min(seconds);
+            }
+        }
+        granted_s
+    }
+}
+
+/// Removes the endpoints that have no binding any longer.
+pub(super) fn forget_unbound(bindings: &mut Bindings) {
+    let count = bindings.at_servers.endpoints.len();
+    if count > 0 {
+        let bound = Vec::from_iter(bindings.phones().iter().map(proxied::endpoint_id));
+        let table = &mut bindings.at_servers;
+        table.endpoints.retain(|known| bound.contains(&known.id));
+        table.version += u64::from(table.endpoints.len() < count);
+    }
+}

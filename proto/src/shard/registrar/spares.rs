@@ -1,0 +1,260 @@
+//! Tracks the endpoints that a server of their PBX does not know, and keeps a spare's
+//! notifications from them (NAMES.md N27). All state here is derived from the users' records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use super::liveness::Liveness;
+use super::message_fork::ForwardedMessage;
+use super::record::{DUE_MAX, load_bindings, store_bindings, user_of};
+use super::server_outcome::is_transient;
+use crate::io::MissingRegistration;
+use crate::shard::common::{Deadlines, earliest};
+use crate::shard::context::ShardContext;
+use callring_app::PeerTable;
+use callring_base::ids::CallId;
+use callring_base::time::{Duration, Instant};
+use callring_sip::message::Message;
+use callring_sip::method::Method;
+use callring_sip::registrar::at_servers::EndpointAtServers;
+use callring_sip::registrar::{Bindings, proxied};
+
+/// The interval at which a user with gaps is reviewed. If the record has moved, its new owner
+/// reports the gaps meanwhile.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
+/// The most missing registrations that one shard lists.
+const LISTED_MAX: usize = 100;
+
+/// What the servers lack of one user.
+#[derive(Debug, Default)]
+struct Gaps {
+    user: String,
+    /// The targets that lack or refuse an endpoint, each with the status of its refusal.
+    missing: BTreeMap<String, Option<u16>>,
+    /// Each target that waits for an endpoint, with a later one that knows it.
+    substitutions: BTreeSet<[String; 2]>,
+    liveness: Liveness,
+}
+
+impl Gaps {
+    fn add(&mut self, endpoint: &EndpointAtServers) {
+        let servers = &endpoint.servers;
+        // Another device may have replaced the endpoint at all servers.
+        if !servers.iter().any(|server| endpoint.is_known_at(server)) {
+            return;
+        }
+
+        for (index, server) in servers.iter().enumerate() {
+            let is_refused = server.refusal.is_some_and(|status| !is_transient(status));
+            if endpoint.is_known_at(server) && !is_refused {
+                continue;
+            }
+            self.missing.insert(server.target.clone(), server.refusal);
+
+            if !is_refused && server.is_awaiting {
+                let later = servers[index + 1..].iter();
+                let substitutes = later.filter(|other| endpoint.is_known_at(other));
+                let pairs = substitutes.map(|other| [server.target.clone(), other.target.clone()]);
+                self.substitutions.extend(pairs);
+            }
+        }
+    }
+
+    fn count(&self, peers: &mut PeerTable, change: i32, now: Instant) {
+        for [preferred, substitute] in &self.substitutions {
+            peers.count_substitution(preferred, substitute, change, now);
+        }
+    }
+}
+
+/// The users of this shard that register at several servers.
+#[derive(Debug, Default)]
+pub(crate) struct Spares {
+    reviews: Deadlines<CallId>,
+    gaps: BTreeMap<CallId, Gaps>,
+    next_peer_update: Option<Instant>,
+}
+
+impl Spares {
+    /// Schedules the review of a record that this shard has got or changed.
+    pub(super) fn schedule(&mut self, key: CallId, bindings: &Bindings, now: Instant) {
+        if bindings.at_servers.version > 0 {
+            self.reviews.set(key, Some(now));
+        }
+    }
+
+    pub(crate) fn on_peers_changed(&mut self, cx: &mut ShardContext, now: Instant) {
+        let before = cx.peers.restarting_servers().clone();
+        self.next_peer_update = earliest([
+            cx.peers.update_outages(now),
+            cx.peers.update_substitutions(cx.node.member_failed_at, now),
+        ]);
+
+        if !cx.peers.restarting_servers().is_subset(&before) {
+            for key in Vec::from_iter(self.reviews.times().keys().copied()) {
+                self.reviews.set(key, Some(now));
+            }
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        earliest([self.reviews.next(), self.next_peer_update])
+    }
+
+    pub(super) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
+        if self.next_peer_update.is_some_and(|at| at <= now) {
+            self.on_peers_changed(cx, now);
+        }
+
+        for _ in 0..DUE_MAX {
+            let Some(key) = self.reviews.pop(now) else {
+                break;
+            };
+            self.review(cx, key, now);
+        }
+    }
+
+    fn review(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
+        let mut gaps = Gaps::default();
+        if let Some(old) = self.gaps.remove(&key) {
+            old.count(&mut cx.peers, -1, now);
+            gaps.liveness = old.liveness;
+        }
+
+        let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
+        let mut has_changed = doubt_restarting(&cx.peers, &mut bindings);
+        let (mut waits, mut probed) = (Vec::new(), Vec::new());
+        for binding in bindings.phones() {
+            let id = proxied::endpoint_id(&binding);
+            let mut endpoints = bindings.at_servers.endpoints.iter_mut();
+            let Some(endpoint) = endpoints.find(|known| known.id == id && known.refresh_ms > 0)
+            else {
+                continue;
+            };
+
+            if delays_return(&cx.peers, endpoint) && !probed.iter().any(|(known, _)| *known == id) {
+                probed.push((id, binding.id));
+                if !gaps.liveness.check(cx, key, &binding, now) {
+                    (endpoint.refresh_ms, has_changed) = (0, true);
+                    waits.push(REVIEW_INTERVAL);
+                    continue;
+                }
+            }
+            gaps.add(endpoint);
+            waits.push(Duration::from_millis(endpoint.refresh_ms.into()));
+        }
+        gaps.liveness
+            .retain(&Vec::from_iter(probed.iter().map(|(_, id)| *id)));
+
+        // A member that is cut off may lack the responses of servers and endpoints.
+        if has_changed && cx.cluster.may_act(key, now) {
+            bindings.at_servers.version += 1;
+            store_bindings(cx, key, &bindings, now);
+        }
+
+        if !gaps.missing.is_empty() {
+            gaps.count(&mut cx.peers, 1, now);
+            proxied::bare_user(user_of(&bindings)).clone_into(&mut gaps.user);
+            self.gaps.insert(key, gaps);
+            waits.push(REVIEW_INTERVAL);
+        }
+        let wait = waits.into_iter().min();
+        self.reviews.set(key, wait.map(|wait| now + wait));
+    }
+
+    pub(super) fn on_response(&mut self, key: CallId, response: &Message, now: Instant) {
+        if let Some(gaps) = self.gaps.get_mut(&key) {
+            gaps.liveness.on_response(response, now);
+        }
+    }
+
+    /// Notes a server's request for an endpoint. Returns whether to forward it.
+    pub(super) fn on_request(
+        &mut self,
+        cx: &mut ShardContext,
+        key: CallId,
+        forwarded: &ForwardedMessage,
+        now: Instant,
+    ) -> bool {
+        let id = forwarded.instance.as_deref().and_then(proxied::selected_id);
+        let Some((id, sender)) = id.and_then(|id| Some((id, sender_of(cx, forwarded)?))) else {
+            return true;
+        };
+        let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
+        let mut endpoints = bindings.at_servers.endpoints.iter_mut();
+        let Some(endpoint) = endpoints.find(|known| known.id == id) else {
+            return true;
+        };
+        let mut servers = endpoint.servers.iter();
+        let Some(index) = servers.position(|server| cx.peers.leads_to(&server.target, sender))
+        else {
+            return true;
+        };
+        let active = cx.peers.active_target(&endpoint.servers);
+        let is_spare = endpoint.has_spares && active.is_some_and(|active| active < index);
+
+        // The request shows that the server has kept the Contact.
+        if std::mem::take(&mut endpoint.servers[index].is_in_doubt) {
+            bindings.at_servers.version += 1;
+            store_bindings(cx, key, &bindings, now);
+            // A server that starts may send this before it responds to a ping.
+            let is_early = cx.peers.restarting_servers().contains(&sender);
+            let review_at = if is_early { now + REVIEW_INTERVAL } else { now };
+            self.reviews.set(key, Some(review_at));
+        }
+
+        if is_spare
+            && let Ok(request) = Message::parse(forwarded.bytes.clone())
+            && *request.method() == Method::Notify
+        {
+            cx.sender().respond(&request, &forwarded.flow, 200);
+            return false;
+        }
+        true
+    }
+
+    /// Lists the users that a running server lacks or refuses.
+    pub(crate) fn missing(&self, peers: &PeerTable) -> Vec<MissingRegistration> {
+        let all = self.gaps.values().flat_map(|gaps| {
+            let missing = gaps.missing.iter();
+            let running = missing.filter(|(target, _)| !peers.is_target_down(target));
+            running.map(|(target, status)| MissingRegistration {
+                server: target.trim_start_matches("sip:").to_owned(),
+                user: gaps.user.clone(),
+                status: *status,
+            })
+        });
+        all.take(LISTED_MAX).collect()
+    }
+}
+
+fn sender_of(cx: &ShardContext, forwarded: &ForwardedMessage) -> Option<SocketAddr> {
+    let flow = &forwarded.flow;
+    cx.peers.server_at(cx.peer_of(flow)?, flow.remote)
+}
+
+/// Returns whether a running server waits for this endpoint before it gets the calls back.
+fn delays_return(peers: &PeerTable, endpoint: &EndpointAtServers) -> bool {
+    let active = peers.active_target(&endpoint.servers).unwrap_or_default();
+    endpoint.servers[..active].iter().any(|server| {
+        server.is_awaiting && !endpoint.is_known_at(server) && !peers.is_target_down(&server.target)
+    })
+}
+
+/// Marks the registrations that their servers may have lost. Returns whether any is new.
+fn doubt_restarting(peers: &PeerTable, bindings: &mut Bindings) -> bool {
+    let mut has_changed = false;
+    let endpoints = bindings.at_servers.endpoints.iter_mut();
+
+    for server in endpoints.flat_map(|endpoint| &mut endpoint.servers) {
+        let mut restarting = peers.restarting_servers().iter();
+        if !server.is_in_doubt
+            && server.left_ms > 0
+            && restarting.any(|address| peers.leads_to(&server.target, *address))
+            && peers.is_target_down(&server.target)
+        {
+            (server.is_in_doubt, server.is_awaiting, has_changed) = (true, true, true);
+        }
+    }
+    has_changed
+}

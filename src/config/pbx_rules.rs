@@ -1,0 +1,231 @@
+//! Reads and validates the settings that callring applies in place of a PBX, which cannot see a
+//! phone's address or transport.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use callring_apps::b2bua::routes::Peer;
+use callring_proto::app::pbx_rules::{PbxRules, Permit, TlsServer, UserPattern};
+use callring_proto::base::flow::Transport;
+use ipnet::IpNet;
+
+use super::raw_peer::RawPeer;
+use crate::config_reader::address::is_host;
+use crate::config_reader::{Section, Sourced, Validator, networks};
+use crate::runtime::SipListener;
+
+/// The most entries of `permit` and of `keep_transport`. Each request is compared with all.
+const USERS_MAX: usize = 1_000;
+
+/// The keys of a `[[peer]]`, as written.
+#[derive(Clone, Debug)]
+pub(super) struct RawPbx {
+    local_networks: Vec<Sourced<String>>,
+    external_media_address: Vec<Sourced<String>>,
+    keep_transport: Vec<Sourced<String>>,
+    tls_server: Option<Sourced<String>>,
+}
+
+impl RawPbx {
+    pub(super) fn read(peer: &mut Section<'_, '_>) -> Self {
+        Self {
+            local_networks: peer.strings("local_networks"),
+            external_media_address: peer.one_or_more("external_media_address"),
+            keep_transport: peer.strings("keep_transport"),
+            tls_server: peer.string("tls_server"),
+        }
+    }
+}
+
+/// Returns the rules of the peers that have any, by name.
+pub(super) fn validate(
+    check: &mut Validator,
+    drafts: &[RawPeer],
+    peers: &[Peer],
+    sip: &[SipListener],
+) -> BTreeMap<String, PbxRules> {
+    let has_tls = sip
+        .iter()
+        .any(|listener| listener.transport == Transport::Tls);
+    let mut all = BTreeMap::new();
+    for (draft, peer) in drafts.iter().map(|draft| &draft.pbx).zip(peers) {
+        check_count(check, &draft.keep_transport);
+        if let Some(given) = draft.keep_transport.first()
+            && has_tls
+            && draft.tls_server.is_none()
+        {
+            let text = "requests over TLS still reach the servers over UDP; set `tls_server`";
+            check.warn(given, text);
+        }
+
+        let (local, users) = (draft.local_networks.iter(), draft.keep_transport.iter());
+        let rules = PbxRules {
+            local_networks: local
+                .flat_map(|given| network(check, given, &given.value))
+                .collect(),
+            external_media: external_media(check, draft, peer),
+            keep_transport: users
+                .map(|given| user_pattern(check, given, &given.value))
+                .collect(),
+            tls_server: draft
+                .tls_server
+                .as_ref()
+                .and_then(|given| tls_server(check, given)),
+        };
+        if rules != PbxRules::default() {
+            all.insert(peer.rules.name.clone(), rules);
+        }
+    }
+    all
+}
+
+/// Validates the `permit` of a route.
+pub(super) fn permits(check: &mut Validator, entries: &[Sourced<String>]) -> Vec<Permit> {
+    check_count(check, entries);
+    let mut permits = Vec::new();
+    for given in entries {
+        let Some((users, list)) = given.value.split_once(':') else {
+            check.error(
+                given,
+                "expected a user and its networks, e.g. \"204: 10.0.0.0/24\"",
+            );
+            continue;
+        };
+        permits.push(Permit {
+            users: user_pattern(check, given, users.trim()),
+            networks: list
+                .split(',')
+                .flat_map(|text| network(check, given, text.trim()))
+                .collect(),
+        });
+    }
+    permits
+}
+
+fn check_count(check: &mut Validator, entries: &[Sourced<String>]) {
+    if let Some(over) = entries.get(USERS_MAX) {
+        check.error(
+            over,
+            format!("the limit is {USERS_MAX} entries; use prefixes such as \"2*\""),
+        );
+    }
+}
+
+fn user_pattern(check: &mut Validator, given: &Sourced<String>, text: &str) -> UserPattern {
+    let name = text.strip_suffix('*').unwrap_or(text);
+    if text.is_empty() || name.contains(['*', '@', ';', ',', ' ']) {
+        let text = "expected one user without a domain, or a prefix, e.g. 204 or 2*";
+        check.error(given, text);
+    }
+    UserPattern(text.to_owned())
+}
+
+fn network(check: &mut Validator, given: &Sourced<String>, text: &str) -> Vec<IpNet> {
+    networks::parse(text).unwrap_or_else(|| {
+        let shown = text.escape_debug();
+        check.error(
+            given,
+            format!("\"{shown}\" is not a valid network, e.g. 10.0.0.0/24"),
+        );
+        Vec::new()
+    })
+}
+
+fn external_media(check: &mut Validator, draft: &RawPbx, peer: &Peer) -> BTreeMap<IpAddr, IpAddr> {
+    let (servers, entries) = (&peer.rules.addresses, &draft.external_media_address);
+    let is_paired = !servers.is_empty() && [1, servers.len()].contains(&entries.len());
+    match (entries.first(), draft.local_networks.first()) {
+        (None, Some(given)) => check.error(given, "this setting needs `external_media_address`"),
+        (Some(given), None) => check.error(given, "this setting needs `local_networks`"),
+        (Some(given), _) if !is_paired => {
+            let text = "list the servers' IP addresses in `address`, and give one external \
+                        address for all, or one for each";
+            check.error(given, text);
+        }
+        _ => {}
+    }
+
+    let mut pairs = BTreeMap::new();
+    for (server, given) in servers.iter().zip(entries.iter().cycle()) {
+        let external = given.value.parse::<IpAddr>().ok();
+        let Some(external) = external.filter(|ip| ip.is_ipv4() == server.is_ipv4()) else {
+            check.error(
+                given,
+                format!(
+                    "expected an IP address of the same family as {}",
+                    server.ip()
+                ),
+            );
+            break;
+        };
+        pairs.insert(server.ip(), external);
+    }
+    pairs
+}
+
+fn tls_server(check: &mut Validator, given: &Sourced<String>) -> Option<TlsServer> {
+    let (name, port) = given
+        .value
+        .split_once(':')
+        .unwrap_or((&given.value, "5061"));
+    let port = port.parse().ok().filter(|port| *port > 0 && is_host(name));
+    if port.is_none() {
+        let text = "expected the name in the servers' certificates and their TLS port, e.g. \
+                    pbx.example.com:5061";
+        check.error(given, text);
+    }
+    Some(TlsServer {
+        name: name.to_owned(),
+        port: port?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::tests::load_file;
+
+    fn file(peer: &str, route: &str) -> String {
+        format!(
+            "[app]\nkind = 'b2bua'\n[[peer]]\nname = 'pbx'\nsources = ['10.0.0.0/24']\n\
+             address = ['10.0.0.1', '10.0.0.2']\n{peer}\n\
+             [[route]]\nmatch = {{ method = 'REGISTER' }}\nto = ['sip:10.0.0.1']\n{route}"
+        )
+    }
+
+    #[test]
+    fn invalid_rules_are_explained() {
+        let local = "local_networks = ['10.0.0.0/8']";
+        let external = |value| format!("{local}\nexternal_media_address = {value}");
+        for (peer, route, error) in [
+            (local, "", "needs `external_media_address`"),
+            (
+                "external_media_address = '192.0.2.1'",
+                "",
+                "needs `local_networks`",
+            ),
+            (&external("'::1'"), "", "same family"),
+            (&external("['::1', '::2', '::3']"), "", "one for each"),
+            ("tls_server = 'pbx:tls'", "", "their TLS port"),
+            ("", "permit = ['204']", "a user and its networks"),
+            ("", "permit = ['204, 205: 10.0.0.0/8']", "one user"),
+            ("", "permit = ['204: lan']", "not a valid network"),
+        ] {
+            let found = load_file(&file(peer, route)).expect_err(error);
+            assert!(found.contains(error), "{found}");
+        }
+    }
+
+    #[test]
+    fn push_needs_no_users_and_enables_no_registrar() {
+        let text = file("", "[registrar]\npush_url = 'http://127.0.0.1/'");
+        let apps = load_file(&text).unwrap().app.apps(None).unwrap();
+        assert!(apps.urls().push.is_some() && apps.registers().is_none());
+    }
+
+    #[test]
+    fn unused_permit_leaves_the_settings_hash_of_earlier_releases() {
+        let canonical = |route| load_file(&file("", route)).unwrap().app.canonical();
+        assert!(!canonical("").contains("permit"));
+        assert!(canonical("permit = ['2*: fd00::/8']").contains("permit"));
+    }
+}
