@@ -34,6 +34,8 @@ class RemoteOffice(PbxOffice):
         for user in range(201, 209):
             bound = f"transport = {BOUND[user]}\n" if user in BOUND else ""
             pjsip += account(user).replace("context =", bound + "context =")
+        # A busy machine delays takeovers. The tests with a simulated clock check the usual 3 s.
+        pjsip = pjsip.replace("type = aor", "type = aor\nqualify_timeout = 20")
         server = Asterisk(f"pbx{address[-1]}", DIALPLAN + dialplan, MODULES + MORE_MODULES)
         return await server.start(self.site, address, pjsip)
 

@@ -366,6 +366,7 @@ fn request_follows_a_phone_that_returns_with_another_contact() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn sleeping_app_is_qualified_and_reminded_until_it_expires() {
     let mut office = Office::new();
     let (phone, contact) = office.connect(0, PUSH);
@@ -377,6 +378,7 @@ fn sleeping_app_is_qualified_and_reminded_until_it_expires() {
 }
 
 #[test]
+#[ignore = "slow: ./test.sh runs it with optimisation"]
 fn sleeping_app_is_reminded_in_time_after_a_takeover() {
     let mut office = Office::new();
     let (phone, _) = office.connect(0, PUSH);
