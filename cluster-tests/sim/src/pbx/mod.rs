@@ -4,6 +4,7 @@
 //! at its Contact, and each phone must get the NOTIFY of a running server.
 
 mod endpoint;
+mod false_outage;
 mod outage;
 mod phone;
 mod server;
@@ -24,6 +25,7 @@ use callring_test_ua::{Outcome, TransactionNo};
 use rand::RngExt as _;
 
 use self::endpoint::Dialog;
+use self::false_outage::FalseOutage;
 use self::outage::{Outage, OutageKind};
 use self::phone::Phone;
 use self::server::Server;
@@ -53,6 +55,7 @@ pub(crate) struct PbxSite {
     servers: Vec<Server>,
     reports: PeerReports,
     outage: Outage,
+    false_outage: FalseOutage,
     /// When the servers begin the audit. A server that returns needs time to get the phones back.
     audit_due: Option<Instant>,
     /// The subscriptions that the first server has forgotten, by Call-ID.
@@ -138,6 +141,15 @@ impl PbxSite {
             env.log(|| format!("server0 stops: {:?}", outage.kind));
             env.exercise.server_failures += 1;
             server.is_up = false;
+        }
+
+        if self
+            .false_outage
+            .check(env, !server.is_up && outage.needs_spare())
+        {
+            for phone in &mut self.phones {
+                phone.may_notice_spare = true;
+            }
         }
 
         if outage.ends_at.take_if(|at| *at <= env.now).is_some() {
@@ -287,6 +299,7 @@ impl Workload for PbxSite {
     fn on_task(&mut self, _: &mut Env, _: (usize, MemberId), _: &TaskRun) {}
 
     fn on_peer_reports(&mut self, env: &mut Env, node: usize, shard: u16, reports: PeerReportMap) {
+        self.false_outage.on_reports(node, shard, &reports);
         self.reports.publish(env, (node, shard), reports);
     }
 

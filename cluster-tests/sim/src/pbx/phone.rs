@@ -41,6 +41,8 @@ pub(super) struct Phone {
     restarts: u32,
     /// Whether the first server runs throughout, apart from a stall.
     pub(super) needs_no_spare: bool,
+    /// Whether the run has had a false outage of the first server.
+    pub(super) may_notice_spare: bool,
     next_call: Option<Instant>,
     call: Option<TransactionNo>,
     /// The server that has connected the latest call.
@@ -93,6 +95,7 @@ impl Phone {
             restarts_at: None,
             restarts: 0,
             needs_no_spare: false,
+            may_notice_spare: false,
             next_call: None,
             call: None,
             served_by: String::new(),
@@ -116,6 +119,9 @@ impl Phone {
     }
 
     fn report(&self, env: &mut Env, what: &str) {
+        if self.may_notice_spare {
+            return;
+        }
         env.report(
             Invariant::SpareInvisible,
             format!("{} {what}", self.endpoint.label),

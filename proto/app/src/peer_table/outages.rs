@@ -79,6 +79,11 @@ impl PeerTable {
                     stall_ends_at: Some(now + STALL_PERIOD),
                     restart_assumed_at: None,
                 });
+
+                // The period begins when another server is up. That may have been pinged first.
+                if outage.restart_assumed_at.is_none() && self.is_stalled(server) {
+                    outage.stall_ends_at = outage.stall_ends_at.and(Some(now + STALL_PERIOD));
+                }
                 let is_closed = self.servers.closed.contains(server);
                 outage.stall_ends_at.take_if(|at| *at <= now || is_closed);
 

@@ -192,6 +192,23 @@ fn stall_moves_nothing_to_the_spare() {
 }
 
 #[test]
+fn spare_that_responds_first_after_a_common_outage_gets_nothing() {
+    let mut office = Office::new(1, &["201"]);
+    for server in &mut office.servers {
+        server.is_silent = true;
+    }
+    office.run(15);
+    office.servers[1].is_silent = false;
+    office.run(1);
+
+    let call = office.request("INVITE");
+    office.run(1);
+    office.servers[0].is_silent = false;
+    office.run(2);
+    assert_eq!((office.served[&call], office.active()), (0, 0));
+}
+
+#[test]
 fn call_leaves_a_dead_server_sooner_if_its_port_is_closed() {
     for is_closed in [false, true] {
         let mut office = Office::new(3, &["201"]);
