@@ -284,11 +284,15 @@ async def pbx_dies(office: PbxOffice) -> None:
     phones = office.registered()
     await spare_knows_the_phones(office)
 
-    call = await office.connect(office.mobile, office.desk)
+    calls = [await office.connect(office.mobile, office.desk)]
+    if office.layout.trunk_through_callring:
+        calls.append(await office.connect(office.carrier, office.reception))
+        calls.append(await office.connect(office.mobile, office.carrier))
     office.first.process.kill()
     killed_at, office.active = time.monotonic(), spare
-    await call.outgoing.hears("BYE")
-    await call.incoming.hears("BYE")
+    for call in calls:
+        await call.outgoing.hears("BYE")
+        await call.incoming.hears("BYE")
     await lamps_move(office)
     print(f"  calls have ended and lamps have moved after {time.monotonic() - killed_at:.1f} s")
 
