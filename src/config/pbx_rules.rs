@@ -1,4 +1,4 @@
-//! Reads and validates the settings that callring applies in place of a PBX, which cannot see a
+//! Validates the settings that callring applies in place of a PBX, which cannot see a
 //! phone's address or transport.
 
 use std::collections::BTreeMap;
@@ -9,33 +9,13 @@ use callring_proto::app::pbx_rules::{PbxRules, Permit, TlsServer, UserPattern};
 use callring_proto::base::flow::Transport;
 use ipnet::IpNet;
 
-use super::raw_peer::RawPeer;
+use super::raw_peer::{RawPbx, RawPeer};
 use crate::config_reader::address::is_host;
-use crate::config_reader::{Section, Sourced, Validator, networks};
+use crate::config_reader::{Sourced, Validator, networks};
 use crate::runtime::SipListener;
 
 /// The most entries of `permit` and of `keep_transport`. Each request is compared with all.
 const USERS_MAX: usize = 1_000;
-
-/// The keys of a `[[peer]]`, as written.
-#[derive(Clone, Debug)]
-pub(super) struct RawPbx {
-    local_networks: Vec<Sourced<String>>,
-    external_media_address: Vec<Sourced<String>>,
-    keep_transport: Vec<Sourced<String>>,
-    tls_server: Option<Sourced<String>>,
-}
-
-impl RawPbx {
-    pub(super) fn read(peer: &mut Section<'_, '_>) -> Self {
-        Self {
-            local_networks: peer.strings("local_networks"),
-            external_media_address: peer.one_or_more("external_media_address"),
-            keep_transport: peer.strings("keep_transport"),
-            tls_server: peer.string("tls_server"),
-        }
-    }
-}
 
 /// Returns the rules of the peers that have any, by name.
 pub(super) fn validate(

@@ -1,6 +1,5 @@
 //! Reads a `[[peer]]` table, without validating it.
 
-use super::pbx_rules::RawPbx;
 use crate::config_reader::{NOT_YET, Place, Problem, Section, Sourced};
 
 /// A `[[peer]]` as written.
@@ -90,4 +89,24 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
     peer.reject(&["tls"], NOT_YET);
     peer.finish();
     draft
+}
+
+/// The keys for the phones of a PBX, as written.
+#[derive(Clone, Debug)]
+pub(super) struct RawPbx {
+    pub(super) local_networks: Vec<Sourced<String>>,
+    pub(super) external_media_address: Vec<Sourced<String>>,
+    pub(super) keep_transport: Vec<Sourced<String>>,
+    pub(super) tls_server: Option<Sourced<String>>,
+}
+
+impl RawPbx {
+    fn read(peer: &mut Section<'_, '_>) -> Self {
+        Self {
+            local_networks: peer.strings("local_networks"),
+            external_media_address: peer.one_or_more("external_media_address"),
+            keep_transport: peer.strings("keep_transport"),
+            tls_server: peer.string("tls_server"),
+        }
+    }
 }

@@ -124,8 +124,8 @@ impl Reminders {
         self.remind_all(cx, key, bindings, now + TAKEOVER_DELAY);
     }
 
-    /// Reminds the UAs whose calls have moved to another server. A UA that wakes up registers only at
-    /// the active one, so the others may not know its Contact.
+    /// Reminds the UAs whose calls have moved to another server. A UA that wakes up registers only
+    /// at the active one, so the others may not know its Contact.
     fn check_servers(&mut self, cx: &ShardContext, now: Instant) {
         let mut changed = Vec::new();
         for (targets, known) in &mut self.active {

@@ -294,8 +294,8 @@ impl<'a> FlowSelector<'a> {
         }
     }
 
-    /// Returns whether `server` gets connections because of `keep_transport`. It may take their source
-    /// port for our address, so its dialogs do not outlive them without help.
+    /// Returns whether `server` gets connections because of `keep_transport`. It may take their
+    /// source port for our address, so its dialogs do not outlive them without help.
     pub(crate) fn keeps_transport_to(&self, server: SocketAddr) -> bool {
         self.apps.pbx_rules().iter().any(|(peer, rules)| {
             !rules.keep_transport.is_empty() && self.peers.server_at(peer, server).is_some()
