@@ -125,6 +125,9 @@ impl Spares {
         let mut has_changed = doubt_restarting(&cx.peers, &mut bindings);
         let (mut waits, mut probed) = (Vec::new(), Vec::new());
         for binding in bindings.phones() {
+            // The next outage also concerns an endpoint whose refresh is late.
+            waits.push(Duration::from_secs(binding.expires_s.into()));
+
             let id = proxied::endpoint_id(&binding);
             let mut endpoints = bindings.at_servers.endpoints.iter_mut();
             let Some(endpoint) = endpoints.find(|known| known.id == id && known.refresh_ms > 0)

@@ -11,6 +11,7 @@ use callring_base::reason::Reason;
 use callring_base::time::Instant;
 use callring_sip::digest::relay::{LoginOutcome, is_challenge, rejects_login, server_id};
 use callring_sip::leg::reply_flow;
+use callring_sip::locator::owner_hint;
 use callring_sip::message::{Field, Message};
 use callring_sip::method::Method;
 use callring_sip::stateless_proxy::{forward_response, forward_response_with, upstream_via};
@@ -64,14 +65,21 @@ impl Proxy<'_> {
 
             let key = self.cx.ids.position(response.branch().unwrap_or_default());
             if let Some(known) = self.state.transactions.get(key) {
-                match &known.exchange {
-                    Some(exchange) if self.is_from_recipient(flow, exchange) => {
-                        self.finish(key, response, now);
-                    }
-                    Some(_) => self.cx.stats.rejected.count("stray_response"),
-                    None => self.forward(response, &known.flow.clone(), all_udp),
+                let Some(exchange) = &known.exchange else {
+                    self.forward(response, &known.flow.clone(), all_udp);
+                    return true;
+                };
+                if self.is_from_recipient(flow, exchange) {
+                    self.finish(key, response, now);
+                    return true;
                 }
-                return true;
+                // Another member may have sent a retransmission to another server.
+                if !matches!(exchange.purpose, Purpose::Register(_))
+                    || hint == Some(owner_hint(self.cx.node.me().node))
+                {
+                    self.cx.stats.rejected.count("stray_response");
+                    return true;
+                }
             }
             let member = hint
                 .zip(Some(self.position_of(response)))

@@ -269,6 +269,18 @@ fn phone_that_is_new_in_an_outage_can_always_be_called() {
 }
 
 #[test]
+fn outage_also_concerns_a_phone_whose_refresh_is_late() {
+    let mut office = Office::new(1, &["201"]);
+    let late = office.add_phone("202");
+    office.phones[late].refresh_at = None;
+    interrupt(&mut office);
+
+    office.register(late, 3_600);
+    office.send_to_contact(0, "OPTIONS", "201");
+    assert_eq!(office.active(), 1);
+}
+
+#[test]
 fn qualify_shows_that_a_server_has_kept_a_phone() {
     let mut office = Office::new(3, &["201", "202"]);
     interrupt(&mut office);
