@@ -78,12 +78,7 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
     for twiml in app.remotes.iter_mut().filter_map(|one| one.twiml.as_mut()) {
         twiml.settings.domain = domain.cloned();
     }
-    peer_credentials::validate_identities(&draft.peers, sip, &mut check.problems);
-    let requests_certs = draft
-        .listeners
-        .iter()
-        .any(|listener| listener.clients.is_some());
-    peer_credentials::validate_tls_names(&draft.peers, requests_certs, &mut check.problems);
+    validate_peer_listeners(check, draft, sip);
     check
         .warnings
         .extend(routing::warnings(&draft.routes, &app, sip));
@@ -99,6 +94,16 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
     }
     admit_callers(check, draft, sip, &mut app);
     app
+}
+
+/// Checks that the listeners support the identities and the TLS names of the peers.
+fn validate_peer_listeners(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) {
+    peer_credentials::validate_identities(&draft.peers, sip, &mut check.problems);
+    let requests_certs = draft
+        .listeners
+        .iter()
+        .any(|listener| listener.clients.is_some());
+    peer_credentials::validate_tls_names(&draft.peers, requests_certs, &mut check.problems);
 }
 
 /// Decides whether unknown callers are served, and checks that `b2bua` is usable and not an open

@@ -174,7 +174,7 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
         silent_pbx::CHECK_TIMER | silent_pbx::LIMIT_TIMER
             if silent_pbx::on_timer(router, call, id) =>
         {
-            attempt::on_progress_timeout(router, call)
+            attempt::on_progress_timeout(router, call);
         }
         transfer::RELEASE_TIMER => transfer::on_release_timer(call),
         in_dialog::OVERDUE => in_dialog::on_overdue(call),

@@ -32,6 +32,10 @@ impl FalseOutage {
 
     /// Returns whether the cluster may take the first server for lost although it is not dead.
     pub(super) fn check(&mut self, env: &Env, is_dead: bool) -> bool {
+        if env.plan.is_one_fault {
+            return false;
+        }
+
         // A member's report that the server is only stalled ends with that member.
         let count = self.reporters.len();
         self.reporters

@@ -197,7 +197,7 @@ impl Relay {
                 prepare_offers(self.router(), call.state, &invite, &targets)?;
             }
             DeferredEvent::Phones { .. } => {
-                prepare_offer(self.router(), call.state, &invite, 1, true)?
+                prepare_offer(self.router(), call.state, &invite, 1, true)?;
             }
             _ => prepare_offer(self.router(), call.state, &invite, 1, false)?,
         }
@@ -215,7 +215,7 @@ impl Relay {
             (Some(DeferredEvent::Route(response)), _) => {
                 with_inner(self.router(), &mut call, |call| {
                     attempt::on_route_response(self.router(), call, Ok(response));
-                })
+                });
             }
             _ => {}
         }
@@ -239,7 +239,7 @@ impl Relay {
         let targets = call.state.joined.targets.clone();
         prepare_offers(self.router(), call.state, &invite, &targets)?;
         with_inner(self.router(), call, |call| {
-            attempt::dial_transfer(self.router(), call)
+            attempt::dial_transfer(self.router(), call);
         });
         Ok(())
     }
@@ -370,7 +370,7 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
     let is_current =
         |which, sent: &[u8]| is_equivalent(sent, if which == first { &answered } else { &offered });
     with_inner(router, call, |call| {
-        reinvite::sync_sdp(call, Some(&is_current))
+        reinvite::sync_sdp(call, Some(&is_current));
     });
     relay_queue::release(router, call)?;
     let joined = &call.state.joined;

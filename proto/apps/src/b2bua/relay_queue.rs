@@ -512,7 +512,7 @@ pub(super) fn fail_first(
             ack_with_previous_sdp(call);
         }
         QueuedContent::Response(..) | QueuedContent::Answer(_) => {
-            fail_call(router, call, rejection)
+            fail_call(router, call, rejection);
         }
     }
     true

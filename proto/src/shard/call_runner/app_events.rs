@@ -170,10 +170,7 @@ impl CallRunner<'_> {
         let mut outcome = Ok(());
         match command {
             Command::Dial(mut dial) => {
-                let peer = later.iter().find_map(|(leg, command)| match command {
-                    Command::Enter(peer) if *leg == id => Some(peer.as_str()),
-                    _ => None,
-                });
+                let peer = entered_peer(id, later);
                 call.accounting.on_dial(id, &dial);
                 return Some((id, self.dialer().dial(id, &mut dial, peer, now)?));
             }
@@ -323,6 +320,14 @@ impl CallRunner<'_> {
         }
         any
     }
+}
+
+/// Returns the peer against which one of the commands counts a leg.
+fn entered_peer(id: LegId, commands: &[(LegId, Command)]) -> Option<&str> {
+    commands.iter().find_map(|(leg, command)| match command {
+        Command::Enter(peer) if *leg == id => Some(peer.as_str()),
+        _ => None,
+    })
 }
 
 /// Executes a command that concerns one leg.
