@@ -15,6 +15,9 @@ const RESTART_PERIOD: Duration = Duration::from_secs(10);
 /// How long the substitutions that a failed member has reported still apply. Other members take
 /// its records over meanwhile.
 const TAKEOVER_PERIOD: Duration = Duration::from_secs(15);
+/// A server that was cut off has marked its endpoints unreachable, and a refresh does not change
+/// that. It has qualified them all again after FreePBX's default interval and timeout.
+const REQUALIFY_PERIOD: Duration = Duration::from_secs(63);
 /// The prefix of the reports that count the users who need a [`Substitution`].
 const REPORT_PREFIX: &str = "\tsubstitute ";
 
@@ -51,12 +54,16 @@ struct Outage {
     stall_ends_at: Option<Instant>,
     /// When [`RESTART_PERIOD`] ends. It is `None` while all servers of the peer are down.
     restart_assumed_at: Option<Instant>,
+    /// Whether its port was found closed, so that it returns as a new process.
+    was_closed: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outages {
     by_server: BTreeMap<SocketAddr, Outage>,
     restarting: BTreeSet<SocketAddr>,
+    /// The servers that have returned from a long silence, with the end of [`REQUALIFY_PERIOD`].
+    requalifying: BTreeMap<SocketAddr, Instant>,
     /// Each has an end if no member reports it any longer.
     substitutions: BTreeMap<Substitution, Option<Instant>>,
 }
@@ -66,7 +73,16 @@ impl PeerTable {
     /// Updates the outages from the pings, and returns when to call this again.
     pub fn update_outages(&mut self, now: Instant) -> Option<Instant> {
         let before = std::mem::take(&mut self.outages.by_server);
-        self.outages.restarting.clear();
+        self.outages.requalifying.retain(|_, end| *end > now);
+        for server in std::mem::take(&mut self.outages.restarting) {
+            match before.get(&server).is_some_and(|outage| outage.was_closed) {
+                true => self.outages.requalifying.remove(&server),
+                false => self
+                    .outages
+                    .requalifying
+                    .insert(server, now + REQUALIFY_PERIOD),
+            };
+        }
 
         for entry in self.peers.iter().filter(|entry| !entry.down.is_empty()) {
             // While a virtual IP moves, all servers seem down.
@@ -78,6 +94,7 @@ impl PeerTable {
                 let mut outage = before.get(&server).copied().unwrap_or_else(|| Outage {
                     stall_ends_at: Some(now + STALL_PERIOD),
                     restart_assumed_at: None,
+                    was_closed: false,
                 });
 
                 // The period begins when another server is up. That may have been pinged first.
@@ -85,6 +102,7 @@ impl PeerTable {
                     outage.stall_ends_at = outage.stall_ends_at.and(Some(now + STALL_PERIOD));
                 }
                 let is_closed = self.servers.closed.contains(server);
+                outage.was_closed |= is_closed;
                 outage.stall_ends_at.take_if(|at| *at <= now || is_closed);
 
                 let restart_at = outage.restart_assumed_at.unwrap_or(now + RESTART_PERIOD);
@@ -147,6 +165,15 @@ impl PeerTable {
     #[must_use]
     pub const fn restarting_servers(&self) -> &BTreeSet<SocketAddr> {
         &self.outages.restarting
+    }
+
+    /// Returns whether a server may still have the results of qualifying while it was cut off.
+    #[must_use]
+    pub fn is_requalifying(&self, server: SocketAddr, now: Instant) -> bool {
+        self.outages
+            .requalifying
+            .get(&server)
+            .is_some_and(|end| now < *end)
     }
 
     /// Returns whether the SIP URI `target` leads to `server`.

@@ -72,6 +72,8 @@ impl Gaps {
 pub(crate) struct Spares {
     reviews: Deadlines<CallId>,
     gaps: BTreeMap<CallId, Gaps>,
+    /// The servers that qualify their endpoints with OPTIONS.
+    qualifying: BTreeSet<SocketAddr>,
     next_peer_update: Option<Instant>,
 }
 
@@ -114,11 +116,19 @@ impl Spares {
         }
     }
 
+    /// Returns whether a target may reject calls to endpoints although it has their Contacts.
+    fn is_requalifying(&self, peers: &PeerTable, target: &str, now: Instant) -> bool {
+        let mut servers = self.qualifying.iter();
+        servers.any(|server| peers.is_requalifying(*server, now) && peers.leads_to(target, *server))
+    }
+
     fn review(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
         let mut gaps = Gaps::default();
         if let Some(old) = self.gaps.remove(&key) {
             old.count(&mut cx.peers, -1, now);
-            gaps.liveness = old.liveness;
+            (gaps.liveness, gaps.substitutions) = (old.liveness, old.substitutions);
+            gaps.substitutions
+                .retain(|[preferred, _]| self.is_requalifying(&cx.peers, preferred, now));
         }
 
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
@@ -155,7 +165,7 @@ impl Spares {
             store_bindings(cx, key, &bindings, now);
         }
 
-        if !gaps.missing.is_empty() {
+        if !gaps.missing.is_empty() || !gaps.substitutions.is_empty() {
             gaps.count(&mut cx.peers, 1, now);
             proxied::bare_user(user_of(&bindings)).clone_into(&mut gaps.user);
             self.gaps.insert(key, gaps);
@@ -195,6 +205,10 @@ impl Spares {
         };
         let active = cx.peers.active_target(&endpoint.servers);
         let is_spare = endpoint.has_spares && active.is_some_and(|active| active < index);
+
+        if forwarded.bytes.starts_with(b"OPTIONS ") {
+            self.qualifying.insert(sender);
+        }
 
         // The request shows that the server has kept the Contact.
         if std::mem::take(&mut endpoint.servers[index].is_in_doubt) {

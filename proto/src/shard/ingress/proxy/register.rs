@@ -306,7 +306,14 @@ impl Proxy<'_> {
         else {
             return false;
         };
-        if attempt.is_active(self.cx) && attempt.preferred(self.cx).is_none() {
+
+        // A refusal could make the endpoint stop registering, and the first server may return soon.
+        let first = attempt.servers.targets.first();
+        let is_outdated_spare = attempt.servers.has_spares
+            && attempt.target() != first
+            && !self.state.turns.is_accepted_at(&refresh, attempt.server);
+        if attempt.is_active(self.cx) && attempt.preferred(self.cx).is_none() && !is_outdated_spare
+        {
             self.state
                 .turns
                 .forget(refresh.user, |id| id == refresh.endpoint);

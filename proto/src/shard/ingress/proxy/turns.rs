@@ -196,6 +196,14 @@ impl Turns {
             .is_some_and(|known| known.is_repeated_by(refresh) && now < known.expires_at)
     }
 
+    /// Returns whether a server has accepted the endpoint's previous REGISTER there.
+    pub(super) fn is_accepted_at(&self, refresh: &Refresh, server: u32) -> bool {
+        let visit = self
+            .get(refresh)
+            .and_then(|known| known.visits.get(&server));
+        matches!(visit, Some(Visit::Accepted { .. }))
+    }
+
     /// Returns the spare whose turn waits for the endpoint's credentials.
     pub(super) fn open_turn(&self, refresh: &Refresh, now: Instant) -> Option<u32> {
         let endpoint = self

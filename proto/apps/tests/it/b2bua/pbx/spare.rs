@@ -23,6 +23,16 @@ fn interrupt(office: &mut Office) {
     office.run(2);
 }
 
+/// Stops the first server's process for 25 s, so that its port is closed.
+fn restart(office: &mut Office) {
+    office.servers[0].is_silent = true;
+    office.run(5);
+    for task in std::mem::take(&mut office.world.tasks) {
+        office.world.task_done(&task, Ok(SERVERS[0].into()));
+    }
+    interrupt(office);
+}
+
 fn remove_owner(office: &mut Office) {
     let owner = (0..3).find(|node| office.world.summary(*node).registrations > 0);
     office.world.remove(owner.unwrap());
@@ -273,7 +283,7 @@ fn outage_also_concerns_a_phone_whose_refresh_is_late() {
     let mut office = Office::new(1, &["201"]);
     let late = office.add_phone("202");
     office.phones[late].refresh_at = None;
-    interrupt(&mut office);
+    restart(&mut office);
 
     office.register(late, 3_600);
     office.send_to_contact(0, "OPTIONS", "201");
@@ -283,11 +293,56 @@ fn outage_also_concerns_a_phone_whose_refresh_is_late() {
 #[test]
 fn qualify_shows_that_a_server_has_kept_a_phone() {
     let mut office = Office::new(3, &["201", "202"]);
-    interrupt(&mut office);
+    restart(&mut office);
     office.send_to_contact(0, "OPTIONS", "201");
     assert_eq!(office.active(), 1);
     office.send_to_contact(0, "OPTIONS", "202");
     assert_eq!(office.active(), 0);
+}
+
+/// The OPTIONS may be the retransmission of a qualify that has already failed.
+#[test]
+fn server_that_was_cut_off_gets_the_calls_after_a_round_of_qualifies() {
+    let mut office = Office::new(1, &["201"]);
+    interrupt(&mut office);
+    office.send_to_contact(0, "OPTIONS", "201");
+    office.register(0, 3_600);
+    assert!((0..55).all(|_| office.active() == 1));
+
+    office.run(12);
+    assert_eq!(office.active(), 0);
+}
+
+#[test]
+fn phone_that_the_spare_refuses_keeps_registering_through_an_outage() {
+    let mut office = Office::new(1, &[]);
+    office.servers[1].refusal = Some(401);
+    office.add_phone("210");
+    office.run(30);
+
+    office.servers[0].is_silent = true;
+    office.run(10);
+    office.register(0, 3_600);
+    office.run(20);
+    office.servers[0].is_silent = false;
+    office.run(30);
+
+    assert_only_200(&office);
+    assert!(office.knows(0, "210"));
+    let expected = format!("{} 210@a.pbx.example Some(401)", SERVERS[1]);
+    assert_eq!(office.missing(), [expected]);
+}
+
+#[test]
+fn active_spare_can_revoke_a_phone_that_it_has_accepted() {
+    let mut office = Office::new(1, &["201"]);
+    office.servers[0].is_silent = true;
+    office.run(10);
+    office.register(0, 3_600);
+
+    office.servers[1].refusal = Some(403);
+    office.register(0, 3_600);
+    assert_eq!(office.phones[0].outcomes.last(), Some(&403));
 }
 
 #[test]
