@@ -21,6 +21,10 @@ exten => page,1,Dial(PJSIP/202,,b(office^intercom^1))
 exten => intercom,1,Set(PJSIP_HEADER(add,Call-Info)=<sip:10.9.0.30>\\;answer-after=0)
 same => n,Set(PJSIP_HEADER(add,Alert-Info)=<http://127.0.0.1>\\;info=alert-autoanswer)
 same => n,Return()
+exten => s,1,Goto(202,1)
+[from-pstn](+)
+exten => s,1,Goto(office,202,1)
+exten => +4930555718,1,Hangup(18)
 """
 
 
@@ -216,6 +220,45 @@ async def outside_caller_has_any_identity(office: PbxOffice) -> None:
         office.observe(f"caller ID {user}", f"sip:{user}@" in call.incoming.theirs, True)
 
 
+async def request_uri_has_no_user(office: PbxOffice) -> None:
+    """Asterisk runs the extension `s`, which may read the number from To."""
+    for caller, host in (office.carrier, office.trunk), (office.reception, "example.com"):
+        office.desk.ringing.clear()
+        call = caller.dial(f"sip:{host}")
+        call.theirs = f"<sip:+4930555202@{host}>"
+        response = beside(call.ask("INVITE"))
+        await until("it rings or fails", lambda task=response: task.done() or office.desk.ringing)
+        for incoming in office.desk.ringing:
+            to = office.first.received("INVITE")[-1]["To"]
+            office.observe(f"number in {to}", "+4930555202@" in to, True)
+            office.desk.reply(incoming.heard[0], 486)
+        office.observe(f"call by {caller.user}", (await response).status, 486)
+
+
+async def timeout_in_the_dial_plan_is_final(office: PbxOffice) -> None:
+    call = await office.call(office.carrier, office.desk, uri=office.uri(office.carrier, "718"))
+    office.observe("status", call.status, 408)
+    for spare in office.servers[1:]:
+        office.observe("INVITEs at the spare", len(spare.received("INVITE")), 0)
+
+
+async def pbx_detects_a_dead_carrier(office: PbxOffice) -> None:
+    dropped = []
+    office.carrier.serve = dropped.append
+    try:
+        await office.qualify_trunk(office.first, "Unavail")
+        call = await office.call(office.reception, office.carrier)
+    finally:
+        del office.carrier.serve
+    office.observe("the call fails", call.status >= 400, True)
+    office.observe("requests", {request.method for request in dropped}, {"OPTIONS"})
+
+    for request in dropped:
+        office.carrier.serve(request)
+    await office.qualify_trunk(office.first, "Avail")
+    await office.talk(office.reception, office.carrier)
+
+
 async def features(site: Site, layout: Layout) -> None:
     office = await SharedAddressOffice(site, layout).start(DIALPLAN)
     await phones_start(office)
@@ -236,6 +279,9 @@ async def features(site: Site, layout: Layout) -> None:
         phone_shares_the_address_of_the_pbx,
         outside_caller_has_any_identity,
         phone_is_not_taken_for_the_trunk,
+        request_uri_has_no_user,
+        timeout_in_the_dial_plan_is_final,
+        pbx_detects_a_dead_carrier,
     )
     assert not office.differences, f"{len(office.differences)} observations differ"
 

@@ -57,6 +57,7 @@ direct_media = no
 [carrier]
 type = aor
 contact = sip:{CARRIER}
+qualify_frequency = 60
 [carrier]
 type = identify
 endpoint = carrier
@@ -137,7 +138,16 @@ class PbxOffice:
 
         self.trunk = VIRTUAL if self.layout.trunk_through_callring else self.first.address
         self.carrier = await DeskPhone(CUSTOMER, self.trunk).listen((CARRIER, 5060))
+        for server in self.servers if self.layout.trunk_through_callring else [self.first]:
+            await self.qualify_trunk(server, "Avail")
         return self
+
+    async def qualify_trunk(self, server: Asterisk, status: str) -> None:
+        async def has_status():
+            await server.action("Command", Command="pjsip qualify carrier")
+            return await self.contacts(server, "carrier") == [status]
+
+        await until(f"the trunk of {server.address} is {status}", has_status, every=0.5)
 
     async def start_server(self, address: str, dialplan: str) -> Asterisk:
         pjsip = TRANSPORTS.format(address=address, directory=Path.cwd())

@@ -18,7 +18,7 @@ use crate::b2bua::header_policy::{AddressField, HeaderPolicy};
 use crate::b2bua::identity::{IdentityFilter, Party, Trust};
 use crate::b2bua::placement::PlacementRule;
 use crate::b2bua::router::{Plan, RouteOptions, Router as _};
-use crate::b2bua::template::{self, AddressTemplate};
+use crate::b2bua::template::{self, AddressTemplate, Value};
 use crate::b2bua::{balance, peers, route_webhook};
 
 /// Why the routing table rejects a request.
@@ -259,7 +259,14 @@ impl<'t> Lookup<'t> {
             input,
             source,
         };
-        let targets = route.to.iter().map(|to| self.target(to, &variables));
+        // A PBX has a rule for a Request-URI without a user, such as Asterisk's extension `s`.
+        let is_pbx = (self.options(at)).is_some_and(|options| options.server_authenticates);
+        let omits_user =
+            is_pbx && matches!(variables.get("uri.user"), Value::Decoded(user) if user.is_empty());
+        let targets = route.to.iter().map(|to| match omits_user {
+            true => self.target(&to.replacen(":${uri.user}@", ":", 1), &variables),
+            false => self.target(to, &variables),
+        });
         let caller = (source.address, input.peer);
         let hook = route.ask.as_ref();
         let mut plan = Plan {
