@@ -260,7 +260,9 @@ impl<'t> Lookup<'t> {
             source,
         };
         // A PBX has a rule for a Request-URI without a user, such as Asterisk's extension `s`.
-        let is_pbx = (self.options(at)).is_some_and(|options| options.server_authenticates);
+        let is_pbx = self
+            .options(at)
+            .is_some_and(|options| options.server_authenticates);
         let omits_user =
             is_pbx && matches!(variables.get("uri.user"), Value::Decoded(user) if user.is_empty());
         let targets = route.to.iter().map(|to| match omits_user {
