@@ -614,7 +614,7 @@ pub struct DetailedStatus {
     #[serde(default)]
     pub subscriptions: u64,
     /// The users that a running server of their PBX does not know, up to 100 for each shard.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default)]
     pub missing_registrations: Vec<MissingRegistration>,
     /// Whether the totals may be wrong, because members are missing or records are changing owners.
     #[serde(default)]

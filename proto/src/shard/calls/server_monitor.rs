@@ -57,6 +57,8 @@ struct MonitoredLeg {
     /// Whether the server is the caller.
     is_placed: bool,
     is_early: bool,
+    /// Whether its INVITE has had no response, so that it times out by itself.
+    is_calling: bool,
     /// Set while the leg can be probed.
     rank: Option<Rank>,
     /// Whether another request serves as its probe.
@@ -159,9 +161,11 @@ impl Server {
                 .collect();
         }
 
-        let is_due = self
-            .port_checked_at
-            .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
+        let has_legs = !self.ranked.is_empty() || !self.unranked.is_empty();
+        let is_due = has_legs
+            && self
+                .port_checked_at
+                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
         // A probe is also overdue while its connection is being replaced.
         if (self.is_udp || self.stalled_at.is_some()) && is_due && self.is_silent(now) {
             self.port_checked_at = Some(now);
@@ -353,7 +357,10 @@ impl ServerMonitor {
             && (!is_early || has_early_dialog(call, id, leg));
         // A DNS failover changes the server of a leg that is not confirmed yet.
         let before = known.map(|known| (known.server, known.is_early, known.rank.is_some()));
-        if before == Some((address, is_early, may_probe)) {
+        let is_calling = leg.awaits_first_response();
+        if before == Some((address, is_early, may_probe))
+            && known.is_some_and(|known| known.is_calling == is_calling)
+        {
             return Some(());
         }
 
@@ -383,7 +390,7 @@ impl ServerMonitor {
             || rules.is_some_and(|rules| rules.addresses.contains(&address));
         server.ranked.extend(rank);
         // The pings show nothing about a process at another port.
-        if !may_probe && leg.remote_address() == Some(address) {
+        if !may_probe && !is_calling && leg.remote_address() == Some(address) {
             server.unranked.insert(call_leg, is_early);
         }
         peers.set_server_calls(address, server.calls, now);
@@ -392,6 +399,7 @@ impl ServerMonitor {
             server: address,
             is_placed,
             is_early,
+            is_calling,
             rank,
             awaits_request: false,
         };
