@@ -10,7 +10,7 @@ from agent import beside
 from asterisk import Asterisk
 from desk_phone import DeskPhone
 from hosts import HERE, Site, run, until, written
-from pbx_office import BRANCH, DIALPLAN, MORE_MODULES, TRANSPORTS, Layout, PbxOffice, account
+from pbx_office import BRANCH, DIALPLAN, MORE_MODULES, TRANSPORTS, TRUNK, Layout, PbxOffice, account
 from pbx_site import MODULES
 
 EXTERNAL = "10.9.0.200"
@@ -30,7 +30,7 @@ class RemoteOffice(PbxOffice):
     async def start_server(self, address: str, dialplan: str) -> Asterisk:
         os.environ["SSL_CERT_FILE"] = str(Path("pbx.pem").absolute())
         pjsip = f"local_net = 10.9.0.0/26\nexternal_media_address = {EXTERNAL}\n"
-        pjsip += TRANSPORTS.format(address=address, directory=Path.cwd())
+        pjsip += TRANSPORTS.format(address=address, directory=Path.cwd()) + TRUNK
         for user in range(201, 209):
             bound = f"transport = {BOUND[user]}\n" if user in BOUND else ""
             pjsip += account(user).replace("context =", bound + "context =")
