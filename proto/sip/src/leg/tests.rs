@@ -223,3 +223,17 @@ fn update_in_an_early_dialog_starts_no_session_timer() {
     leg.on_timeout(now + Duration::from_secs(100));
     assert!(!leg.owes_bye());
 }
+
+#[test]
+fn refresh_at_the_gate_is_dropped_when_the_peer_hangs_up() {
+    let now = Instant::START;
+    let mut leg = accepted("INVITE", "Allow: INVITE, ACK, BYE, UPDATE\r\n");
+    leg.on_request(request("ACK", 1, ";tag=us", ""), &flow(), now);
+    leg.plan_refresh(now);
+    assert_eq!(leg.send_refresh(egress("update"), now), Ok(()));
+
+    leg.on_request(request("BYE", 2, ";tag=us", ""), &flow(), now);
+    let statuses = Vec::from_iter(sent(&mut leg, now).iter().map(Message::status));
+    assert_eq!(statuses, [Some(200)]);
+    assert!(leg.take_changed() && leg.is_quiescent(), "{leg:?}");
+}

@@ -3,7 +3,7 @@
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, Event};
 use crate::leg::auth_retry::AuthRetries;
-use crate::leg::client_transaction::ClientTx;
+use crate::leg::client_transaction::{ClientTx, RequestPurpose};
 use crate::leg::dialler::Dialler;
 use crate::leg::lifecycle::{EndState, LegOrigin, Lifecycle};
 use crate::leg::notify::Subscriptions;
@@ -182,6 +182,14 @@ impl Leg {
         // A ringing INVITE has no timeout, so it would be retransmitted for ever.
         let rings = |one: &ClientTx| one.method == Method::Invite && one.is_unanswered();
         self.clients.remove_if(rings);
+        if cause == EndCause::PeerBye {
+            // A refresh that leaves through another node could arrive after the 200 to the BYE.
+            self.clients.remove_if(|client| {
+                client.purpose == RequestPurpose::Refresh
+                    && client.method == Method::Update
+                    && !client.is_sent()
+            });
+        }
         self.out.mark_changed();
         self.out.report(Event::Ended {
             cause,
