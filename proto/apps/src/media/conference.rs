@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::rooms::{Room, RoomEffects, RoomKey, Rooms, Seat};
 use super::commands::{StreamPhase, StreamSpec};
+use crate::common::is_default;
 
 /// The task that announces an [`Exit`] to the room's host, and returns the room's IDs as a
 /// `Vec<u64>` if it has ended with that exit. Both are in postcard.
@@ -33,8 +34,74 @@ pub struct RoomState {
     pub id: u64,
     /// Whether the participants are mixed.
     pub has_started: bool,
-    /// Whether the host records it.
+    /// Whether its recording has ever been requested.
     pub is_recorded: bool,
+    /// The state of that recording.
+    #[serde(skip_serializing_if = "is_default")]
+    pub recording: RoomRecording,
+}
+
+/// The state of a room's recording. Only a host changes it, and of two copies the greater wins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RoomRecording {
+    /// The number of changes.
+    pub version: u32,
+    /// Whether it is running.
+    pub phase: RecordingPhase,
+    /// The number of recordings that have been stopped, which is also the index of the current one.
+    pub finished: u32,
+    /// The call and the [`Participant::number`] of the participant that uploads those.
+    pub uploader: Option<(CallId, u32)>,
+}
+
+/// Whether a recorded room's audio is being written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RecordingPhase {
+    /// It is.
+    #[default]
+    Running,
+    /// It is not, and will continue the same recording.
+    Paused,
+    /// It is not, and a start begins another recording.
+    Stopped,
+}
+
+/// A change of a room's recording.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RecordingChange {
+    /// Starts a recording, unless one is running or paused.
+    Start,
+    /// Pauses a running one.
+    Pause,
+    /// Continues a paused one.
+    Resume,
+    /// Ends a running or paused one.
+    Stop,
+}
+
+/// A change of the whole room that a participant requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RoomChange {
+    /// Changes the recording.
+    Recording(RecordingChange),
+    /// Removes the bots of all other participants.
+    RemoveBots,
+}
+
+/// What the room gets from a dialled leg that has not answered yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Ringing {
+    /// Nothing.
+    Silent,
+    /// A ringback tone, which the host generates.
+    Ringback,
+    /// The audio that arrives at its seat.
+    EarlyMedia,
 }
 
 impl RoomState {
@@ -47,6 +114,7 @@ impl RoomState {
             .unwrap_or(0);
         self.has_started |= other.has_started;
         self.is_recorded |= other.is_recorded;
+        self.recording = self.recording.max(other.recording);
     }
 }
 
@@ -90,6 +158,19 @@ pub struct Participant {
     pub bot: Option<RoomBot>,
     /// Its copy of the room's state.
     pub state: RoomState,
+    /// The number of a bot that has followed it into the room. That bot keeps its own stream, whose
+    /// RTP reaches the seat from the second source of the seat's route.
+    #[serde(skip_serializing_if = "is_default")]
+    pub following_bot: Option<u32>,
+    /// Whether it exchanges DTMF digits with the other participants that have this option.
+    #[serde(skip_serializing_if = "is_default")]
+    pub passes_digits: bool,
+    /// The changes that no host has confirmed, oldest first. Their numbers rise within the call.
+    #[serde(skip_serializing_if = "is_default")]
+    pub changes: Vec<(u32, RoomChange)>,
+    /// Set while its leg is being dialled. It then only waits for the room, and is not counted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringing: Option<Ringing>,
 }
 
 /// What a host reports to a participant's call.
@@ -104,6 +185,16 @@ pub struct RoomReport {
     pub prompt: Option<u32>,
     /// The number and the phase of the participant's bot.
     pub bot: Option<(u32, StreamPhase)>,
+    /// The number of the participant's last change that the host has applied.
+    #[serde(skip_serializing_if = "is_default")]
+    pub change: Option<u32>,
+    /// The number of the participant's bot, if another participant has removed it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub removed_bot: Option<u32>,
+    /// The IDs of the conferences that have merged into the room, if the participant uploads its
+    /// stopped recordings.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ids: Vec<u64>,
 }
 
 /// The payload of [`LEAVE_ROOM`].
@@ -116,9 +207,43 @@ pub struct Exit {
     /// The [`Participant::number`].
     pub number: u32,
     /// The participant's copy of the room's state.
+    #[serde(with = "released_state")]
     pub state: RoomState,
     /// Whether the room ends for all.
     pub ends: bool,
+}
+
+/// Encodes only the fields of a [`RoomState`] that the frozen layout of an [`Exit`] has.
+mod released_state {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::RoomState;
+
+    #[derive(Serialize, Deserialize)]
+    struct Layout {
+        id: u64,
+        has_started: bool,
+        is_recorded: bool,
+    }
+
+    pub(super) fn serialize<S: Serializer>(state: &RoomState, to: S) -> Result<S::Ok, S::Error> {
+        let layout = Layout {
+            id: state.id,
+            has_started: state.has_started,
+            is_recorded: state.is_recorded,
+        };
+        layout.serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<RoomState, D::Error> {
+        let layout = Layout::deserialize(from)?;
+        Ok(RoomState {
+            id: layout.id,
+            has_started: layout.has_started,
+            is_recorded: layout.is_recorded,
+            ..RoomState::default()
+        })
+    }
 }
 
 /// What the API does to a participant.

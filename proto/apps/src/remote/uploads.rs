@@ -142,6 +142,7 @@ impl Uploads<'_> {
             earlier,
             kept: kept.min(count),
             leg: open.leg,
+            ..RecordingSource::default()
         };
         self.outbox.push_encoded(part.encode(&source));
     }

@@ -216,6 +216,12 @@ pub struct RecordingSource {
     pub kept: usize,
     /// `None` selects the whole call.
     pub leg: Option<LegAudio>,
+    /// One bit for each file, from the oldest, that was written while the recording was paused.
+    pub paused_files: u32,
+    /// Whether it includes the prompts.
+    pub has_prompts: bool,
+    /// For a room that continues: the number of its recordings that have been stopped.
+    pub finished: Option<u32>,
 }
 
 impl RecordingDelivery {
@@ -224,6 +230,9 @@ impl RecordingDelivery {
         set(&mut fields, 1, &source.earlier);
         set(&mut fields, 2, &source.kept);
         set(&mut fields, 3, &source.leg);
+        set(&mut fields, 4, &source.paused_files);
+        set(&mut fields, 5, &source.has_prompts);
+        set(&mut fields, 6, &source.finished);
         encode(self, &fields)
     }
 
@@ -243,6 +252,9 @@ impl RecordingDelivery {
             earlier: get(&fields, 1)?,
             kept: get(&fields, 2)?,
             leg: get(&fields, 3)?,
+            paused_files: get(&fields, 4)?,
+            has_prompts: get(&fields, 5)?,
+            finished: get(&fields, 6)?,
         };
         Ok((delivery, source))
     }

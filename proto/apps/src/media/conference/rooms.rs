@@ -303,7 +303,7 @@ impl Rooms {
             state: room.state,
             participants: room.seats.len(),
             prompt: room.prompts.get(&token).copied(),
-            bot: None,
+            ..RoomReport::default()
         };
         Some((phase, report))
     }
