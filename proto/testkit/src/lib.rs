@@ -26,7 +26,7 @@ use std::time::Duration;
 pub use b2bua::{B2buaFixture, invite_to, route};
 pub use connection::{UaConnection, accepted_flow};
 pub use dns::Zone;
-pub use media::{AudioPath, MediaAddress, MediaEngines, StreamHosts};
+pub use media::{AudioPath, LineAudio, MediaAddress, MediaEngines, StreamHosts};
 pub use message::{Request, Sent, authorization, crlf, request, response};
 pub use node::{
     address, cluster_config, link_up, member, member_info, replication, sealer, shard_config,

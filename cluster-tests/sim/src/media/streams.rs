@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use callring_apps::conference::{RoomReport, Seat};
-use callring_apps::media_commands::{LineId, Release, StreamSignal, StreamStatus, signal_body};
+use callring_apps::media_commands::{
+    LineId, Release, StreamSignal, StreamSpec, StreamStatus, signal_body,
+};
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::{Duration, Instant};
@@ -192,7 +194,7 @@ pub(super) struct Client<'a> {
 }
 
 impl StreamHosts for Client<'_> {
-    fn open(&mut self, line: LineId) -> u64 {
+    fn open(&mut self, line: LineId, _: &StreamSpec) -> u64 {
         let (streams, call, host) = (&mut *self.streams, self.call, self.owner);
         let is_resumed = streams.handles.values().any(|one| one.call == call);
         self.env.exercise.streams_resumed += u64::from(is_resumed);

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use self::options::{
-    CONNECT_BOT, LOAD_PROMPT, LegAudio, PlayingPrompt, PromptLoad, RecordingSource, Speech,
-    StepOptions, StreamReport,
+    Attachment, CONNECT_BOT, LOAD_PROMPT, LegAudio, PlayingPrompt, PromptLoad, RecordingSource,
+    Speech, StepOptions, StreamReport, StreamRole,
 };
 pub use self::stream::{
     StreamPhase, StreamRequest, StreamSignal, StreamSpec, StreamStatus, Tracks,
@@ -36,6 +36,9 @@ pub const RINGING: &str = "tone:ringing";
 /// The built-in beep.
 #[doc(hidden)]
 pub const BEEP: &str = "tone:beep";
+/// The built-in prompt that keeps RTP flowing to a leg that gets no other audio.
+#[doc(hidden)]
+pub const SILENCE: &str = "tone:silence:60";
 /// The prefix of a prompt that is synthesised speech. The rest of the prompt is the text.
 pub const SAY_PREFIX: &str = "say:";
 /// The maximum length of that text, in bytes of UTF-8.
@@ -119,7 +122,8 @@ pub enum MediaStep {
     /// [`StepResult::Silent`].
     Silence(u32),
     /// Opens the line's stream, or resumes it if its host has failed, and connects it to the line.
-    /// A line with a two-way stream must not be bridged. Returns [`StepResult::Stream`].
+    /// A line with a two-way stream must not be bridged. A further stream of a line has an ID of
+    /// its own in place of the line's. Returns [`StepResult::Stream`].
     Stream(LineId, StreamRequest),
     /// Closes the line's stream.
     CloseStream(LineId),

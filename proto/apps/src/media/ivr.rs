@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::commands::{DTMF_PREFIX, LegAudio, LineId, PlayingPrompt, Speech};
-use crate::common::{Ms, is_due};
+use crate::common::{Ms, is_default, is_due};
 
 /// The minimum interval at which the `hold` prompt restarts.
 const HOLD_MIN: Ms = 300;
@@ -223,6 +223,11 @@ pub(crate) struct RecordingExtension {
     /// `None` if it records the whole call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) leg: Option<LegAudio>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_paused: bool,
+    /// Whether it includes prompts, and therefore waits for none.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) has_prompts: bool,
 }
 
 /// Ends a recording that has been silent for too long. The silence is measured only when it could
@@ -272,6 +277,27 @@ impl SilenceLimit {
 }
 
 impl Recording {
+    /// Returns its `take` if the engine must be recording it now.
+    pub(crate) fn running_take(&self) -> Option<u32> {
+        self.take.filter(|_| !self.ext.is_paused)
+    }
+
+    /// Pauses or resumes it. The time of a pause does not count as silence.
+    pub(crate) fn set_paused(&mut self, is_paused: bool, now: Ms) {
+        let was_paused = std::mem::replace(&mut self.ext.is_paused, is_paused);
+        if let Some(silence) = &mut self.ext.silence
+            && was_paused
+            && !is_paused
+        {
+            silence.on_measured(0, now);
+        }
+    }
+
+    /// Returns whether it includes the prompts of this line.
+    pub(crate) fn has_prompts_of(&self, line: LineId) -> bool {
+        self.ext.has_prompts && self.ext.leg.is_none_or(|leg| leg.line == line)
+    }
+
     pub(crate) fn deadline(&self) -> Option<Ms> {
         self.began.map(|began| began + self.max)
     }

@@ -84,6 +84,8 @@ pub(super) struct Stream {
     #[serde(default)]
     pub(super) parameters: BTreeMap<String, String>,
     pub(super) connect_first: Option<bool>,
+    /// Makes it a listener, which is independent of the leg's other streams.
+    pub(super) name: Option<Name>,
 }
 
 impl Stream {
@@ -96,6 +98,8 @@ impl Stream {
             self.url.0.iter().all(is_url),
             "url: expected wss://HOST/PATH",
         )?;
+        let is_listener = self.name.is_none() || self.listen.is_some();
+        ensure(is_listener, "name requires listen")?;
         let is_reserved = self
             .parameters
             .keys()

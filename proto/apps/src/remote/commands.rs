@@ -82,6 +82,8 @@ pub(super) struct Record {
     pub(super) end: Option<String>,
     scope: Option<Scope>,
     pub(super) channels: Option<u8>,
+    #[serde(default)]
+    pub(super) prompts: bool,
 }
 
 /// Whose audio a recording has.
@@ -161,11 +163,19 @@ pub(super) enum Verb {
     Say(StringList),
     Dtmf(String),
     Record(Record),
+    #[serde(rename = "pause_recording")]
+    PauseRecording {
+        name: Option<Name>,
+    },
+    #[serde(rename = "resume_recording")]
+    ResumeRecording {
+        name: Option<Name>,
+    },
     Stream(Stream),
     Conference(Box<ConferenceCommand>),
     Stop {
         what: Option<Activity>,
-        /// Selects one recording.
+        /// Selects one recording or one listener.
         name: Option<Name>,
     },
     Request(Request),
@@ -225,11 +235,23 @@ impl Dial {
         let is_name = name.len() <= DISPLAY_NAME_MAX && !name.contains(char::is_control);
         let message = "from_name: expected at most 256 bytes without control characters";
         ensure(is_name, message)?;
-        let needs_join = self.early_media || !self.keep.0.is_empty();
-        let message = "keep and early_media require join";
-        ensure(self.join.is_some() || !needs_join, message)?;
+        let is_joined = self.join.is_some() || self.keep.0.is_empty();
+        ensure(is_joined, "keep requires join")?;
         let is_joined = self.join.is_some() || self.cut_prompt.is_none();
         ensure(is_joined, "cut_prompt requires join")
+    }
+
+    /// Checks that a leg or a room gets the early media. `later` are the commands that follow.
+    fn check_early_media(&self, later: &[Command]) -> Result<(), String> {
+        let enters_room = later.iter().any(|command| {
+            let is_own = command.leg.is_some() && command.leg == self.name;
+            is_own && matches!(command.verb, Verb::Conference(_))
+        });
+        let message = "early_media requires join, or `as` and a later `conference` for that leg";
+        ensure(
+            !self.early_media || self.join.is_some() || enters_room,
+            message,
+        )
     }
 }
 
@@ -316,8 +338,9 @@ impl Verb {
             Self::Play(prompts) => prompts.0.iter().try_for_each(|one| check_prompt(one)),
             Self::Record(record) => record.check().and(keys(&record.end)),
             Self::Stop { what, name } => {
-                let is_valid = name.is_none() || *what == Some(Activity::Record);
-                ensure(is_valid, r#"name requires "what": "record""#)
+                let has_names = matches!(what, Some(Activity::Record | Activity::Stream));
+                let message = r#"name requires "what": "record" or "stream""#;
+                ensure(name.is_none() || has_names, message)
             }
             Self::Shared(shared) => shared.check(),
             Self::Request(request) => {
@@ -414,7 +437,16 @@ pub(super) fn parse_commands(json: &str) -> Result<Vec<Command>, String> {
     let list: Vec<Value> = serde_json::from_str(json).map_err(|_| "do: expected a list")?;
     ensure(list.len() <= COMMANDS_MAX, "do: more than 64 commands")?;
     let read = |(at, one)| Command::parse(one).map_err(|reason| format!("do[{at}]: {reason}"));
-    list.into_iter().enumerate().map(read).collect()
+    let commands = list.into_iter().enumerate().map(read);
+    let commands: Vec<Command> = commands.collect::<Result<_, _>>()?;
+
+    for (at, command) in commands.iter().enumerate() {
+        if let Verb::Dial(dial) = &command.verb {
+            let checked = dial.check_early_media(&commands[at + 1..]);
+            checked.map_err(|reason| format!("do[{at}]: dial: {reason}"))?;
+        }
+    }
+    Ok(commands)
 }
 
 /// Validates a JSON `do` list as far as is possible without a call.
@@ -529,6 +561,7 @@ impl OriginateRequest {
         let mut dial: Dial = serde_json::from_value(rest.into()).map_err(describe)?;
         dial.normalize()?;
         ensure(dial.join.is_none(), "join: the call has no other leg")?;
+        dial.check_early_media(&[])?;
         dial.check().map(|()| Self { update, dial })
     }
 }

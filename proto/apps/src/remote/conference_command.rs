@@ -31,6 +31,7 @@ pub(super) struct ConferenceCommand {
     pub(super) end_on_exit: Option<bool>,
     pub(super) max: Option<u16>,
     pub(super) record: Option<bool>,
+    pub(super) pass_digits: Option<bool>,
     pub(super) play: Option<StringList>,
     #[serde(default, deserialize_with = "given")]
     pub(super) bot: Option<Option<arguments::Stream>>,
@@ -55,7 +56,8 @@ impl ConferenceCommand {
                 .map_err(|reason| format!("{field}: {reason}"))?;
         }
         self.bot.iter().flatten().try_for_each(|bot| {
-            let is_plain = bot.listen.is_none() && bot.connect_first.is_none();
+            let is_plain =
+                bot.listen.is_none() && bot.connect_first.is_none() && bot.name.is_none();
             ensure(is_plain, "expected only url and parameters")
                 .and_then(|()| bot.check())
                 .map_err(|reason| format!("bot: {reason}"))

@@ -349,11 +349,24 @@ impl EventContext<'_> {
             MediaEvent::Key(line, digit, mark) => {
                 if let Some(at) = self.state.parties.on_line(line)
                     && self.state.events.inbox.record_digit(mark)
-                    && !self.legs().ivr().on_digit(at, digit, None)
                 {
-                    self.state.cdr.digits_dropped += 1;
+                    self.on_digit(at, digit);
                 }
             }
+        }
+    }
+
+    /// Handles a digit that the engine has detected. A bot gets it in the RTP, but a room does not.
+    fn on_digit(&mut self, at: usize, digit: char) {
+        let party = &mut self.state.parties[at];
+        if party.room().is_some()
+            && !party.hides_digits()
+            && let Some(seat) = &mut party.ext.stream
+        {
+            seat.push_digit(digit);
+        }
+        if !self.legs().ivr().on_digit(at, digit, None) {
+            self.state.cdr.digits_dropped += 1;
         }
     }
 
@@ -421,7 +434,7 @@ impl EventContext<'_> {
         let state = &mut self.state;
         state.events.inbox.older_ids.expire(self.now);
         // At most one value waits in the inbox, because each may be large.
-        if !state.shared.is_empty() && !state.events.inbox.has_event("shared") {
+        if !state.shared.is_empty() && state.events.inbox.events("shared").next().is_none() {
             state.shared.start(&mut self.call, self.settings.name);
         }
         if state.exits.try_start() {

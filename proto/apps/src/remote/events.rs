@@ -54,6 +54,8 @@ pub(super) enum AppEvent<'a> {
         digit: Option<char>,
     },
     Streamed {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        name: Option<&'a str>,
         ms: Ms,
         why: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -168,6 +170,11 @@ impl StoredEvent {
     /// Adds the address from which the INVITE of an `incoming` event came.
     pub(super) fn add_source(&mut self, source: SocketAddr) {
         self.fields += &format!(r#","source":"{source}""#);
+    }
+
+    /// Returns its fields as a JSON object.
+    pub(super) fn to_json(&self) -> Value {
+        serde_json::from_str(&format!("{{{}}}", self.fields)).unwrap_or_default()
     }
 
     /// The value of `event`, which serde writes first.

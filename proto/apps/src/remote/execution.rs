@@ -6,13 +6,13 @@ use callring_base::ids::CallId;
 use serde_json::Value;
 
 use super::arguments::{Name, ROUTE_PREFIX};
-use super::commands::{Command, Dial, Record, Verb, parse_commands};
+use super::commands::{Activity, Command, Dial, Record, Verb, parse_commands};
 use super::context::{APP_FAILED, EventContext};
 use super::delivery::InFlightEvent;
 use super::inbox::InboxEntry;
 use super::party::{Parties, Party};
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
-use super::{conference, routed, streams};
+use super::{conference, recording_pause, routed, streams};
 use crate::common::unavailable;
 
 /// The most recordings that run at once.
@@ -53,6 +53,7 @@ impl Spared {
     fn skips(&mut self, verb: &Verb, target: Option<usize>, parties: &Parties) -> bool {
         let (concerned, interrupts) = match verb {
             Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_) => return false,
+            Verb::PauseRecording { .. } | Verb::ResumeRecording { .. } => return false,
             Verb::Dial(_) | Verb::Join(_) => {
                 let joined = Vec::from_iter(verb.joined().iter().map(|one| parties.named(&one.0)));
                 let is_same =
@@ -279,23 +280,16 @@ impl EventContext<'_> {
                 legs.ivr().play(at, prompts.0);
             }
             (Verb::Record(record), Some(at)) => self.record(at, record),
-            (
-                Verb::Stop {
-                    name: Some(name), ..
-                },
-                _,
-            ) => {
-                (legs.ivr()).end_any_recordings("stopped", |one| one.name == name.0);
-            }
-            (Verb::Stop { what, .. }, Some(at)) => {
-                legs.ivr().stop(at, what);
-                streams::stop(&mut legs, at, what);
-            }
+            (Verb::PauseRecording { name }, _) => self.pause_recording(present, name, true),
+            (Verb::ResumeRecording { name }, _) => self.pause_recording(present, name, false),
+            (Verb::Stop { what, name }, _) => self.stop(present, what, name),
             (Verb::Stream(mut stream), Some(at)) => {
                 stream.connect_first.get_or_insert(self.connects_first);
-                streams::start(&mut self.legs(), at, stream, None);
+                streams::start(&mut self.setup(), at, stream);
             }
-            (Verb::Conference(command), Some(at)) => _ = conference::enter(&mut legs, at, *command),
+            (Verb::Conference(command), Some(at)) => {
+                conference::enter(&mut self.setup(), at, *command)
+            }
             (Verb::Request(request), Some(at)) => legs.request(at, request),
             (Verb::Transfer { to, headers }, Some(at)) => legs.transfer(at, &to, headers.0),
             (Verb::Hold {}, Some(at)) => {
@@ -305,6 +299,27 @@ impl EventContext<'_> {
             }
             (Verb::Hangup {} | Verb::Say(_) | Verb::Dtmf(_), _) | (_, None) => {}
         }
+    }
+
+    /// Executes a `stop` command. The name of a recording is unique within the call.
+    fn stop(&mut self, target: Option<usize>, what: Option<Activity>, name: Option<Name>) {
+        let mut legs = self.legs();
+        match (name, target) {
+            (Some(Name(name)), _) if what == Some(Activity::Record) => {
+                (legs.ivr()).end_any_recordings("stopped", |recording| recording.name == name);
+            }
+            (Some(Name(name)), Some(at)) => streams::stop_listener(&mut legs, at, &name),
+            (None, Some(at)) => {
+                legs.ivr().stop(at, what);
+                streams::stop(&mut legs, at, what);
+            }
+            (_, None) => {}
+        }
+    }
+
+    fn pause_recording(&mut self, target: Option<usize>, name: Option<Name>, is_paused: bool) {
+        let name = name.as_ref().map(|name| &*name.0);
+        recording_pause::set_paused(&mut self.legs(), target, name, is_paused);
     }
 
     fn record(&mut self, at: usize, record: Record) {

@@ -101,10 +101,12 @@ impl Inbox {
         self.ids.iter().any(|(known, _)| known == id) || self.older_ids.contains(id)
     }
 
-    /// Returns whether an event of this kind is queued.
-    pub(super) fn has_event(&self, kind: &str) -> bool {
-        let mut waiting = self.waiting.iter();
-        waiting.any(|one| matches!(one, InboxEntry::Event(event) if event.kind() == kind))
+    /// Returns the queued events of this kind.
+    pub(super) fn events(&self, kind: &str) -> impl Iterator<Item = &StoredEvent> {
+        self.waiting.iter().filter_map(move |entry| match entry {
+            InboxEntry::Event(event) if event.kind() == kind => Some(event),
+            _ => None,
+        })
     }
 
     pub(super) fn pop(&mut self) -> Option<InboxEntry> {

@@ -47,7 +47,10 @@ impl Ivr<'_> {
     /// hang-up.
     pub(super) fn end_playing(&mut self, at: usize, why: &str) {
         let party = &mut self.parties[at];
-        let follows = |one: &Recording| one.party == party.number && one.began.is_none();
+        let follows = |recording: &Recording| {
+            let waits = recording.began.is_none() && !recording.ext.has_prompts;
+            recording.party == party.number && waits
+        };
         let leads = party.collecting.is_some() || self.recordings.iter().any(follows);
         let playing = party.playing.take().filter(Playback::is_prompt);
         if let Some(mut playing) = playing.filter(|_| !leads && !party.is_leaving) {
@@ -179,9 +182,10 @@ impl Ivr<'_> {
                 max: record.max_s.map_or(RECORDING_MAX, |span| span.0),
                 began: None,
                 ext: RecordingExtension {
-                    is_started: false,
                     silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
                     leg,
+                    has_prompts: record.prompts,
+                    ..RecordingExtension::default()
                 },
             },
         );
@@ -283,19 +287,28 @@ impl Ivr<'_> {
     pub(super) fn after_prompts(&mut self, at: usize, filler: Option<String>) {
         let party = &mut self.parties[at];
         let music = party.ext.music.take();
-        if filler.is_none() || party.playing.is_none() {
+        if filler.is_none() || filler.as_deref() != party.playing.as_ref().map(Playback::name) {
             party.playing = filler.map(|name| {
                 let music = music.filter(|one| one.name() == name);
                 music.unwrap_or_else(|| Playback::new(self.numbers.next(), vec![name], true))
             });
         }
-        if !party.is_media_ready() {
-            return;
-        }
-        if let Some(collector) = &mut party.collecting {
+        if party.is_media_ready()
+            && let Some(collector) = &mut party.collecting
+        {
             collector.start_timer(self.now);
         }
-        let is_due = |one: &&mut Recording| one.party == party.number && one.take.is_none();
+        self.start_recordings(at);
+    }
+
+    /// Starts the party's recordings that do not wait for its prompt.
+    pub(super) fn start_recordings(&mut self, at: usize) {
+        let party = &self.parties[at];
+        let is_due = |recording: &&mut Recording| {
+            let waits = party.is_prompted() && !recording.ext.has_prompts;
+            let is_own = recording.party == party.number && party.is_media_ready();
+            is_own && recording.take.is_none() && !waits
+        };
         for recording in self.recordings.iter_mut().filter(is_due) {
             recording.take = Some(self.numbers.next());
             recording.began.get_or_insert(self.now);

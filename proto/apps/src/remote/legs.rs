@@ -1,5 +1,5 @@
 //! SIP signalling on the parties' legs: responses to the caller, in-dialog requests, bridging,
-//! offer/answer and teardown, which includes the end of a party's stream.
+//! offer/answer and teardown.
 //!
 //! With media engines, each UA negotiates with its own line on the engine. Without them, joined UAs
 //! receive each other's SDP (RFC 3725), and a lone UA receives SDP for the discard port.
@@ -23,15 +23,13 @@ use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::outbox::Outbox;
 use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest};
-use super::party_stream::Membership;
 use super::settings::Settings;
-use super::task_payloads::{CONNECT_TASK, push_task};
+use super::task_payloads::push_task;
 use crate::b2bua::Router;
 use crate::common::{Fields, Ms, in_dialog_request, retry_later};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 use crate::media::commands::LineId;
-use crate::media::conference::{Exit, Participant, ROOM_FULL};
 use crate::media::ivr::Recording;
 use crate::media::payload_types::renumbered_offer;
 use crate::media::sdp::{SDP, answer_for, discard_media, placeholder_answer, without_hold};
@@ -333,6 +331,7 @@ impl<'a> Legs<'a> {
         self.cancel_forks(at, &HangupOptions::default());
         self.end_referral(at);
         self.ivr().end_recordings(at, "left", |_| true);
+        self.end_listeners(at, None, "left");
         self.end_stream(at, "left", None);
         self.complete_requests(at, None, |_| true);
         let bound = self.parties.bound_to(at);
@@ -342,6 +341,7 @@ impl<'a> Legs<'a> {
         (party.sdp, party.dialing) = (Negotiation::default(), None);
         (party.ext.early_answer, party.ext.referral) = (None, None);
         (party.ext.music, party.ext.audible_until) = (None, None);
+        party.ext.silence_at = None;
         if let Some(mut redial) = party.ext.redial.take() {
             redial
                 .schedule
@@ -660,80 +660,5 @@ impl<'a> Legs<'a> {
                 self.call.at(leg).request_marked(mark, request);
             }
         }
-    }
-
-    /// Ends the party's stream, if it has one, and queues `streamed` or `conference_left`.
-    pub(super) fn end_stream(&mut self, at: usize, why: &str, error: Option<&str>) {
-        self.end_bot(at, "stopped", None);
-        let party = &mut self.parties[at];
-        let Some(stream) = party.ext.stream.take() else {
-            return;
-        };
-        if stream.is_connecting {
-            self.call.cancel_task(CONNECT_TASK);
-        }
-        let ms = stream
-            .began
-            .map_or(0, |began| self.now.saturating_sub(began));
-        let error = error.map(truncate);
-        let room = stream.room.as_ref().map(|one| &*one.participant.room);
-        let event = party.event(&match room {
-            Some(room) => AppEvent::ConferenceLeft {
-                room,
-                ms,
-                why,
-                error,
-            },
-            None => AppEvent::Streamed { ms, why, error },
-        });
-        self.events.inbox.push(InboxEntry::Event(event));
-        let cause = match why {
-            "ended" => "the room has ended",
-            "full" => ROOM_FULL,
-            "removed" => "the leg was removed from the room",
-            "closed" => "the bot has closed it",
-            "joined" => "the leg was bridged",
-            "left" => "the leg has ended",
-            _ => error.unwrap_or("the application has stopped it"),
-        };
-        let text = format!("ended the stream of {}: {cause}", party.name());
-        if let Some(member) = stream.room {
-            party.is_held = false;
-            if stream.began.is_some() && why != "full" {
-                self.leave_room(*member);
-            }
-        }
-        self.call.push_command(Command::StreamChanged(text));
-    }
-
-    /// Removes the party's bot, if it has one, and queues the `streamed` event.
-    pub(super) fn end_bot(&mut self, at: usize, why: &str, error: Option<&str>) -> Option<()> {
-        let member = self.parties[at].membership_mut()?;
-        member.participant.bot.take()?;
-        member.has_changed = true;
-        let (ms, error) = (
-            self.now.saturating_sub(member.bot_began),
-            error.map(truncate),
-        );
-        self.report(at, &AppEvent::Streamed { ms, why, error });
-        Some(())
-    }
-
-    /// Queues the exit of a party that a host may have seated.
-    fn leave_room(&mut self, member: Membership) {
-        let Participant {
-            room,
-            number,
-            state,
-            ..
-        } = member.participant;
-        let (app, ends) = (self.settings.name.to_owned(), member.ends && state.id != 0);
-        self.exits.push(&Exit {
-            app,
-            room,
-            number,
-            state,
-            ends,
-        });
     }
 }

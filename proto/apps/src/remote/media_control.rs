@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 
 use callring_app::{EndedBy, Leg, Reason, Reply, RequestId, TaskOutcome};
 
+use super::filler;
 use super::legs::Legs;
 use super::open_streams::OpenStreams;
-use super::party::{Party, PartyStage};
+use super::party::Party;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
 use crate::common::{is_due, is_ipv6_target, unavailable};
-use crate::media::commands::{LineId, MediaProfile, MediaStep, RINGING, StepOptions, StepResult};
+use crate::media::commands::{LineId, MediaProfile, MediaStep, StepOptions, StepResult};
 use crate::media::ivr::{DIGIT_PAUSE, DIGIT_TONE_MS, Playback, Recording, SilencePoll};
 use crate::media::line_session::{FinishedStep, Joins, LineSession, NextStep, StepPurpose, upkeep};
 use crate::media::profile::profile_of;
@@ -83,6 +84,9 @@ impl MediaControl<'_> {
                 options.upcoming = playback.map(Playback::upcoming);
                 let offset = playback.map_or(0, Playback::offset);
                 options.offset_ms = offset.try_into().unwrap_or_default();
+                let mut recordings = self.legs.recordings.iter();
+                options.is_recorded = playback.is_some_and(Playback::is_prompt)
+                    && recordings.any(|recording| recording.has_prompts_of(line));
             }
             Some(MediaStep::Attend(_)) => {
                 let playing = self.legs.parties.iter().filter_map(|party| {
@@ -96,11 +100,8 @@ impl MediaControl<'_> {
                 let recording = recordings.find(|one| one.take == Some(take));
                 options.line = recording.and_then(|one| Some(one.ext.leg?.line));
             }
-            Some(&MediaStep::Stream(line, _)) => {
-                let stream = party(line).and_then(|one| one.ext.stream.as_ref());
-                options.has_ended = stream.is_some_and(|one| one.has_ended);
-                let member = stream.and_then(|one| one.room.as_ref());
-                options.participant = member.map(|one| one.participant.clone());
+            Some(&MediaStep::Stream(id, _)) => {
+                options = (self.streams.options(self.legs.parties, id)).unwrap_or_default();
             }
             _ => {}
         }
@@ -226,12 +227,15 @@ impl MediaControl<'_> {
 
     /// Returns the next step that adds something needed on the existing lines.
     fn next_addition(&mut self, joins: &Joins) -> NextStep {
-        let actual = &mut self.engine.actual;
+        let (actual, recordings) = (&mut self.engine.actual, &*self.legs.recordings);
+        if recordings.iter().any(|recording| recording.ext.has_prompts)
+            && let Some(step) = actual.record(recordings)
+        {
+            return Some(step);
+        }
+
         let step = self.legs.parties.iter().find_map(|party| {
-            let (line, hides) = (
-                party.line,
-                party.is_secret() || party.hidden_until.is_some(),
-            );
+            let (line, hides) = (party.line, party.hides_digits());
             let is_early = party.ext.early_answer.is_some() && actual.lines.contains(&line);
             if !party.is_up() && !is_early {
                 return None;
@@ -244,14 +248,14 @@ impl MediaControl<'_> {
                 None => actual.play(line, playing?),
             })
         });
-        step.or_else(|| actual.record(self.legs.recordings))
+        step.or_else(|| actual.record(recordings))
             .or_else(|| actual.join(joins))
     }
 
     /// Returns the step that measures a recording's silence, if that is due.
     fn next_measurement(&mut self) -> NextStep {
         self.legs.recordings.iter_mut().find_map(|recording| {
-            let take = recording.take?;
+            let take = recording.running_take()?;
             recording.silence_in(SilencePoll::Due)?.poll = SilencePoll::Running;
             upkeep(MediaStep::Silence(take))
         })
@@ -295,8 +299,8 @@ impl MediaControl<'_> {
         }
         self.on_measured(&result);
         let has_lines = !self.wanted_lines().is_empty();
-        self.streams
-            .on_result(&mut self.legs, (&result, report), has_lines);
+        let uploads = &mut *self.uploads.outbox;
+        (self.streams).on_result(&mut self.legs, uploads, &result, report, has_lines);
         match (purpose, result) {
             (StepPurpose::Move, StepResult::Moved(offers)) => self.on_moved(offers),
             (StepPurpose::Move, StepResult::Nothing) => self.engine.on_stayed(self.legs.now),
@@ -371,7 +375,7 @@ impl MediaControl<'_> {
             }
             (StepPurpose::Record, StepResult::Refused(_)) => {
                 self.uploads.on_file_refused();
-                let is_due = |one: &Recording| one.take.is_some();
+                let is_due = |recording: &Recording| recording.running_take().is_some();
                 legs.ivr().end_any_recordings("failed", is_due);
             }
             (StepPurpose::Deliver(..), StepResult::Recorded(place)) => {
@@ -412,38 +416,6 @@ impl MediaControl<'_> {
         }
     }
 
-    /// Returns the prompt that fills a party's silence while it is on hold, while its partner
-    /// rings, while the application is slow, or while its bot is unreachable.
-    fn filler(&self, at: usize) -> Option<String> {
-        let (legs, party) = (&self.legs, &self.legs.parties[at]);
-        if let Some(stream) = party.two_way_stream() {
-            let hold = legs.settings.hold.as_ref();
-            let music = stream
-                .room
-                .as_ref()
-                .map_or_else(|| hold.cloned(), |one| one.music(hold));
-            return music.filter(|_| stream.is_waiting || party.is_held);
-        }
-        let bound = legs.parties.bound_to(at);
-        let bound = || bound.iter().map(|at| &legs.parties[*at]);
-        let is_audible = |one: &Party| {
-            let is_briefed = party.is_held && one.is_prompted();
-            one.is_up() && !one.sdp.holds && !is_briefed || one.has_early_media()
-        };
-        let has_audio = party.is_up() || party.ext.early_answer.is_some();
-        if !legs.settings.media || !has_audio || bound().any(is_audible) {
-            return None;
-        }
-        let hold = legs.settings.hold.clone();
-        if bound().any(|one| one.stage == PartyStage::Dialing && one.has_rung) {
-            return hold.or_else(|| Some(RINGING.to_owned()));
-        }
-        let is_recorded = legs.recordings.iter().any(|one| one.party == party.number);
-        let is_busy = party.collecting.is_some() || is_recorded;
-        let waits = legs.events.is_slow() && !is_busy;
-        hold.filter(|_| party.is_held || waits || bound().any(|one| one.sdp.holds))
-    }
-
     /// Starts whatever was waiting for a prompt to end.
     pub(super) fn reconcile_prompts(&mut self) {
         for at in self.legs.parties.indexes() {
@@ -468,13 +440,15 @@ impl MediaControl<'_> {
             is_due(&mut party.ext.audible_until, legs.now);
             let is_ending = party.is_leaving && party.ext.audible_until.is_some();
             if is_ending || party.is_prompted() && !(party.is_leaving && party.sdp.holds) {
+                party.ext.silence_at = None;
+                legs.ivr().start_recordings(at);
                 continue;
             }
             if party.is_leaving {
                 legs.hang_up(at);
             }
-            let filler = self.filler(at);
-            self.legs.ivr().after_prompts(at, filler);
+            let filler = filler::select(legs, at);
+            legs.ivr().after_prompts(at, filler);
         }
     }
 }

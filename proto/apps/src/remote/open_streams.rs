@@ -8,14 +8,16 @@ use serde::{Deserialize, Serialize};
 
 use super::conference;
 use super::legs::Legs;
+use super::outbox::Outbox;
 use super::party::{Parties, Party};
+use super::party_stream::Slot;
 use super::streams::number_of;
-use crate::common::is_default;
+use crate::common::{Ms, is_default};
 use crate::media::commands::{
-    LineId, MediaStep, StepResult, StreamPhase, StreamReport, StreamRequest, StreamSignal,
-    StreamStatus,
+    Attachment, LineId, MediaStep, StepOptions, StepResult, StreamPhase, StreamReport,
+    StreamRequest, StreamRole, StreamSignal, StreamStatus,
 };
-use crate::media::conference::ROOM_FULL;
+use crate::media::conference::{ROOM_FULL, Ringing};
 use crate::media::line_session::{NextStep, upkeep};
 
 /// A stream that a host has, or will have after the step in progress.
@@ -33,38 +35,64 @@ struct OpenStream {
     /// The last [`StreamReport::rtp_timeouts`].
     #[serde(default, skip_serializing_if = "is_default")]
     rtp_timeouts: u32,
+    /// The last [`StepOptions::attachment`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    attachment: Option<Attachment>,
+    /// What its room was last sent about a party that is being dialled.
+    #[serde(default, skip_serializing_if = "is_default")]
+    ringing: Option<Ringing>,
 }
 
-/// The call's streams at their hosts, by line.
+/// The call's streams at their hosts, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OpenStreams {
     open: BTreeMap<LineId, OpenStream>,
-    /// The line of the step in progress, and whether that step closes its stream.
+    /// The stream of the step in progress, and whether that step closes it.
     running: Option<(LineId, bool)>,
 }
 
-/// Returns the party that still wants the stream with this number on this line.
-fn party_of(parties: &Parties, line: LineId, number: u32) -> Option<usize> {
-    let wants = |party: &Party| party.ext.stream.iter().any(|one| one.number == number);
-    parties
-        .iter()
-        .position(|one| one.line == line && one.is_up() && wants(one))
+/// Returns the party that still wants the stream with this ID and number, and its slot.
+fn find(parties: &Parties, id: LineId, number: u32) -> Option<(usize, Slot)> {
+    parties.indexes().find_map(|at| {
+        let party = &parties[at];
+        let is_it = |slot| party.stream(slot).is_some_and(|own| own.number == number);
+        let mut slots = party.slots();
+        let (slot, _) = slots.find(|(slot, own)| *own == id && is_it(*slot))?;
+        Some((at, slot))
+    })
+}
+
+/// Returns how the stream in this slot must be connected, if its line is among `lines`.
+fn attachment(party: &Party, slot: Slot, lines: &BTreeSet<LineId>) -> Option<Attachment> {
+    let has_line = lines.contains(&party.line);
+    let role = match slot {
+        Slot::Ringing if has_line && party.ringing() == Ringing::EarlyMedia => StreamRole::Main,
+        Slot::Ringing => return Some(Attachment::new(*lines.first()?, StreamRole::Detached)),
+        _ if !has_line || !party.is_up() => return None,
+        Slot::Main => StreamRole::Main,
+        Slot::RoomBot => StreamRole::RoomBot,
+        Slot::Listener(_) => StreamRole::Listener,
+    };
+
+    let mut attachment = Attachment::new(party.line, role);
+    attachment.sends_digits = slot == Slot::Main && party.stream(slot)?.passes_digits();
+    Some(attachment)
 }
 
 impl OpenStreams {
     /// Schedules a step for each stream, after a takeover or a move to another engine.
     pub(super) fn invalidate(&mut self) {
-        for (line, open) in &mut self.open {
+        for (id, open) in &mut self.open {
             open.is_current = false;
-            open.reclaims |= self.running.is_some_and(|(other, _)| other == *line);
+            open.reclaims |= self.running.is_some_and(|(other, _)| other == *id);
         }
     }
 
     /// Handles a signal. Returns false if the call does not use that stream.
     pub(super) fn on_signal(&mut self, signal: StreamSignal) -> bool {
-        let (line, token) = signal.media_stream;
-        let is_running = self.running.is_some_and(|(other, _)| other == line);
-        let Some(open) = self.open.get_mut(&line) else {
+        let (id, token) = signal.media_stream;
+        let is_running = self.running.is_some_and(|(other, _)| other == id);
+        let Some(open) = self.open.get_mut(&id) else {
             return false;
         };
         // A step that has not completed may have assigned a new token.
@@ -78,10 +106,9 @@ impl OpenStreams {
 
     pub(super) fn next_removal(&mut self, parties: &Parties) -> NextStep {
         let mut open = self.open.iter();
-        let (&line, _) =
-            open.find(|(line, one)| party_of(parties, **line, one.number).is_none())?;
-        self.running = Some((line, true));
-        upkeep(MediaStep::CloseStream(line))
+        let (&id, _) = open.find(|(id, open)| find(parties, **id, open.number).is_none())?;
+        self.running = Some((id, true));
+        upkeep(MediaStep::CloseStream(id))
     }
 
     /// Returns the next step that opens, pauses, continues or checks a stream on one of `lines`.
@@ -90,51 +117,87 @@ impl OpenStreams {
         legs: &mut Legs<'_>,
         lines: &BTreeSet<LineId>,
     ) -> NextStep {
-        let mut parties = legs
-            .parties
-            .iter_mut()
-            .filter(|one| one.is_up() && lines.contains(&one.line));
-        parties.find_map(|party| {
-            let is_two_way = party.two_way_stream().is_some();
-            let is_paused = is_two_way && (party.playing.is_some() || party.is_held);
-            // A participant enters its room also if it is on hold.
-            let waits = party.room().map_or(is_paused, |_| party.is_prompted());
-            let may_begin = party.is_media_ready() && !waits;
-            let stream = party
-                .ext
-                .stream
-                .as_mut()
-                .filter(|one| one.began.is_some() || may_begin)?;
-            stream.began.get_or_insert(legs.now);
-            let open = self.open.entry(party.line).or_default();
-            if let Some(member) = &mut stream.room {
-                let was_held = std::mem::replace(&mut member.participant.is_held, party.is_held);
-                open.is_current &=
-                    !std::mem::take(&mut member.has_changed) && was_held == party.is_held;
+        // A change of a room must not apply to what later commands have brought into it.
+        for only_changes in [true, false] {
+            for party in legs.parties.iter_mut() {
+                if only_changes && !party.has_room_changes() {
+                    continue;
+                }
+                for (slot, id) in Vec::from_iter(party.slots()) {
+                    let step = attachment(party, slot, lines)
+                        .and_then(|attachment| self.update(party, slot, id, attachment, legs.now));
+                    if step.is_some() {
+                        return step;
+                    }
+                }
             }
-            if open.is_current && open.is_paused == is_paused && stream.digits.is_empty() {
-                return None;
-            }
-            (open.number, open.is_current, open.is_paused) = (stream.number, true, is_paused);
-            self.running = Some((party.line, false));
-            let (mut spec, digits) = (stream.spec.clone(), std::mem::take(&mut stream.digits));
-            for (name, uri) in [
-                ("from_number", &party.cdr.from),
-                ("to_number", &party.cdr.to),
-            ] {
-                spec.parameters
-                    .entry(name.into())
-                    .or_insert_with(|| number_of(uri));
-            }
-            upkeep(MediaStep::Stream(
-                party.line,
-                StreamRequest {
-                    spec,
-                    is_paused,
-                    reclaims: std::mem::take(&mut open.reclaims),
-                    digits,
-                },
-            ))
+        }
+        None
+    }
+
+    /// Returns the step for one stream, if it needs one.
+    fn update(
+        &mut self,
+        party: &mut Party,
+        slot: Slot,
+        id: LineId,
+        attachment: Attachment,
+        now: Ms,
+    ) -> NextStep {
+        let is_source = slot == Slot::Main && party.two_way_stream().is_some();
+        let is_paused = is_source && (party.playing.is_some() || party.is_held);
+        let ringing = (slot == Slot::Ringing).then(|| party.ringing());
+        // A participant enters its room also if it is on hold.
+        let waits = match party.room() {
+            Some(_) if is_source => party.is_prompted(),
+            _ => is_paused,
+        };
+        let (may_begin, is_held) = (party.is_media_ready() && !waits, party.is_held);
+
+        let stream = party.stream_mut(slot)?;
+        if ringing.is_none() {
+            stream.began = Some(stream.began.or(may_begin.then_some(now))?);
+        }
+        let open = self.open.entry(id).or_default();
+        if let Some(member) = &mut stream.room {
+            let was_held = std::mem::replace(&mut member.participant.is_held, is_held);
+            open.is_current &= !std::mem::take(&mut member.has_changed) && was_held == is_held;
+        }
+        let attachment = Some(attachment).filter(|own| *own != Attachment::main(id));
+        let is_same = open.is_paused == is_paused && open.attachment == attachment;
+        if open.is_current && is_same && open.ringing == ringing && stream.digits.is_empty() {
+            return None;
+        }
+
+        (open.number, open.is_current, open.is_paused) = (stream.number, true, is_paused);
+        (open.attachment, open.ringing) = (attachment, ringing);
+        self.running = Some((id, false));
+        let (mut spec, digits) = (stream.spec.clone(), std::mem::take(&mut stream.digits));
+        for (name, uri) in [
+            ("from_number", &party.cdr.from),
+            ("to_number", &party.cdr.to),
+        ] {
+            let parameter = spec.parameters.entry(name.into());
+            parameter.or_insert_with(|| number_of(uri));
+        }
+        let request = StreamRequest {
+            spec,
+            is_paused,
+            reclaims: std::mem::take(&mut open.reclaims),
+            digits,
+        };
+        upkeep(MediaStep::Stream(id, request))
+    }
+
+    /// Returns the options of the step that [`Self::next_update`] has just returned for `id`.
+    pub(super) fn options(&self, parties: &Parties, id: LineId) -> Option<StepOptions> {
+        let open = self.open.get(&id)?;
+        let (at, slot) = find(parties, id, open.number)?;
+        Some(StepOptions {
+            has_ended: parties[at].stream(slot)?.has_ended,
+            participant: conference::participant(&parties[at], slot),
+            attachment: open.attachment,
+            ..StepOptions::default()
         })
     }
 
@@ -143,20 +206,29 @@ impl OpenStreams {
     pub(super) fn on_result(
         &mut self,
         legs: &mut Legs<'_>,
-        (result, report): (&StepResult, StreamReport),
+        uploads: &mut Outbox,
+        result: &StepResult,
+        report: StreamReport,
         has_lines: bool,
     ) -> Option<()> {
-        let (line, is_closing) = self.running.take()?;
-        let open = self.open.get_mut(&line)?;
-        let party = party_of(legs.parties, line, open.number);
+        let (id, is_closing) = self.running.take()?;
+        let open = self.open.get_mut(&id)?;
+        let found = find(legs.parties, id, open.number);
         match result {
             StepResult::Lost if has_lines || !is_closing => open.is_current = false,
-            _ if is_closing => drop(self.open.remove(&line)),
+            _ if is_closing => drop(self.open.remove(&id)),
             StepResult::Stream(status) => {
-                open.on_report(legs, party?, report);
-                open.on_status(legs, party?, status);
+                let (at, slot) = found?;
+                open.on_report(legs, at, slot, &report);
+                if let Some(report) = report.room {
+                    conference::on_report(legs, uploads, at, slot, report);
+                }
+                open.on_status(legs, at, slot, status);
             }
-            StepResult::Refused(reason) => legs.end_stream(party?, "failed", Some(reason)),
+            StepResult::Refused(reason) => {
+                let (at, slot) = found?;
+                legs.end_slot(at, slot, "failed", Some(reason));
+            }
             _ => {}
         }
         None
@@ -164,48 +236,66 @@ impl OpenStreams {
 }
 
 impl OpenStream {
-    fn on_report(&mut self, legs: &mut Legs<'_>, at: usize, report: StreamReport) {
-        if let Some(stream) = &mut legs.parties[at].ext.stream {
+    fn on_report(&mut self, legs: &mut Legs<'_>, at: usize, slot: Slot, report: &StreamReport) {
+        if let Some(stream) = legs.parties[at].stream_mut(slot) {
             stream.has_ended |= report.has_ended;
         }
         let before = std::mem::replace(&mut self.rtp_timeouts, report.rtp_timeouts);
         if report.rtp_timeouts > before {
             legs.probe(at);
         }
-        if let Some(report) = report.room {
-            conference::on_report(legs, at, report);
-        }
     }
 
-    fn on_status(&mut self, legs: &mut Legs<'_>, at: usize, status: &StreamStatus) {
-        let (party, connection) = (&mut legs.parties[at], (status.token, status.connections));
+    fn on_status(
+        &mut self,
+        legs: &mut Legs<'_>,
+        at: usize,
+        slot: Slot,
+        status: &StreamStatus,
+    ) -> Option<()> {
         self.token = status.token;
-        if status.connections > 0 && self.connection != Some(connection) {
-            let (verb, cause) = match self.connection.replace(connection) {
-                None => ("connected", ""),
-                Some((token, _)) if token == status.token => {
-                    ("resumed", ", after the loss of its bot")
-                }
-                Some(_) if party.room().is_some() => ("moved", ""),
-                Some(_) => ("resumed", ", after the loss of its node"),
-            };
-            let (leg, member, url) = (party.name(), &status.member, &status.url);
-            let text = match party.room() {
-                Some(room) => format!("{verb} {leg} to the room {room:?} at {member}"),
-                None => format!("{verb} the stream of {leg} from {member} to {url}{cause}"),
-            };
+        if let Some(text) = self.describe_connection(&legs.parties[at], slot, status) {
             legs.call.push_command(Command::StreamChanged(text));
         }
-        let is_in_room = party.room().is_some();
-        match (&status.phase, &mut party.ext.stream) {
-            (StreamPhase::Closed, _) if is_in_room => legs.end_stream(at, "ended", None),
-            (StreamPhase::Failed(reason), _) if reason == ROOM_FULL => {
-                legs.end_stream(at, "full", None);
+
+        let stream = legs.parties[at].stream_mut(slot)?;
+        match &status.phase {
+            StreamPhase::Closed if stream.room.is_some() => legs.end_slot(at, slot, "ended", None),
+            StreamPhase::Closed => legs.end_slot(at, slot, "closed", None),
+            StreamPhase::Failed(reason) if reason == ROOM_FULL => {
+                legs.end_slot(at, slot, "full", None);
             }
-            (StreamPhase::Closed, _) => legs.end_stream(at, "closed", None),
-            (StreamPhase::Failed(reason), _) => legs.end_stream(at, "failed", Some(reason)),
-            (StreamPhase::Connecting, _) | (_, None) => {}
-            (phase, Some(stream)) => stream.is_waiting = *phase == StreamPhase::Waiting,
+            StreamPhase::Failed(reason) => legs.end_slot(at, slot, "failed", Some(reason)),
+            StreamPhase::Connecting => {}
+            _ if slot == Slot::Ringing => {}
+            phase => stream.is_waiting = *phase == StreamPhase::Waiting,
         }
+        Some(())
+    }
+
+    /// Returns the line for `callring why`, if the status has a new connection.
+    fn describe_connection(
+        &mut self,
+        party: &Party,
+        slot: Slot,
+        status: &StreamStatus,
+    ) -> Option<String> {
+        let connection = (status.token, status.connections);
+        if slot == Slot::Ringing || status.connections == 0 || self.connection == Some(connection) {
+            return None;
+        }
+
+        let stream = party.stream(slot)?;
+        let (verb, cause) = match self.connection.replace(connection) {
+            None => ("connected", ""),
+            Some((token, _)) if token == status.token => ("resumed", ", after the loss of its bot"),
+            Some(_) if stream.room.is_some() => ("moved", ""),
+            Some(_) => ("resumed", ", after the loss of its node"),
+        };
+        let (leg, member, url) = (party.name(), &status.member, &status.url);
+        Some(match party.room().filter(|_| stream.room.is_some()) {
+            Some(room) => format!("{verb} {leg} to the room {room:?} at {member}"),
+            None => format!("{verb} {} from {member} to {url}{cause}", stream.label(leg)),
+        })
     }
 }

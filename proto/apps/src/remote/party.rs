@@ -11,7 +11,7 @@ use super::dialing::{Dialing, Fork, PartyRedial};
 use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
-use super::party_stream::{Membership, Stream};
+use super::party_stream::{Membership, Slot, Stream};
 use super::settings::Settings;
 use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Body, Fields, Ms, is_default};
@@ -19,6 +19,7 @@ use crate::dialler::internal::InternalTarget;
 use crate::dialler::rights::{ChosenBy, Target};
 use crate::media::codecs::Codecs;
 use crate::media::commands::{LineId, MediaProfile};
+use crate::media::conference::Ringing;
 use crate::media::ivr::{DigitCollector, Playback};
 
 /// How many leg names are remembered after the legs have ended.
@@ -132,7 +133,7 @@ pub(super) struct PartyExtension {
     /// The display name in the From header field of its INVITEs.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) from_name: Option<String>,
-    /// Whether its early media is passed to the unanswered caller.
+    /// Whether its early media is passed to the unanswered caller, or to its room.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) early_media: bool,
     /// The SDP that the unanswered caller has received in a 183.
@@ -141,8 +142,18 @@ pub(super) struct PartyExtension {
     /// Set if it is redialled when its server is lost.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) redial: Option<PartyRedial>,
+    /// The stream to its bot or its room, or a listen-only stream without a name.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) stream: Option<Stream>,
+    /// The stream of a bot that has followed it into its room.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) room_bot: Option<Stream>,
+    /// Its listen-only streams with a name, oldest first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) listeners: Vec<Stream>,
+    /// When it starts to get silence, unless it gets other audio before.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) silence_at: Option<Ms>,
     /// The dialog that it is dialled to replace, in an attended transfer.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) replaces: Option<DialogLocation>,
@@ -229,13 +240,76 @@ impl Party {
         self.collecting.iter().any(|one| one.is_secret)
     }
 
+    /// Returns whether its digits are kept from all but the application.
+    pub(super) fn hides_digits(&self) -> bool {
+        self.is_secret() || self.hidden_until.is_some()
+    }
+
+    /// Returns the slot and the ID of each stream that hosts must have for it, in the order in which
+    /// they are connected.
+    pub(super) fn slots(&self) -> impl Iterator<Item = (Slot, LineId)> {
+        let listeners = (0..self.ext.listeners.len()).map(Slot::Listener);
+        let slots = [Slot::RoomBot, Slot::Main, Slot::Ringing].into_iter();
+        slots.chain(listeners).filter_map(|slot| {
+            let stream = self.stream(slot)?;
+            let id = match slot {
+                Slot::Ringing if self.stage != PartyStage::Dialing => return None,
+                Slot::Ringing if stream.began.is_some() => return None,
+                Slot::Ringing => stream.room.as_ref()?.ringing?.id,
+                _ => stream.id.or(self.is_up().then_some(self.line))?,
+            };
+            Some((slot, id))
+        })
+    }
+
+    pub(super) fn stream(&self, slot: Slot) -> Option<&Stream> {
+        match slot {
+            Slot::Main | Slot::Ringing => self.ext.stream.as_ref(),
+            Slot::RoomBot => self.ext.room_bot.as_ref(),
+            Slot::Listener(index) => self.ext.listeners.get(index),
+        }
+    }
+
+    pub(super) fn stream_mut(&mut self, slot: Slot) -> Option<&mut Stream> {
+        match slot {
+            Slot::Main | Slot::Ringing => self.ext.stream.as_mut(),
+            Slot::RoomBot => self.ext.room_bot.as_mut(),
+            Slot::Listener(index) => self.ext.listeners.get_mut(index),
+        }
+    }
+
+    /// Returns what its room gets while it is being dialled.
+    pub(super) fn ringing(&self) -> Ringing {
+        match self.ext.early_media {
+            true if self.has_early_media() => Ringing::EarlyMedia,
+            true if self.has_rung => Ringing::Ringback,
+            _ => Ringing::Silent,
+        }
+    }
+
     pub(super) fn two_way_stream(&self) -> Option<&Stream> {
         self.ext.stream.as_ref().filter(|one| one.is_two_way())
     }
 
     /// Returns the name of its conference room.
     pub(super) fn room(&self) -> Option<&String> {
-        Some(&self.ext.stream.as_ref()?.room.as_ref()?.participant.room)
+        Some(&self.membership()?.participant.room)
+    }
+
+    /// Returns whether a step has asked its room for a seat.
+    pub(super) fn has_entered_room(&self) -> bool {
+        let mut streams = self.ext.stream.iter();
+        streams.any(|stream| stream.room.is_some() && stream.began.is_some())
+    }
+
+    /// Returns whether its room's host has yet to confirm a change of the room.
+    pub(super) fn has_room_changes(&self) -> bool {
+        let member = self.membership();
+        member.is_some_and(|member| !member.participant.changes.is_empty())
+    }
+
+    pub(super) fn membership(&self) -> Option<&Membership> {
+        self.ext.stream.as_ref()?.room.as_deref()
     }
 
     pub(super) fn membership_mut(&mut self) -> Option<&mut Membership> {
@@ -286,6 +360,7 @@ impl Party {
             self.sdp.pause,
             self.hidden_until,
             self.ext.wait_warning_at,
+            self.ext.silence_at,
             self.ext.referral.map(|one| one.until),
             self.playing.as_ref().and_then(|one| one.until),
             self.ext.music.as_ref().and_then(|one| one.until),

@@ -1,13 +1,31 @@
-//! The stream that the application has requested for a party, and its membership of a room.
+//! The streams that the application has requested for a party, and its membership of a room.
 
 use serde::{Deserialize, Serialize};
 
-use super::arguments::DIGITS_MAX;
+use super::arguments::{self, DIGITS_MAX};
 use crate::common::{Ms, is_default};
-use crate::media::commands::StreamSpec;
-use crate::media::conference::Participant;
+use crate::media::commands::{LineId, StreamSpec};
+use crate::media::conference::{Participant, RoomChange, RoomState};
 
-/// The stream that the application has requested for a party.
+/// The parameter that tells a bot the name of its leg.
+pub(super) const LEG_PARAMETER: &str = "callring_leg";
+/// The most changes of a room that wait for its host. A host of release 0.1.1 confirms none.
+const CHANGES_MAX: usize = 16;
+
+/// The place of a stream among those of its party.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Slot {
+    /// The stream to its bot or its room, or a listen-only stream without a name.
+    Main,
+    /// The stream to its room, while the party is being dialled.
+    Ringing,
+    /// The bot that has followed it into its room.
+    RoomBot,
+    /// The listener with this index.
+    Listener(usize),
+}
+
+/// A stream that the application has requested for a party.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stream {
     pub(super) number: u32,
@@ -15,7 +33,7 @@ pub(super) struct Stream {
     pub(super) began: Option<Ms>,
     /// Whether it has been without a bot for long enough to play the `hold` prompt.
     pub(super) is_waiting: bool,
-    /// The digits from INFO requests that have not been passed on.
+    /// The digits that have not been passed on to its host.
     pub(super) digits: String,
     /// Whether the call is answered when the task that connects to the bot succeeds.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -26,15 +44,81 @@ pub(super) struct Stream {
     /// Set if it goes to a conference room.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) room: Option<Box<Membership>>,
+    /// Identifies it in steps and signals. One stream of a party may use the party's line instead.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) id: Option<LineId>,
+    /// The name of a listener.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) name: Option<String>,
 }
 
 impl Stream {
+    /// Creates the stream of a command for the leg with this name.
+    pub(super) fn new(number: u32, command: arguments::Stream, leg: &str) -> Self {
+        let mut parameters = command.parameters;
+        parameters.insert(LEG_PARAMETER.into(), leg.to_owned());
+
+        Self {
+            number,
+            spec: StreamSpec {
+                urls: command.url.0,
+                listen: command.listen,
+                parameters,
+            },
+            began: None,
+            is_waiting: false,
+            digits: String::new(),
+            is_connecting: false,
+            has_ended: false,
+            room: None,
+            id: None,
+            name: command.name.map(|name| name.0),
+        }
+    }
+
     pub(super) const fn is_two_way(&self) -> bool {
         self.spec.listen.is_none()
     }
 
+    /// Returns whether it goes to the bot that `command` names, and can continue in its place.
+    pub(super) fn is_to_bot(&self, command: &arguments::Stream) -> bool {
+        let is_running = !self.is_connecting && !self.has_ended;
+        let is_bot = self.is_two_way() && self.room.is_none() && command.listen.is_none();
+        let parameters = self.spec.parameters.iter();
+        let parameters = parameters.filter(|(name, _)| *name != LEG_PARAMETER);
+
+        is_running
+            && is_bot
+            && self.spec.urls == command.url.0
+            && (command.parameters.is_empty() || parameters.eq(&command.parameters))
+    }
+
+    /// Returns how `callring why` names it.
+    pub(super) fn label(&self, leg: &str) -> String {
+        match &self.name {
+            Some(name) => format!("the stream {name:?} of {leg}"),
+            None => format!("the stream of {leg}"),
+        }
+    }
+
+    /// Returns for how long it has run.
+    pub(super) fn duration(&self, now: Ms) -> Ms {
+        self.began.map_or(0, |began| now.saturating_sub(began))
+    }
+
+    /// Returns whether its leg exchanges digits with a room.
+    pub(super) fn passes_digits(&self) -> bool {
+        let member = self.room.as_ref();
+        member.is_some_and(|member| member.participant.passes_digits)
+    }
+
+    /// Queues a digit for its bot, or for a room that passes it on.
     pub(super) fn push_digit(&mut self, digit: char) {
-        if self.is_two_way() && self.room.is_none() && self.digits.len() < DIGITS_MAX.into() {
+        let is_wanted = match self.room {
+            Some(_) => self.passes_digits() && self.began.is_some(),
+            None => self.is_two_way(),
+        };
+        if is_wanted && self.digits.len() < DIGITS_MAX.into() {
             self.digits.push(digit);
         }
     }
@@ -51,6 +135,19 @@ pub(super) struct Membership {
     pub(super) bot_began: Ms,
     /// Whether the host has yet to be sent a change.
     pub(super) has_changed: bool,
+    /// Set if the party was still being dialled when it got its `conference` command.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) ringing: Option<RingingSeat>,
+}
+
+/// The seat with which a party that is being dialled waits for its room.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct RingingSeat {
+    /// Identifies its stream.
+    pub(super) id: LineId,
+    /// Its copy of the room's state. The participant's own stays empty until it enters.
+    pub(super) state: RoomState,
 }
 
 impl Membership {
@@ -61,5 +158,15 @@ impl Membership {
             .or(default)
             .filter(|one| !one.is_empty())
             .cloned()
+    }
+
+    /// Queues a change of the room for its host. `number` is unique within the call.
+    pub(super) fn request(&mut self, number: u32, change: RoomChange) {
+        let changes = &mut self.participant.changes;
+        if changes.len() == CHANGES_MAX {
+            changes.remove(0);
+        }
+        changes.push((number, change));
+        self.has_changed = true;
     }
 }

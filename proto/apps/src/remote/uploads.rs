@@ -1,8 +1,9 @@
 //! Turns the files of an engine into uploads. Exactly one part of a recording is marked as the
 //! last.
 //!
-//! An engine writes one file per call. It starts another whenever a recording begins or ends, so
-//! each recording consists of whole files, which it may share with others.
+//! An engine writes one file per call. It starts another whenever a recording begins, pauses,
+//! resumes or ends, so each recording consists of whole files, which it may share with others. It skips those that
+//! were written while it was paused.
 //!
 //! A recording has one part per engine. When a part is uploaded after an engine failure, it is not
 //! yet known whether another will follow. If none does, an empty part marks the end.
@@ -33,6 +34,14 @@ pub(super) struct OpenRecording {
     /// How many of the latest finished files belong to that part.
     #[serde(skip_serializing_if = "is_default")]
     files: usize,
+    /// One bit for each of those files, from the oldest, that it skips.
+    #[serde(skip_serializing_if = "is_default")]
+    paused_files: u32,
+    /// Whether it skips the file that the engine is writing.
+    #[serde(skip_serializing_if = "is_default")]
+    is_paused: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    has_prompts: bool,
 }
 
 impl OpenRecording {
@@ -64,21 +73,30 @@ pub(super) struct Uploads<'a> {
 impl Uploads<'_> {
     /// Returns whether the engine's file is for exactly the recordings that are due.
     pub(super) fn is_file_current(&self, recordings: &[Recording]) -> bool {
-        let wanted = || recordings.iter().filter_map(|one| one.take);
-        let open = || self.open.all.iter().filter_map(|one| one.take);
+        let wanted = || recordings.iter().filter_map(Recording::running_take);
+        let running = || self.open.all.iter().filter(|open| !open.is_paused);
+        let open = || running().filter_map(|open| open.take);
         let count = wanted().count();
         count > 0 && count == open().count() && wanted().all(|take| open().any(|one| one == take))
     }
 
     /// Notes that the engine is asked to start a file for the recordings that are due.
     pub(super) fn on_file_starting(&mut self, recordings: &mut [Recording]) {
-        for recording in recordings.iter_mut().filter(|one| one.take.is_some()) {
+        for open in &mut self.open.all {
+            open.is_paused = true;
+        }
+
+        for recording in recordings.iter_mut() {
+            let Some(take) = recording.running_take() else {
+                continue;
+            };
             recording.ext.is_started = true;
-            match self.open.all.iter_mut().find(|one| one.is_of(recording)) {
-                Some(open) => open.take = recording.take,
+            match self.open.all.iter_mut().find(|open| open.is_of(recording)) {
+                Some(open) => (open.take, open.is_paused) = (Some(take), false),
                 None => self.open.all.push(OpenRecording {
                     leg: recording.ext.leg,
-                    take: recording.take,
+                    take: Some(take),
+                    has_prompts: recording.ext.has_prompts,
                     ..OpenRecording::new(&recording.name)
                 }),
             }
@@ -93,8 +111,9 @@ impl Uploads<'_> {
     /// Adds the file that the engine has finished at `place`.
     pub(super) fn on_file_finished(&mut self, legs: &mut Legs<'_>, place: String) {
         self.open.files.push(place);
-        for open in &mut self.open.all {
-            open.files += usize::from(open.take.is_some());
+        for open in self.open.all.iter_mut().filter(|open| open.take.is_some()) {
+            open.paused_files |= u32::from(open.is_paused) << open.files;
+            open.files += 1;
         }
         self.queue_parts(legs);
     }
@@ -142,7 +161,9 @@ impl Uploads<'_> {
             earlier,
             kept: kept.min(count),
             leg: open.leg,
-            ..RecordingSource::default()
+            paused_files: std::mem::take(&mut open.paused_files),
+            has_prompts: open.has_prompts,
+            finished: None,
         };
         self.outbox.push_encoded(part.encode(&source));
     }

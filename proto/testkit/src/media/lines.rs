@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 
 use callring_apps::conference::{Rooms, Seat};
 use callring_apps::media_commands::{
-    LineId, MediaRequest, MediaResponse, MediaStep, StepOptions, StepResult, StreamPhase,
-    StreamRequest, StreamStatus,
+    Attachment, LineId, MediaRequest, MediaResponse, MediaStep, SILENCE, StepOptions, StepResult,
+    StreamPhase, StreamRequest, StreamRole, StreamStatus,
 };
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
 use serde::{Deserialize, Serialize};
 
-use super::{MediaAddress, MediaEngines, StreamHosts, host_name};
+use super::{LineAudio, MediaAddress, MediaEngines, Session, StreamHosts, host_name};
 
 /// The time from one digit to the next.
 const DIGIT_MS: u32 = 300;
+const SILENCE_MS: u32 = 60_000;
 
 /// Where the engine sends the audio of a line's endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +32,7 @@ pub(super) struct Line {
     pub(super) port: u16,
     pub(super) endpoint: Option<MediaAddress>,
     pub(super) destination: Destination,
+    pub(super) audio: LineAudio,
 }
 
 /// A line as the call has last left it. Another owner may have changed it on the engine since.
@@ -38,14 +40,6 @@ pub(super) struct Line {
 struct StoredLine {
     port: u16,
     partner: Option<LineId>,
-    stream: Option<u64>,
-}
-
-impl StoredLine {
-    fn destination(self) -> Destination {
-        let stream = self.stream.map_or(Destination::None, Destination::Stream);
-        self.partner.map_or(stream, Destination::Line)
-    }
 }
 
 /// The session state in [`MediaRequest::memo`].
@@ -53,8 +47,28 @@ impl StoredLine {
 struct Memo {
     engine: u8,
     lines: BTreeMap<LineId, StoredLine>,
-    /// The token of each line's stream, which outlives the engine.
+    /// The token of each stream by its ID, which outlives the engine.
     streams: BTreeMap<LineId, u64>,
+    /// The streams that the engine exchanges RTP with, each with its token.
+    attached: BTreeMap<LineId, (Attachment, u64)>,
+    /// The file that is being recorded.
+    file: Option<String>,
+}
+
+impl Memo {
+    /// Returns the tokens of the line's streams that have this role.
+    fn tokens(&self, line: LineId, role: StreamRole) -> impl Iterator<Item = u64> {
+        self.attached
+            .values()
+            .filter_map(move |(to, token)| (to.line == line && to.role == role).then_some(*token))
+    }
+
+    fn destination(&self, line: LineId) -> Option<Destination> {
+        let stream = self.tokens(line, StreamRole::Main).next();
+        let stream = stream.map_or(Destination::None, Destination::Stream);
+        let partner = self.lines.get(&line)?.partner;
+        Some(partner.map_or(stream, Destination::Line))
+    }
 }
 
 impl MediaEngines {
@@ -117,7 +131,11 @@ impl StepRun<'_> {
         let has_session = self.memo.engine == live && self.engines.has(self.call);
         match step {
             // The file of a failed engine is still there.
-            MediaStep::Recorded(_) => Some(StepResult::Recorded("there".into())),
+            MediaStep::Recorded(_) => {
+                self.session().and_then(|session| session.file.take());
+                let file = self.memo.file.take();
+                Some(StepResult::Recorded(file.unwrap_or_else(|| "none".into())))
+            }
             MediaStep::Free => None,
             _ if live == 0 => Some(StepResult::Lost),
             MediaStep::Move(_) => {
@@ -158,14 +176,17 @@ impl StepRun<'_> {
             }
             MediaStep::Play(_, ref name)
                 if name.starts_with("slow") && !self.engines.loaded.contains(name) => {}
-            MediaStep::Play(id, _) => {
-                let ms = self.engines.prompt_ms - self.options.offset_ms % self.engines.prompt_ms;
-                return self.line(id).map(|_| StepResult::Plays(ms));
+            MediaStep::Play(id, ref name) => return self.play(id, name).map(StepResult::Plays),
+            MediaStep::Stop(id) => self.line(id)?.audio.prompt = None,
+            MediaStep::Record(_) => {
+                self.memo.file = Some(format!("file{}", self.version.1));
+                self.session()?.file = self.memo.file.clone();
             }
             MediaStep::SendDigit(..) => return Some(StepResult::Plays(DIGIT_MS)),
             MediaStep::Silence(_) => return Some(StepResult::Silent(self.engines.silent_ms)),
             MediaStep::Drop(id) => {
                 self.memo.lines.remove(&id);
+                self.memo.attached.retain(|_, (to, _)| to.line != id);
                 self.lines()?.remove(&id);
             }
             MediaStep::Attend(_) => {
@@ -181,20 +202,31 @@ impl StepRun<'_> {
             MediaStep::Stream(id, ref wanted) => {
                 return self.stream(id, wanted).map(StepResult::Stream);
             }
-            MediaStep::CloseStream(id) if self.memo.lines.contains_key(&id) => {
-                self.attach(id, None)?;
-            }
+            MediaStep::CloseStream(id) => _ = self.attach(id, None),
             _ => {}
         }
         Some(StepResult::Nothing)
     }
 
+    /// Starts a prompt, and returns the time until its end.
+    fn play(&mut self, id: LineId, name: &str) -> Option<u32> {
+        let length = match name {
+            SILENCE => SILENCE_MS,
+            _ => self.engines.prompt_ms,
+        };
+        let is_recorded = self.options.is_recorded;
+        let audio = &mut self.line(id)?.audio;
+        (audio.prompt, audio.is_prompt_recorded) = (Some(name.to_owned()), is_recorded);
+        Some(length - self.options.offset_ms % length)
+    }
+
+    fn session(&mut self) -> Option<&mut Session> {
+        let key = (self.memo.engine, self.call);
+        self.engines.sessions.get_mut(&key)
+    }
+
     fn lines(&mut self) -> Option<&mut BTreeMap<LineId, Line>> {
-        let session = self
-            .engines
-            .sessions
-            .get_mut(&(self.memo.engine, self.call));
-        session.map(|session| &mut session.lines)
+        Some(&mut self.session()?.lines)
     }
 
     fn line(&mut self, id: LineId) -> Option<&mut Line> {
@@ -202,16 +234,26 @@ impl StepRun<'_> {
     }
 
     fn connect(&mut self, id: LineId) -> Option<()> {
-        self.line(id)?.destination = self.memo.lines.get(&id)?.destination();
+        let destination = self.memo.destination(id)?;
+        let listeners = self.memo.tokens(id, StreamRole::Listener).collect();
+        let room_bot = self.memo.tokens(id, StreamRole::RoomBot).next();
+
+        let line = self.line(id)?;
+        line.destination = destination;
+        (line.audio.listeners, line.audio.room_bot) = (listeners, room_bot);
         Some(())
     }
 
-    /// Returns whether another owner has made the engine send elsewhere than to the line's stream.
+    /// Returns whether another owner has connected the line to other streams than its own.
     fn is_replaced(&mut self, id: LineId) -> bool {
-        let stored = self.memo.lines.get(&id).copied();
-        let stored = stored.filter(|line| line.stream.is_some());
-        let both = stored.zip(self.line(id));
-        both.is_some_and(|(stored, actual)| actual.destination != stored.destination())
+        let has_stream = self.memo.attached.values().any(|(to, _)| to.line == id);
+        let expected = self.memo.destination(id).filter(|_| has_stream);
+        // On rtpengine, other listeners need another hop, which is then the line's destination.
+        let listeners = Vec::from_iter(self.memo.tokens(id, StreamRole::Listener));
+        let both = expected.zip(self.line(id));
+        both.is_some_and(|(expected, line)| {
+            line.destination != expected || line.audio.listeners != listeners
+        })
     }
 
     /// Creates or updates a line, with its endpoint's SDP if known. Returns the engine's SDP.
@@ -225,6 +267,7 @@ impl StepRun<'_> {
                 port: engines.last_port,
                 endpoint: None,
                 destination: Destination::None,
+                audio: LineAudio::default(),
             }
         });
         if let Some(sdp) = sdp {
@@ -235,9 +278,9 @@ impl StepRun<'_> {
             port,
             ..StoredLine::default()
         };
-        let stored = self.memo.lines.entry(id).or_insert(new);
+        self.memo.lines.entry(id).or_insert(new);
         if !is_replaced {
-            line.destination = stored.destination();
+            self.connect(id);
         }
         format!(
             "v=0\r\no=- 1 1 IN IP4 {host}\r\ns=-\r\nc=IN IP4 {host}\r\nt=0 0\r\n\
@@ -248,6 +291,7 @@ impl StepRun<'_> {
     fn free(&mut self) {
         self.engines.sessions.remove(&(self.memo.engine, self.call));
         self.memo.lines.clear();
+        self.memo.attached.clear();
     }
 
     /// Creates these lines on the live engine, in place of whatever the call has there.
@@ -262,19 +306,24 @@ impl StepRun<'_> {
         StepResult::Moved(offers.collect())
     }
 
-    fn attach(&mut self, id: LineId, stream: Option<u64>) -> Option<()> {
-        let previous = std::mem::replace(&mut self.memo.lines.get_mut(&id)?.stream, stream);
+    /// Attaches the stream with this ID and token to a line, or detaches it.
+    fn attach(&mut self, id: LineId, stream: Option<(Attachment, u64)>) -> Option<()> {
+        let previous = match stream {
+            Some(stream) => self.memo.attached.insert(id, stream),
+            None => self.memo.attached.remove(&id),
+        };
         if previous == stream {
-            Some(())
-        } else {
-            self.connect(id)
+            return Some(());
         }
+        let mut changed = previous.into_iter().chain(stream);
+        changed.try_for_each(|(to, _)| self.connect(to.line))
     }
 
-    /// Opens or resumes the line's stream if no host has it, and attaches it to the line.
+    /// Opens or resumes the stream with this ID if no host has it, and attaches it to its line.
     fn stream(&mut self, id: LineId, wanted: &StreamRequest) -> Option<StreamStatus> {
-        self.memo.lines.get(&id)?;
-        let reclaims = wanted.reclaims && self.is_replaced(id);
+        let attachment = self.options.attachment.unwrap_or(Attachment::main(id));
+        self.memo.lines.get(&attachment.line)?;
+        let reclaims = wanted.reclaims && self.is_replaced(attachment.line);
         let known = self.memo.streams.get(&id).copied();
         let token = match (known, self.options.participant.clone()) {
             (_, Some(participant)) => {
@@ -305,15 +354,16 @@ impl StepRun<'_> {
                     ..StreamStatus::default()
                 });
             }
-            _ => self.hosts.open(id),
+            _ => self.hosts.open(id, &wanted.spec),
         };
         self.memo.streams.insert(id, token);
-        self.attach(id, Some(token))?;
+        let is_attached = attachment.role != StreamRole::Detached;
+        self.attach(id, is_attached.then_some((attachment, token)))?;
         let mut status = self.hosts.update(token).unwrap_or_else(|| StreamStatus {
             token,
             ..StreamStatus::default()
         });
-        if status.phase != StreamPhase::Connected && self.is_replaced(id) {
+        if status.phase != StreamPhase::Connected && self.is_replaced(attachment.line) {
             status.phase = StreamPhase::Connecting;
         }
         Some(status)

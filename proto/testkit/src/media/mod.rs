@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use callring_apps::b2bua::media_relay;
 use callring_apps::conference::Seat;
-use callring_apps::media_commands::{LineId, MEDIA_STEP, MediaResponse, StreamStatus};
+use callring_apps::media_commands::{LineId, MEDIA_STEP, MediaResponse, StreamSpec, StreamStatus};
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::Instant;
@@ -55,10 +55,23 @@ pub enum AudioPath {
     Stream(u64),
 }
 
+/// What a line has on its engine besides its [`AudioPath`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LineAudio {
+    /// The tokens of its named streams.
+    pub listeners: Vec<u64>,
+    /// The token of a bot that has followed it into its room.
+    pub room_bot: Option<u64>,
+    /// The prompt that was started last, unless that has been stopped.
+    pub prompt: Option<String>,
+    /// Whether that prompt is in the engine's file.
+    pub is_prompt_recorded: bool,
+}
+
 /// The hosts of audio streams, as the member that executes a step reaches them (SIP.md S12).
 pub trait StreamHosts {
-    /// Opens a stream for the line, and returns its token.
-    fn open(&mut self, line: LineId) -> u64;
+    /// Opens the stream with this ID, and returns its token.
+    fn open(&mut self, id: LineId, spec: &StreamSpec) -> u64;
     /// Returns whether the stream's host responds and has it.
     fn has(&self, token: u64) -> bool;
     /// Starts the stream if it is new. Returns its status, unless it is lost.
@@ -80,6 +93,7 @@ struct Session {
     lines: BTreeMap<LineId, Line>,
     /// The addresses of the caller and the callee of each relay, by its number.
     relays: BTreeMap<u8, [MediaAddress; 2]>,
+    file: Option<String>,
 }
 
 #[derive(Debug)]
@@ -157,6 +171,20 @@ impl MediaEngines {
             Destination::Stream(token) => AudioPath::Stream(token),
             Destination::None => AudioPath::Unconnected,
         })
+    }
+
+    /// Returns what else the call's line with the address `to` has on the live engine.
+    #[must_use]
+    pub fn line_audio(&self, call: CallId, to: &MediaAddress) -> Option<&LineAudio> {
+        let session = self.sessions.get(&(self.live, call))?;
+        let line = session.lines.values().find(|line| line.port == to.port)?;
+        (to.host == host_name(self.live)).then_some(&line.audio)
+    }
+
+    /// Returns the place of the file that the live engine is recording for the call.
+    #[must_use]
+    pub fn recorded_file(&self, call: CallId) -> Option<&str> {
+        self.sessions.get(&(self.live, call))?.file.as_deref()
     }
 
     /// Returns the response to an earlier run of the same task, which a repetition gets too.

@@ -1,11 +1,14 @@
 //! An extra pair of tags on the engine, through which a line's inner end exchanges its media.
 //!
-//! A line gets such a hop in three cases:
+//! A line gets such a hop in these cases:
 //! - It is bridged to a line with another payload type for telephone-event, which the hop converts.
 //!   rtpengine 10.5 lets all inner ends use the same one, but 26.0 keeps that of the UA.
-//! - It is bridged and has a listen-only stream, which subscribes to the hop. Unlike a UA's tag,
-//!   the hop always has plain G.711 and is never renegotiated.
+//! - It has a listen-only stream beside another destination. That stream subscribes to the hop,
+//!   which unlike a UA's tag always has plain G.711 and is never renegotiated.
 //! - It sends to a stream during a recording, because the engine records only what it receives.
+//!
+//! A hop also connects a bot that has followed a line into a room to that line's seat, so that
+//! members need no RTP between them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,11 +25,14 @@ pub(super) const DEFAULT_PAYLOAD_TYPE: u8 = 96;
 
 /// A copy of the audio that this line sends, for this address.
 pub(super) type Tap = (LineId, SocketAddr);
+/// Stands for the sender in a [`Tap`] of the audio that a line gets from its stream.
+pub(super) const STREAM_SIDE: LineId = 0;
 
 /// What a hop connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HopPlan {
-    /// The two lines, the lower first. A hop to a stream has the same line twice.
+    /// The two lines, the lower first. A hop to a stream has the same line twice, and that of a
+    /// room's bot has the ID of the seat twice.
     pub(super) lines: [LineId; 2],
     /// The address to which each side sends.
     pub(super) targets: [SocketAddr; 2],

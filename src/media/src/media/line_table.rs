@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use callring_apps::media_commands::{LineId, Tracks};
+use callring_apps::media_commands::{Attachment, LineId, StreamRole, Tracks};
 use callring_stream::Route;
 use serde::{Deserialize, Serialize};
 
-use super::hop::{HopPlan, Hops};
+use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan, Hops, STREAM_SIDE, Tap};
+use super::prompt_copy::PromptCopy;
 use super::sdp::{EndpointSdp, Law, SdpLayout, StreamMode};
 use super::{DISCARD_ADDR, MediaError};
 
@@ -17,6 +18,13 @@ pub(super) struct StreamEnd {
     pub(super) address: SocketAddr,
     /// The tracks of a listen-only stream.
     pub(super) listen: Option<Tracks>,
+}
+
+/// A stream, and how it is connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AttachedStream {
+    pub(super) end: StreamEnd,
+    pub(super) attachment: Attachment,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,11 +51,16 @@ pub(super) struct LineTable {
     /// Whether to use the alternative fingerprint hash. A browser repeats the DTLS handshake only
     /// for a new fingerprint, and an engine that has lost a call still has the same certificate.
     pub(super) has_other_digest: bool,
-    /// Release 3bb3eee lacks this field and the next, so they are stored in the memo's extension.
+    /// Release 3bb3eee lacks this field and the next three, so they are stored in the memo's extension.
     #[serde(skip)]
     pub(super) hops: Hops,
     #[serde(skip)]
     pub(super) streams: BTreeMap<LineId, StreamEnd>,
+    /// How each stream is connected, unless it is the main stream of the line with its ID.
+    #[serde(skip)]
+    pub(super) attachments: BTreeMap<LineId, Attachment>,
+    #[serde(skip)]
+    pub(super) prompt_copies: BTreeMap<LineId, PromptCopy>,
     #[serde(skip)]
     pub(super) is_recording: bool,
     /// The line to which this node is sending a digit, and the address from which it sends.
@@ -76,6 +89,8 @@ impl LineTable {
     pub(super) fn clear(&mut self, is_same_engine: bool) {
         self.ends.clear();
         self.streams.clear();
+        self.attachments.clear();
+        self.prompt_copies.clear();
         self.hops = Hops::default();
         self.has_other_digest = is_same_engine && !self.has_other_digest;
     }
@@ -103,45 +118,95 @@ impl LineTable {
         let address = end.and_then(|end| match (self.hops.addresses(line), end.partner) {
             (Some([own, _]), _) => Some(own),
             (None, Some(partner)) => Some(self.ends.get(&partner)?.inner),
-            (None, None) => Some(self.streams.get(&line).map_or(end.inner, |one| one.address)),
+            (None, None) => Some(
+                self.main_stream(line)
+                    .map_or(end.inner, |stream| stream.address),
+            ),
         });
         address.unwrap_or(DISCARD_ADDR)
+    }
+
+    pub(super) fn attachment(&self, id: LineId) -> Attachment {
+        let known = self.attachments.get(&id).copied();
+        known.unwrap_or(Attachment::main(id))
+    }
+
+    /// Attaches or detaches the stream with this ID. Returns how it was attached before.
+    pub(super) fn set_stream(
+        &mut self,
+        id: LineId,
+        stream: Option<AttachedStream>,
+    ) -> Option<AttachedStream> {
+        let attachment = self.attachments.remove(&id).unwrap_or(Attachment::main(id));
+        let previous = self.streams.remove(&id);
+
+        if let Some(AttachedStream { end, attachment }) = stream {
+            self.streams.insert(id, end);
+            if attachment != Attachment::main(id) {
+                self.attachments.insert(id, attachment);
+            }
+        }
+        previous.map(|end| AttachedStream { end, attachment })
+    }
+
+    /// Returns the line's streams, by ID.
+    pub(super) fn streams_of(
+        &self,
+        line: LineId,
+    ) -> impl Iterator<Item = (LineId, AttachedStream)> {
+        self.streams.iter().filter_map(move |(&id, &end)| {
+            let attachment = self.attachment(id);
+            (attachment.line == line).then_some((id, AttachedStream { end, attachment }))
+        })
+    }
+
+    fn stream_in(&self, line: LineId, role: StreamRole) -> Option<(LineId, AttachedStream)> {
+        let mut streams = self.streams_of(line);
+        streams.find(|(_, stream)| stream.attachment.role == role)
+    }
+
+    fn main_stream(&self, line: LineId) -> Option<StreamEnd> {
+        Some(self.stream_in(line, StreamRole::Main)?.1.end)
+    }
+
+    /// Returns how the line's bot or room is attached, if it has one.
+    pub(super) fn source(&self, line: LineId) -> Option<Attachment> {
+        let (_, stream) = self.stream_in(line, StreamRole::Main)?;
+        stream.end.listen.is_none().then_some(stream.attachment)
+    }
+
+    /// Returns the taps of the line's listen-only streams. `other` sends their outbound track.
+    fn taps(&self, line: LineId, other: LineId) -> Vec<Tap> {
+        let mut taps = Vec::new();
+        for (_, AttachedStream { end, attachment }) in self.streams_of(line) {
+            // The main stream of an unbridged line is the hop's target.
+            let is_target = attachment.role == StreamRole::Main && other == STREAM_SIDE;
+            if let Some(tracks) = end.listen.filter(|_| !is_target) {
+                let senders = [line, other].into_iter().zip(tracks.flags());
+                taps.extend(senders.filter_map(|(from, has)| has.then_some((from, end.address))));
+            }
+        }
+        taps
     }
 
     /// Returns the hop that the line needs.
     pub(super) fn wanted_hop(&self, line: LineId) -> Option<HopPlan> {
         let end = self.ends.get(&line)?;
-        let other = end.partner.unwrap_or(line);
-        let lines = [line.min(other), line.max(other)];
-        let (payload_types, mut taps) =
-            (lines.map(|line| self.hops.payload_type(line)), Vec::new());
-        let mut targets = [
-            self.ends.get(&lines[0])?.inner,
-            self.ends.get(&lines[1])?.inner,
-        ];
-        if end.partner.is_none() {
-            targets[1] = self
-                .streams
-                .get(&line)
-                .filter(|_| self.is_recording)?
-                .address;
-            return Some(HopPlan {
-                lines,
-                targets,
-                payload_types,
+        let Some(partner) = end.partner else {
+            let (main, taps) = (self.main_stream(line), self.taps(line, STREAM_SIDE));
+            let is_needed = !taps.is_empty() || main.is_some() && self.is_recording;
+            return is_needed.then(|| HopPlan {
+                lines: [line; 2],
+                targets: [end.inner, main.map_or(DISCARD_ADDR, |main| main.address)],
+                payload_types: [self.hops.payload_type(line); 2],
                 taps,
             });
-        }
-        for pair in [lines, [lines[1], lines[0]]] {
-            if let Some(&StreamEnd {
-                address,
-                listen: Some(tracks),
-            }) = self.streams.get(&pair[0])
-            {
-                let wanted = pair.into_iter().zip(tracks.flags());
-                taps.extend(wanted.filter_map(|(line, has)| has.then_some((line, address))));
-            }
-        }
+        };
+
+        let lines @ [lower, higher] = [line.min(partner), line.max(partner)];
+        let targets = [self.ends.get(&lower)?.inner, self.ends.get(&higher)?.inner];
+        let payload_types = lines.map(|line| self.hops.payload_type(line));
+        let taps = [self.taps(lower, higher), self.taps(higher, lower)].concat();
         let is_needed = payload_types[0] != payload_types[1] || !taps.is_empty();
         is_needed.then_some(HopPlan {
             lines,
@@ -151,28 +216,54 @@ impl LineTable {
         })
     }
 
-    /// Returns the route of the line's stream. It has no sources if the stream is not attached.
-    pub(super) fn route(&self, line: LineId, is_paused: bool) -> Route {
+    /// Returns the hop between the line's seat and a bot that has followed it into the room.
+    pub(super) fn wanted_bot_hop(&self, line: LineId) -> Option<HopPlan> {
+        let (_, bot) = self.stream_in(line, StreamRole::RoomBot)?;
+        let (id, seat) = self.stream_in(line, StreamRole::Main)?;
+        (id != line).then(|| HopPlan {
+            lines: [id; 2],
+            targets: [bot.end.address, seat.end.address],
+            payload_types: [DEFAULT_PAYLOAD_TYPE; 2],
+            taps: Vec::new(),
+        })
+    }
+
+    /// Returns the addresses of that hop: towards the bot, and towards the seat.
+    pub(super) fn bot_hop_addresses(&self, line: LineId) -> Option<[SocketAddr; 2]> {
+        self.hops.addresses(self.wanted_bot_hop(line)?.lines[0])
+    }
+
+    /// Returns the route of the stream with this ID. It has no sources if that is not attached.
+    pub(super) fn route(&self, id: LineId, is_paused: bool) -> Route {
+        let Attachment { line, role, .. } = self.attachment(id);
         let mut route = Route {
             is_alaw: self.is_alaw,
             event_payload_type: self.hops.payload_type(line),
             is_paused,
             ..Route::default()
         };
-        let Some((end, stream)) = self.ends.get(&line).zip(self.streams.get(&line)) else {
+        let Some((end, stream)) = self.ends.get(&line).zip(self.streams.get(&id)) else {
             return route;
         };
-        route.sources = match end.partner {
-            Some(partner) => [line, partner].map(|one| self.hops.tap_source((one, stream.address))),
-            None => [
+
+        let bot_hop = self.bot_hop_addresses(line);
+        route.sources = match (role, end.partner) {
+            (StreamRole::RoomBot, _) => {
+                route.sources[0] = bot_hop.map(|[towards_bot, _]| towards_bot);
+                return route;
+            }
+            (StreamRole::Main, None) => [
                 Some(self.hops.addresses(line).map_or(end.inner, |both| both[1])),
-                None,
+                bot_hop.map(|[_, towards_seat]| towards_seat),
             ],
+            (_, partner) => [line, partner.unwrap_or(STREAM_SIDE)]
+                .map(|sender| self.hops.tap_source((sender, stream.address))),
         };
-        let partner = end.partner.and_then(|one| self.ends.get(&one));
+
+        let partner = end.partner.and_then(|partner| self.ends.get(&partner));
         let receives_nothing = !end.manner.is_some_and(|mode| mode.listens);
         route.muted = match stream.listen {
-            Some(_) => [end.hides, partner.is_some_and(|one| one.hides)],
+            Some(_) => [end.hides, partner.is_some_and(|partner| partner.hides)],
             None => [end.hides, receives_nothing],
         };
         route

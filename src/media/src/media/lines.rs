@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 
 use super::dtmf::UA_TAG;
 use super::dtmf_sender::{DigitStream, DtmfSender};
-use super::hop::DEFAULT_PAYLOAD_TYPE;
-use super::line_table::{LineState, LineTable, StreamEnd};
+use super::hop::{DEFAULT_PAYLOAD_TYPE, HopPlan};
+use super::line_table::{AttachedStream, LineState, LineTable};
 use super::prompt::player;
+use super::prompt_copy::{self, PromptCopy};
 use super::sdp::{
     EndpointSdp, INNER_FLAGS, OfferParams, SdpLayout, StreamMode, build_sdp, event_payload_type,
     inner_sdp, with_new_key,
@@ -137,12 +138,9 @@ impl Lines<'_> {
             let receives = end.manner.is_some_and(|mode| mode.listens);
             let other = end.partner.and_then(|other| ends.get(&other));
             let gets_digit = self.table.digit_source.is_some_and(|(to, _)| to == *line);
-            let has_bot = self
-                .table
-                .streams
-                .get(line)
-                .is_some_and(|one| one.listen.is_none());
-            let alone = [true, gets_digit, gets_digit || has_bot && receives];
+            let source = self.table.source(*line).filter(|_| receives);
+            let gets_digits = gets_digit || source.is_some_and(|source| source.sends_digits);
+            let alone = [true, gets_digits, gets_digit || source.is_some()];
             let open = other.map_or(alone, |other| {
                 // In-band tones cannot be removed in time, so the audio is silenced. It is never
                 // blocked: the digits would wait for the missing packets and be sent later.
@@ -237,11 +235,20 @@ impl Lines<'_> {
     /// again.
     async fn update_hop(&mut self, line: LineId) -> Result<bool, MediaError> {
         let lines = [line, self.line_mut(line)?.partner.unwrap_or(line)];
-        let (law, wanted) = (self.table.law(), self.table.wanted_hop(line));
-        self.table
+        self.set_hop(lines, self.table.wanted_hop(line)).await
+    }
+
+    async fn set_hop(
+        &mut self,
+        lines: [LineId; 2],
+        wanted: Option<HopPlan>,
+    ) -> Result<bool, MediaError> {
+        let law = self.table.law();
+        (self
+            .table
             .hops
-            .update(&mut self.session, law, lines, wanted)
-            .await
+            .update(&mut self.session, law, lines, wanted))
+        .await
     }
 
     pub(super) fn inner_address(&mut self, line: LineId) -> Result<SocketAddr, MediaError> {
@@ -253,7 +260,7 @@ impl Lines<'_> {
     pub(super) async fn replacement(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
         let expected = self.table.destination(line);
         let partner = self.table.ends.get(&line).and_then(|end| end.partner);
-        let has_stream = |line| self.table.streams.contains_key(&line);
+        let has_stream = |line| self.table.streams_of(line).next().is_some();
         if !has_stream(line) && !partner.is_some_and(has_stream) || expected == DISCARD_ADDR {
             return Ok(None);
         }
@@ -273,30 +280,49 @@ impl Lines<'_> {
         }
     }
 
-    /// Attaches an audio stream to the line, or detaches it.
+    /// Attaches the audio stream with this ID to a line, or detaches it.
     pub(super) async fn set_stream(
         &mut self,
-        line: LineId,
-        stream: Option<StreamEnd>,
+        id: LineId,
+        stream: Option<AttachedStream>,
     ) -> Result<(), MediaError> {
-        let previous = match stream {
-            Some(stream) => self.table.streams.insert(line, stream),
-            None => self.table.streams.remove(&line),
-        };
+        let bot_hop = self.table.wanted_bot_hop(self.table.attachment(id).line);
+        let previous = self.table.set_stream(id, stream);
         if previous == stream {
             return Ok(());
         }
+
+        let [before, after] = [previous, stream].map(|stream| Some(stream?.attachment));
         // The filters must be closed whenever the inner end sends to itself.
-        if stream.is_none() {
+        if before.is_some() && before != after {
             self.set_filters().await?;
+        }
+        if let Some(plan) = bot_hop {
+            let wanted = self.table.wanted_bot_hop(self.table.attachment(id).line);
+            if wanted.is_none_or(|wanted| wanted.lines != plan.lines) {
+                self.set_hop(plan.lines, None).await?;
+            }
+        }
+
+        let mut lines = Vec::from_iter([before, after].iter().flatten().map(|to| to.line));
+        lines.dedup();
+        for line in lines {
+            self.connect_streams(line).await?;
+        }
+        self.set_filters().await
+    }
+
+    /// Connects the line to its current streams.
+    async fn connect_streams(&mut self, line: LineId) -> Result<(), MediaError> {
+        if let Some(plan) = self.table.wanted_bot_hop(line) {
+            self.set_hop(plan.lines, Some(plan)).await?;
         }
         if self.update_hop(line).await?
             && let Some(partner) = self.line_mut(line)?.partner
         {
             self.connect_inner(partner).await?;
         }
-        self.connect_inner(line).await?;
-        self.set_filters().await
+        self.connect_inner(line).await.map(drop)
     }
 
     pub(super) async fn answer(
@@ -490,13 +516,52 @@ impl Lines<'_> {
     }
 
     pub(super) async fn stop(&mut self, line: LineId) -> Result<(), MediaError> {
-        match player::stop(&mut self.session, &ua_tag(line)).await {
+        self.stop_tag(&ua_tag(line)).await?;
+        self.set_copied(line, false).await
+    }
+
+    async fn stop_tag(&mut self, tag: &str) -> Result<(), MediaError> {
+        match player::stop(&mut self.session, tag).await {
             Err(MediaError::Lost) => Err(MediaError::Lost),
             _ => Ok(()), // It returns an error if nothing has played.
         }
     }
 
+    /// Prepares the tag that gets a copy of the line's next prompt, or stops the previous copy.
+    pub(super) async fn set_copied(
+        &mut self,
+        line: LineId,
+        is_copied: bool,
+    ) -> Result<(), MediaError> {
+        let mut copy = match self.table.prompt_copies.get(&line) {
+            Some(copy) => *copy,
+            None if is_copied => {
+                PromptCopy::create(&mut self.session, line, self.table.law()).await?
+            }
+            None => return Ok(()),
+        };
+        if copy.is_playing && !is_copied {
+            self.stop_tag(&prompt_copy::tag(line)).await?;
+        }
+
+        copy.is_playing = is_copied;
+        self.table.prompt_copies.insert(line, copy);
+        Ok(())
+    }
+
     pub(super) async fn remove(&mut self, line: LineId) -> Result<(), MediaError> {
+        // Streams with an ID of their own outlast the line, and continue on their party's next.
+        if let Some(plan) = self.table.wanted_bot_hop(line) {
+            self.set_hop(plan.lines, None).await?;
+        }
+        for (id, _) in Vec::from_iter(self.table.streams_of(line)) {
+            self.table.set_stream(id, None);
+        }
+        self.set_hop([line; 2], None).await?;
+        if self.table.prompt_copies.remove(&line).is_some() {
+            PromptCopy::delete(&mut self.session, line).await?;
+        }
+
         if self.table.ends.remove(&line).is_some() {
             self.table.hops.set_payload_type(line, DEFAULT_PAYLOAD_TYPE);
             // The engine may not know the tag of a UA that has not answered.
@@ -510,7 +575,8 @@ impl Lines<'_> {
     pub(super) async fn record(&mut self) -> Result<String, MediaError> {
         self.session.ask("start recording", json!({})).await?;
         self.table.is_recording = true;
-        for line in self.table.streams.clone().into_keys() {
+        for id in self.table.streams.clone().into_keys() {
+            let line = self.table.attachment(id).line;
             if self.update_hop(line).await? {
                 self.connect_inner(line).await?;
             }

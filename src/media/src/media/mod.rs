@@ -21,6 +21,7 @@ mod pcap;
 pub mod pcm;
 pub mod preflight;
 pub mod prompt;
+mod prompt_copy;
 mod recording;
 mod relay;
 mod resolve;

@@ -9,21 +9,52 @@ const FILE_HEADER: usize = 24;
 const RECORD_HEADER: usize = 16;
 
 /// The packets that belong to a recording.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Selection {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Selection {
     /// Those from these addresses.
-    Sources(Vec<SocketAddr>),
-    /// Those from and to the inner end with this address.
-    Line(SocketAddr),
+    pub(super) sources: Vec<SocketAddr>,
+    /// Those to the inner end with this address.
+    pub(super) line: Option<SocketAddr>,
+    /// Those from these addresses, which are the copies of prompts.
+    pub(super) prompts: Vec<SocketAddr>,
+    /// None of those to these addresses.
+    pub(super) ignored: Vec<SocketAddr>,
+}
+
+/// Why a packet belongs to a recording.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PacketKind {
+    FromSource,
+    ToLine,
+    Prompt,
 }
 
 impl Selection {
-    /// Returns `None` if the packet is not selected, and otherwise whether it goes to the line.
-    fn is_to_line(&self, [source, destination]: [SocketAddr; 2]) -> Option<bool> {
-        match self {
-            Self::Sources(all) => all.contains(&source).then_some(false),
-            Self::Line(inner) if *inner == source => Some(false),
-            Self::Line(inner) => (*inner == destination).then_some(true),
+    /// Selects the packets from these addresses.
+    pub(super) fn of_sources(sources: Vec<SocketAddr>) -> Self {
+        Self {
+            sources,
+            ..Self::default()
+        }
+    }
+
+    /// Selects the packets from and to the inner end with this address.
+    pub(super) fn of_line(inner: SocketAddr) -> Self {
+        Self {
+            line: Some(inner),
+            ..Self::of_sources(vec![inner])
+        }
+    }
+
+    fn kind(&self, source: SocketAddr, destination: SocketAddr) -> Option<PacketKind> {
+        if self.ignored.contains(&destination) {
+            None
+        } else if self.sources.contains(&source) {
+            Some(PacketKind::FromSource)
+        } else if self.line == Some(destination) {
+            Some(PacketKind::ToLine)
+        } else {
+            self.prompts.contains(&source).then_some(PacketKind::Prompt)
         }
     }
 }
@@ -31,8 +62,7 @@ impl Selection {
 /// One RTP packet with G.711.
 pub(super) struct AudioPacket {
     pub(super) source: SocketAddr,
-    /// Whether the endpoint of the selected line receives it.
-    pub(super) is_to_line: bool,
+    pub(super) kind: PacketKind,
     /// When the engine received it, in samples since 1970.
     pub(super) time: i64,
     pub(super) timestamp: u32,
@@ -71,12 +101,12 @@ impl<R: Read> PcapReader<R> {
             self.offset += (RECORD_HEADER + self.record.len()) as u64;
             let packet = self.record.get(self.link..).and_then(decode_packet);
             if let Some((addresses, timestamp, samples)) = packet
-                && let Some(is_to_line) = selection.is_to_line(addresses)
+                && let Some(kind) = selection.kind(addresses[0], addresses[1])
             {
                 let (seconds, micros) = (word(&head, 0), word(&head, 4));
                 return Ok(Some(AudioPacket {
                     source: addresses[0],
-                    is_to_line,
+                    kind,
                     time: i64::from(seconds) * i64::from(RATE) + i64::from(micros / 125),
                     timestamp,
                     samples: samples.collect(),

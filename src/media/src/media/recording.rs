@@ -21,8 +21,9 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::line_table::LineTable;
 use super::lines::Lines;
-use super::pcap::{PcapReader, Selection};
+use super::pcap::{PacketKind, PcapReader, Selection};
 use super::pcm::{self, RATE};
 use super::stream::conference::recording::RoomFiles;
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
@@ -35,6 +36,8 @@ use crate::util::spawn_blocking;
 pub(super) const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
 /// A stream whose RTP timestamps deviate this far from the arrival times is resynchronised.
 const DRIFT_MAX: u64 = RATE as u64;
+/// The same for prompts, whose timestamps need not advance between one and the next.
+const PROMPT_DRIFT_MAX: u64 = RATE as u64 / 10;
 /// The MiB of pcap that may be mixed in memory at once. A larger file is mixed alone.
 const MEMORY_MB: u32 = 256;
 const SOURCES_MAX: usize = 64;
@@ -55,6 +58,32 @@ pub(super) struct RecordingFile {
     /// The inner end of each line when the file was started. The frozen layout lacks it.
     #[serde(skip)]
     pub(super) lines: BTreeMap<LineId, SocketAddr>,
+    #[serde(skip)]
+    pub(super) side_streams: SideStreams,
+}
+
+/// The packets of a file that are neither from nor to an inner end.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SideStreams {
+    /// The source of the copies of each line's prompts.
+    prompts: Vec<(LineId, SocketAddr)>,
+    /// The destinations of the audio between rooms and their bots, which the rooms' mixes include.
+    bot_hops: Vec<SocketAddr>,
+}
+
+impl SideStreams {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.prompts.is_empty() && self.bot_hops.is_empty()
+    }
+}
+
+/// Appends the items that `list` lacks, up to [`SOURCES_MAX`].
+fn add_new<T: PartialEq>(list: &mut Vec<T>, items: impl Iterator<Item = T>) {
+    for item in items {
+        if list.len() < SOURCES_MAX && !list.contains(&item) {
+            list.push(item);
+        }
+    }
 }
 
 /// The JSON of [`RecordingDelivery::place`].
@@ -64,26 +93,43 @@ struct Place {
     file: RecordingFile,
     #[serde(default)]
     lines: Vec<(LineId, SocketAddr)>,
+    #[serde(default, skip_serializing_if = "SideStreams::is_empty")]
+    side_streams: SideStreams,
 }
 
 impl RecordingFile {
     pub(super) fn into_place(self) -> String {
-        let lines = self.lines.clone().into_iter().collect();
-        json!(Place { file: self, lines }).to_string()
+        let place = Place {
+            lines: self.lines.clone().into_iter().collect(),
+            side_streams: self.side_streams.clone(),
+            file: self,
+        };
+        json!(place).to_string()
     }
 
     fn from_place(place: &str) -> serde_json::Result<Self> {
-        let Place { file, lines } = serde_json::from_str(place)?;
-        let lines = lines.into_iter().collect();
-        Ok(Self { lines, ..file })
+        let place: Place = serde_json::from_str(place)?;
+        Ok(Self {
+            lines: place.lines.into_iter().collect(),
+            side_streams: place.side_streams,
+            ..place.file
+        })
     }
 
     /// Selects the audio of one line, or of the whole call.
-    pub(super) fn selection(&self, line: Option<LineId>) -> Selection {
-        match line.map(|line| self.lines.get(&line)) {
-            None => Selection::Sources(self.voices.clone()),
-            Some(Some(inner)) => Selection::Line(*inner),
-            Some(None) => Selection::Sources(Vec::new()),
+    pub(super) fn selection(&self, line: Option<LineId>, has_prompts: bool) -> Selection {
+        let audio = match line.map(|line| self.lines.get(&line)) {
+            None => Selection::of_sources(self.voices.clone()),
+            Some(Some(inner)) => Selection::of_line(*inner),
+            Some(None) => Selection::default(),
+        };
+        let prompts = self.side_streams.prompts.iter();
+        let prompts = prompts.filter(|(to, _)| has_prompts && line.is_none_or(|line| line == *to));
+
+        Selection {
+            prompts: prompts.map(|(_, source)| *source).collect(),
+            ignored: self.side_streams.bot_hops.clone(),
+            ..audio
         }
     }
 
@@ -97,6 +143,7 @@ impl RecordingFile {
             lines: (lines.table.ends.iter())
                 .map(|(line, end)| (*line, end.inner))
                 .collect(),
+            side_streams: SideStreams::default(),
         };
         let pcap = recording.path(engine);
         let shown = pcap.clone().unwrap_or_else(|| (&recording.file).into());
@@ -137,12 +184,17 @@ impl RecordingFile {
         if is_renamed { renamed } else { self }
     }
 
-    pub(super) fn add_sources(&mut self, sources: impl Iterator<Item = SocketAddr>) {
-        for source in sources {
-            if self.voices.len() < SOURCES_MAX && !self.voices.contains(&source) {
-                self.voices.push(source);
-            }
-        }
+    /// Notes the addresses that the call uses now.
+    pub(super) fn add_sources(&mut self, table: &LineTable) {
+        add_new(&mut self.voices, table.audio_sources());
+
+        let copies = table.prompt_copies.iter();
+        let prompts = copies.map(|(line, copy)| (*line, copy.address));
+        add_new(&mut self.side_streams.prompts, prompts);
+
+        let lines = table.ends.keys();
+        let bot_hops = lines.filter_map(|line| table.bot_hop_addresses(*line));
+        add_new(&mut self.side_streams.bot_hops, bot_hops.flatten());
     }
 
     /// Returns the pcap's path on this member. Returns `None` if the engine named any other kind of
@@ -213,7 +265,7 @@ impl RecordingUploader {
         let channels = 1 + u8::from(source.leg.is_some_and(|leg| leg.is_stereo));
         let places = source.earlier.iter().chain([&delivery.place]);
         let (mut pcaps, mut files, mut total_mb) = (Vec::new(), Vec::new(), 0_u32);
-        for place in places.filter(|place| !place.is_empty()) {
+        for (index, place) in places.filter(|place| !place.is_empty()).enumerate() {
             let recording = RecordingFile::from_place(place)?;
             let engine = self.engines.by_id(recording.engine);
             let pcap = engine.and_then(|engine| recording.path(engine));
@@ -226,8 +278,11 @@ impl RecordingUploader {
                 log::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
                 return Ok(postcard::to_stdvec(&0_u32)?);
             };
-            total_mb = total_mb.saturating_add(mb);
-            files.push((BufReader::new(file), recording.selection(line)));
+            if source.paused_files >> index & 1 == 0 {
+                total_mb = total_mb.saturating_add(mb);
+                let selection = recording.selection(line, source.has_prompts);
+                files.push((BufReader::new(file), selection));
+            }
             pcaps.push(pcap);
         }
         let _permit = self.memory.acquire_many(total_mb.clamp(1, MEMORY_MB)).await;
@@ -382,11 +437,15 @@ fn mix(files: Vec<(impl Read, Selection)>, channels: usize) -> io::Result<Vec<i1
             let timestamp = i64::from(packet.timestamp);
             let now = packet.time - *first.get_or_insert(packet.time) - timestamp;
             let shift: &mut i64 = shifts.entry(packet.source).or_insert(now);
-            if shift.abs_diff(now) > DRIFT_MAX {
+            let drift_max = match packet.kind {
+                PacketKind::Prompt => PROMPT_DRIFT_MAX,
+                PacketKind::FromSource | PacketKind::ToLine => DRIFT_MAX,
+            };
+            if shift.abs_diff(now) > drift_max {
                 *shift = now;
             }
             let start = usize::try_from(timestamp + *shift).unwrap_or(SAMPLES_MAX);
-            let channel = usize::from(packet.is_to_line) % channels;
+            let channel = usize::from(packet.kind != PacketKind::FromSource) % channels;
             for (index, sample) in (start..SAMPLES_MAX).zip(packet.samples) {
                 mixed.resize(mixed.len().max((index + 1) * channels), 0);
                 let sum = &mut mixed[index * channels + channel];
@@ -413,7 +472,7 @@ mod tests {
             packet(375, 2, 1 << 30, 8, 0xaa),
         ];
         let (pcap, sources) = (pcap.concat(), [1, 2].map(|port| ([0; 4], port).into()));
-        let mix = |pcap| mix(vec![(pcap, Selection::Sources(sources.into()))], 1).unwrap();
+        let mix = |pcap| mix(vec![(pcap, Selection::of_sources(sources.into()))], 1).unwrap();
         assert_eq!(mix(&pcap[..]), [32_116, 0, -32_124, 32_256]);
         assert!((0..pcap.len()).all(|cut| mix(&pcap[..cut]).len() < 4));
     }
@@ -445,7 +504,7 @@ mod tests {
             io::Cursor::new([vec![0; 24], packets.concat()].concat())
         };
         let files =
-            || [file(0, 7), file(125, 8)].map(|one| (one, Selection::Line(([0; 4], 2).into())));
+            || [file(0, 7), file(125, 8)].map(|one| (one, Selection::of_line(([0; 4], 2).into())));
         assert_eq!(mix(files().into(), 2).unwrap(), [32_124, -32_124].repeat(2));
         assert_eq!(mix(files().into(), 1).unwrap(), [0, 0]);
     }

@@ -94,7 +94,7 @@ mod tests {
             std::fs::write(&path, &pcap).unwrap();
             let now = start + Duration::from_millis(ms);
             let silence =
-                detector.measure(&path, &Selection::Sources(vec![([0; 4], 1).into()]), now);
+                detector.measure(&path, &Selection::of_sources(vec![([0; 4], 1).into()]), now);
             silence.unwrap().as_millis()
         };
         let first = [

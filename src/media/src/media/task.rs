@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use callring_apps::conference::LEAVE_ROOM;
 use callring_apps::media_commands::{
     CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse,
-    MediaStep, StepOptions, StepResult, StreamReport,
+    MediaStep, SILENCE, StepOptions, StepResult, StreamReport,
 };
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::extension::{Extensions, Suffix, Tag};
@@ -19,6 +19,7 @@ use super::line_table::{LineTable, StreamEnd};
 use super::lines::{Lines, ua_tag};
 use super::prompt::player::Player;
 use super::prompt::{AudioFile, display_name, loading};
+use super::prompt_copy;
 use super::recording::{RecordingFile, RecordingUploader};
 use super::sdp::EndpointSdp;
 use super::silence::SilenceDetector;
@@ -31,11 +32,18 @@ use crate::util::spawn_blocking;
 
 /// How long a draining engine keeps a moved call, so that its UAs have time to follow.
 const OVERLAP_S: u32 = 2;
+/// The length of [`SILENCE`]. The engine plays twice as much, which outlasts a takeover.
+const SILENCE_MS: u32 = 60_000;
 
 /// The extension field of a [`Memo`] with [`RecordingFile::lines`].
 const RECORDED_LINES: Tag = 1;
 /// The extension field with [`Memo::segmented`].
 const SEGMENTED_LINES: Tag = 2;
+/// The extension fields with [`LineTable::attachments`] and [`LineTable::prompt_copies`].
+const ATTACHMENTS: Tag = 3;
+const PROMPT_COPIES: Tag = 4;
+/// The extension field with [`RecordingFile::side_streams`].
+const SIDE_STREAMS: Tag = 5;
 
 /// The session state that is stored in [`MediaRequest::memo`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -79,9 +87,11 @@ impl Memo {
         }
         let fields = suffix.finish()?;
         memo.segmented = fields.get(SEGMENTED_LINES)?.unwrap_or_default();
-        let lines = fields.get(RECORDED_LINES)?;
-        if let Some((recording, lines)) = memo.tape.as_mut().zip(lines) {
-            recording.lines = lines;
+        memo.standing.attachments = fields.get(ATTACHMENTS)?.unwrap_or_default();
+        memo.standing.prompt_copies = fields.get(PROMPT_COPIES)?.unwrap_or_default();
+        if let Some(recording) = &mut memo.tape {
+            recording.lines = fields.get(RECORDED_LINES)?.unwrap_or_default();
+            recording.side_streams = fields.get(SIDE_STREAMS)?.unwrap_or_default();
         }
         memo.standing.is_recording = memo.tape.is_some();
         Ok(memo)
@@ -98,6 +108,15 @@ impl Memo {
         let mut fields = Extensions::default();
         if let Some(recording) = &self.tape {
             fields.set(RECORDED_LINES, &recording.lines);
+            if !recording.side_streams.is_empty() {
+                fields.set(SIDE_STREAMS, &recording.side_streams);
+            }
+        }
+        if !self.standing.attachments.is_empty() {
+            fields.set(ATTACHMENTS, &self.standing.attachments);
+        }
+        if !self.standing.prompt_copies.is_empty() {
+            fields.set(PROMPT_COPIES, &self.standing.prompt_copies);
         }
         if !self.segmented.is_empty() {
             fields.set(SEGMENTED_LINES, &self.segmented);
@@ -166,6 +185,7 @@ impl MediaRunner {
             options,
             report: StreamReport::default(),
             memo: before.clone(),
+            has_lost_engine: None,
         };
         let (result, report) = (job.step(&mut streams).await, job.report);
         let (result, mut memo) = match result {
@@ -185,7 +205,7 @@ impl MediaRunner {
             }
         };
         self.engines.track_only(run.key, memo.engine);
-        streams.update_routes(&memo.standing).await;
+        (streams.update_routes(&memo.standing, job.has_lost_engine)).await;
         memo.streams = stored;
         let memo = memo.encode()?;
         Ok(MediaResponse { memo, done: result }.encode(report))
@@ -204,6 +224,8 @@ struct StepRun<'a> {
     options: StepOptions,
     report: StreamReport,
     memo: Memo,
+    /// Whether the call's engine has lost it, if the step has checked that.
+    has_lost_engine: Option<bool>,
 }
 
 impl<'a> StepRun<'a> {
@@ -308,17 +330,16 @@ impl<'a> StepRun<'a> {
                 self.restore().await?;
             }
             MediaStep::Move(ref sdp) => result = self.move_engine(sdp).await?,
-            MediaStep::Stream(line, ref wanted) => {
+            MediaStep::Stream(id, ref wanted) => {
                 let options = self.options.clone();
-                let reply = streams
-                    .ensure(self.checked_lines().await?, line, (wanted, &options))
-                    .await?;
+                let lines = self.checked_lines().await?;
+                let reply = streams.ensure(lines, id, wanted, &options).await?;
                 (result, self.report) = (StepResult::Stream(reply.status), reply.report);
             }
-            MediaStep::CloseStream(line) => {
-                streams.close(line);
-                if self.memo.standing.streams.contains_key(&line) {
-                    self.checked_lines().await?.set_stream(line, None).await?;
+            MediaStep::CloseStream(id) => {
+                streams.close(id);
+                if self.memo.standing.streams.contains_key(&id) {
+                    self.checked_lines().await?.set_stream(id, None).await?;
                 }
             }
         }
@@ -341,17 +362,21 @@ impl<'a> StepRun<'a> {
             .as_mut()
             .filter(|recording| Some(recording.engine) == *engine)
         {
-            recording.add_sources(table.audio_sources());
+            recording.add_sources(table);
         }
     }
 
     /// Starts a prompt, and reports the outcome to the node's record of service errors.
     async fn play(&mut self, line: LineId, name: &str) -> Result<StepResult, MediaError> {
-        let (app, player) = (self.app()?, self.player(line, name)?);
+        if name == SILENCE {
+            return self.play_silence(line).await;
+        }
+
+        let app = self.app()?;
         let (prompts, options) = (&self.runner.streams.prompts, &self.options);
         let result = match loading::for_step(prompts, app, name, options).await {
             Ok(None) => return Ok(StepResult::Nothing),
-            Ok(Some(audio)) => self.start_prompt(player, line, audio).await,
+            Ok(Some(audio)) => self.start_prompt(line, name, audio).await,
             Err(reason) => Err(MediaError::Refused(reason)),
         };
         let name = display_name(&app.config, name);
@@ -363,21 +388,49 @@ impl<'a> StepRun<'a> {
         result.map(StepResult::Plays)
     }
 
+    /// Lets the engine repeat a short silence, which needs neither segments nor much of its memory.
+    async fn play_silence(&mut self, line: LineId) -> Result<StepResult, MediaError> {
+        self.memo.segmented.remove(&line);
+        self.lines()?.set_copied(line, false).await?;
+
+        let (player, audio) = (self.player(line, SILENCE)?, AudioFile::silence(1_000));
+        player.start_loop(audio, 2 * SILENCE_MS).await?;
+        Ok(StepResult::Plays(SILENCE_MS))
+    }
+
     /// Returns the time until the prompt's end, in ms.
     async fn start_prompt(
         &mut self,
-        player: Player,
         line: LineId,
+        name: &str,
         audio: AudioFile,
     ) -> Result<u32, MediaError> {
         let duration_ms = audio.duration_ms();
         let offset_ms = self.options.offset_ms % duration_ms;
 
+        let is_copied = self.options.is_recorded;
+        let prepared = self.lines()?.set_copied(line, is_copied).await;
+        self.tolerate_refused_copy(prepared)?;
+
         self.memo.segmented.remove(&line);
-        if player.start(audio, offset_ms).await? {
+        let player = self.player(line, name)?;
+        if player.start(audio.clone(), offset_ms).await? {
             self.memo.segmented.insert(line);
         }
+        if let Some(copy) = self.copy_player(line, name)? {
+            let started = copy.start(audio, offset_ms).await;
+            self.tolerate_refused_copy(started.map(drop))?;
+        }
         Ok(duration_ms - offset_ms)
+    }
+
+    /// Reports that a recording lacks a prompt. The endpoint still gets it.
+    fn tolerate_refused_copy(&self, result: Result<(), MediaError>) -> Result<(), MediaError> {
+        if let Err(error @ MediaError::Refused(_)) = &result {
+            self.report_recording(error);
+            return Ok(());
+        }
+        result
     }
 
     /// Reconnects the lines after a takeover, and continues their prompts.
@@ -387,12 +440,14 @@ impl<'a> StepRun<'a> {
 
         let playing = self.options.playing.iter();
         for prompt in playing.filter(|prompt| self.memo.segmented.contains(&prompt.line)) {
-            let cache = self.runner.streams.prompts.clone();
-            let load = loading::audio(cache, self.app()?.clone(), prompt.name.clone());
             let end = began + Duration::from_millis(prompt.remaining_ms);
-            self.player(prompt.line, &prompt.name)?
-                .resume(load, end)
-                .await;
+            let own = self.player(prompt.line, &prompt.name)?;
+            let copy = self.copy_player(prompt.line, &prompt.name)?;
+            for player in [own].into_iter().chain(copy) {
+                let cache = self.runner.streams.prompts.clone();
+                let load = loading::audio(cache, self.app()?.clone(), prompt.name.clone());
+                player.resume(load, end).await;
+            }
         }
         Ok(())
     }
@@ -403,19 +458,30 @@ impl<'a> StepRun<'a> {
     }
 
     fn player(&self, line: LineId, name: &str) -> Result<Player, MediaError> {
+        self.player_for(ua_tag(line), name)
+    }
+
+    /// Returns the player of a prompt's copy, if the line's latest prompt has one.
+    fn copy_player(&self, line: LineId, name: &str) -> Result<Option<Player>, MediaError> {
+        let copy = self.memo.standing.prompt_copies.get(&line);
+        let copy = copy.filter(|copy| copy.is_playing);
+        (copy.map(|_| self.player_for(prompt_copy::tag(line), name))).transpose()
+    }
+
+    fn player_for(&self, tag: String, name: &str) -> Result<Player, MediaError> {
         let engine = self
             .memo
             .engine
             .and_then(|id| self.runner.engines.shared(id));
         let engine = engine.ok_or(MediaError::Lost)?;
         let mut session = self.session(engine);
-        session.vary_cookies(line);
+        session.vary_cookies(&tag);
 
         let (app, key) = (self.app()?.clone(), self.run.key);
         let name = display_name(&app.config, name);
         let report = move |error: &MediaError| app.prompt_failed(key, &name, error);
 
-        let player = Player::new(engine.clone(), &mut session, ua_tag(line), report);
+        let player = Player::new(engine.clone(), &mut session, tag, report);
         Ok(player.while_owned_by(self.runner.exchange.node().cloned()))
     }
 
@@ -435,7 +501,7 @@ impl<'a> StepRun<'a> {
         }
         let recording = self.memo.tape.as_ref();
         let line = self.options.line;
-        let found = recording.and_then(|one| Some((one.path(engine)?, one.selection(line))));
+        let found = recording.and_then(|one| Some((one.path(engine)?, one.selection(line, false))));
         let (pcap, sources) =
             found.ok_or_else(|| MediaError::Refused("no recording is active".into()))?;
         let detector = self.runner.silence.clone();
@@ -481,6 +547,9 @@ impl<'a> StepRun<'a> {
         sessions: &[(LineId, String)],
     ) -> Result<StepResult, MediaError> {
         let (engines, key, old) = (&self.runner.engines, self.run.key, self.engine());
+        if let Some(old) = old.filter(|_| !self.memo.standing.streams.is_empty()) {
+            self.has_lost_engine = Some(!old.has(key).await);
+        }
         if let Some(old) = old
             && engines.keeps(old, key).await
             && self.lines()?.exist().await

@@ -113,6 +113,53 @@ pub struct StepOptions {
     pub participant: Option<Participant>,
     /// For `Attend`: the prompts that are playing.
     pub playing: Vec<PlayingPrompt>,
+    /// For `Stream`: how it is connected, unless it is the main stream of the line with its ID.
+    pub attachment: Option<Attachment>,
+    /// For `Play`: whether a recording includes the prompt.
+    pub is_recorded: bool,
+}
+
+/// How a stream is connected to a line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Attachment {
+    /// The line.
+    pub line: LineId,
+    /// The stream's part in the line's audio.
+    pub role: StreamRole,
+    /// Whether the stream may send DTMF digits to the line's endpoint.
+    pub sends_digits: bool,
+}
+
+/// The part of a stream in a line's audio.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StreamRole {
+    /// It exchanges RTP with the line, or only listens. A line has at most one such stream.
+    Main,
+    /// It gets a copy of the line's audio.
+    Listener,
+    /// It exchanges RTP with the line's main stream, which is a seat in a room.
+    RoomBot,
+    /// It gets no RTP. The line only tells which engine the call uses.
+    Detached,
+}
+
+impl Attachment {
+    /// Creates the attachment of a stream that sends no digits.
+    #[must_use]
+    pub const fn new(line: LineId, role: StreamRole) -> Self {
+        Self {
+            line,
+            role,
+            sends_digits: false,
+        }
+    }
+
+    /// Returns the attachment of a stream with this ID whose step has none.
+    #[must_use]
+    pub const fn main(id: LineId) -> Self {
+        Self::new(id, StreamRole::Main)
+    }
 }
 
 /// A prompt that an earlier owner has started.
@@ -137,6 +184,8 @@ impl MediaRequest {
         set(&mut fields, 5, &options.has_ended);
         set(&mut fields, 6, &options.participant.clone().map(Json));
         set(&mut fields, 7, &options.playing);
+        set(&mut fields, 8, &options.attachment);
+        set(&mut fields, 9, &options.is_recorded);
         encode(self, &fields)
     }
 
@@ -153,6 +202,8 @@ impl MediaRequest {
             has_ended: get(&fields, 5)?,
             participant: get::<Option<Json<_>>>(&fields, 6)?.map(|one| one.0),
             playing: get(&fields, 7)?,
+            attachment: get(&fields, 8)?,
+            is_recorded: get(&fields, 9)?,
         };
         Ok((request, options))
     }

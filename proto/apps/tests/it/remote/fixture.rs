@@ -7,7 +7,7 @@ use std::time::Duration;
 use callring_apps::conference::{Exit, LEAVE_ROOM, Participant, RoomReport, Rooms, Seat};
 use callring_apps::media_commands::{
     LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult, StreamPhase, StreamReport,
-    StreamSignal, StreamStatus,
+    StreamSignal, StreamSpec, StreamStatus,
 };
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT,
@@ -45,7 +45,7 @@ pub(crate) fn settings(media: bool) -> Settings {
 pub(crate) struct OneStream(StreamStatus, bool, Rooms, Option<RoomReport>);
 
 impl StreamHosts for OneStream {
-    fn open(&mut self, _: LineId) -> u64 {
+    fn open(&mut self, _: LineId, _: &StreamSpec) -> u64 {
         self.1 = false;
         self.0.token
     }

@@ -54,6 +54,9 @@ pub(crate) struct StreamUpdate {
     /// The membership, for a stream to a room.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) participant: Option<Participant>,
+    /// Whether the call's engine has failed, so that the last audio has not reached the endpoint.
+    #[serde(default)]
+    pub(crate) has_lost_engine: bool,
 }
 
 /// A request to a host. The numbers are tokens, and the addresses are those of the engine.
@@ -78,6 +81,19 @@ pub(crate) struct HostStatus {
     pub(crate) status: StreamStatus,
     #[serde(default)]
     pub(crate) report: StreamReport,
+}
+
+impl HostStatus {
+    /// Returns a status that no host has reported.
+    pub(super) fn in_phase(phase: StreamPhase, token: u64) -> Self {
+        let status = StreamStatus {
+            token,
+            phase,
+            ..StreamStatus::default()
+        };
+        let report = StreamReport::default();
+        Self { status, report }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -115,6 +131,9 @@ pub(super) struct SharedState {
     pub(super) report: StreamReport,
     pub(super) route: Option<Route>,
     pub(super) digits: String,
+    /// Whether the last update has reported a failed engine, and whether any has since the last tick.
+    pub(super) lacks_engine: bool,
+    pub(super) must_rewind: bool,
     /// Set when the call no longer uses the stream.
     pub(super) release: Option<Release>,
     /// The number and the stream of a participant's bot, or why that could not be opened.
@@ -217,6 +236,8 @@ impl HostedStream {
                 state.digits += &update.digits;
             }
             (state.version, state.route) = (Some(update.version), Some(update.route.clone()));
+            state.lacks_engine = update.has_lost_engine;
+            state.must_rewind |= update.has_lost_engine;
             state.is_attached = update.route.sources.iter().any(Option::is_some);
         }
         Some(HostStatus {

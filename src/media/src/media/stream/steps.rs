@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use callring_apps::conference::Participant;
 use callring_apps::media_commands::{
-    LineId, MediaRequest, Release, StepOptions, StreamPhase, StreamReport, StreamRequest,
-    StreamStatus,
+    Attachment, LineId, MediaRequest, Release, StepOptions, StreamPhase, StreamRequest, StreamRole,
 };
 use callring_proto::app::TaskRun;
 use callring_stream::Route;
@@ -20,7 +18,7 @@ use super::conference::client::join;
 use super::conference::host::Join;
 use super::host::{HostStatus, NewStream, StreamUpdate};
 use crate::media::MediaError;
-use crate::media::line_table::{LineTable, StreamEnd};
+use crate::media::line_table::{AttachedStream, LineTable, StreamEnd};
 use crate::media::lines::Lines;
 
 /// The most bytes of a URL that are stored.
@@ -51,13 +49,15 @@ impl StreamSteps<'_> {
         (self.run.epoch, self.request.number)
     }
 
-    /// Returns the line's stream and the address at which `engine` reaches it. It opens one unless
-    /// a host has the `kept` one. Returns the phase of a stream that cannot continue.
+    /// Returns the stream with this ID and the address at which `engine` reaches it. It opens one
+    /// unless a host has the `kept` one. Returns the phase of a stream that cannot continue.
     async fn locate(
         &self,
-        (line, engine): (LineId, SocketAddr),
+        id: LineId,
+        engine: SocketAddr,
         kept: Option<StreamHandle>,
-        (wanted, options): (&StreamRequest, &StepOptions),
+        wanted: &StreamRequest,
+        options: &StepOptions,
     ) -> Result<Result<(StreamHandle, SocketAddr), StreamPhase>, String> {
         if let Some(handle) = kept.filter(|_| options.participant.is_none())
             && let Some(address) = handle.locate(self.hosts, engine).await
@@ -67,10 +67,10 @@ impl StreamSteps<'_> {
         let new = NewStream {
             app: self.request.app.clone(),
             call: self.run.key,
-            line,
+            line: id,
             token: getrandom::u64().map_err(|error| error.to_string())?,
             spec: wanted.spec.clone(),
-            resumes: self.streams.get(&line).map(|one| one.url.clone()),
+            resumes: self.streams.get(&id).map(|known| known.url.clone()),
         };
         match options.participant.clone() {
             Some(participant) => {
@@ -87,64 +87,55 @@ impl StreamSteps<'_> {
         }
     }
 
-    /// Opens or resumes the line's stream if no host has it, and attaches it to the line. One that
-    /// has ended is not resumed.
+    /// Opens or resumes the stream with this ID if no host has it, and attaches it to its line. One
+    /// that has ended is not resumed.
     pub(in crate::media) async fn ensure(
         &mut self,
         mut lines: Lines<'_>,
-        line: LineId,
-        (wanted, options): (&StreamRequest, &StepOptions),
+        id: LineId,
+        wanted: &StreamRequest,
+        options: &StepOptions,
     ) -> Result<HostStatus, MediaError> {
-        let (engine, known) = (lines.inner_address(line)?, self.streams.get(&line).cloned());
+        let attachment = options.attachment.unwrap_or(Attachment::main(id));
+        let (line, known) = (attachment.line, self.streams.get(&id).cloned());
+        let engine = lines.inner_address(line)?;
         let is_replaced =
             known.is_some() && wanted.reclaims && lines.replacement(line).await?.is_some();
-        let kept = known
-            .as_ref()
-            .map(|one| one.handle)
-            .filter(|_| !is_replaced);
-        let located = self.locate((line, engine), kept, (wanted, options)).await;
+        let kept = known.as_ref().filter(|_| !is_replaced);
+        let kept = kept.map(|known| known.handle);
+
+        let located = self.locate(id, engine, kept, wanted, options).await;
         let (handle, address) = match located.map_err(MediaError::Refused)? {
             Ok(located) => located,
-            Err(phase) => {
-                let status = StreamStatus {
-                    phase,
-                    ..StreamStatus::default()
-                };
-                return Ok(HostStatus {
-                    status,
-                    ..HostStatus::default()
-                });
-            }
+            Err(phase) => return Ok(HostStatus::in_phase(phase, 0)),
         };
         if kept != Some(handle) {
             if let Some(previous) = known.as_ref().filter(|_| options.participant.is_some()) {
                 previous.handle.close(self.hosts, Release::Superseded);
             }
-            let (url, route) = (
-                known.map(|one| one.url).unwrap_or_default(),
-                Route::default(),
-            );
-            self.streams
-                .insert(line, StoredStream { handle, url, route });
+            let url = known.map(|known| known.url).unwrap_or_default();
+            let route = Route::default();
+            self.streams.insert(id, StoredStream { handle, url, route });
         }
+
         // A successor that repeats the step may have opened the stream elsewhere.
         lines.session.vary_cookies(address);
         let listen = wanted.spec.listen;
-        lines
-            .set_stream(line, Some(StreamEnd { address, listen }))
-            .await?;
-        let route = lines.table.route(line, wanted.is_paused);
-        let Some(mut reply) = self
-            .send(line, route, (&wanted.digits, options.participant.clone()))
-            .await
-        else {
-            let status = StreamStatus {
-                token: handle.token,
-                ..StreamStatus::default()
-            };
-            let report = StreamReport::default();
-            return Ok(HostStatus { status, report });
+        let stream = (attachment.role != StreamRole::Detached).then_some(AttachedStream {
+            end: StreamEnd { address, listen },
+            attachment,
+        });
+        lines.set_stream(id, stream).await?;
+
+        let update = StreamUpdate {
+            digits: wanted.digits.clone(),
+            participant: options.participant.clone(),
+            ..self.update_of(lines.table.route(id, wanted.is_paused))
         };
+        let Some(mut reply) = self.send(id, update).await else {
+            return Ok(HostStatus::in_phase(StreamPhase::Connecting, handle.token));
+        };
+
         // The conversation may continue on the other side of a partition.
         let HostStatus { status, report } = &mut reply;
         let is_open = matches!(
@@ -160,41 +151,47 @@ impl StreamSteps<'_> {
         Ok(reply)
     }
 
-    pub(in crate::media) fn close(&mut self, line: LineId) {
-        if let Some(stream) = self.streams.remove(&line) {
+    pub(in crate::media) fn close(&mut self, id: LineId) {
+        if let Some(stream) = self.streams.remove(&id) {
             stream.handle.close(self.hosts, Release::Ended);
         }
     }
 
-    /// Sends the routes that the step has changed.
-    pub(in crate::media) async fn update_routes(&mut self, table: &LineTable) {
-        for (line, stream) in self.streams.clone() {
-            let route = table.route(line, stream.route.is_paused);
-            if route != stream.route {
-                self.send(line, route, ("", None)).await;
+    /// Sends the routes that the step has changed. If the step has checked whether the call
+    /// `has_lost_engine`, all hosts get that result.
+    pub(in crate::media) async fn update_routes(
+        &mut self,
+        table: &LineTable,
+        has_lost_engine: Option<bool>,
+    ) {
+        for (id, stream) in self.streams.clone() {
+            let route = table.route(id, stream.route.is_paused);
+            if route != stream.route || has_lost_engine.is_some() {
+                let update = StreamUpdate {
+                    has_lost_engine: has_lost_engine == Some(true),
+                    ..self.update_of(route)
+                };
+                self.send(id, update).await;
             }
         }
     }
 
-    async fn send(
-        &mut self,
-        line: LineId,
-        route: Route,
-        (digits, participant): (&str, Option<Participant>),
-    ) -> Option<HostStatus> {
-        let version = self.version();
-        let stream = self.streams.get_mut(&line)?;
-        stream.route = route.clone();
-        let update = StreamUpdate {
-            version,
-            participant,
+    const fn update_of(&self, route: Route) -> StreamUpdate {
+        StreamUpdate {
+            version: self.version(),
             route,
-            digits: digits.to_owned(),
-        };
-        let mut reply = stream
-            .handle
-            .update(self.hosts, (self.run.key, line), update)
-            .await?;
+            digits: String::new(),
+            participant: None,
+            has_lost_engine: false,
+        }
+    }
+
+    async fn send(&mut self, id: LineId, update: StreamUpdate) -> Option<HostStatus> {
+        let stream = self.streams.get_mut(&id)?;
+        stream.route = update.route.clone();
+        let reply = stream.handle.update(self.hosts, (self.run.key, id), update);
+        let mut reply = reply.await?;
+
         let status = &mut reply.status;
         status.url.truncate(status.url.floor_char_boundary(URL_MAX));
         if status.connections > 0 {

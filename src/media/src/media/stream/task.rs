@@ -307,6 +307,10 @@ impl StreamTask {
         }
         if let Some(route) = state.route.take() {
             self.session.set_route(route);
+            self.session.set_suspended(state.lacks_engine);
+        }
+        if std::mem::take(&mut state.must_rewind) {
+            self.session.rewind();
         }
         state
             .digits

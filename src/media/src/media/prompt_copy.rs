@@ -1,0 +1,67 @@
+//! Lets a recording include a line's prompts.
+//!
+//! An engine records only the packets that it receives. Each such prompt is therefore also played
+//! to a further tag, which sends to its own port, where the media is blocked.
+
+use std::net::SocketAddr;
+
+use callring_apps::media_commands::LineId;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::hop::DEFAULT_PAYLOAD_TYPE;
+use super::sdp::{INNER_FLAGS, Law, inner_sdp};
+use super::{DISCARD_ADDR, EngineSession, MediaError};
+
+/// The tag to which a line's prompts are copied.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct PromptCopy {
+    /// The source and the destination of its packets.
+    pub(super) address: SocketAddr,
+    /// Whether the line's latest prompt was copied.
+    pub(super) is_playing: bool,
+}
+
+pub(super) fn tag(line: LineId) -> String {
+    format!("copy{line}")
+}
+
+/// Returns the tag on the other side, which an engine requires.
+fn peer_tag(line: LineId) -> String {
+    format!("sink{line}")
+}
+
+impl PromptCopy {
+    pub(super) async fn create(
+        session: &mut EngineSession<'_>,
+        line: LineId,
+        law: Law,
+    ) -> Result<Self, MediaError> {
+        let sdp = |address| inner_sdp(address, law, &[DEFAULT_PAYLOAD_TYPE], "a=sendrecv");
+        let mut fields = json!({
+            "from-tag": peer_tag(line), "sdp": sdp(DISCARD_ADDR), "flags": INNER_FLAGS,
+        });
+        session.ask("offer", fields.clone()).await?;
+        fields["to-tag"] = tag(line).into();
+        session.ask("answer", fields.clone()).await?;
+
+        let block = json!({"from-tag": tag(line), "flags": ["directional"]});
+        session.ask("block media", block).await?;
+
+        let address = session.local_address(&tag(line)).await?;
+        fields["sdp"] = sdp(address).into();
+        session.ask("answer", fields).await?;
+        Ok(Self {
+            address,
+            is_playing: false,
+        })
+    }
+
+    pub(super) async fn delete(
+        session: &mut EngineSession<'_>,
+        line: LineId,
+    ) -> Result<(), MediaError> {
+        let tags = json!({"from-tag": peer_tag(line), "to-tag": tag(line), "delete-delay": 0});
+        session.ask("delete", tags).await.map(drop)
+    }
+}
