@@ -2,19 +2,25 @@
 //! sends and receives over a WebSocket. It does no IO and has no clock: see [`Session`].
 //! [`Mixer`] mixes the RTP of a conference room in the same way.
 
+mod audience;
+mod channel;
+mod digit_queue;
 mod encoder;
 pub mod g711;
 mod jitter_buffer;
 mod mixer;
 mod parser;
 mod playout;
+mod prompts;
 mod receiver;
+mod ringback;
 mod rtp;
 mod session;
 mod timeline;
 
+pub use audience::Audience;
 pub use encoder::Start;
-pub use mixer::{Audience, Mixer};
+pub use mixer::Mixer;
 pub use rtp::Datagram;
 pub use session::{Route, Session};
 
@@ -30,3 +36,5 @@ const TRACKS: [&str; 2] = ["inbound", "outbound"];
 
 type Frame = [u8; FRAME_BYTES];
 type Samples = [i16; FRAME_BYTES];
+/// The sum of several frames, which may exceed the range of a sample.
+type Sum = [i32; FRAME_BYTES];

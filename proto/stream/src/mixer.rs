@@ -1,63 +1,35 @@
 //! Mixes the audio of one conference room: each participant receives the sum of the others.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::g711::{PCMA, PCMU, from_alaw, from_ulaw, to_alaw, to_ulaw};
-use crate::jitter_buffer::JitterBuffer;
-use crate::rtp::{Datagram, Packet, Sender};
-use crate::{FRAME_BYTES, Frame, Route, Samples};
+use crate::channel::Channel;
+use crate::g711::to_ulaw;
+use crate::prompts::Prompts;
+use crate::{Audience, Frame, Route, Samples, Sum};
 
-/// The samples of the prompts that may be queued: ten minutes.
-const PROMPTS_MAX: usize = 4_800_000;
-
-type Sum = [i32; FRAME_BYTES];
-
-/// The channels that receive a channel's audio.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Audience {
-    /// All others, and the recording.
-    Room,
-    /// Only the channel with this ID.
-    One(u64),
-    /// None.
-    Nobody,
-}
-
-/// The audio of one participant.
-struct Channel {
-    route: Route,
-    audience: Audience,
-    buffer: JitterBuffer,
-    sender: Sender,
-    /// What it contributes to the room in this slot, less what others send only to it.
-    own: Sum,
-}
-
-impl Channel {
-    /// An endpoint that has put the call on hold may send its own music.
-    fn effective_audience(&self) -> Audience {
-        let is_silent = self.route.is_paused || self.route.muted.contains(&true);
-        if is_silent {
-            Audience::Nobody
-        } else {
-            self.audience
-        }
-    }
+/// A channel, and its part in the mix.
+struct Participant {
+    channel: Channel,
+    /// What it contributes in this slot.
+    input: Samples,
+    /// What it receives in this slot, less the room's sum.
+    difference: Sum,
 }
 
 /// The state of one room. Pass in the packets that have arrived, and call [`Mixer::mix`] once for
 /// each 20 ms slot. Its cost is linear in the number of channels.
 #[derive(Default)]
 pub struct Mixer {
-    channels: BTreeMap<u64, Channel>,
-    prompts: VecDeque<i16>,
-    tone: VecDeque<i16>,
+    participants: BTreeMap<u64, Participant>,
+    prompts: Prompts,
+    /// The private audio of this slot, by target. It is a field to reuse its memory.
+    private: Vec<(u64, Samples)>,
 }
 
-fn add(sum: &mut Sum, samples: impl IntoIterator<Item = i16>, sign: i32) {
+fn add(sum: &mut Sum, samples: &Samples, sign: i32) {
     for (total, sample) in sum.iter_mut().zip(samples) {
-        *total += sign * i32::from(sample);
+        *total += sign * i32::from(*sample);
     }
 }
 
@@ -68,101 +40,108 @@ fn clip(sum: i32) -> i16 {
 impl Mixer {
     /// Adds or changes a channel. Audio that was sent for another audience is discarded.
     pub fn set_channel(&mut self, id: u64, route: &Route, audience: Audience) {
-        let channel = self.channels.entry(id).or_insert_with(|| Channel {
-            route: Route::default(),
-            audience,
-            buffer: JitterBuffer::new(),
-            sender: Sender::new(id as u32),
-            own: [0; _],
+        let participant = self.participants.entry(id).or_insert_with(|| Participant {
+            channel: Channel::new(id as u32),
+            input: [0; _],
+            difference: [0; _],
         });
-        let before = channel.effective_audience();
-        channel.sender.set_destination(route.sources[0]);
-        (channel.route, channel.audience) = (route.clone(), audience);
-        if channel.effective_audience() != before {
-            channel.buffer.clear();
-        }
+        participant.channel.set_route(route, audience);
     }
 
     /// Removes a channel.
     pub fn remove_channel(&mut self, id: u64) {
-        self.channels.remove(&id);
+        self.participants.remove(&id);
+    }
+
+    fn channel(&mut self, id: u64) -> Option<&mut Channel> {
+        Some(&mut self.participants.get_mut(&id)?.channel)
+    }
+
+    /// Sets whether an existing channel contributes a ringback tone in place of its packets. Its
+    /// audience receives the tone whatever its route is.
+    pub fn set_ringback(&mut self, id: u64, is_on: bool) {
+        if let Some(channel) = self.channel(id) {
+            channel.set_ringback(is_on);
+        }
+    }
+
+    /// Queues a digit for a channel, which takes 300 ms. Returns false if it is no DTMF digit, if
+    /// 64 are queued, or if the channel receives no audio or no telephone events.
+    pub fn send_digit(&mut self, id: u64, digit: char) -> bool {
+        self.channel(id)
+            .is_some_and(|channel| channel.push_digit(digit))
     }
 
     /// Handles a datagram. Returns false, and ignores it, if its source is not in the route.
     pub fn on_packet(&mut self, id: u64, source: SocketAddr, bytes: &[u8]) -> bool {
-        let channel = self.channels.get_mut(&id);
-        let Some(channel) = channel.filter(|one| one.route.sources[0] == Some(source)) else {
-            return false;
-        };
-        if let Some(packet) = Packet::parse(bytes) {
-            let (ssrc, timestamp, audio) = (packet.ssrc, packet.timestamp, packet.payload.iter());
-            let buffer = &mut channel.buffer;
-            match packet.payload_type {
-                // An engine passes on the start of an in-band digit before it has detected it.
-                events if events == channel.route.event_payload_type => buffer.clear(),
-                PCMU => buffer.push(ssrc, timestamp, audio.map(|one| from_ulaw(*one))),
-                PCMA => buffer.push(ssrc, timestamp, audio.map(|one| from_alaw(*one))),
-                _ => {}
-            }
-        }
-        true
+        self.channel(id)
+            .is_some_and(|channel| channel.on_packet(source, bytes))
     }
 
     /// Queues a prompt for all channels. Returns false if ten minutes would be queued.
     pub fn play(&mut self, samples: &[i16]) -> bool {
-        let fits = self.prompts.len() + samples.len() <= PROMPTS_MAX;
-        if fits {
-            self.prompts.extend(samples);
-        }
-        fits
+        self.play_to(Audience::Room, samples)
     }
 
-    /// Plays a tone to all channels at once, unless one is playing.
+    /// Queues a prompt behind the others for this audience. Returns false if ten minutes would be
+    /// queued for all audiences together.
+    pub fn play_to(&mut self, audience: Audience, samples: &[i16]) -> bool {
+        self.prompts.push(audience, samples)
+    }
+
+    /// Plays a tone to all channels at once, unless one is playing to them.
     pub fn play_tone(&mut self, samples: &[i16]) {
-        if self.tone.is_empty() {
-            self.tone.extend(samples);
-        }
+        self.play_tone_to(Audience::Room, samples);
     }
 
-    /// Mixes one slot, and passes each channel's packet to `send`. Returns the room's PCMU.
-    pub fn mix(&mut self, slot: u64, mut send: impl FnMut(u64, SocketAddr, &Datagram)) -> Frame {
+    /// Plays a tone at once, unless one is playing to the same audience.
+    pub fn play_tone_to(&mut self, audience: Audience, samples: &[i16]) {
+        self.prompts.push_tone(audience, samples);
+    }
+
+    /// Mixes one slot, and passes each channel's packets to `send`. Returns the room's PCMU.
+    pub fn mix(&mut self, slot: u64, mut send: impl FnMut(u64, SocketAddr, &[u8])) -> Frame {
         let mut room: Sum = [0; _];
-        for queue in [&mut self.prompts, &mut self.tone] {
-            add(&mut room, queue.drain(..queue.len().min(FRAME_BYTES)), 1);
-            if queue.is_empty() {
-                queue.shrink_to_fit();
+        self.add_prompts(&mut room);
+        self.add_channels(&mut room);
+        for (target, samples) in self.private.drain(..) {
+            if let Some(participant) = self.participants.get_mut(&target) {
+                add(&mut participant.difference, &samples, 1);
             }
         }
-        let mut private = Vec::<(u64, Samples)>::new();
-        for channel in self.channels.values_mut() {
-            let samples = channel.buffer.pop();
-            channel.own = [0; _];
-            match channel.effective_audience() {
-                Audience::Room => {
-                    add(&mut room, samples, 1);
-                    add(&mut channel.own, samples, 1);
-                }
-                Audience::One(target) => private.push((target, samples)),
-                Audience::Nobody => {}
+
+        for (id, participant) in &mut self.participants {
+            let sum: Sum = std::array::from_fn(|at| room[at] + participant.difference[at]);
+            let samples = sum.map(clip);
+            let channel = &mut participant.channel;
+            channel.send(slot, &samples, |to, packet| send(*id, to, packet));
+        }
+        room.map(clip).map(to_ulaw)
+    }
+
+    fn add_prompts(&mut self, room: &mut Sum) {
+        self.prompts.pop(|audience, samples| {
+            if audience == Audience::Room {
+                add(room, samples, 1);
+            }
+            let targets = audience.targets();
+            self.private.extend(targets.map(|id| (id, *samples)));
+        });
+    }
+
+    fn add_channels(&mut self, room: &mut Sum) {
+        for (id, participant) in &mut self.participants {
+            participant.input = participant.channel.pop();
+            participant.difference = [0; _];
+
+            let audience = participant.channel.audience();
+            let targets = audience.targets().filter(|target| target != id);
+            self.private
+                .extend(targets.map(|target| (target, participant.input)));
+            if audience == Audience::Room {
+                add(room, &participant.input, 1);
+                add(&mut participant.difference, &participant.input, -1);
             }
         }
-        for (target, samples) in private {
-            if let Some(channel) = self.channels.get_mut(&target) {
-                add(&mut channel.own, samples, -1);
-            }
-        }
-        for (id, channel) in &mut self.channels {
-            let route = &channel.route;
-            if let Some(to) = route.sources[0].filter(|_| !route.is_paused && !route.muted[1]) {
-                let samples: Samples = std::array::from_fn(|at| clip(room[at] - channel.own[at]));
-                let frame = if route.is_alaw {
-                    samples.map(to_alaw)
-                } else {
-                    samples.map(to_ulaw)
-                };
-                send(*id, to, &channel.sender.build(slot, &frame, route.is_alaw));
-            }
-        }
-        room.map(|sum| to_ulaw(clip(sum)))
     }
 }

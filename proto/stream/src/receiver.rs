@@ -1,7 +1,7 @@
 //! Puts the RTP packets of one track in order, and extracts their audio and DTMF digits.
 
 use crate::g711::{PCMA, PCMU, from_alaw, to_ulaw};
-use crate::rtp::Packet;
+use crate::rtp::{DIGITS, Packet};
 use crate::timeline::Timeline;
 
 /// For how many ms, and behind how many packets, a missing packet is awaited.
@@ -13,8 +13,6 @@ const DROPOUT_MAX: u16 = 3_000;
 /// An end packet that follows another within this many ms is a retransmission. An engine that
 /// transcodes may give it another timestamp.
 const REPEAT_WITHIN: u64 = 200;
-/// The digits in the order of their event codes (RFC 4733 3.2).
-const DIGITS: &[u8] = b"0123456789*#ABCD";
 
 /// A packet that waits for an earlier one.
 struct Held {

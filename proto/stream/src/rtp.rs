@@ -6,6 +6,10 @@ use crate::g711::{PCMA, PCMU};
 use crate::{FRAME_BYTES, Frame};
 
 const HEADER_BYTES: usize = 12;
+/// The digits in the order of their event codes (RFC 4733 3.2).
+pub(crate) const DIGITS: &[u8] = b"0123456789*#ABCD";
+/// The power of a digit, in -dBm0.
+const EVENT_VOLUME: u8 = 10;
 
 /// A packet with one frame of G.711.
 pub type Datagram = [u8; HEADER_BYTES + FRAME_BYTES];
@@ -42,6 +46,16 @@ impl<'a> Packet<'a> {
     }
 }
 
+/// The state of a telephone event in one slot (RFC 4733 2.3).
+pub(crate) struct Event {
+    pub(crate) code: u8,
+    pub(crate) start_slot: u64,
+    /// The samples since the start.
+    pub(crate) duration: u16,
+    pub(crate) is_start: bool,
+    pub(crate) is_end: bool,
+}
+
 /// The header state of the packets to one line.
 #[derive(Default)]
 pub(crate) struct Sender {
@@ -70,13 +84,38 @@ impl Sender {
     pub(crate) fn build(&mut self, slot: u64, frame: &Frame, is_alaw: bool) -> Datagram {
         let last = self.last_slot.replace(slot);
         let follows_gap = last.is_none_or(|last| last + 1 != slot);
-        self.sequence = self.sequence.wrapping_add(1);
-        let mut packet = [0x80; _];
-        packet[1] = u8::from(follows_gap) << 7 | if is_alaw { PCMA } else { PCMU };
-        packet[2..4].copy_from_slice(&self.sequence.to_be_bytes());
-        packet[4..8].copy_from_slice(&((slot * FRAME_BYTES as u64) as u32).to_be_bytes());
-        packet[8..12].copy_from_slice(&self.ssrc.to_be_bytes());
+        let payload_type = if is_alaw { PCMA } else { PCMU };
+
+        let mut packet = [0; _];
+        packet[..HEADER_BYTES].copy_from_slice(&self.header(slot, payload_type, follows_gap));
         packet[HEADER_BYTES..].copy_from_slice(frame);
         packet
+    }
+
+    /// Builds a packet of a telephone event, which shares the SSRC and sequence of the audio.
+    pub(crate) fn build_event(
+        &mut self,
+        event: &Event,
+        payload_type: u8,
+    ) -> [u8; HEADER_BYTES + 4] {
+        let header = self.header(event.start_slot, payload_type, event.is_start);
+        let flags = u8::from(event.is_end) << 7 | EVENT_VOLUME;
+        let [high, low] = event.duration.to_be_bytes();
+
+        let mut packet = [0; _];
+        packet[..HEADER_BYTES].copy_from_slice(&header);
+        packet[HEADER_BYTES..].copy_from_slice(&[event.code, flags, high, low]);
+        packet
+    }
+
+    fn header(&mut self, slot: u64, payload_type: u8, has_marker: bool) -> [u8; HEADER_BYTES] {
+        self.sequence = self.sequence.wrapping_add(1);
+
+        let mut header = [0x80; _];
+        header[1] = u8::from(has_marker) << 7 | payload_type;
+        header[2..4].copy_from_slice(&self.sequence.to_be_bytes());
+        header[4..8].copy_from_slice(&((slot * FRAME_BYTES as u64) as u32).to_be_bytes());
+        header[8..].copy_from_slice(&self.ssrc.to_be_bytes());
+        header
     }
 }

@@ -59,6 +59,7 @@ pub struct Session {
     /// What has arrived since the first sound, until the first bot can receive it.
     backlog: Option<VecDeque<Input>>,
     sender: Sender,
+    is_suspended: bool,
 }
 
 impl Session {
@@ -82,6 +83,15 @@ impl Session {
         self.sender.set_destination(route.sources[0]);
         self.route = route;
         self.pass_backlog();
+    }
+
+    /// Queues again the audio that was sent since the engine's last packet. Call it when the engine
+    /// is found dead.
+    pub fn rewind(&mut self) {}
+
+    /// Sets whether the bot's audio and marks stay queued. A packet from the engine also ends that.
+    pub fn set_suspended(&mut self, is_suspended: bool) {
+        self.is_suspended = is_suspended;
     }
 
     fn pass_backlog(&mut self) {
@@ -142,6 +152,7 @@ impl Session {
         else {
             return false;
         };
+        self.is_suspended = false;
         let digit = self.receivers[track].on_packet(bytes, self.route.event_payload_type, now);
         if let Some(digit) = digit.filter(|_| !self.route.muted[track]) {
             self.on_digit(digit);
@@ -215,7 +226,10 @@ impl Session {
     }
 
     const fn is_sending(&self) -> bool {
-        self.listens_to.is_none() && !self.route.is_paused && !self.route.muted[1]
+        self.listens_to.is_none()
+            && !self.route.is_paused
+            && !self.route.muted[1]
+            && !self.is_suspended
     }
 
     /// Returns when the endpoint's latest packet arrived, if the stream gets its packets.

@@ -1,0 +1,132 @@
+//! Receives and sends the RTP of one participant of a room.
+
+use std::net::SocketAddr;
+
+use crate::digit_queue::DigitQueue;
+use crate::g711::{PCMA, PCMU, from_alaw, from_ulaw, to_alaw, to_ulaw};
+use crate::jitter_buffer::JitterBuffer;
+use crate::ringback::Ringback;
+use crate::rtp::{Packet, Sender};
+use crate::{Audience, Route, Samples};
+
+/// How often the last packet of a digit is sent (RFC 4733 2.5.1.4).
+const END_PACKETS: usize = 3;
+
+pub(crate) struct Channel {
+    route: Route,
+    audience: Audience,
+    buffer: JitterBuffer,
+    ringback: Option<Ringback>,
+    sender: Sender,
+    digits: DigitQueue,
+}
+
+impl Channel {
+    pub(crate) fn new(ssrc: u32) -> Self {
+        Self {
+            route: Route::default(),
+            audience: Audience::Nobody,
+            buffer: JitterBuffer::new(),
+            ringback: None,
+            sender: Sender::new(ssrc),
+            digits: DigitQueue::default(),
+        }
+    }
+
+    /// Returns the channels that receive the result of [`Self::pop`].
+    pub(crate) fn audience(&self) -> Audience {
+        // An endpoint that has put the call on hold may send its own music.
+        let is_silent = self.route.is_paused || self.route.muted.contains(&true);
+        if is_silent && self.ringback.is_none() {
+            Audience::Nobody
+        } else {
+            self.audience
+        }
+    }
+
+    fn destination(&self) -> Option<SocketAddr> {
+        self.route.sources[0].filter(|_| !self.route.is_paused && !self.route.muted[1])
+    }
+
+    pub(crate) fn set_route(&mut self, route: &Route, audience: Audience) {
+        let before = self.audience();
+        self.sender.set_destination(route.sources[0]);
+        self.route = route.clone();
+        self.audience = audience.normalised();
+
+        if self.audience() != before {
+            self.buffer.clear();
+        }
+        if self.destination().is_none() {
+            self.digits.clear();
+        }
+    }
+
+    pub(crate) fn set_ringback(&mut self, is_on: bool) {
+        if is_on != self.ringback.is_some() {
+            self.ringback = is_on.then(Ringback::default);
+            self.buffer.clear();
+        }
+    }
+
+    pub(crate) fn push_digit(&mut self, digit: char) -> bool {
+        let has_events = !matches!(self.route.event_payload_type, PCMU | PCMA | 128..);
+        has_events && self.destination().is_some() && self.digits.push(digit)
+    }
+
+    /// Returns false, and ignores the datagram, if its source is not in the route.
+    pub(crate) fn on_packet(&mut self, source: SocketAddr, bytes: &[u8]) -> bool {
+        if self.route.sources[0] != Some(source) {
+            return false;
+        }
+        let Some(packet) = Packet::parse(bytes) else {
+            return true;
+        };
+
+        let decode = match packet.payload_type {
+            // An engine passes on the start of an in-band digit before it has detected it.
+            events if events == self.route.event_payload_type => {
+                self.buffer.clear();
+                return true;
+            }
+            PCMU => from_ulaw,
+            PCMA => from_alaw,
+            _ => return true,
+        };
+        let audio = packet.payload.iter().copied().map(decode);
+        self.buffer.push(packet.ssrc, packet.timestamp, audio);
+        true
+    }
+
+    /// Returns what the channel contributes in the next slot.
+    pub(crate) fn pop(&mut self) -> Samples {
+        let received = self.buffer.pop();
+        self.ringback.as_mut().map_or(received, Ringback::pop)
+    }
+
+    /// Passes the packets of a slot to `send`: these samples, or a digit in their place.
+    pub(crate) fn send(
+        &mut self,
+        slot: u64,
+        samples: &Samples,
+        mut send: impl FnMut(SocketAddr, &[u8]),
+    ) {
+        let Some(to) = self.destination() else {
+            return;
+        };
+
+        if let Some(event) = self.digits.pop(slot) {
+            let payload_type = self.route.event_payload_type;
+            for _ in 0..if event.is_end { END_PACKETS } else { 1 } {
+                send(to, &self.sender.build_event(&event, payload_type));
+            }
+            return;
+        }
+
+        let frame = match self.route.is_alaw {
+            true => samples.map(to_alaw),
+            false => samples.map(to_ulaw),
+        };
+        send(to, &self.sender.build(slot, &frame, self.route.is_alaw));
+    }
+}
