@@ -1,11 +1,15 @@
 //! What a call and the host of its conference room exchange (SIP.md S15).
 
+mod audience;
+mod room;
 mod rooms;
 
 use callring_base::ids::{CallId, NodeId};
 use serde::{Deserialize, Serialize};
 
-pub use self::rooms::{Room, RoomEffects, RoomKey, Rooms, Seat};
+pub use self::audience::{RoomAudience, RoomChannel};
+pub use self::room::{Room, RoomEffects, Seat};
+pub use self::rooms::{RoomKey, Rooms};
 use super::commands::{StreamPhase, StreamSpec};
 use crate::common::is_default;
 
@@ -105,6 +109,16 @@ pub enum Ringing {
 }
 
 impl RoomState {
+    /// Returns the phase of the recording, which is `Stopped` if none was ever requested.
+    #[must_use]
+    pub const fn recording_phase(&self) -> RecordingPhase {
+        if self.is_recorded {
+            self.recording.phase
+        } else {
+            RecordingPhase::Stopped
+        }
+    }
+
     /// Combines two copies. The result does not depend on their order.
     pub fn merge(&mut self, other: Self) {
         self.id = [self.id, other.id]

@@ -15,6 +15,7 @@ mod prompts;
 mod queues;
 mod randomized;
 mod recordings;
+mod rooms;
 mod schema;
 mod streams;
 mod twiml;

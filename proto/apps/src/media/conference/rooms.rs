@@ -1,154 +1,20 @@
-//! The rooms at one host: their participants, and when they start and end (SIP.md S15). The runtime
+//! The rooms at one host: which room a seat enters, and when a room ends (SIP.md S15). The runtime
 //! and the simulator both drive it. Times are in ms.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use callring_base::ids::CallId;
 
-use super::{Exit, Participant, ROOM_FULL, RoomReport, RoomState};
-use crate::media::commands::{LineId, StreamPhase};
+use super::{Exit, Participant, ROOM_FULL, Room, RoomReport, Seat};
+use crate::media::commands::StreamPhase;
 
 /// For how long an empty room is kept, so that late participants and exits learn of its end.
 const KEPT_FOR: u64 = 60_000;
-/// For how long after a move further participants may still arrive from the previous host.
-const MOVE_TIME: u64 = 3_000;
-/// The most IDs of conferences that have merged into one room.
-const IDS_MAX: usize = 16;
-/// The most lists of prompts that wait to be loaded.
-const PROMPTS_MAX: usize = 32;
 /// The reason with which a host rejects the request of an earlier owner or step.
 const SUPERSEDED: &str = "a later step has seated the leg";
 
 /// The names of an application and a room, and a serial number.
 pub type RoomKey = (String, String, u64);
-
-/// A participant at its host. A token identifies it, like an audio stream.
-#[derive(Clone, Debug)]
-pub struct Seat {
-    /// Its call.
-    pub call: CallId,
-    /// Its line.
-    pub line: LineId,
-    /// The owner's epoch and the number of the step that has opened or last updated it.
-    pub version: (u32, u32),
-    /// What its call has last sent.
-    pub participant: Participant,
-}
-
-/// The work that changes of a room have left for its driver.
-#[derive(Debug, Default)]
-pub struct RoomEffects {
-    /// Whether a seat was added, changed or removed.
-    pub has_changed: bool,
-    /// Whether the calls of all seats must be signalled.
-    pub signals: bool,
-    /// A tone to play: true for an entry, and false for an exit.
-    pub tone: Option<bool>,
-    /// Lists of prompts to play, each with the call to which a failure is reported.
-    pub prompts: Vec<(CallId, Vec<String>)>,
-}
-
-/// One conference.
-#[derive(Debug, Default)]
-pub struct Room {
-    /// Its state.
-    pub state: RoomState,
-    /// Whether it was ended for all participants.
-    pub is_closed: bool,
-    /// Its participants, by token.
-    pub seats: BTreeMap<u64, Seat>,
-    /// The work for its driver, which takes it.
-    pub effects: RoomEffects,
-    ids: Vec<u64>,
-    /// The last list of prompts that each seat has requested.
-    prompts: BTreeMap<u64, u32>,
-    /// The call and the number of the participant that has left last.
-    emptied_by: Option<(CallId, u32)>,
-    /// The seats that were admitted lately, oldest first, each with the time.
-    newcomers: VecDeque<(u64, u64)>,
-    /// The seats that have taken the place of a participant that was still moving.
-    evicted: BTreeSet<u64>,
-    /// Until when it may have participants at another host.
-    moving_until: u64,
-}
-
-impl Room {
-    /// Returns the token of the participant that this one coaches, if that is present.
-    #[must_use]
-    pub fn coached_by(&self, seat: &Seat) -> Option<u64> {
-        let (call, leg) = seat.participant.coaches.as_ref()?;
-        let mut seats = self.seats.iter();
-        let found = seats.find(|(_, one)| one.call == *call && one.participant.leg == *leg);
-        found.map(|(token, _)| *token)
-    }
-
-    /// Returns whether this seat is not mixed, and its call is about to learn that the room is
-    /// full.
-    #[must_use]
-    pub fn is_evicted(&self, token: u64) -> bool {
-        self.evicted.contains(&token)
-    }
-
-    /// Returns whether it would exceed its limit with this seat.
-    fn is_full(&self, seat: &Seat) -> bool {
-        let size = self.seats.len() - self.evicted.len();
-        let mut all = self.seats.values().chain([seat]);
-        all.any(|one| size >= one.participant.max.into())
-    }
-
-    /// Returns whether new participants with its name enter it.
-    #[must_use]
-    pub fn is_open(&self) -> bool {
-        !self.is_closed && !self.seats.is_empty()
-    }
-
-    /// Queues a list of prompts. Returns false if too many are waiting.
-    pub fn play(&mut self, call: CallId, prompts: Vec<String>) -> bool {
-        let fits = self.effects.prompts.len() < PROMPTS_MAX;
-        self.effects.prompts.extend(fits.then_some((call, prompts)));
-        fits
-    }
-
-    /// Makes the participants' calls look for the preferred host.
-    pub const fn request_move(&mut self, now: u64) {
-        (self.effects.signals, self.moving_until) = (true, now + MOVE_TIME);
-    }
-
-    fn add_id(&mut self, id: u64) {
-        if id != 0 && !self.ids.contains(&id) && self.ids.len() < IDS_MAX {
-            self.ids.push(id);
-        }
-    }
-
-    fn set_seat(&mut self, token: u64, seat: Seat) {
-        let before = self.state;
-        self.state.merge(seat.participant.state);
-        self.add_id(seat.participant.state.id);
-        if let Some((number, prompts)) = &seat.participant.prompt
-            && self.prompts.insert(token, *number) != Some(*number)
-            && !self.play(seat.call, prompts.clone())
-        {
-            tracing::warn!(key = %seat.call, "too many prompts are waiting in a room; skipping one");
-        }
-        self.seats.insert(token, seat);
-        if !self.state.has_started {
-            let all = self.seats.values().map(|one| &one.participant);
-            let speakers = || all.clone().filter(|one| one.coaches.is_none());
-            let count: usize = speakers()
-                .map(|one| 1 + usize::from(one.bot.is_some()))
-                .sum();
-            self.state.has_started = count >= 2 && speakers().any(|one| one.starts);
-        }
-        self.effects.has_changed = true;
-        self.effects.signals |= self.state != before && self.seats.len() > 1;
-    }
-
-    fn find(&self, matches: impl Fn(&Seat) -> bool) -> Option<u64> {
-        self.seats
-            .iter()
-            .find_map(|(token, one)| matches(one).then_some(*token))
-    }
-}
 
 /// All rooms at one host.
 #[derive(Debug, Default)]
@@ -197,14 +63,13 @@ impl Rooms {
         }
         self.last_serial += 1;
         let key = (app.to_owned(), name.to_owned(), self.last_serial);
-        let room = self.rooms.entry(key.clone()).or_default();
-        (room.state.id, room.ids) = (id, vec![id]);
+        self.rooms.insert(key.clone(), Room::new(id, now));
         key
     }
 
     /// Seats a participant, in place of one on the same line. A room that does not exist gets
     /// `new_id`. A participant that another host has admitted needs no space, and takes that of one
-    /// that has just entered.
+    /// that has just entered. A ringing leg needs none.
     ///
     /// # Errors
     /// [`ROOM_FULL`] if the room or, without `has_space`, the host is full. Another reason if a
@@ -217,41 +82,31 @@ impl Rooms {
         now: u64,
     ) -> Result<RoomKey, &'static str> {
         let (name, id) = ((app, &*seat.participant.room), seat.participant.state.id);
-        let ended = self.find(name, |room| room.is_closed && room.ids.contains(&id));
+        let has_ended = |room: &Room| room.is_closed || room.is_deserted && !seat.is_counted();
+        let ended = self.find(name, |room| has_ended(room) && room.ids.contains(&id));
         let found = ended.or_else(|| self.find(name, Room::is_open));
         let room = found.as_ref().map(|key| &self.rooms[key]);
-        let is_same_line = |one: &Seat| (one.call, one.line) == (seat.call, seat.line);
+
+        let is_same_line = |other: &Seat| (other.call, other.line) == (seat.call, seat.line);
         let replaced = room.and_then(|room| room.find(is_same_line));
-        let mut seats = room.iter().flat_map(|room| room.seats.values());
-        if seats.any(|one| is_same_line(one) && one.version > seat.version) {
+        let previous = room.zip(replaced).map(|(room, token)| &room.seats[&token]);
+        if previous.is_some_and(|previous| previous.version > seat.version) {
             return Err(SUPERSEDED);
         }
-        let is_full = replaced.is_none() && room.is_some_and(|room| room.is_full(&seat));
-        if id == 0 && (is_full || replaced.is_none() && !has_space) {
+
+        let had_place = previous.is_some_and(Seat::is_counted);
+        let is_full = !has_space || room.is_some_and(|room| room.is_full(&seat));
+        if is_full && id == 0 && seat.is_counted() && !had_place {
             return Err(ROOM_FULL);
         }
+
         let key =
             found.unwrap_or_else(|| self.create(name, if id == 0 { new_id } else { id }, now));
         if let Some(replaced) = replaced {
             self.remove(replaced, false, now);
         }
         let room = self.rooms.entry(key.clone()).or_default();
-        room.newcomers.retain(|(_, at)| now < at + MOVE_TIME);
-        if id != 0 {
-            room.moving_until = now + MOVE_TIME;
-        } else if replaced.is_none() {
-            room.newcomers.push_back((token, now));
-            room.effects.tone = seat
-                .participant
-                .has_tone
-                .then_some(true)
-                .or(room.effects.tone);
-        }
-        if is_full && let Some((newest, _)) = room.newcomers.pop_back() {
-            room.evicted.insert(newest);
-            room.effects.signals = true;
-        }
-        room.set_seat(token, seat);
+        room.admit(token, seat, had_place, now);
         self.keys.insert(token, key.clone());
         Ok(key)
     }
@@ -279,7 +134,7 @@ impl Rooms {
         let seat = room
             .seats
             .get(&token)
-            .filter(|one| one.version <= version)?;
+            .filter(|seat| seat.version <= version)?;
         let seat = Seat {
             version,
             participant: participant.clone(),
@@ -292,37 +147,21 @@ impl Rooms {
     /// Returns what a seat's call needs to know.
     #[must_use]
     pub fn status(&self, token: u64) -> Option<(StreamPhase, RoomReport)> {
-        let room = self.rooms.get(self.keys.get(&token)?)?;
-        let phase = match room.state.has_started {
-            _ if room.is_closed => StreamPhase::Closed,
-            _ if room.is_evicted(token) => StreamPhase::Failed(ROOM_FULL.into()),
-            true => StreamPhase::Connected,
-            false => StreamPhase::Waiting,
-        };
-        let report = RoomReport {
-            state: room.state,
-            participants: room.seats.len(),
-            prompt: room.prompts.get(&token).copied(),
-            ..RoomReport::default()
-        };
-        Some((phase, report))
+        self.room_of(token)?.status(token)
+    }
+
+    /// Returns the room that has this seat.
+    #[must_use]
+    pub fn room_of(&self, token: u64) -> Option<&Room> {
+        self.rooms.get(self.keys.get(&token)?)
     }
 
     /// Removes a seat. Unless its participant `has_left`, that may continue at another host.
     pub fn remove(&mut self, token: u64, has_left: bool, now: u64) -> Option<()> {
         let key = self.keys.remove(&token)?;
         let room = self.rooms.get_mut(&key)?;
-        let seat = room.seats.remove(&token)?;
-        room.prompts.remove(&token);
-        room.evicted.remove(&token);
-        room.newcomers.retain(|(one, _)| *one != token);
-        room.effects.has_changed = true;
-        if has_left && seat.participant.has_tone {
-            room.effects.tone = Some(false);
-        }
+        room.remove(token, has_left, now)?;
         if room.seats.is_empty() {
-            let is_last = has_left && now >= room.moving_until;
-            room.emptied_by = is_last.then_some((seat.call, seat.participant.number));
             self.expiries.push_back((now + KEPT_FOR, key));
         }
         Some(())
@@ -345,10 +184,22 @@ impl Rooms {
         ) = (true, true, true);
     }
 
+    /// Ends a conference for its ringing legs, unless it has a participant. It is for a last exit
+    /// that no host could confirm.
+    pub fn end_ringing(&mut self, app: &str, name: &str, id: u64) {
+        let only_rings = |room: &Room| room.is_open() && !room.has_participants();
+        let key = self.find((app, name), |room| {
+            only_rings(room) && room.ids.contains(&id)
+        });
+        if let Some(room) = key.and_then(|key| self.rooms.get_mut(&key)) {
+            room.desert();
+        }
+    }
+
     /// Returns the token of a participant that is about to leave.
     #[must_use]
     pub fn token_of(&self, call: CallId, exit: &Exit) -> Option<u64> {
-        let matches = |one: &Seat| (one.call, one.participant.number) == (call, exit.number);
+        let matches = |seat: &Seat| seat.participant_id() == (call, exit.number);
         let key = self.find((&exit.app, &exit.room), |room| room.find(matches).is_some())?;
         self.rooms[&key].find(matches)
     }
@@ -361,7 +212,7 @@ impl Rooms {
         if let Some(key) = self.find(name, |room| room.emptied_by == Some((call, exit.number))) {
             return Some(self.rooms[&key].ids.clone());
         }
-        let has_outlasted = |room: &Room| !room.seats.is_empty() || room.emptied_by.is_some();
+        let has_outlasted = |room: &Room| room.has_participants() || room.emptied_by.is_some();
         let found = self.find(name, |room| {
             room.ids.contains(&exit.state.id) && has_outlasted(room)
         });
