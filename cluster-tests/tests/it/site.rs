@@ -65,6 +65,7 @@ mod deployment;
 mod diagnostics;
 mod examples;
 mod failover;
+mod leg_audio;
 mod media;
 mod membership;
 mod monitoring;

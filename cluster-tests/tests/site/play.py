@@ -40,6 +40,7 @@ import documented_apps
 import example_site
 import interop
 import joins
+import leg_audio
 import lists
 import long_prompts
 import monitoring
@@ -76,7 +77,7 @@ SCENES.update({**interop.SCENES, **long_prompts.SCENES, **prompts.SCENES})
 SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
-SCENES.update({**conferences.SCENES, **twiml.SCENES})
+SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)

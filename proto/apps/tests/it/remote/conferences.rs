@@ -1,6 +1,8 @@
 //! A leg in a room gets the steps and events that its options and the room's host require.
 
-use callring_apps::conference::{Exit, Participant, ROOM_FULL, Room, RoomState, Rooms, Seat};
+use callring_apps::conference::{
+    Exit, Participant, ROOM_FULL, RecordingPhase, Room, RoomState, Rooms, Seat,
+};
 use callring_apps::media_commands::{DELIVER_RECORDING, RecordingDelivery, StreamPhase};
 use callring_proto::base::ids::CallId;
 use serde_json::{Value, json};
@@ -116,6 +118,87 @@ fn exit_ends_the_room_only_if_requested() {
         assert_eq!(app.rooms().open().count(), usize::from(!ends));
         app.over();
     }
+}
+
+#[test]
+fn command_that_crosses_a_removal_or_the_end_does_not_enter_again() {
+    for why in ["removed", "ended"] {
+        let mut app = in_room(json!({"muted": true, "coach": {"leg": "agent"}}));
+        app.signal("1");
+        match why {
+            "removed" => control(&mut app, ["menu", "r"], "remove"),
+            _ => drop(app.end_room("r")),
+        }
+        app.on("signal", enter(json!({"muted": false})));
+        assert_eq!(app.steps().rsplit(' ').next(), Some("CloseStream(1)"));
+
+        // Once the application knows of the exit, the command is an entry.
+        app.on(&format!("conference_left why={why}"), enter(json!({})));
+        assert!(app.steps().contains("Stream(1)"));
+    }
+}
+
+fn recording_phase(app: &mut AppFixture) -> RecordingPhase {
+    app.steps();
+    app.rooms().open().next().unwrap().1.state.recording.phase
+}
+
+#[test]
+fn recording_of_a_room_is_paused_resumed_and_stopped() {
+    let mut app = in_room(json!({"record": true}));
+    for (commands, phase) in [
+        (json!([{"pause_recording": {}}]), RecordingPhase::Paused),
+        (
+            json!([{"resume_recording": {"name": "r"}}]),
+            RecordingPhase::Running,
+        ),
+        (
+            json!([{"pause_recording": {"name": "other"}}]),
+            RecordingPhase::Running,
+        ),
+        (
+            json!([{"pause_recording": {"name": "r"}}]),
+            RecordingPhase::Paused,
+        ),
+        (enter(json!({"record": true})), RecordingPhase::Running),
+        (enter(json!({"record": false})), RecordingPhase::Stopped),
+    ] {
+        app.command(commands);
+        assert_eq!(recording_phase(&mut app), phase);
+    }
+
+    let run = app.take(DELIVER_RECORDING).unwrap();
+    let (delivery, source) = RecordingDelivery::decode_with_source(&run.task.payload).unwrap();
+    assert_eq!(
+        (&*delivery.place, source.finished),
+        ("conference:[7]", Some(1))
+    );
+}
+
+#[test]
+fn entry_neither_stops_nor_resumes_a_recording() {
+    let mut app = in_room(json!({"record": true}));
+    for (records, phase) in [
+        (false, RecordingPhase::Running),
+        (true, RecordingPhase::Paused),
+    ] {
+        let options = json!({"name": "r", "record": records});
+        app.command(json!([{"stop": {}}, {"conference": options}]));
+        for event in ["conference_left", "conference_joined", "conference_started"] {
+            app.expect_event(event);
+        }
+        assert_eq!(recording_phase(&mut app), phase);
+        app.command(json!([{"pause_recording": {}}]));
+    }
+}
+
+#[test]
+fn next_host_keeps_a_recording_paused() {
+    let mut app = in_room(json!({"record": true}));
+    app.command(json!([{"pause_recording": {}}]));
+    *app.rooms() = Rooms::default();
+    app.signal_stream(1);
+    assert_eq!(recording_phase(&mut app), RecordingPhase::Paused);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A fixture that runs a webhook application's calls on one shard without sockets. The test plays
 //! the application and the UAs. Media steps are recorded, and executed by engines in memory.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,26 +40,38 @@ pub(crate) fn settings(media: bool) -> Settings {
     }
 }
 
-/// A host whose streams all have the same status, whether it has lost them, and its rooms. A seat's
-/// token is its line.
+/// The host of all streams and rooms. The token of a stream or a seat is its ID.
 #[derive(Default)]
-pub(crate) struct OneStream(StreamStatus, bool, Rooms, Option<RoomReport>);
+pub(crate) struct Host {
+    /// The request and the phase of each stream to a bot.
+    pub(super) streams: BTreeMap<u64, (StreamSpec, StreamPhase)>,
+    /// The number of those that have been opened.
+    pub(super) opened: usize,
+    rooms: Rooms,
+    /// What a room has reported in the current step.
+    report: Option<RoomReport>,
+}
 
-impl StreamHosts for OneStream {
-    fn open(&mut self, _: LineId, _: &StreamSpec) -> u64 {
-        self.1 = false;
-        self.0.token
+impl StreamHosts for Host {
+    fn open(&mut self, id: LineId, spec: &StreamSpec) -> u64 {
+        self.opened += 1;
+        let stream = (spec.clone(), StreamPhase::Connecting);
+        self.streams.insert(id.into(), stream);
+        id.into()
     }
 
-    fn has(&self, _: u64) -> bool {
-        !self.1
+    fn has(&self, token: u64) -> bool {
+        self.streams.contains_key(&token)
     }
 
     fn update(&mut self, token: u64) -> Option<StreamStatus> {
-        let Some((phase, report)) = self.2.status(token) else {
-            return Some(self.0.clone());
+        let phase = match self.rooms.status(token) {
+            Some((phase, report)) => {
+                self.report = Some(report);
+                phase
+            }
+            None => self.streams.get(&token)?.1.clone(),
         };
-        self.3 = Some(report);
         Some(StreamStatus {
             token,
             phase,
@@ -67,18 +80,15 @@ impl StreamHosts for OneStream {
     }
 
     fn close(&mut self, token: u64) {
-        self.2.remove(token, true, 0);
-        (self.0, self.1) = Default::default();
+        self.rooms.remove(token, true, 0);
+        self.streams.remove(&token);
     }
 
     fn join(&mut self, seat: Seat, _: Option<u64>) -> Result<u64, &'static str> {
         let token = seat.line.into();
-        if self
-            .2
-            .update(token, seat.version, &seat.participant)
-            .is_none()
-        {
-            self.2.join("menu", (token, seat), (ROOM_ID, true), 0)?;
+        let updated = self.rooms.update(token, seat.version, &seat.participant);
+        if updated.is_none() {
+            self.rooms.join("menu", (token, seat), (ROOM_ID, true), 0)?;
         }
         Ok(token)
     }
@@ -93,7 +103,7 @@ pub(super) struct AppFixture {
     pub(super) is_slow: bool,
     /// For how long the recorded audio has been silent. `None` while somebody speaks.
     pub(super) silent_ms: Option<u32>,
-    stream: OneStream,
+    pub(super) host: Host,
     /// What the host reports with each status.
     pub(super) report: StreamReport,
     steps: Vec<String>,
@@ -133,7 +143,7 @@ impl AppFixture {
             engines: MediaEngines::default(),
             is_slow: false,
             silent_ms: None,
-            stream: OneStream::default(),
+            host: Host::default(),
             report: StreamReport::default(),
             steps: Vec::new(),
             events: Vec::new(),
@@ -227,7 +237,7 @@ impl AppFixture {
             let (MediaRequest { step, .. }, options) =
                 MediaRequest::decode(&run.task.payload).unwrap();
             self.engines.silent_ms = self.silent_ms.unwrap_or(0);
-            let response = self.engines.step(&run, &mut self.stream);
+            let response = self.engines.step(&run, &mut self.host);
             if response.done != StepResult::Lost {
                 self.steps.push(match step {
                     MediaStep::Answer(line, _) => format!("Answer({line})"),
@@ -243,13 +253,13 @@ impl AppFixture {
                 });
             }
             let mut report = self.report.clone();
-            report.room = self.stream.3.take();
+            report.room = self.host.report.take();
             sent += &self.finish_with(&run, response.encode(report));
         }
         if let Some(run) = self.take(LEAVE_ROOM) {
             let (exit, rooms): (Exit, _) = (
                 postcard::from_bytes(&run.task.payload).unwrap(),
-                &mut self.stream.2,
+                &mut self.host.rooms,
             );
             if exit.ends {
                 rooms.end((&exit.app, &exit.room), exit.state.id, 0);
@@ -261,7 +271,7 @@ impl AppFixture {
     }
 
     pub(super) fn rooms(&mut self) -> &mut Rooms {
-        &mut self.stream.2
+        &mut self.host.rooms
     }
 
     /// Lets a participant of another call enter this room.
@@ -307,22 +317,40 @@ impl AppFixture {
 
     /// Changes the phase of the caller's stream, and signals that as its host would.
     pub(super) fn stream_enters(&mut self, phase: StreamPhase) -> String {
-        self.stream.0.phase = phase;
-        self.signal_stream(self.stream.0.token)
+        self.set_phase(1, phase)
     }
 
-    /// Makes the stream's host lose it, and signals that as the owner's monitor would.
+    /// Like [`Self::stream_enters`], for the stream with this ID.
+    pub(super) fn set_phase(&mut self, id: LineId, phase: StreamPhase) -> String {
+        if let Some(stream) = self.host.streams.get_mut(&id.into()) {
+            stream.1 = phase;
+        }
+        self.signal_change(id, id.into())
+    }
+
+    /// Makes the host lose the caller's stream, and signals that as the owner's monitor would.
     pub(super) fn lose_stream(&mut self) -> String {
-        self.stream.1 = true;
-        self.signal_stream(self.stream.0.token)
+        self.host.streams.remove(&1);
+        self.signal_stream(1)
     }
 
     pub(super) fn signal_stream(&mut self, token: u64) -> String {
+        self.signal_change(1, token)
+    }
+
+    /// Signals a change of the stream or the seat with this ID.
+    pub(super) fn signal_change(&mut self, id: LineId, token: u64) -> String {
         let signal = StreamSignal {
-            media_stream: (1, token),
+            media_stream: (id, token),
             has_changed: true,
         };
         self.shard.signal(&serde_json::to_string(&signal).unwrap()) + &self.run_engine()
+    }
+
+    /// Sends a signal, and responds to its event with these commands.
+    pub(super) fn command(&mut self, commands: Value) -> String {
+        self.signal("1");
+        self.on("signal", commands)
     }
 
     pub(super) fn pass(&mut self, seconds: u32) -> String {
@@ -344,7 +372,7 @@ impl AppFixture {
         self.pass_ms(1)
     }
 
-    fn key(&self) -> CallId {
+    pub(super) fn key(&self) -> CallId {
         self.events[0]["call"].as_str().unwrap().parse().unwrap()
     }
 

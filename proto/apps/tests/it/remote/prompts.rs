@@ -143,3 +143,20 @@ fn application_setting_cuts_prompts_unless_the_command_overrides_it() {
         assert_eq!(steps.contains("Join(1, 3)"), is_cut, "{steps}");
     }
 }
+
+#[test]
+fn leg_without_audio_gets_silence_until_it_has_other_audio() {
+    let mut app = AppFixture::up(settings(true), json!([{"record": {}}]));
+    app.pass(4);
+    assert_eq!(app.steps(), "Answer(1) Record(2)");
+    app.pass(62);
+    let silence = "Play(1, tone:silence:60)";
+    assert_eq!(app.steps(), format!("{silence} {silence}"));
+
+    app.command(json!([{"dial": {"to": format!("sip:{CALLEE}"), "join": "caller"}}]));
+    app.ua_responds(CALLEE, &Invite, 180, "");
+    assert_eq!(app.steps(), "Offer(3, Rtp) Play(1, tone:ringing)");
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    app.pass(10);
+    assert_eq!(app.steps(), "Stop(1) Accept(3) Join(1, 3)");
+}

@@ -151,3 +151,65 @@ fn each_recording_continues_on_another_engine() {
     let expected = [false, true].map(|is_last| parts.map(|one| format!("{one} {is_last}")));
     assert_eq!(sources(&mut app), expected.concat());
 }
+
+/// Accepts the uploads. Returns each one's name, with an `x` for each file that it includes and a
+/// `-` for each that it skips.
+fn included_files(app: &mut AppFixture) -> Vec<String> {
+    let mut parts = Vec::new();
+    while let Some(run) = app.take(DELIVER_RECORDING) {
+        let (part, source) = RecordingDelivery::decode_with_source(&run.task.payload).unwrap();
+        let marks =
+            (0..=source.earlier.len()).map(|at| ["x", "-"][source.paused_files as usize >> at & 1]);
+        parts.push(format!("{} {}", part.name, String::from_iter(marks)));
+        app.finish(&run, &0);
+    }
+    parts
+}
+
+#[test]
+fn paused_recording_has_no_file_and_no_silence_limit() {
+    let mut app = recording();
+    app.command(json!([{"pause_recording": {}}]));
+    app.silent_ms = Some(0);
+    app.pass(4);
+    assert_eq!(app.steps(), "Recorded(2)");
+    assert_eq!(app.event(), Value::Null);
+
+    app.command(json!([{"resume_recording": {"name": "message"}}]));
+    assert_eq!(app.steps(), "Record(2)");
+    app.pass(4);
+    app.expect_event("recorded why=silence");
+    assert_eq!(included_files(&mut app), ["message xx"]);
+}
+
+#[test]
+fn paused_recording_skips_the_files_of_one_that_continues() {
+    let record = |name| json!({"record": {"name": name, "scope": "leg"}});
+    let mut app = AppFixture::up(settings(true), json!([record("a"), record("b")]));
+    app.command(json!([{"pause_recording": {"name": "a"}}]));
+    app.command(json!([{"resume_recording": {}}]));
+    app.bye();
+    assert_eq!(included_files(&mut app), ["b xxx", "a x-x"]);
+}
+
+#[test]
+fn recording_stays_paused_on_another_engine() {
+    let mut app = recording();
+    app.command(json!([{"pause_recording": {}}]));
+    fail_over(&mut app);
+    app.ua_responds(CALLER, &Invite, 200, OFFER);
+    assert!(!app.steps().contains("Record("));
+
+    app.command(json!([{"resume_recording": {}}]));
+    app.bye();
+    assert_eq!(uploads(&mut app), [part(true, false), part(true, true)]);
+}
+
+#[test]
+fn recording_with_prompts_starts_before_the_prompt() {
+    let commands = json!([{"play": "notice"}, {"record": {"prompts": true}}]);
+    let mut app = AppFixture::up(settings(true), commands);
+    assert_eq!(app.steps(), "Answer(1) Record(3) Play(1, notice)");
+    app.pass(2);
+    app.expect_event("played name=notice");
+}

@@ -1,0 +1,20 @@
+//! Bots, rooms, prompts, listeners and recordings on one leg.
+
+scenarios! {
+    "audio-listeners" => listeners_continue_while_the_source_changes,
+    "audio-room-recording" => recording_of_a_room_is_paused_and_stopped,
+    "audio-coaching" => nothing_of_a_coach_reaches_the_caller,
+    "audio-dialling" => room_gets_early_media_sends_digits_and_cancels_ringing_legs,
+    "audio-bot-pauses" => bot_has_no_delay_after_a_hold_and_repeats_unheard_audio,
+    "audio-voicemail" => recorded_caller_keeps_getting_rtp,
+
+    mod baresip {
+        "audio-handover" => bot_hands_a_transcribed_and_recorded_call_to_a_person,
+    }
+
+    mod long {
+        mod baresip {
+            "audio-handover-kills" => handover_survives_the_death_of_each_host_at_each_step,
+        }
+    }
+}
