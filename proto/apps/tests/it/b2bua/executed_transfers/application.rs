@@ -13,7 +13,7 @@ use callring_testkit::MediaEngines;
 use serde_json::{Value, json};
 
 use super::office::{ADDRESSES, CARRIER};
-use crate::remote::fixture::{OneStream, settings};
+use crate::remote::fixture::{Host, settings};
 
 /// The `dial_to` of an application that may call only the extensions.
 pub(super) const EXTENSIONS: &[&str] = &[r"^sip:20\d@"];
@@ -31,7 +31,7 @@ pub(super) fn new(plan: DialPlan, dial_to: &[&str], has_engine: bool) -> Apps {
 pub(super) fn execute(engines: &mut MediaEngines, run: &TaskRun) -> Vec<u8> {
     match &*run.task.name {
         MEDIA_STEP => engines
-            .step(run, &mut OneStream::default())
+            .step(run, &mut Host::default())
             .encode(StreamReport::default()),
         DELIVER_EVENT => {
             let delivery: EventDelivery = postcard::from_bytes(&run.task.payload).unwrap();
