@@ -3,6 +3,7 @@
 //! [`Mixer`] mixes the RTP of a conference room in the same way.
 
 mod audience;
+mod catch_up;
 mod channel;
 mod digit_queue;
 mod encoder;

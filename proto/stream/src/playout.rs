@@ -2,9 +2,14 @@
 //!
 //! Silence in place of a late frame would delay all audio behind it. A frame may therefore be sent
 //! a few slots late, which the endpoint's jitter buffer absorbs.
+//!
+//! Only a later packet from the engine shows that it was alive to receive a frame. Until then the
+//! frame is unconfirmed, and is kept to be sent again.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
+use crate::catch_up::CatchUp;
 use crate::{FRAME_BYTES, Frame, SILENCE};
 
 /// The number of slots for which a late frame is awaited.
@@ -17,10 +22,17 @@ const BURST_MAX: u64 = 10;
 const MARK_BYTES: usize = 64;
 /// The capacity that an empty queue keeps.
 const IDLE_CAPACITY: usize = 4_096;
+/// The most unconfirmed samples that are kept: 3 s.
+const UNCONFIRMED_MAX: usize = 150 * FRAME_BYTES;
 
 #[derive(Default)]
 pub(crate) struct Playout {
     audio: VecDeque<u8>,
+    /// The audio before `position` that a rewind queues again.
+    unconfirmed: VecDeque<u8>,
+    /// The samples of silence that have been sent since that audio.
+    silence_sent: usize,
+    catch_up: CatchUp,
     /// The number of samples that have been sent or cleared.
     position: u64,
     /// The number of those that the endpoint has had time to play.
@@ -47,14 +59,27 @@ impl Playout {
         !self.audio.is_empty() || !self.in_flight.is_empty()
     }
 
+    /// Returns the positions of the queued audio.
+    fn queue(&self) -> Range<u64> {
+        self.position..self.position + self.audio.len() as u64
+    }
+
+    /// Returns the position before which no audio is sent again.
+    fn confirmed(&self) -> u64 {
+        self.position - self.unconfirmed.len() as u64
+    }
+
     pub(crate) fn push_audio(&mut self, audio: &[u8]) {
         self.audio.extend(audio);
+        let dropped = self.catch_up.on_audio(audio, self.queue());
+        self.audio.truncate(self.audio.len() - dropped);
     }
 
     pub(crate) fn push_mark(&mut self, name: String) {
+        let position = self.queue().end;
+        self.catch_up.protect(position);
         self.mark_bytes += MARK_BYTES + name.len();
-        self.marks
-            .push_back((self.position + self.audio.len() as u64, name));
+        self.marks.push_back((position, name));
     }
 
     /// Discards the audio, which makes all marks due.
@@ -62,6 +87,41 @@ impl Playout {
         self.position += std::mem::take(&mut self.audio).len() as u64;
         (self.played, self.is_active) = (self.position, false);
         self.in_flight.clear();
+        self.unconfirmed.clear();
+        self.catch_up.on_clear();
+    }
+
+    /// Notes the bot's audio in a sent frame, and forgets what is too old to be sent again.
+    fn keep_unconfirmed(&mut self, audio: &[u8]) {
+        self.silence_sent = match audio {
+            [] => UNCONFIRMED_MAX.min(self.silence_sent + FRAME_BYTES),
+            _ => 0,
+        };
+        let age = self.unconfirmed.len() + audio.len() + self.silence_sent;
+        self.unconfirmed
+            .drain(..age.saturating_sub(UNCONFIRMED_MAX));
+        self.unconfirmed.extend(audio);
+    }
+
+    /// Notes that the engine has received all audio so far.
+    pub(crate) fn confirm(&mut self) {
+        self.unconfirmed.clear();
+        self.unconfirmed.shrink_to(IDLE_CAPACITY);
+    }
+
+    /// Puts the unconfirmed audio back in front of the queue.
+    pub(crate) fn rewind(&mut self) {
+        if self.unconfirmed.is_empty() {
+            return;
+        }
+
+        self.position = self.confirmed();
+        while let Some(sample) = self.unconfirmed.pop_back() {
+            self.audio.push_front(sample);
+        }
+        self.played = self.played.min(self.position);
+        self.in_flight.retain(|(_, end)| *end <= self.position);
+        self.catch_up.on_rewind(self.queue().end);
     }
 
     pub(crate) fn on_slot(&mut self, slot: u64) {
@@ -70,8 +130,15 @@ impl Playout {
         }
     }
 
-    pub(crate) fn pop_mark(&mut self) -> Option<String> {
-        let (_, name) = self.marks.pop_front_if(|(at, _)| *at <= self.played)?;
+    /// Returns the next mark whose audio has been played, and confirmed if that `needs_confirming`.
+    pub(crate) fn pop_mark(&mut self, needs_confirming: bool) -> Option<String> {
+        let confirmed = self.confirmed();
+        let is_due = |at: u64| at <= self.played && (at <= confirmed || !needs_confirming);
+        let (at, name) = self.marks.pop_front_if(|(at, _)| is_due(*at))?;
+
+        // The bot takes the audio before a returned mark as played, so it is never repeated.
+        self.unconfirmed
+            .drain(..at.saturating_sub(confirmed) as usize);
         self.mark_bytes -= MARK_BYTES + name.len();
         if self.marks.is_empty() {
             self.marks.shrink_to(IDLE_CAPACITY / MARK_BYTES);
@@ -80,12 +147,14 @@ impl Playout {
     }
 
     /// Skips the slots up to this one without playing anything.
-    pub(crate) const fn skip(&mut self, slot: u64) {
+    pub(crate) fn skip(&mut self, slot: u64) {
+        self.catch_up.on_slot(slot, self.queue(), true);
         self.next_slot = slot + 1;
     }
 
     /// Returns the next frame and its slot, if one is due in the current `slot`.
     pub(crate) fn pop_frame(&mut self, slot: u64) -> Option<(u64, Frame)> {
+        self.catch_up.on_slot(slot, self.queue(), false);
         if slot < self.next_slot {
             return None;
         }
@@ -106,6 +175,7 @@ impl Playout {
             self.audio.shrink_to(IDLE_CAPACITY);
         }
         self.position += length as u64;
+        self.keep_unconfirmed(&frame[..length]);
         if length > 0 {
             self.in_flight
                 .push_back((slot + PLAYED_AFTER, self.position));

@@ -35,14 +35,14 @@ pub(crate) struct Receiver {
     /// The code and time of the latest event packet, if that was an end.
     last_end: Option<(u8, u64)>,
     /// When the latest packet arrived.
-    pub(crate) arrived_at: u64,
+    pub(crate) arrived_at: Option<u64>,
 }
 
 impl Receiver {
     /// Handles a packet, and returns the digit that it ends. `events` is their payload type.
     pub(crate) fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) -> Option<char> {
         let packet = Packet::parse(bytes)?;
-        self.arrived_at = now;
+        self.arrived_at = Some(now);
         let (payload, is_event) = (packet.payload.iter(), packet.payload_type == events);
         let audio = match packet.payload_type {
             _ if is_event => None,

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,7 @@ use crate::g711::{from_ulaw, to_alaw};
 use crate::parser::{BotMessage, parse};
 use crate::playout::Playout;
 use crate::receiver::Receiver;
-use crate::rtp::{Datagram, Sender};
+use crate::rtp::{Datagram, Packet, Sender};
 use crate::timeline::is_quiet;
 use crate::{FRAME_MS, Frame, SILENCE};
 
@@ -18,6 +19,9 @@ use crate::{FRAME_MS, Frame, SILENCE};
 const MARKS_PER_TICK: usize = 64;
 /// The most frames and digits that are kept for the first bot: 10 s of one track.
 const BACKLOG_MAX: usize = 500;
+/// While the engine's last packet is this many ms old, the engine may be dead without having been
+/// found so, which takes up to 800 ms. After that the endpoint is taken to suppress silence.
+const ENGINE_IN_DOUBT: Range<u64> = 100..1_500;
 
 /// What an endpoint has sent.
 enum Input {
@@ -86,8 +90,11 @@ impl Session {
     }
 
     /// Queues again the audio that was sent since the engine's last packet. Call it when the engine
-    /// is found dead.
-    pub fn rewind(&mut self) {}
+    /// is found dead, before a packet from its successor. It repeats at most 3 s, and nothing from
+    /// before a returned mark or a `clear`. A second call changes nothing.
+    pub fn rewind(&mut self) {
+        self.playout.rewind();
+    }
 
     /// Sets whether the bot's audio and marks stay queued. A packet from the engine also ends that.
     pub fn set_suspended(&mut self, is_suspended: bool) {
@@ -133,7 +140,7 @@ impl Session {
         self.encoder = None;
         if !is_normal {
             self.playout.clear();
-            while self.playout.pop_mark().is_some() {}
+            while self.playout.pop_mark(false).is_some() {}
         }
     }
 
@@ -152,7 +159,11 @@ impl Session {
         else {
             return false;
         };
-        self.is_suspended = false;
+        if track == 0 && Packet::parse(bytes).is_some() {
+            self.is_suspended = false;
+            self.playout.confirm();
+        }
+
         let digit = self.receivers[track].on_packet(bytes, self.route.event_payload_type, now);
         if let Some(digit) = digit.filter(|_| !self.route.muted[track]) {
             self.on_digit(digit);
@@ -217,9 +228,15 @@ impl Session {
             self.receivers[track].on_tick(now);
             self.forward(track);
         }
+
         self.playout.on_slot(now / FRAME_MS);
+        let silent_for = self.receivers[0]
+            .arrived_at
+            .map(|at| now.saturating_sub(at));
+        let is_in_doubt =
+            self.is_suspended || silent_for.is_some_and(|ms| ENGINE_IN_DOUBT.contains(&ms));
         if let Some(encoder) = &mut self.encoder {
-            let due = std::iter::from_fn(|| self.playout.pop_mark());
+            let due = std::iter::from_fn(|| self.playout.pop_mark(is_in_doubt));
             due.take(MARKS_PER_TICK)
                 .for_each(|name| encoder.mark(&name));
         }
@@ -236,7 +253,7 @@ impl Session {
     #[must_use]
     pub fn last_packet_at(&self) -> Option<u64> {
         let source = self.route.sources[0].filter(|_| self.tracks()[0]);
-        source.map(|_| self.receivers[0].arrived_at)
+        source.map(|_| self.receivers[0].arrived_at.unwrap_or(0))
     }
 
     /// Returns the next RTP packet that is due, and its destination.

@@ -1,5 +1,7 @@
 //! Tests a session in virtual time, from the side of the engine and of the bot.
 
+mod catch_up;
+mod engine_failure;
 mod fuzz_target;
 mod mixer;
 mod network;
@@ -53,6 +55,12 @@ impl Fixture {
         self.session
             .on_message(&message.to_string(), QUEUE_MAX)
             .unwrap();
+    }
+
+    /// Queues audio without the limit of [`QUEUE_MAX`].
+    fn play(&mut self, audio: &[u8]) {
+        let message = media(audio).to_string();
+        self.session.on_message(&message, usize::MAX).unwrap();
     }
 
     fn rtp(&mut self, kind: u8, [sequence, timestamp]: [u8; 2], payload: &[u8]) {
@@ -242,7 +250,12 @@ fn errors_name_the_field() {
 }
 
 #[test]
-fn fuzz_target_accepts_each_prefix_of_its_seed() {
-    let seed = include_bytes!("../../../fuzz/seeds/bot/conversation");
-    (0..=seed.len()).for_each(|length| fuzz_target::run(&seed[..length]));
+fn fuzz_target_accepts_each_prefix_of_its_seeds() {
+    let seeds: [&[u8]; 2] = [
+        include_bytes!("../../../fuzz/seeds/bot/conversation"),
+        include_bytes!("../../../fuzz/seeds/bot/interruptions"),
+    ];
+    for seed in seeds {
+        (0..=seed.len()).for_each(|length| fuzz_target::run(&seed[..length]));
+    }
 }

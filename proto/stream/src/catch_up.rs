@@ -1,0 +1,142 @@
+//! Decides which of a bot's audio is dropped to remove the delay that a pause has caused.
+//!
+//! A bot that sends in real time never lets its queue drain, so each pause would delay it for good.
+//! Silence and continuous background are therefore dropped from the end of the queue as they
+//! arrive, until the queue is as long as it would be without pauses.
+//!
+//! All lengths are in samples, and positions are those of [`crate::playout::Playout`].
+
+use std::ops::Range;
+
+use crate::timeline::is_quiet;
+use crate::{FRAME_BYTES, SAMPLES_PER_MS};
+
+const FRAME: u64 = FRAME_BYTES as u64;
+/// A bot that is further ahead of real time than this sends a burst.
+const PACED_LEAD_MAX: u64 = 1_200 * SAMPLES_PER_MS;
+/// The silence that is kept after queued speech.
+const GAP_KEPT: u64 = 300 * SAMPLES_PER_MS;
+/// The same within a burst, whose gaps are part of the speech.
+const BURST_GAP_KEPT: u64 = 2_000 * SAMPLES_PER_MS;
+/// Paced audio that has no quiet frame for this long is background.
+const BACKGROUND_AFTER: u64 = 5_000 * SAMPLES_PER_MS;
+/// If the bot's audio runs out for this long, that counts as a quiet frame.
+const UNDERRUN_MAX: u64 = 200 * SAMPLES_PER_MS;
+
+/// Paced audio without a quiet frame.
+#[derive(Clone, Copy)]
+struct Run {
+    start: u64,
+    /// Includes what has been dropped.
+    length: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct CatchUp {
+    /// The length that the queue would have without pauses.
+    lead: u64,
+    /// The first slot that has not been subtracted from `lead`.
+    next_slot: u64,
+    /// For how long `lead` has been zero.
+    underrun: u64,
+    is_paused: bool,
+    /// Whether a pause has made the queue longer than `lead`.
+    is_behind: bool,
+    /// Nothing before this position is dropped.
+    protected: u64,
+    /// The position after the last audio that is not quiet.
+    sound_end: u64,
+    /// The length of the quiet audio that has arrived since then.
+    quiet_length: u64,
+    run: Option<Run>,
+}
+
+impl CatchUp {
+    /// Notes a slot in which the `queue` is played, or is kept because playback `is_paused`.
+    pub(crate) fn on_slot(&mut self, slot: u64, queue: Range<u64>, is_paused: bool) {
+        if is_paused && !self.is_paused {
+            self.protect(queue.end);
+        }
+        self.is_paused = is_paused;
+        self.is_behind = is_paused || (self.is_behind && queue.end - queue.start > self.lead);
+
+        let elapsed = (slot + 1).saturating_sub(self.next_slot) * FRAME;
+        self.next_slot = self.next_slot.max(slot + 1);
+        self.underrun += elapsed.saturating_sub(self.lead);
+        self.lead = self.lead.saturating_sub(elapsed);
+    }
+
+    /// Keeps all audio before this position.
+    pub(crate) fn protect(&mut self, position: u64) {
+        self.protected = self.protected.max(position);
+    }
+
+    /// Notes that sent audio is queued again, and that the queue ends at this position.
+    pub(crate) fn on_rewind(&mut self, end: u64) {
+        self.protect(end);
+        self.is_behind = true;
+    }
+
+    pub(crate) const fn on_clear(&mut self) {
+        self.lead = 0;
+        self.run = None;
+    }
+
+    /// Notes the `audio` that has been appended to the `queue`. Returns how many samples must be
+    /// dropped from its end.
+    pub(crate) fn on_audio(&mut self, audio: &[u8], queue: Range<u64>) -> usize {
+        self.lead += audio.len() as u64;
+        self.classify(audio, queue.end - audio.len() as u64);
+        if !self.is_behind {
+            return 0;
+        }
+
+        let end = (self.droppable_from(&queue))
+            .max(self.protected)
+            .max(queue.start + self.lead)
+            .min(queue.end);
+        self.sound_end = self.sound_end.min(end);
+        if let Some(run) = &mut self.run {
+            run.start = run.start.min(end);
+        }
+        (queue.end - end) as usize
+    }
+
+    const fn is_paced(&self) -> bool {
+        self.lead <= PACED_LEAD_MAX
+    }
+
+    fn classify(&mut self, audio: &[u8], mut start: u64) {
+        if !audio.is_empty() && std::mem::take(&mut self.underrun) > UNDERRUN_MAX {
+            self.run = None;
+        }
+
+        for chunk in audio.chunks(FRAME_BYTES) {
+            let length = chunk.len() as u64;
+            if is_quiet(chunk) {
+                self.quiet_length += length;
+            } else {
+                self.quiet_length = 0;
+                self.sound_end = start + length;
+            }
+
+            // A few samples at the end of a message may be quiet in any sound.
+            if self.quiet_length >= FRAME || !self.is_paced() {
+                self.run = None;
+            } else {
+                self.run.get_or_insert(Run { start, length: 0 }).length += length;
+            }
+            start += length;
+        }
+    }
+
+    /// Returns the position after which the queue has only silence or background.
+    const fn droppable_from(&self, queue: &Range<u64>) -> u64 {
+        match self.run {
+            Some(run) if run.length >= BACKGROUND_AFTER => run.start,
+            _ if self.sound_end <= queue.start => queue.start,
+            _ if self.is_paced() => self.sound_end + GAP_KEPT,
+            _ => self.sound_end + BURST_GAP_KEPT,
+        }
+    }
+}
