@@ -1,10 +1,11 @@
 //! Delays the audio of one participant just enough that a frame is ready for each slot.
 //!
-//! Samples are stored at their RTP timestamps, so a lost packet is silence and the order of arrival
-//! does not matter. A late packet lengthens the delay. If no packet has needed the extra delay for
-//! a second, it is removed again, if possible during silence.
+//! Samples are stored at their RTP timestamps, so the order of arrival does not matter, and a gap
+//! is concealed. A late packet lengthens the delay. If no packet has needed the extra delay for a
+//! second, it is removed again, if possible during silence.
 
-use crate::timeline::QUIET_MAX;
+use crate::concealer::{Concealer, Received};
+use crate::timeline::is_quiet_linear;
 use crate::{FRAME_BYTES, Samples};
 
 /// The samples that fit: 256 ms.
@@ -18,7 +19,8 @@ const REORDER_MAX: i32 = 6 * FRAME;
 const WINDOW: u8 = 50;
 
 pub(crate) struct JitterBuffer {
-    samples: Box<[i16; CAPACITY]>,
+    samples: Box<[Option<i16>; CAPACITY]>,
+    concealer: Box<Concealer>,
     ssrc: Option<u32>,
     /// The timestamps of the next sample to play, and of the end of the latest packet.
     cursor: u32,
@@ -38,7 +40,8 @@ const fn distance(from: u32, to: u32) -> i32 {
 impl JitterBuffer {
     pub(crate) fn new() -> Self {
         Self {
-            samples: Box::new([0; CAPACITY]),
+            samples: Box::new([None; CAPACITY]),
+            concealer: Box::new(Concealer::new()),
             ssrc: None,
             cursor: 0,
             end: 0,
@@ -49,12 +52,13 @@ impl JitterBuffer {
         }
     }
 
-    /// Replaces the audio that has not been played with silence.
+    /// Discards the audio that has not been played, and the audio that concealment would repeat.
     pub(crate) fn clear(&mut self) {
-        self.samples.fill(0);
+        self.samples.fill(None);
+        *self.concealer = Concealer::new();
     }
 
-    fn sample(&mut self, timestamp: u32, offset: usize) -> &mut i16 {
+    fn sample(&mut self, timestamp: u32, offset: usize) -> &mut Option<i16> {
         &mut self.samples[(timestamp as usize + offset) % CAPACITY]
     }
 
@@ -83,12 +87,12 @@ impl JitterBuffer {
             self.end = end;
         }
         for (offset, sample) in audio.take(length).enumerate().filter(|_| wait >= 0) {
-            *self.sample(timestamp, offset) = sample;
+            *self.sample(timestamp, offset) = Some(sample);
         }
     }
 
-    fn take(&mut self) -> Samples {
-        let frame = std::array::from_fn(|offset| std::mem::take(self.sample(self.cursor, offset)));
+    fn take(&mut self) -> Received {
+        let frame = std::array::from_fn(|offset| self.sample(self.cursor, offset).take());
         self.cursor = self.cursor.wrapping_add(FRAME.cast_unsigned());
         frame
     }
@@ -100,16 +104,17 @@ impl JitterBuffer {
             self.is_overdue = self.excess >= FRAME;
             self.excess = self.least_wait.take().map_or(0, |wait| wait - DELAY_MIN);
         }
-        let is_quiet = |frame: &Samples| {
-            let levels = frame.iter().map(|one| usize::from(one.unsigned_abs()));
-            levels.sum::<usize>() <= QUIET_MAX * FRAME_BYTES
-        };
+
+        let is_quiet = |frame: &Received| is_quiet_linear(&frame.map(Option::unwrap_or_default));
         let mut frame = self.take();
         while self.excess >= FRAME && (self.is_overdue || is_quiet(&frame)) {
+            if !is_quiet(&frame) {
+                self.concealer.splice();
+            }
             self.excess -= FRAME;
             self.least_wait = self.least_wait.map(|wait| wait - FRAME);
             frame = self.take();
         }
-        frame
+        self.concealer.conceal(&frame)
     }
 }

@@ -5,11 +5,14 @@
 mod audience;
 mod catch_up;
 mod channel;
+mod concealer;
 mod digit_queue;
 mod encoder;
 pub mod g711;
 mod jitter_buffer;
+mod limiter;
 mod mixer;
+mod noise_gate;
 mod parser;
 mod playout;
 mod prompts;

@@ -5,12 +5,16 @@ use std::net::SocketAddr;
 
 use crate::channel::Channel;
 use crate::g711::to_ulaw;
+use crate::limiter::Limiter;
+use crate::noise_gate::{LoudestIdle, NoiseGate};
 use crate::prompts::Prompts;
 use crate::{Audience, Frame, Route, Samples, Sum};
 
 /// A channel, and its part in the mix.
 struct Participant {
     channel: Channel,
+    gate: NoiseGate,
+    limiter: Limiter,
     /// What it contributes in this slot.
     input: Samples,
     /// What it receives in this slot, less the room's sum.
@@ -23,6 +27,7 @@ struct Participant {
 pub struct Mixer {
     participants: BTreeMap<u64, Participant>,
     prompts: Prompts,
+    recording_limiter: Limiter,
     /// The private audio of this slot, by target. It is a field to reuse its memory.
     private: Vec<(u64, Samples)>,
 }
@@ -33,15 +38,13 @@ fn add(sum: &mut Sum, samples: &Samples, sign: i32) {
     }
 }
 
-fn clip(sum: i32) -> i16 {
-    sum.clamp(i16::MIN.into(), i16::MAX.into()) as i16
-}
-
 impl Mixer {
     /// Adds or changes a channel. Audio that was sent for another audience is discarded.
     pub fn set_channel(&mut self, id: u64, route: &Route, audience: Audience) {
         let participant = self.participants.entry(id).or_insert_with(|| Participant {
             channel: Channel::new(id as u32),
+            gate: NoiseGate::default(),
+            limiter: Limiter::default(),
             input: [0; _],
             difference: [0; _],
         });
@@ -112,11 +115,11 @@ impl Mixer {
 
         for (id, participant) in &mut self.participants {
             let sum: Sum = std::array::from_fn(|at| room[at] + participant.difference[at]);
-            let samples = sum.map(clip);
+            let samples = participant.limiter.limit(&sum);
             let channel = &mut participant.channel;
             channel.send(slot, &samples, |to, packet| send(*id, to, packet));
         }
-        room.map(clip).map(to_ulaw)
+        self.recording_limiter.limit(&room).map(to_ulaw)
     }
 
     fn add_prompts(&mut self, room: &mut Sum) {
@@ -129,16 +132,31 @@ impl Mixer {
         });
     }
 
-    fn add_channels(&mut self, room: &mut Sum) {
+    /// Takes each channel's input for this slot.
+    fn read_channels(&mut self) -> LoudestIdle {
+        let mut loudest = LoudestIdle::default();
         for (id, participant) in &mut self.participants {
             participant.input = participant.channel.pop();
+            participant.gate.measure(&participant.input);
+
+            let is_public = participant.channel.audience() == Audience::Room;
+            if let Some(level) = participant.gate.idle_level().filter(|_| is_public) {
+                loudest.offer(*id, level);
+            }
+        }
+        loudest
+    }
+
+    fn add_channels(&mut self, room: &mut Sum) {
+        let loudest = self.read_channels();
+        for (id, participant) in &mut self.participants {
             participant.difference = [0; _];
 
             let audience = participant.channel.audience();
             let targets = audience.targets().filter(|target| target != id);
             self.private
                 .extend(targets.map(|target| (target, participant.input)));
-            if audience == Audience::Room {
+            if audience == Audience::Room && participant.gate.decide(loudest.contains(*id)) {
                 add(room, &participant.input, 1);
                 add(&mut participant.difference, &participant.input, -1);
             }

@@ -24,10 +24,15 @@ const SLIP_AFTER: i64 = 300 * MS;
 /// A longer gap is skipped. It follows a stall of this node.
 const GAP_MAX: i64 = 2_000 * MS;
 /// Audio is quiet if its mean amplitude is at most this, which is about -42 dBFS.
-pub(crate) const QUIET_MAX: usize = 256;
+const QUIET_MAX: usize = 256;
 
 pub(crate) fn is_quiet(samples: &[u8]) -> bool {
     let levels = samples.iter().map(|one| from_ulaw(*one).unsigned_abs());
+    levels.map(usize::from).sum::<usize>() <= QUIET_MAX * samples.len()
+}
+
+pub(crate) fn is_quiet_linear(samples: &[i16]) -> bool {
+    let levels = samples.iter().map(|sample| sample.unsigned_abs());
     levels.map(usize::from).sum::<usize>() <= QUIET_MAX * samples.len()
 }
 

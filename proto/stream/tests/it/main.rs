@@ -5,6 +5,7 @@ mod engine_failure;
 mod fuzz_target;
 mod mixer;
 mod network;
+mod sound;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,0 +1,181 @@
+//! Conceals missing audio by repeating its last pitch periods, after ITU-T G.711 appendix I.
+//!
+//! The appendix delays all audio by 3.75 ms to overlap each joint. Here the step at a joint is
+//! spread over the quarter period after it, so audio without loss is neither delayed nor changed.
+
+use crate::timeline::is_quiet_linear;
+use crate::{FRAME_BYTES, Samples};
+
+/// 10 ms, the unit of the appendix.
+const STEP: usize = 80;
+/// The range of pitch periods: 200 to 66 Hz.
+const PERIOD_MIN: usize = 40;
+const PERIOD_MAX: usize = 120;
+/// The most periods that are repeated. A single one would sound like a beep.
+const PERIODS_MAX: usize = 3;
+const HISTORY: usize = PERIODS_MAX * PERIOD_MAX + PERIOD_MAX / 4;
+/// The repetition fades from the first step on, and is silent after this many samples.
+const SILENT_AFTER: usize = 6 * STEP;
+/// The cross-fade to received audio grows by this many samples per further step of the loss.
+const FADE_PER_STEP: usize = 32;
+
+type History = [i16; HISTORY];
+/// A frame in which samples may be missing.
+pub(crate) type Received = [Option<i16>; FRAME_BYTES];
+
+/// Returns the lag with the highest normalised correlation over the last 20 ms.
+fn pitch_period(history: &History) -> usize {
+    let window = |lag: usize| &history[HISTORY - FRAME_BYTES - lag..HISTORY - lag];
+    let dot = |left: &[i16], right: &[i16]| {
+        let products = left.iter().zip(right);
+        let products = products.map(|(a, b)| i64::from(i32::from(*a) * i32::from(*b)));
+        products.sum::<i64>() as f32
+    };
+
+    let (mut best, mut best_score) = (PERIOD_MAX, 0.0);
+    for lag in PERIOD_MIN..=PERIOD_MAX {
+        let energy = dot(window(lag), window(lag)).max(1.0);
+        let score = dot(window(0), window(lag)) / energy.sqrt();
+        if score > best_score {
+            (best, best_score) = (lag, score);
+        }
+    }
+    best
+}
+
+/// The synthetic continuation of the audio before one loss.
+struct Repetition {
+    source: History,
+    period: usize,
+    /// The index in `source` of the next sample.
+    cursor: usize,
+    /// The samples that have been generated.
+    elapsed: usize,
+    /// The step at the last joint, and the samples over which it is still spread.
+    joint_step: f32,
+    joint_left: usize,
+    /// The received samples that have been cross-faded since the loss ended.
+    faded: usize,
+    fade_length: usize,
+}
+
+impl Repetition {
+    fn new(source: &History) -> Self {
+        let period = pitch_period(source);
+        Self {
+            source: *source,
+            period,
+            cursor: HISTORY,
+            elapsed: 0,
+            joint_step: 0.0,
+            joint_left: 0,
+            faded: 0,
+            fade_length: period / 4,
+        }
+    }
+
+    fn generate(&mut self) -> f32 {
+        if self.elapsed >= SILENT_AFTER {
+            return 0.0;
+        }
+
+        let quarter = self.period / 4;
+        if self.cursor == HISTORY {
+            self.cursor -= self.period * (1 + self.elapsed / STEP).min(PERIODS_MAX);
+            let (last, before) = (self.source[HISTORY - 1], self.source[self.cursor - 1]);
+            self.joint_step = f32::from(last) - f32::from(before);
+            self.joint_left = quarter;
+        }
+        let correction = self.joint_step * self.joint_left as f32 / (quarter + 1) as f32;
+        let sample = f32::from(self.source[self.cursor]) + correction;
+        let gain = (SILENT_AFTER - self.elapsed) as f32 / (SILENT_AFTER - STEP) as f32;
+
+        self.joint_left = self.joint_left.saturating_sub(1);
+        self.cursor += 1;
+        self.elapsed += 1;
+        sample * gain.min(1.0)
+    }
+
+    fn replace_missing(&mut self) -> i16 {
+        self.fade_length = (self.period / 4 + self.elapsed / STEP * FADE_PER_STEP).min(STEP);
+        self.generate() as i16
+    }
+
+    fn fade_to(&mut self, received: i16) -> i16 {
+        self.faded += 1;
+        let weight = self.faded as f32 / self.fade_length as f32;
+        (f32::from(received) * weight + self.generate() * (1.0 - weight)) as i16
+    }
+}
+
+pub(crate) struct Concealer {
+    /// The latest output.
+    history: History,
+    repetition: Option<Repetition>,
+}
+
+impl Concealer {
+    pub(crate) const fn new() -> Self {
+        Self {
+            history: [0; _],
+            repetition: None,
+        }
+    }
+
+    /// Cross-fades to the next frame, because the audio before it has been dropped.
+    pub(crate) fn splice(&mut self) {
+        if self.repetition.is_none() {
+            self.repetition = Some(Repetition::new(&self.history));
+        }
+    }
+
+    /// Fills in the missing samples of the next frame.
+    pub(crate) fn conceal(&mut self, received: &Received) -> Samples {
+        let mut frame = [0; FRAME_BYTES];
+        let mut rest = &mut frame[..];
+        for part in received.chunk_by(|a, b| a.is_some() == b.is_some()) {
+            let (output, later) = rest.split_at_mut(part.len());
+            if part[0].is_some() {
+                self.pass(part, output);
+            } else {
+                self.fill(output);
+            }
+
+            self.history.copy_within(output.len().., 0);
+            self.history[HISTORY - output.len()..].copy_from_slice(output);
+            rest = later;
+        }
+        frame
+    }
+
+    fn pass(&mut self, received: &[Option<i16>], output: &mut [i16]) {
+        for (to, sample) in output.iter_mut().zip(received.iter().flatten()) {
+            self.repetition
+                .take_if(|repetition| repetition.faded >= repetition.fade_length);
+            *to = match &mut self.repetition {
+                Some(repetition) => repetition.fade_to(*sample),
+                None => *sample,
+            };
+        }
+    }
+
+    fn fill(&mut self, output: &mut [i16]) {
+        self.repetition.take_if(|repetition| repetition.faded > 0);
+        if self.repetition.is_none() && self.history != [0; HISTORY] {
+            self.repetition = Some(Repetition::new(&self.history));
+        }
+
+        // A long gap after quiet audio is silence suppression, so the next word is not faded in.
+        let is_suppressed = self.repetition.as_ref().is_some_and(|repetition| {
+            let last_frame = &repetition.source[HISTORY - FRAME_BYTES..];
+            repetition.elapsed >= SILENT_AFTER && is_quiet_linear(last_frame)
+        });
+        if is_suppressed {
+            *self = Self::new();
+        }
+
+        if let Some(repetition) = &mut self.repetition {
+            output.fill_with(|| repetition.replace_missing());
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Lowers the gain of a mix that would otherwise be clipped. It adds no delay.
+
+use crate::{FRAME_BYTES, Samples, Sum};
+
+/// The largest sample of G.711, so a single talker never engages the limiter.
+const THRESHOLD: f32 = 32_256.0;
+/// The peak of limited audio.
+const CEILING: f32 = 31_000.0;
+/// The factor by which the gain recovers per slot: 13 dB per second.
+const RELEASE: f32 = 1.03;
+
+pub(crate) struct Limiter {
+    /// The gain at the end of the last frame.
+    gain: f32,
+}
+
+impl Default for Limiter {
+    fn default() -> Self {
+        Self { gain: 1.0 }
+    }
+}
+
+impl Limiter {
+    pub(crate) fn limit(&mut self, sum: &Sum) -> Samples {
+        let peak = sum.iter().fold(1, |peak, sample| sample.abs().max(peak)) as f32;
+        let start = self.gain;
+        if start >= 1.0 && peak <= THRESHOLD {
+            return sum.map(|sample| sample as i16);
+        }
+
+        let target = (CEILING / peak).min(start * RELEASE).min(1.0);
+        self.gain = target;
+
+        // The gain takes the whole frame to change, unless an early peak needs a steeper attack.
+        let mut slope = (target - start) / FRAME_BYTES as f32;
+        for (sample, steps) in sum.iter().zip(1_u16..) {
+            let size = sample.abs() as f32;
+            if size * start > CEILING {
+                slope = slope.min((CEILING / size - start) / f32::from(steps));
+            }
+        }
+
+        std::array::from_fn(|at| {
+            let gain = (start + slope * (at + 1) as f32).max(target.min(start));
+            (sum[at] as f32 * gain) as i16
+        })
+    }
+}
