@@ -3,12 +3,16 @@
 //! [`Mixer`] mixes the RTP of a conference room in the same way.
 
 mod audience;
+mod catch_up;
 mod channel;
+mod concealer;
 mod digit_queue;
 mod encoder;
 pub mod g711;
 mod jitter_buffer;
+mod limiter;
 mod mixer;
+mod noise_gate;
 mod parser;
 mod playout;
 mod prompts;
