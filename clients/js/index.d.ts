@@ -29,7 +29,7 @@ export interface Events {
   digits: { leg: string, digits: string, why: 'full' | 'end' | 'time', prompt_failed?: PromptFailure }
   played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
   recorded: { leg: string, name: string, ms: number, digit?: string, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
-  streamed: { leg: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', error?: string }
+  streamed: { leg: string, name?: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', error?: string }
   conference_joined: { leg: string, room: string, conference_id: string, participants: number }
   conference_started: { leg: string, room: string, conference_id: string }
   conference_left: { leg: string, room: string, ms: number, why: 'left' | 'stopped' | 'joined' | 'removed' | 'ended' | 'full' | 'failed', error?: string }
@@ -69,12 +69,16 @@ export interface Commands {
   /** Takes keys. Leads to `digits`. */
   collect(max?: number, options?: OfLeg & { end?: string, first_s?: number, next_s?: number, secret?: boolean }): this
   /** Records the call, or one leg. Leads to `recorded`. */
-  record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string, scope?: 'call' | 'leg', channels?: 1 | 2 }): this
-  /** Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`. */
-  stream(url?: string | string[] | null, options?: OfLeg & { listen?: 'inbound' | 'outbound' | 'both', parameters?: Record<string, string>, connect_first?: boolean }): this
+  record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string, scope?: 'call' | 'leg', channels?: 1 | 2, prompts?: boolean }): this
+  /** Pauses the recording or the room with this name, or the call's and the leg's room's. */
+  pauseRecording(name?: string | null, options?: OfLeg): this
+  /** Continues what `pauseRecording` has paused. */
+  resumeRecording(name?: string | null, options?: OfLeg): this
+  /** Connects the leg's audio to a bot, two-way unless `listen` is set. With `name` and `listen` it is a listener, which runs beside the leg's other streams and room. Leads to `streamed`. */
+  stream(url?: string | string[] | null, options?: OfLeg & { name?: string, listen?: 'inbound' | 'outbound' | 'both', parameters?: Record<string, string>, connect_first?: boolean }): this
   /** Puts the leg into a room, or changes its options there. null removes `coach` or `bot`. */
-  conference(name: string, options?: OfLeg & { muted?: boolean, hold?: boolean, coach?: { call?: string, leg: string } | null, tone?: boolean, music?: string, start_on_entry?: boolean, end_on_exit?: boolean, max?: number, record?: boolean, play?: string | string[], bot?: { url?: string | string[], parameters?: Record<string, string> } | null }): this
-  /** Stops one of these, or all. `name` selects one recording. */
+  conference(name: string, options?: OfLeg & { muted?: boolean, hold?: boolean, coach?: { call?: string, leg: string } | null, tone?: boolean, music?: string, start_on_entry?: boolean, end_on_exit?: boolean, max?: number, record?: boolean, pass_digits?: boolean, play?: string | string[], bot?: { url?: string | string[], parameters?: Record<string, string> } | null }): this
+  /** Stops one of these, or all. `name` selects one recording or one listener. */
   stop(what?: 'play' | 'collect' | 'record' | 'stream' | 'conference', options?: OfLeg & { name?: string }): this
   /** Sends a SIP request to the phone. Leads to `done`. */
   request(body?: string, options?: OfLeg & { type?: string, method?: 'INFO' | 'MESSAGE' | 'OPTIONS', headers?: Headers }): this
@@ -132,6 +136,8 @@ export interface CallStatus<S = any> {
 /** A conference room. A list of rooms omits their `participants`. */
 export interface Conference {
   app: string, name: string, id: string, member: string, age_s: number, started: boolean, recorded: boolean, size: number
+  /** A node of 0.1.1 reports neither. */
+  recording_paused?: boolean, hosted_s?: number
   participants?: { call: string, leg: string, muted: boolean, hold: boolean, bot: boolean, coach: { call: string, leg: string } | null }[]
 }
 
@@ -158,6 +164,6 @@ export class Api {
   listConferences(app?: string): Promise<{ conferences: Conference[], unreachable: string[] }>
   /** Returns a room with its participants, or null if it does not exist. */
   getConference(room: string, app?: string): Promise<Conference | null>
-  /** Changes a participant, plays prompts to the room, or ends it. */
-  controlConference(room: string, action: 'mute' | 'unmute' | 'hold' | 'unhold' | 'remove' | 'play' | 'end', options?: { app?: string, call?: string, leg?: string, prompts?: string | string[] }): Promise<void>
+  /** Changes a participant, plays prompts to the room, controls its recording, or ends it. */
+  controlConference(room: string, action: 'mute' | 'unmute' | 'hold' | 'unhold' | 'remove' | 'play' | 'end' | 'start_recording' | 'pause_recording' | 'resume_recording' | 'stop_recording', options?: { app?: string, call?: string, leg?: string, prompts?: string | string[] }): Promise<void>
 }

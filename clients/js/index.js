@@ -34,6 +34,8 @@ class Call {
   dtmf(digits, options) { return this.#do({ dtmf: digits, ...options }) }
   collect(max, options) { return this.#do({ collect: { max, ...options } }) }
   record(name, options) { return this.#do({ record: { name, ...options } }) }
+  pauseRecording(name, options) { return this.#do({ pause_recording: { name: name ?? undefined, ...options } }) }
+  resumeRecording(name, options) { return this.#do({ resume_recording: { name: name ?? undefined, ...options } }) }
   stream(url, options) {
     if (url && typeof url === 'object' && !Array.isArray(url)) throw new TypeError('stream: expected URLs or null before the options')
     return this.#do({ stream: { url: url ?? undefined, ...options } })

@@ -11,9 +11,11 @@ const OPTIONS = {
   play: 'voice language leg',
   say: 'voice language leg',
   dtmf: 'leg',
-  record: 'name max_s silence_s end scope channels leg',
-  stream: 'url listen parameters connect_first leg',
-  conference: 'name muted hold coach tone music start_on_entry end_on_exit max record play bot leg',
+  record: 'name max_s silence_s end scope channels prompts leg',
+  pause_recording: 'name leg',
+  resume_recording: 'name leg',
+  stream: 'url name listen parameters connect_first leg',
+  conference: 'name muted hold coach tone music start_on_entry end_on_exit max record play bot pass_digits leg',
   stop: 'what name leg',
   request: 'method type body headers leg',
   transfer: 'to headers leg',
@@ -35,4 +37,15 @@ function checkOptions(command) {
   if (unknown) throw new TypeError(`${verb} has no option '${unknown}'; it has ${known.join(', ')}`)
 }
 
-module.exports = { checkOptions }
+/** @param {Record<string, any>[]} commands */
+function checkEarlyMedia(commands) {
+  for (const [at, { dial }] of commands.entries()) {
+    if (!dial?.early_media || dial.join) continue
+    const later = commands.slice(at).filter(command => command.conference)
+    if (!dial.as || !later.some(command => (command.conference.leg ?? command.leg) === dial.as)) {
+      throw new TypeError('dial: early_media requires join, or a later conference for the leg')
+    }
+  }
+}
+
+module.exports = { checkEarlyMedia, checkOptions }

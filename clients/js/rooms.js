@@ -2,9 +2,35 @@
 'use strict'
 const assert = require('node:assert')
 const { randomBytes } = require('node:crypto')
+const { isDeepStrictEqual } = require('node:util')
 
-/** @typedef {{ id: string, guests: number, hasStarted: boolean }} Room */
-/** @typedef {{ options: Record<string, any>, room?: Room, began: number, hasStarted: boolean }} Seat */
+/** @typedef {{ id: string, guests: number, hasStarted: boolean, recording?: string }} Room */
+/** @typedef {{ options: Record<string, any>, began?: number }} Bot */
+/**
+ * `changes` has the changes of the whole room that wait for the leg's entry.
+ * @typedef {{ options: Record<string, any>, room?: Room, began: number, hasStarted: boolean, bot?: Bot, changes: string[] }} Seat
+ */
+
+/**
+ * The state of a room's recording after an action, by the state before.
+ * @type {Record<string, Record<string, string>>}
+ */
+const RECORDING_ACTIONS = {
+  start_recording: { none: 'running' },
+  pause_recording: { running: 'paused' },
+  resume_recording: { paused: 'running' },
+  stop_recording: { running: 'none', paused: 'none' },
+}
+const REMOVE_BOTS = 'remove_bots'
+
+/**
+ * Returns whether a command names the running bot, which then keeps its connection.
+ * @param {Record<string, any>} running @param {Record<string, any>} named
+ */
+function isSameBot(running, named) {
+  const hasSameParameters = !Object.keys(named.parameters ?? {}).length || isDeepStrictEqual(named.parameters, running.parameters)
+  return isDeepStrictEqual([running.url ?? []].flat(), [named.url ?? []].flat()) && hasSameParameters
+}
 
 class Rooms {
   /** @type {Map<string, Seat>} */
@@ -13,22 +39,71 @@ class Rooms {
   #rooms = new Map()
   /** @type {object[]} */
   #emptied = []
+  #call
   #tell
   #now
+  #onEnd
 
-  /** @param {(event: string, fields: object) => void} tell @param {() => number} now */
-  constructor(tell, now) {
+  /**
+   * @param {string} call
+   * @param {(event: string, fields: object) => void} tell
+   * @param {() => number} now
+   * @param {(room: string) => void} onEnd Gets each room that has ended or lost its last participant.
+   */
+  constructor(call, tell, now, onEnd) {
+    this.#call = call
     this.#tell = tell
     this.#now = now
+    this.#onEnd = onEnd
   }
 
-  /** @param {string} leg @param {Record<string, any>} options */
-  enter(leg, options) {
+  /**
+   * Executes a `conference` command. `following` is the bot that follows the leg from its stream.
+   * @param {string} leg @param {Record<string, any>} options @param {Bot} [following]
+   */
+  enter(leg, options, following) {
     assert(options.name, 'conference: missing field `name`')
+    const hadBot = Boolean(this.seats.get(leg)?.bot), bot = following ?? this.releaseBot(leg, options.bot)
     if (this.seats.get(leg)?.options.name !== options.name) this.leave(leg, 'stopped')
-    const seat = this.seats.get(leg) ?? { options: {}, began: 0, hasStarted: false }
-    delete Object.assign(seat.options, options).leg
+    const isEntry = !this.seats.has(leg)
+    const seat = this.seats.get(leg) ?? { options: {}, began: 0, hasStarted: false, changes: [] }
     this.seats.set(leg, seat)
+
+    if ('bot' in options) {
+      this.endBot(leg, 'stopped')
+      if (options.bot) seat.bot = bot ?? { options: options.bot }
+      else if (isEntry || !hadBot) seat.changes.push(REMOVE_BOTS)
+    }
+    if (options.record) seat.changes.push('start_recording', ...isEntry ? [] : ['resume_recording'])
+    else if (options.record === false && !isEntry) seat.changes.push('stop_recording')
+    delete Object.assign(seat.options, options).leg
+  }
+
+  /**
+   * Takes the leg's bot out of its room without an event, if it is the one that is named.
+   * @param {string} leg @param {Record<string, any> | null} [named]
+   */
+  releaseBot(leg, named) {
+    const seat = this.seats.get(leg)
+    return seat?.bot && named && isSameBot(seat.bot.options, named) ? this.#takeBot(seat) : undefined
+  }
+
+  /** @param {Seat} seat */
+  #takeBot(seat) {
+    const { bot } = seat
+    if (bot) delete seat.options.bot
+    delete seat.bot
+    return bot
+  }
+
+  /** @param {string} leg @param {Seat} seat */
+  #applyChanges(leg, seat) {
+    if (!seat.room) return
+    if (seat.bot) seat.bot.began ??= this.#now()
+    for (const change of seat.changes.splice(0)) {
+      if (change !== REMOVE_BOTS) this.controlRecording(seat.options.name, change)
+      else for (const [other] of this.#present(seat.room)) if (other !== leg) this.endBot(other, 'stopped')
+    }
   }
 
   /** @param {Room} room */
@@ -52,8 +127,9 @@ class Rooms {
     this.#tell('conference_joined', { leg, room: seat.options.name, conference_id: room.id, participants: size + 1 })
   }
 
-  /** Queues the events of the rooms that have started or ended. */
+  /** Applies the legs' changes, and queues the events of rooms that have started or ended. */
   settle() {
+    for (const [leg, seat] of this.seats) this.#applyChanges(leg, seat)
     for (const [name, room] of this.#rooms) {
       const speakers = this.#present(room).map(([, seat]) => seat.options).filter(one => !one.coach)
       const count = room.guests + speakers.length + speakers.filter(one => one.bot).length
@@ -68,10 +144,9 @@ class Rooms {
 
   /** @param {string} leg @param {string} why @param {string} [error] */
   endBot(leg, why, error) {
-    const seat = this.seats.get(leg)
-    if (!seat?.options.bot) return false
-    delete seat.options.bot
-    this.#tell('streamed', { leg, ms: seat.room ? this.#now() - seat.began : 0, why, error })
+    const seat = this.seats.get(leg), bot = seat && this.#takeBot(seat)
+    if (!bot) return false
+    this.#tell('streamed', { leg, ms: this.#now() - (bot.began ?? this.#now()), why, error })
     return true
   }
 
@@ -86,6 +161,7 @@ class Rooms {
     if (room && !room.guests && !this.#present(room).length) {
       this.#rooms.delete(name)
       this.#emptied.push({ room: name, conference_id: room.id })
+      this.#onEnd(name)
     } else if (room && ends && why !== 'ended') this.end(name)
   }
 
@@ -93,7 +169,9 @@ class Rooms {
   changeGuests(name, change) {
     const room = this.#open(name)
     assert((room.guests += change) >= 0, `the room '${name}' has no guest`)
-    if (!room.guests && !this.#present(room).length) this.#rooms.delete(name)
+    if (room.guests || this.#present(room).length) return
+    this.#rooms.delete(name)
+    this.#onEnd(name)
   }
 
   /** @param {string} name */
@@ -101,8 +179,66 @@ class Rooms {
     const room = this.#rooms.get(name)
     assert(room, `there is no room '${name}'`)
     for (const [leg] of this.#present(room)) this.leave(leg, 'ended')
-    this.#rooms.delete(name)
+    if (this.#rooms.delete(name)) this.#onEnd(name)
+  }
+
+  get recordings() {
+    const recorded = [...this.#rooms].filter(([, room]) => (room.recording ?? 'none') !== 'none')
+    return Object.fromEntries(recorded.map(([name, room]) => [name, room.recording]))
+  }
+
+  /** @param {string} name @param {string} action */
+  controlRecording(name, action) {
+    const room = this.#rooms.get(name)
+    assert(room, `there is no room '${name}'`)
+    assert(Object.hasOwn(RECORDING_ACTIONS, action), `there is no action '${action}'`)
+    room.recording = RECORDING_ACTIONS[action][room.recording ?? 'none'] ?? room.recording
+  }
+
+  /**
+   * Queues an action for the recording of a leg's room. Returns whether there is one.
+   * @param {Seat} seat @param {string} action
+   */
+  request(seat, action) {
+    seat.changes.push(action)
+    return Object.hasOwn(this.recordings, seat.options.name) || seat.changes.includes('start_recording')
+  }
+
+  /**
+   * Returns each source with each of its receivers.
+   * @param {string[]} prompted @param {string[]} ringing The legs with ringback.
+   */
+  mix(prompted, ringing) {
+    /** @type {string[][]} */
+    const paths = []
+    /** @param {string} source @param {string[]} receivers */
+    const send = (source, receivers) => paths.push(...receivers.map(receiver => [source, receiver]))
+
+    for (const [leg, seat] of this.seats) {
+      const { muted, hold, name } = seat.options, room = this.#rooms.get(name)
+      if (!room) continue
+      const audience = this.#audience(seat, room, prompted)
+      if (ringing.includes(leg) && !muted && !hold) send(leg, audience)
+      if (!seat.room?.hasStarted) continue
+
+      const own = hold || prompted.includes(leg) ? [] : [leg], bot = seat.bot ? [`bot:${leg}`] : []
+      if (own.length && !muted) send(leg, [...audience, ...bot])
+      if (seat.bot) send(bot[0], [...audience, ...own])
+      if (room.guests) send('guest', [...own, ...bot])
+    }
+    return paths
+  }
+
+  /**
+   * Returns the other legs and their bots that get the audio of a seat.
+   * @param {Seat} seat @param {Room} room @param {string[]} prompted
+   */
+  #audience(seat, room, prompted) {
+    const others = this.#present(room).filter(([, other]) => other !== seat), { coach } = seat.options
+    const legs = others.filter(([leg, other]) => !other.options.hold && !prompted.includes(leg)).map(([leg]) => leg)
+    if (coach) return legs.filter(leg => leg === coach.leg && (coach.call ?? this.#call) === this.#call)
+    return [...legs, ...others.filter(([, other]) => other.bot && room.hasStarted).map(([leg]) => `bot:${leg}`)]
   }
 }
 
-module.exports = { Rooms }
+module.exports = { Rooms, isSameBot }

@@ -20,12 +20,28 @@ export class FakeCall<S = any> {
   readonly events: Event<S>[]
   readonly commands: object[]
   readonly over: boolean
-  /** The arguments of each leg's current `stream` command. */
+  /** The arguments of each leg's current `stream` command without a name. */
   readonly streams: Record<string, { url?: string | string[], listen?: string, parameters?: Record<string, string> }>
-  /** The bot closes the leg's stream normally. */
-  closeStream(leg?: string): Promise<void>
-  /** The leg's stream is given up. */
-  failStream(leg?: string, error?: string): Promise<void>
+  /** The arguments of the named streams of each leg that has any, by name. */
+  readonly listeners: Record<string, Record<string, { name: string, url?: string | string[], listen: string, parameters?: Record<string, string> }>>
+  /** The call's recordings by name. One is `waiting` for a prompt or an answer. */
+  readonly recordings: Record<string, 'running' | 'paused' | 'waiting'>
+  /** The recorded rooms by name. */
+  readonly roomRecordings: Record<string, 'running' | 'paused'>
+  /**
+   * The sorted sources of the audio that each receiver gets now, without prompts and music. A leg
+   * appears under its name, its bot or unnamed stream as `bot:LEG`, a listener as
+   * `listener:LEG:NAME`, and the legs of other calls as the source `guest`.
+   */
+  readonly hears: Record<string, string[]>
+  /** The digits that each leg has got through `pass_digits`. */
+  readonly passedDigits: Record<string, string>
+  /** The leg's bot, or its listener with this name, closes the stream normally. */
+  closeStream(leg?: string, options?: { name?: string }): Promise<void>
+  /** That stream is given up. */
+  failStream(leg?: string, error?: string, options?: { name?: string }): Promise<void>
+  /** The API applies this action to the room. */
+  controlRecording(room: string, action: 'start_recording' | 'pause_recording' | 'resume_recording' | 'stop_recording'): Promise<void>
   /** The options of each leg that is in a room. */
   readonly conferences: Record<string, Record<string, any>>
   /** A leg of another call enters the room, with the default options. */

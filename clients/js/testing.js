@@ -3,12 +3,13 @@
 'use strict'
 const assert = require('node:assert')
 const { randomUUID } = require('node:crypto')
-const { checkOptions } = require('./options.js')
-const { Rooms } = require('./rooms.js')
+const { checkEarlyMedia, checkOptions } = require('./options.js')
+const { Rooms, isSameBot } = require('./rooms.js')
 
 // What would not survive JSON is lost here too.
 const carried = value => JSON.parse(JSON.stringify(value))
 
+const hasBot = leg => leg.stream && !leg.stream.options.listen
 const isDtmf = prompt => prompt.startsWith('dtmf:')
 const eventName = prompt => isDtmf(prompt) ? 'dtmf' : prompt
 const milliseconds = prompt => isDtmf(prompt)
@@ -17,6 +18,7 @@ const milliseconds = prompt => isDtmf(prompt)
 
 class FakeCall {
   heard = {}
+  passedDigits = {}
   dialled = []
   events = []
   commands = []
@@ -35,7 +37,7 @@ class FakeCall {
   #charges = []
   #waiting = []
   #clocks = new Map()
-  #rooms = new Rooms((event, fields) => this.#tell(event, undefined, fields), () => this.#now)
+  #rooms = new Rooms(this.#key, (event, fields) => this.#tell(event, undefined, fields), () => this.#now, room => this.#cancelRinging(room))
 
   constructor(app) { this.#step = app.step ? event => app.step(event) : app }
 
@@ -55,6 +57,7 @@ class FakeCall {
     call.#cutPrompts = cutPrompts
     call.shared = shared
     call.state = order.state ?? {}
+    checkEarlyMedia([{ dial: order }])
     call.#dial(order)
     return call
   }
@@ -67,12 +70,53 @@ class FakeCall {
 
   get streams() { return Object.fromEntries(this.#legs.filter(leg => leg.stream).map(leg => [leg.name, leg.stream.options])) }
 
-  closeStream(name = 'caller') { return this.#endStream(name, 'closed') }
-  failStream(name = 'caller', error = 'no bot is reachable') { return this.#endStream(name, 'failed', error) }
+  get listeners() {
+    const named = leg => Object.fromEntries([...leg.listeners].map(([name, { options }]) => [name, options]))
+    return Object.fromEntries(this.#legs.filter(leg => leg.listeners.size).map(leg => [leg.name, named(leg)]))
+  }
 
-  async #endStream(name, why, error) {
-    assert(this.#rooms.endBot(name, why, error) || this.streams[name], `${name} has no stream`)
-    this.#streamed(this.#named(name), why, error)
+  get recordings() {
+    const state = record => record.paused ? 'paused' : 'began' in record ? 'running' : 'waiting'
+    return Object.fromEntries(this.#legs.flatMap(leg => leg.records).map(record => [record.name, state(record)]))
+  }
+
+  get roomRecordings() { return this.#rooms.recordings }
+
+  get hears() {
+    const names = legs => legs.map(leg => leg.name), up = this.#legs.filter(leg => leg.stage === 'up')
+    const ringing = this.#legs.filter(leg => leg.stage === 'dialing' && leg.early)
+    const paths = this.#rooms.mix(names(up.filter(leg => leg.play)), names(ringing)), hears = {}
+    for (const leg of up) {
+      const bot = `bot:${leg.name}`, seat = this.#rooms.seats.get(leg.name)
+      if (this.joined.includes(leg.name) && leg.partner.partner === leg) paths.push([leg.name, leg.partner.name])
+      if (hasBot(leg) && !leg.held && !leg.play) paths.push([leg.name, bot], [bot, leg.name])
+      hears[leg.name] = []
+      if (hasBot(leg) || seat?.room && seat.bot) hears[bot] = []
+    }
+    for (const [source, receiver] of paths) hears[receiver].push(source)
+
+    for (const leg of up) {
+      const streams = [...leg.listeners].map(([name, stream]) => [`listener:${leg.name}:${name}`, stream])
+      for (const [key, stream] of [...streams, [`bot:${leg.name}`, leg.stream]]) {
+        const listen = stream?.options.listen
+        if (listen) hears[key] = [...listen === 'inbound' ? [] : hears[leg.name], ...listen === 'outbound' ? [] : [leg.name]]
+      }
+    }
+    for (const sources of Object.values(hears)) sources.sort()
+    return hears
+  }
+
+  closeStream(leg = 'caller', { name } = {}) { return this.#endStream(leg, name, 'closed') }
+  failStream(leg = 'caller', error = 'no bot is reachable', { name } = {}) { return this.#endStream(leg, name, 'failed', error) }
+
+  async #endStream(name, listener, why, error) {
+    if (listener !== undefined) {
+      assert(this.listeners[name]?.[listener], `${name} has no listener '${listener}'`)
+      this.#endListener(this.#named(name), listener, why, error)
+    } else {
+      assert(this.#rooms.endBot(name, why, error) || this.streams[name], `${name} has no stream`)
+      this.#streamed(this.#named(name), why, error)
+    }
     await this.#run()
   }
 
@@ -83,7 +127,12 @@ class FakeCall {
     await this.#run()
   }
 
-  async guestLeaves(room) { this.#rooms.changeGuests(room, -1) }
+  async guestLeaves(room) {
+    this.#rooms.changeGuests(room, -1)
+    await this.#run()
+  }
+
+  async controlRecording(room, action) { this.#rooms.controlRecording(room, action) }
 
   async endConference(room) {
     this.#rooms.end(room)
@@ -99,6 +148,7 @@ class FakeCall {
   async press(keys, name = 'caller') {
     const leg = this.#in('up', name)
     for (const key of keys) {
+      this.#passDigit(leg, key)
       const ends = record => record.end?.includes(key)
       if (leg.records.some(ends)) {
         this.#drop(leg, 'play')
@@ -159,7 +209,7 @@ class FakeCall {
   }
 
   async staySilent(seconds) {
-    const all = this.#legs.flatMap(leg => leg.records.filter(one => one.silence_s).map(one => [leg, one]))
+    const all = this.#legs.flatMap(leg => leg.records.filter(one => one.silence_s && !one.paused).map(one => [leg, one]))
     for (const [leg, record] of all) {
       const starts = 'began' in record ? this.#now : this.#clocks.get(`play ${leg.name}`)?.at ?? this.#now
       const limit = (starts - this.#now) / 1000 + record.silence_s
@@ -227,6 +277,8 @@ class FakeCall {
 
   #settle(leg) {
     const { name, play, collect } = leg
+    for (const listener of leg.listeners.values()) listener.began ??= this.#now
+    this.#startRecords(leg, leg.records.filter(record => record.prompts))
     if (play) {
       const span = this.#length(play), why = this.#missing.includes(play.at(-1)) ? 'failed' : 'end'
       if (span) return this.#after(span / 1000, `play ${name}`, () => this.#played(leg, why))
@@ -239,7 +291,11 @@ class FakeCall {
       const span = collect.digits ? collect.next_s ?? 5 : collect.first_s ?? 10
       this.#after(span, `collect ${name}`, () => this.#collected(leg, 'time'))
     }
-    for (const record of leg.records) {
+    this.#startRecords(leg, leg.records)
+  }
+
+  #startRecords(leg, records) {
+    for (const record of records) {
       record.began ??= this.#now
       this.#after(record.max_s ?? 3600, `record ${record.name}`, () => this.#recorded(leg, 'time', one => one === record))
     }
@@ -260,6 +316,7 @@ class FakeCall {
     const addressed = new Map() // the length of `heard` before each leg's prompt
     const joining = new Set()
     this.#unanswered = this.#legs.find(one => one.stage === 'ringing')
+    checkEarlyMedia(answer.do ?? [])
     for (const command of answer.do ?? []) {
       checkOptions(command)
       this.commands.push(command)
@@ -309,15 +366,18 @@ class FakeCall {
       case 'shared': return this.#operations.push(value)
       case 'play': case 'collect': case 'record': case 'hold': return leg && this.#prompt(verb, value, leg)
       case 'conference': return leg && this.#conference(leg, value)
-      case 'stream': return leg && this.#stream(leg, value)
-      case 'stop': return value.name ? this.#stopRecords(one => one.name === value.name) : leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
+      case 'pause_recording': case 'resume_recording': return this.#pause(verb, value.name, leg)
+      case 'stream': return leg && (value.name ? this.#listen(leg, value) : this.#stream(leg, value))
+      case 'stop':
+        if (!value.name) return leg && this.#stop(leg, kind => (value.what ?? kind) === kind)
+        return value.what === 'stream' ? leg && this.#endListener(leg, value.name, 'stopped') : this.#stopRecords(one => one.name === value.name)
       default: assert(['ring', 'request', 'transfer', 'tell'].includes(verb), `there is no command '${verb}'`)
     }
   }
 
   #prompt(verb, value, leg) {
     if (leg.stage === 'ringing') this.#up(leg)
-    if (verb === 'hold') return this.#part(leg)
+    if (verb === 'hold') return this.#hold(leg)
     if (verb === 'record') return this.#record(leg, { name: 'call', ...value })
     this.#drop(leg, verb)
     leg[verb] = verb === 'play' ? [value].flat() : { ...value, digits: '' }
@@ -338,26 +398,84 @@ class FakeCall {
   #stopRecords(matches) { for (const leg of this.#legs) this.#recorded(leg, 'stopped', matches) }
 
   #stop(leg, means) {
+    if (means('play')) leg.held = false
     if (means('play')) this.#played(leg, 'stopped')
     if (means('collect')) this.#drop(leg, 'collect')
     if (means('record')) this.#recorded(leg, 'stopped')
+    if (means('listeners')) this.#endListeners(leg, 'stopped')
     if (means('stream')) this.#streamed(leg, 'stopped')
     if (means('stream')) this.#rooms.endBot(leg.name, 'stopped')
     if (means('conference')) this.#rooms.leave(leg.name, 'stopped')
   }
 
   #conference(leg, options) {
+    const isExit = one => one.event === 'conference_left' && ['removed', 'ended', 'full', 'failed'].includes(one.why)
+    if (this.#waiting.some(one => isExit(one) && one.leg === leg.name && one.room === options.name)) {
+      return process.emitWarning(`a \`conference\` for '${leg.name}' is skipped, because the leg has just left that room`)
+    }
+    const follows = hasBot(leg) && options.bot && isSameBot(leg.stream.options, options.bot)
+    const bot = follows ? this.#drop(leg, 'stream') : undefined
     this.#streamed(leg, 'stopped')
-    this.#rooms.enter(leg.name, options)
+    this.#rooms.enter(leg.name, options, bot)
+    leg.held = false
     if (leg.stage === 'ringing') this.#up(leg)
     this.#part(leg)
   }
 
+  #hold(leg) {
+    const seat = this.#rooms.seats.get(leg.name)
+    if (seat) seat.options.hold = true
+    else leg.held = true
+    this.#part(leg)
+  }
+
+  #cancelRinging(room) {
+    for (const leg of this.#legs.filter(one => one.stage === 'dialing' && this.conferences[one.name]?.name === room)) {
+      this.#rooms.leave(leg.name, 'ended')
+      this.#leave(leg, 'hangup')
+    }
+  }
+
+  #passDigit(leg, key) {
+    const passing = Object.keys(this.conferences).filter(name => this.conferences[name].pass_digits)
+    if (!passing.includes(leg.name) || leg.collect?.secret) return
+    for (const name of passing.filter(other => this.hears[other]?.includes(leg.name))) {
+      this.passedDigits[name] = (this.passedDigits[name] ?? '') + key
+    }
+  }
+
+  #pause(verb, wanted, leg) {
+    const records = this.#legs.flatMap(one => one.records).filter(record => !wanted || record.name === wanted)
+    for (const record of records) {
+      record.paused = verb === 'pause_recording'
+      if (record.paused) this.#clocks.delete(`silence ${record.name}`)
+    }
+    const seats = [...this.#rooms.seats].filter(([name, seat]) => wanted ? seat.options.name === wanted : name === leg?.name)
+    const recorded = seats.filter(([, seat]) => this.#rooms.request(seat, verb))
+    if (!records.length && !recorded.length) process.emitWarning(`\`${verb}\` matches no recording`)
+  }
+
+  #listen(leg, options) {
+    assert(options.listen, 'stream: name requires listen')
+    this.#endListener(leg, options.name, 'stopped')
+    leg.listeners.set(options.name, { options })
+    if (leg.listeners.size > 4) this.#endListener(leg, options.name, 'failed', 'the leg has 4 listeners already')
+  }
+
+  #endListener(leg, name, why, error) {
+    const listener = leg.listeners.get(name)
+    if (leg.listeners.delete(name)) this.#tell('streamed', leg, { name, ms: this.#now - (listener.began ?? this.#now), why, error })
+  }
+
+  #endListeners(leg, why) { for (const name of [...leg.listeners.keys()]) this.#endListener(leg, name, why) }
+
   #stream(leg, options) {
+    const bot = options.listen ? undefined : this.#rooms.releaseBot(leg.name, options)
     this.#rooms.leave(leg.name, 'stopped')
     this.#streamed(leg, 'stopped')
-    leg.stream = { options }
+    leg.stream = { ...bot, options: { ...bot?.options, ...options } }
     if (options.listen) return
+    leg.held = false
     if (leg.stage === 'ringing') this.#up(leg)
     this.#part(leg)
   }
@@ -370,7 +488,7 @@ class FakeCall {
 
   #played(leg, why) {
     const sounds = this.#drop(leg, 'play')
-    const leads = leg.collect || leg.leaving || leg.records.some(one => !('began' in one))
+    const leads = leg.collect || leg.leaving || leg.records.some(one => !('began' in one) && !one.prompts)
     if (!sounds) return
     const name = eventName(sounds.at(-1))
     if (why === 'failed') leg.failure = { name, error: 'the prompt is missing' }
@@ -392,7 +510,7 @@ class FakeCall {
     assert(!this.legs[name], `dial: the call has a leg '${name}' already`)
     const charge = { leg: name, incoming: stage === 'ringing', from, to, call_id: null, peer: null, began_ms: this.#now, answered_ms: null }
     this.#charges.push(charge)
-    this.#legs.push({ name, stage, charge, records: [], survives: new Set() })
+    this.#legs.push({ name, stage, charge, records: [], listeners: new Map(), survives: new Set() })
     this.heard[name] ??= []
     return this.#legs.at(-1)
   }
@@ -406,8 +524,8 @@ class FakeCall {
     const free = Array.from({ length: 33 }, (_, at) => `callee${at ? at + 1 : ''}`).find(name => !this.legs[name])
     const partner = join && this.#named(join), targets = [to].flat()
     assert(targets.every(target => target.includes(':')), 'dial: to: expected sip:USER@HOST')
-    const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, patience: ring })
-    assert(join || !(keep || early), 'dial: keep and early_media require join')
+    const leg = Object.assign(this.#add(as ?? free, 'dialing', from, ''), { partner, targets, early, patience: ring })
+    assert(join || !keep, 'dial: keep requires join')
     if (join) this.#keep([leg.name, join], keep)
     if (join && !partner) this.#leave(leg, 'hangup')
     else this.#nextTarget(leg, 480)
@@ -432,6 +550,7 @@ class FakeCall {
     for (const [leg] of pairs) this.#part(leg)
     for (const [leg, partner] of pairs) {
       leg.partner = partner
+      if (!dialled) leg.held = false
       if (!dialled && !leg.stream?.options.listen) this.#streamed(leg, 'joined')
       if (!dialled) this.#rooms.leave(leg.name, 'joined')
       if (leg.stage === 'ringing') this.#up(leg)
@@ -443,6 +562,7 @@ class FakeCall {
     if (leg === this.#unanswered) Object.assign(Object.assign(leg, { stage: 'ringing' }).charge, { answered_ms: null, status: undefined })
     if (leg.stage === 'ringing' && cause === 'hangup') return this.#leave(leg, 'rejected', 480)
     this.#recorded(leg, 'left')
+    this.#endListeners(leg, 'left')
     this.#streamed(leg, 'left')
     this.#rooms.leave(leg.name, 'left')
     const [collect] = ['collect', 'play', 'ring'].map(kind => this.#drop(leg, kind))

@@ -9,6 +9,7 @@ const { App } = require('callring')
 const { FakeCall } = require('callring/testing')
 const { checkOptions } = require('../options.js')
 
+const camelCase = name => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase())
 const read = name => readFileSync(`${__dirname}/../${name}`, 'utf8')
 
 test('readme', () => {
@@ -26,7 +27,10 @@ for (const [name, story] of Object.entries({ ...complete, ...more })) {
       return { do: heard[event.n - 1].do }
     }, { missing: ['missing'] })
     for (const [[act, what]] of story.filter(one => !one.hear).map(Object.entries)) {
-      await call[act.replace(/_(.)/, (_, letter) => letter.toUpperCase())](what)
+      if (act === 'audio') for (const field in what) assert.deepEqual(call[camelCase(field)], what[field], field)
+      else if (act === 'close_listener') await call.closeStream(what[0], { name: what[1] })
+      else if (act === 'control_recording') await call.controlRecording(...what)
+      else await call[camelCase(act)](what)
     }
     assert(name in complete ? call.over : call.events.length === heard.length - 1)
   })
@@ -43,9 +47,9 @@ test('vocabulary', async () => {
     isTyped(`${properties.event.const}: `, properties)
   }
   for (const { required: [verb], properties } of schema.command.oneOf) {
-    const answer = await new App().on('timer', call => call[verb]()).step({ event: 'timer' })
+    const answer = await new App().on('timer', call => call[camelCase(verb)]()).step({ event: 'timer' })
     assert.deepEqual(Object.keys(answer.do[0]), [verb])
-    isTyped(`${verb}(`, properties[verb].properties)
+    isTyped(`${camelCase(verb)}(`, properties[verb].properties)
     checkOptions({ ...properties, [verb]: properties[verb].properties })
   }
 })
@@ -89,4 +93,31 @@ test('an unknown option fails, as it does on a node', async () => {
 test('the options of a stream cannot take the place of its URLs', async () => {
   const app = new App().on('incoming', call => call.stream({ listen: 'both' }))
   await assert.rejects(FakeCall.incoming(app), /stream: expected URLs or null/)
+})
+
+test('a room gets ringback, passes digits, and cancels a ringing leg at its end', async () => {
+  const dial = (call, leg) => call.dial('sip:b@c', { as: leg, early_media: true }).conference('r', { leg, pass_digits: true })
+  const app = new App().on('incoming', call => dial(dial(call.conference('r', { pass_digits: true }), 'menu'), 'late'))
+  const call = await FakeCall.incoming(app)
+  assert.deepEqual(call.hears, { caller: ['late', 'menu'] })
+  await call.pickUp('menu')
+  await call.press('12')
+  assert.deepEqual(call.passedDigits, { menu: '12' })
+  await call.endConference('r')
+  assert.deepEqual(call.legs, { caller: 'up', menu: 'up' })
+
+  const alone = new App().on('incoming', call => call.dial('sip:b@c', { as: 'menu', early_media: true }))
+  await assert.rejects(FakeCall.incoming(alone), /early_media requires join/)
+})
+
+test('a fifth listener fails, and a paused recording outlasts silence', async () => {
+  const app = new App().on('incoming', call => {
+    for (const name of 'abcde') call.stream(null, { name, listen: 'inbound' })
+    call.record('message', { silence_s: 2 }).pauseRecording()
+  })
+  const call = await FakeCall.incoming(app)
+  await call.failStream('caller', 'gone', { name: 'b' })
+  await call.staySilent(5)
+  assert.deepEqual(call.events.slice(1).map(event => [event.name, event.why]), [['e', 'failed'], ['b', 'failed']])
+  assert.deepEqual([Object.keys(call.listeners.caller), call.recordings], [['a', 'c', 'd'], { message: 'paused' }])
 })

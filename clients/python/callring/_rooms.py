@@ -6,12 +6,42 @@ import uuid
 from dataclasses import dataclass, field
 from typing import Any, Callable
 
+# The state of a room's recording after an action, by the state before. None is no recording.
+_RECORDING_ACTIONS: dict[str, dict[str | None, str | None]] = {
+    "start_recording": {None: "running"},
+    "pause_recording": {"running": "paused"},
+    "resume_recording": {"paused": "running"},
+    "stop_recording": {"running": None, "paused": None},
+}
+_REMOVE_BOTS = "remove_bots"
+
+
+def is_same_bot(running: dict[str, Any], named: dict[str, Any]) -> bool:
+    """Returns whether a command names the running bot, which then keeps its connection."""
+
+    def urls(bot: dict[str, Any]) -> list[str]:
+        url = bot.get("url", [])
+        return [url] if isinstance(url, str) else list(url)
+
+    parameters = named.get("parameters")
+    has_same_parameters = not parameters or parameters == running.get("parameters")
+    return urls(running) == urls(named) and has_same_parameters
+
+
+@dataclass
+class Bot:
+    """The arguments of a bot, and the time at which it has started."""
+
+    arguments: dict[str, Any]
+    began: int | None = None
+
 
 @dataclass
 class _Room:
     id: str = field(default_factory=lambda: uuid.uuid4().hex[:16])
     guests: int = 0
     has_started: bool = False
+    recording: str | None = None
 
 
 @dataclass
@@ -20,23 +50,75 @@ class _Seat:
     room: _Room | None = None
     began: int = 0
     has_started: bool = False
+    bot: Bot | None = None
+    # The changes of the whole room that wait for the leg's entry.
+    changes: list[str] = field(default_factory=list)
 
 
 class Rooms:
-    """The legs in rooms. `tell` queues an event, with its leg and its fields."""
+    """The legs in rooms. `tell` queues an event, with its leg and its fields.
 
-    def __init__(self, tell: Callable[..., None]) -> None:
+    `on_end` gets the name of each room that has ended or lost its last participant.
+    """
+
+    def __init__(self, call: str, tell: Callable[..., None], on_end: Callable[[str], None]) -> None:
+        self.call = call
+        self._on_end = on_end
         self.seats: dict[str, _Seat] = {}
         self._rooms: dict[str, _Room] = {}
         self._emptied: list[tuple[str, str]] = []
         self._tell = tell
 
-    def enter(self, leg: str, options: dict[str, Any], now: int) -> None:
+    def enter(self, leg: str, options: dict[str, Any], now: int, bot: Bot | None) -> None:
+        """Executes a `conference` command. `bot` follows the leg from its stream."""
         assert options.get("name"), "conference: missing field `name`"
+        had_bot = leg in self.seats and self.seats[leg].bot is not None
+        bot = bot or self.release_bot(leg, options.get("bot"))
         if leg in self.seats and self.seats[leg].options["name"] != options["name"]:
             self.leave(leg, "stopped", now)
+        is_entry = leg not in self.seats
         seat = self.seats.setdefault(leg, _Seat({}))
-        seat.options.update({name: one for name, one in options.items() if name != "leg"})
+
+        if "bot" in options:
+            self.end_bot(leg, "stopped", now)
+            if options["bot"] is not None:
+                seat.bot = bot or Bot(options["bot"])
+            elif is_entry or not had_bot:
+                seat.changes.append(_REMOVE_BOTS)
+        if options.get("record"):
+            seat.changes += ["start_recording", *["resume_recording"] * (not is_entry)]
+        elif options.get("record") is False and not is_entry:
+            seat.changes.append("stop_recording")
+        seat.options.update({name: value for name, value in options.items() if name != "leg"})
+
+    def release_bot(self, leg: str, named: dict[str, Any] | None) -> Bot | None:
+        """Takes the leg's bot out of its room without an event, if it is the one that is named."""
+        seat = self.seats.get(leg)
+        if seat and seat.bot and named is not None and is_same_bot(seat.bot.arguments, named):
+            return self._take_bot(seat)
+        return None
+
+    @staticmethod
+    def _take_bot(seat: _Seat) -> Bot | None:
+        bot, seat.bot = seat.bot, None
+        if bot:
+            del seat.options["bot"]
+        return bot
+
+    def _apply_changes(self, leg: str, now: int) -> None:
+        seat = self.seats[leg]
+        if not seat.room:
+            return
+        if seat.bot and seat.bot.began is None:
+            seat.bot.began = now
+        while seat.changes:
+            change = seat.changes.pop(0)
+            if change != _REMOVE_BOTS:
+                self.control_recording(seat.options["name"], change)
+                continue
+            for other in self._present(seat.room):
+                if other != leg:
+                    self.end_bot(other, "stopped", now)
 
     def _present(self, room: _Room) -> dict[str, _Seat]:
         return {leg: seat for leg, seat in self.seats.items() if seat.room is room}
@@ -58,8 +140,10 @@ class Rooms:
             "conference_joined", leg, room=name, conference_id=room.id, participants=size + 1
         )
 
-    def settle(self) -> None:
-        """Queues the events of the rooms that have started or ended."""
+    def settle(self, now: int) -> None:
+        """Applies the legs' changes, and queues the events of rooms that have started or ended."""
+        for leg in self.seats:
+            self._apply_changes(leg, now)
         for name, room in self._rooms.items():
             present = self._present(room)
             speakers = [one.options for one in present.values() if not one.options.get("coach")]
@@ -76,9 +160,11 @@ class Rooms:
 
     def end_bot(self, leg: str, why: str, now: int, **more: str) -> bool:
         seat = self.seats.get(leg)
-        if not seat or seat.options.pop("bot", None) is None:
+        bot = seat and self._take_bot(seat)
+        if not bot:
             return False
-        self._tell("streamed", leg, ms=now - seat.began if seat.room else 0, why=why, **more)
+        ms = 0 if bot.began is None else now - bot.began
+        self._tell("streamed", leg, ms=ms, why=why, **more)
         return True
 
     def leave(self, leg: str, why: str, now: int) -> None:
@@ -89,6 +175,7 @@ class Rooms:
         self._tell("conference_left", leg, room=name, ms=now - seat.began if room else 0, why=why)
         if room and not room.guests and not self._present(room):
             self._emptied.append((name, self._rooms.pop(name).id))
+            self._on_end(name)
         elif room and seat.options.get("end_on_exit") and why != "ended":
             self.end(name, now)
 
@@ -98,9 +185,75 @@ class Rooms:
         assert room.guests >= 0, f"the room {name!r} has no guest"
         if not room.guests and not self._present(room):
             del self._rooms[name]
+            self._on_end(name)
 
     def end(self, name: str, now: int) -> None:
         assert name in self._rooms, f"there is no room {name!r}"
         for leg in self._present(self._rooms[name]):
             self.leave(leg, "ended", now)
-        self._rooms.pop(name, None)
+        if self._rooms.pop(name, None):
+            self._on_end(name)
+
+    @property
+    def recordings(self) -> dict[str, str]:
+        return {name: room.recording for name, room in self._rooms.items() if room.recording}
+
+    def control_recording(self, name: str, action: str) -> None:
+        assert name in self._rooms, f"there is no room {name!r}"
+        assert action in _RECORDING_ACTIONS, f"there is no action {action!r}"
+        room = self._rooms[name]
+        room.recording = _RECORDING_ACTIONS[action].get(room.recording, room.recording)
+
+    def request(self, leg: str, action: str) -> bool:
+        """Queues an action for the recording of the leg's room. Returns whether there is one."""
+        seat = self.seats[leg]
+        seat.changes.append(action)
+        return seat.options["name"] in self.recordings or "start_recording" in seat.changes
+
+    def receivers(self, leg: str) -> set[str]:
+        """Returns the other legs for which this leg's audio is meant."""
+        seat = self.seats.get(leg)
+        if not seat or not seat.room or not seat.room.has_started:
+            return set()
+        others = self._present(seat.room).keys() - {leg}
+        coach = seat.options.get("coach")
+        if not coach:
+            return others
+        return others & {coach["leg"]} if coach.get("call", self.call) == self.call else set()
+
+    def mix(self, prompted: set[str], ringing: set[str]) -> set[tuple[str, str]]:
+        """Returns each source with each of its receivers. `ringing` has the legs with ringback."""
+        seated = {leg: seat for leg, seat in self.seats.items() if seat.room}
+        attentive = {leg for leg, seat in seated.items() if not seat.options.get("hold")} - prompted
+        paths = set()
+        for leg, seat in seated.items():
+            if not seat.room or not seat.room.has_started:
+                continue
+            others = self.receivers(leg)
+            audience = others & attentive
+            if not seat.options.get("coach"):
+                audience |= {f"bot:{other}" for other in others if seated[other].bot}
+
+            own = {leg} & attentive
+            bot = {f"bot:{leg}"} if seat.bot else set()
+            if own and not seat.options.get("muted"):
+                paths |= {(leg, receiver) for receiver in audience | bot}
+            paths |= {(source, receiver) for source in bot for receiver in audience | own}
+            if seat.room.guests:
+                paths |= {("guest", receiver) for receiver in own | bot}
+
+        for leg in ringing & self.seats.keys():
+            paths |= {(leg, other) for other in self._ringback_receivers(leg, attentive)}
+        return paths
+
+    def _ringback_receivers(self, leg: str, attentive: set[str]) -> set[str]:
+        options = self.seats[leg].options
+        room = self._rooms.get(options["name"])
+        if not room or options.get("muted") or options.get("hold"):
+            return set()
+        present = self._present(room)
+        if coach := options.get("coach"):
+            is_own = coach.get("call", self.call) == self.call
+            return present.keys() & attentive & {coach["leg"]} if is_own else set()
+        bots = {f"bot:{other}" for other, seat in present.items() if seat.bot and room.has_started}
+        return present.keys() & attentive | bots

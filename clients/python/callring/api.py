@@ -62,7 +62,11 @@ class Api:
     def control_conference(
         self, room: str, action: str, *, app: str | None = None, **arguments: Any
     ) -> None:
-        """Changes a participant, with `call` and `leg`, plays `prompts`, or ends the room."""
+        """Changes a participant, with `call` and `leg`, plays `prompts`, or ends the room.
+
+        `start_recording`, `pause_recording`, `resume_recording` and `stop_recording` control the
+        room's recording.
+        """
         body = json.dumps({"action": action, **arguments})
         self._request(_path(room, "conferences") + _query(app), body, None)
 

@@ -56,6 +56,8 @@ class Call:
     cdr: dict[str, Any]
 
     def __init__(self, event: Mapping[str, Any]) -> None:
+        if event.get("event") == "streamed":
+            self.name = None  # type: ignore[assignment]  # Only a listener has one.
         for name, value in event.items():
             setattr(self, name + "_" if name in ("from", "try") else name, value)
         self.commands: list[dict[str, Any]] = []
@@ -114,34 +116,46 @@ class Call:
     def record(self, name: str | None = None, *, max_s: float | None = None,
                end: str | None = None, silence_s: float | None = None,
                scope: Literal["call", "leg"] | None = None, channels: Literal[1, 2] | None = None,
-               leg: str | None = None) -> None:
+               prompts: bool | None = None, leg: str | None = None) -> None:
         """Records the call, or one leg. Leads to `recorded`."""
         self._do("record", leg, name=name, max_s=max_s, end=end, silence_s=silence_s, scope=scope,
-                 channels=channels)
+                 channels=channels, prompts=prompts)
+
+    def pause_recording(self, name: str | None = None, *, leg: str | None = None) -> None:
+        """Pauses the recording or the room with this name, or the call's and the leg's room's."""
+        self._do("pause_recording", leg, name=name)
+
+    def resume_recording(self, name: str | None = None, *, leg: str | None = None) -> None:
+        """Continues what `pause_recording` has paused."""
+        self._do("resume_recording", leg, name=name)
 
     def stream(self, url: str | Sequence[str] | None = None, *,
                listen: Literal["inbound", "outbound", "both"] | None = None,
                parameters: Mapping[str, str] | None = None, connect_first: bool | None = None,
-               leg: str | None = None) -> None:
-        """Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`."""
+               name: str | None = None, leg: str | None = None) -> None:
+        """Connects the leg's audio to a bot, two-way unless `listen` is set. Leads to `streamed`.
+
+        With `name` and `listen` it is a listener, which runs beside the leg's other streams and room.
+        """
         self._do("stream", leg, url=url, listen=listen, parameters=parameters,
-                 connect_first=connect_first)
+                 connect_first=connect_first, name=name)
 
     def conference(self, name: str, *, muted: bool | None = None, hold: bool | None = None,
                    coach: Any = ..., tone: bool | None = None, music: str | None = None,
                    start_on_entry: bool | None = None, end_on_exit: bool | None = None,
                    max: int | None = None, record: bool | None = None,
                    play: str | Sequence[str] | None = None, bot: Any = ...,
-                   leg: str | None = None) -> None:
+                   pass_digits: bool | None = None, leg: str | None = None) -> None:
         """Puts the leg into a room, or changes its options there. None removes `coach` or `bot`."""
         self._do("conference", leg, name=name, muted=muted, hold=hold, tone=tone, music=music,
-                 start_on_entry=start_on_entry, end_on_exit=end_on_exit, max=max, record=record, play=play)
+                 start_on_entry=start_on_entry, end_on_exit=end_on_exit, max=max, record=record, play=play,
+                 pass_digits=pass_digits)
         given = {"coach": coach, "bot": bot}
         self.commands[-1]["conference"].update({key: one for key, one in given.items() if one is not ...})
 
     def stop(self, what: Literal["play", "collect", "record", "stream", "conference"] | None = None, *,
              name: str | None = None, leg: str | None = None) -> None:
-        """Stops one of these, or all. `name` selects one recording."""
+        """Stops one of these, or all. `name` selects one recording or one listener."""
         self._do("stop", leg, what=what, name=name)
 
     def request(self, body: str | None = None, *, type: str | None = None,

@@ -82,6 +82,7 @@ FIELDS: dict[str, dict[str, _Values]] = {
     },
     "streamed": {
         "leg": _TEXT,
+        "name": _optional(_TEXT),
         "ms": _NUMBER,
         "why": _one_of("closed", "failed", "stopped", "joined", "left"),
         "error": _optional(_TEXT),

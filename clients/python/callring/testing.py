@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from typing import Any, Callable, Sequence
 
-from ._rooms import Rooms
+from ._rooms import Bot, Rooms, is_same_bot
 from .app import App
 
 
@@ -26,6 +26,9 @@ class _Leg:
     records: list[dict[str, Any]] = field(default_factory=list)
     stream: dict[str, Any] | None = None
     stream_began: int | None = None
+    listeners: dict[str, Bot] = field(default_factory=dict)
+    held: bool = False
+    early_media: bool = False
     leaving: bool = False
     announcing: bool = False
     survives: set[str] = field(default_factory=set)
@@ -46,6 +49,13 @@ def _event_name(prompt: str) -> str:
     return "dtmf" if prompt.startswith("dtmf:") else prompt
 
 
+def _check_early_media(commands: list[dict[str, Any]]) -> None:
+    for at, dial in enumerate(one.get("dial", {}) for one in commands):
+        if dial.get("early_media") and not dial.get("join"):
+            seated = [one["conference"].get("leg") or one.get("leg") for one in commands[at:] if "conference" in one]
+            assert dial.get("as") and dial["as"] in seated, "dial: early_media requires join, or a later conference for the leg"
+
+
 class FakeCall:
     """Somebody calls `app`: an App, or a function from an event to its answer.
 
@@ -53,7 +63,8 @@ class FakeCall:
     `POST /v1/calls`, the call is begun from outside. Further arguments are fields of `incoming`.
     The prompts in `missing` cannot be played. Calls with the same dict as `shared` share records.
 
-    Look at `heard[leg]`, `dialled`, `legs`, `joined`, `state`, `events`, `commands` and `over`.
+    Look at `heard[leg]`, `dialled`, `legs`, `joined`, `state`, `events`, `commands` and `over`, and
+    for the audio at `hears`, `streams`, `listeners`, `recordings` and `room_recordings`.
     """
 
     def __init__(self, app: App | Callable[[Any], Any], from_: str = "sip:alice@example.com",
@@ -66,6 +77,7 @@ class FakeCall:
         self._was_ringing = False  # An answer is sent only after the whole response.
         self._cut_prompts = cut_prompts
         self.heard: dict[str, list[str]] = defaultdict(list)
+        self.passed_digits: dict[str, str] = defaultdict(str)
         self.dialled: list[str] = []
         self.events: list[dict[str, Any]] = []
         self.commands: list[dict[str, Any]] = []
@@ -73,13 +85,14 @@ class FakeCall:
         self.over = False
         self._step = app.step if isinstance(app, App) else app
         self._key, self._now = uuid.uuid4().hex, 0
-        self._rooms = Rooms(self._tell)
+        self._rooms = Rooms(self._key, self._tell, self._cancel_ringing)
         self._version: dict[str, str] = {}
         self._legs: dict[str, _Leg] = {}
         self._charges: list[dict[str, Any]] = []
         self._waiting: deque[dict[str, Any]] = deque()
         self._clocks: dict[tuple[str, str], tuple[int, Callable[[], None]]] = {}
         if order:
+            _check_early_media([{"dial": order}])
             self._dial(order)
         else:
             self._add("caller", "ringing", from_, to)
@@ -102,20 +115,69 @@ class FakeCall:
 
     @property
     def streams(self) -> dict[str, dict[str, Any]]:
-        """The arguments of each leg's current `stream` command."""
+        """The arguments of each leg's current `stream` command without a name."""
         return {name: leg.stream for name, leg in self._legs.items() if leg.stream is not None}
 
-    def close_stream(self, leg: str = "caller") -> None:
-        """The bot closes the leg's stream normally."""
-        assert self._rooms.end_bot(leg, "closed", self._now) or leg in self.streams, f"{leg} has no stream"
-        self._streamed(leg, "closed")
-        self._run()
+    @property
+    def listeners(self) -> dict[str, dict[str, dict[str, Any]]]:
+        """The arguments of the named streams of each leg that has any, by name."""
+        return {name: {key: one.arguments for key, one in leg.listeners.items()}
+                for name, leg in self._legs.items() if leg.listeners}
 
-    def fail_stream(self, leg: str = "caller", error: str = "no bot is reachable") -> None:
-        """The leg's stream is given up."""
-        had_bot = self._rooms.end_bot(leg, "failed", self._now, error=error)
-        assert had_bot or leg in self.streams, f"{leg} has no stream"
-        self._streamed(leg, "failed", error=error)
+    @property
+    def recordings(self) -> dict[str, str]:
+        """The call's recordings by name: `running`, `paused`, or `waiting` for a prompt or an answer."""
+        return {one["name"]: "paused" if one.get("paused") else "running" if "began" in one else "waiting"
+                for leg in self._legs.values() for one in leg.records}
+
+    @property
+    def room_recordings(self) -> dict[str, str]:
+        """The recorded rooms by name: `running` or `paused`."""
+        return self._rooms.recordings
+
+    @property
+    def hears(self) -> dict[str, set[str]]:
+        """The sources of the audio that each receiver gets now, without prompts and music.
+
+        A leg appears under its name, its bot or unnamed stream as `bot:LEG`, a listener as
+        `listener:LEG:NAME`, and the legs of other calls as the source `guest`.
+        """
+        up = {name: leg for name, leg in self._legs.items() if leg.stage == "up"}
+        prompted = {name for name, leg in up.items() if leg.playing}
+        ringing = {name for name, leg in self._legs.items() if leg.early_media and name not in up}
+        paths = self._rooms.mix(prompted, ringing)
+        paths |= {(name, up[name].partner or "") for name in self.joined if self._legs[up[name].partner or ""].partner == name}
+        for name, leg in up.items():
+            if self._has_bot(name) and not leg.held and name not in prompted:
+                paths |= {(name, f"bot:{name}"), (f"bot:{name}", name)}
+
+        bots = [name for name, seat in self._rooms.seats.items() if seat.bot and seat.room]
+        receivers = [*up, *(f"bot:{name}" for name in [*bots, *filter(self._has_bot, up)])]
+        hears = {name: {source for source, receiver in paths if receiver == name} for name in receivers}
+        for name, leg in up.items():
+            streams = {f"listener:{name}:{key}": one.arguments for key, one in leg.listeners.items()}
+            for key, arguments in {**streams, f"bot:{name}": leg.stream or {}}.items():
+                if listen := arguments.get("listen"):
+                    hears[key] = set() if listen == "inbound" else set(hears[name])
+                    hears[key] |= set() if listen == "outbound" else {name}
+        return hears
+
+    def close_stream(self, leg: str = "caller", *, name: str | None = None) -> None:
+        """The leg's bot, or its listener with this name, closes the stream normally."""
+        self._end_stream(leg, name, "closed")
+
+    def fail_stream(self, leg: str = "caller", error: str = "no bot is reachable", *,
+                    name: str | None = None) -> None:
+        """That stream is given up."""
+        self._end_stream(leg, name, "failed", error=error)
+
+    def _end_stream(self, leg: str, name: str | None, why: str, **more: str) -> None:
+        if name is not None:
+            assert name in self.listeners.get(leg, ()), f"{leg} has no listener {name!r}"
+            self._end_listener(leg, name, why, **more)
+        else:
+            assert self._rooms.end_bot(leg, why, self._now, **more) or leg in self.streams, f"{leg} has no stream"
+            self._streamed(leg, why, **more)
         self._run()
 
     @property
@@ -131,6 +193,11 @@ class FakeCall:
     def guest_leaves(self, room: str) -> None:
         """Such a leg leaves the room."""
         self._rooms.change_guests(room, -1)
+        self._run()
+
+    def control_recording(self, room: str, action: str) -> None:
+        """The API applies an action such as `pause_recording` to the room."""
+        self._rooms.control_recording(room, action)
 
     def end_conference(self, room: str) -> None:
         """The room is ended through the API, or by the exit of a guest."""
@@ -147,6 +214,7 @@ class FakeCall:
         """Presses keys, one after the other."""
         own = self._in("up", leg)
         for key in keys:
+            self._pass_digit(leg, key)
             if ended := [one for one in own.records if key in one.get("end", "")]:
                 own.playing = None
                 self._stop_clocks(leg, "play")
@@ -191,7 +259,7 @@ class FakeCall:
     def stay_silent(self, seconds: float) -> None:
         """Like `wait`, but nobody speaks, so a recording with `silence_s` ends."""
         for name, leg in self._legs.items():
-            for record in filter(lambda one: one.get("silence_s"), leg.records):
+            for record in filter(lambda one: one.get("silence_s") and not one.get("paused"), leg.records):
                 prompt_ends = self._clocks.get(("play", name), (self._now,))[0]
                 starts_in = 0 if "began" in record else (prompt_ends - self._now) / 1000
                 limit, kind = starts_in + record["silence_s"], f"silence {record['name']}"
@@ -241,7 +309,7 @@ class FakeCall:
         while not self.over:
             for name in list(self._legs):
                 self._settle(name)
-            self._rooms.settle()
+            self._rooms.settle(self._now)
             if self._operations and all(one["event"] != "shared" for one in self._waiting):
                 self._share(self._operations.popleft())
             if not (self._waiting or self._legs or self._clocks):
@@ -271,6 +339,9 @@ class FakeCall:
         leg = self._legs.get(name)
         if not leg or leg.stage != "up":
             return
+        for listener in leg.listeners.values():
+            listener.began = self._now if listener.began is None else listener.began
+        self._start_records(name, [one for one in leg.records if one.get("prompts")])
         if leg.playing:
             why = "failed" if leg.playing[-1] in self._missing else "end"
             if span := self._length(leg.playing):
@@ -284,7 +355,10 @@ class FakeCall:
         if leg.collect is not None:
             span = leg.collect.get("next_s", 5) if leg.digits else leg.collect.get("first_s", 10)
             self._after(span, "collect", name, self._collected, "time")
-        for record in leg.records:
+        self._start_records(name, leg.records)
+
+    def _start_records(self, name: str, records: list[dict[str, Any]]) -> None:
+        for record in records:
             record.setdefault("began", self._now)
             kind = f"record {record['name']}"
             self._after(record.get("max_s", 3600), kind, name, self._recorded, "time", [record])
@@ -312,7 +386,9 @@ class FakeCall:
         addressed: dict[str, int] = {}  # the length of `heard` before each leg's prompt
         joining = set()
         self._was_ringing = self.legs.get("caller") == "ringing"
-        for command in answer.get("do") or []:
+        commands = answer.get("do") or []
+        _check_early_media(commands)
+        for command in commands:
             self.commands.append(command)
             (verb, value), = (item for item in command.items() if item[0] not in ("leg", "keep", "voice", "language"))
             if verb in ("say", "dtmf"):
@@ -365,6 +441,16 @@ class FakeCall:
             self._join(*value)
         elif verb == "shared":
             self._operations.append(value)
+        elif verb in ("pause_recording", "resume_recording"):
+            self._pause(verb, value.get("name"), name)
+        elif verb == "stream" and value.get("name"):
+            assert value.get("listen"), "stream: name requires listen"
+            if name in self._legs:
+                self._listen(name, value)
+        elif verb == "conference" and self._crosses_exit(name, value.get("name")):
+            warnings.warn(f"a `conference` for {name!r} is skipped, because the leg has just left that room")
+        elif verb == "stop" and value.get("name") and value.get("what") == "stream":
+            self._end_listener(name, value["name"], "stopped")
         elif verb == "stop" and value.get("name"):
             self._stop_records(lambda one: one["name"] == value["name"])
         elif verb == "timer":
@@ -402,30 +488,91 @@ class FakeCall:
             if sum(len(one.records) for one in self._legs.values()) > 8:
                 self._recorded(name, "failed", [new])
         elif verb == "conference":
+            bot = None
+            if self._has_bot(name) and value.get("bot") is not None and is_same_bot(leg.stream or {}, value["bot"]):
+                bot, leg.stream = Bot(leg.stream or {}, leg.stream_began), None
             self._streamed(name, "stopped")
-            self._rooms.enter(name, value, self._now)
+            self._rooms.enter(name, value, self._now, bot)
+            leg.held = False
             self._part(name)
         elif verb == "stream":
+            bot = None if listens else self._rooms.release_bot(name, value)
             self._streamed(name, "stopped")
             self._rooms.leave(name, "stopped", self._now)
-            leg.stream = dict(value)
+            leg.stream, leg.stream_began = ({**bot.arguments, **value}, bot.began) if bot else (dict(value), None)
             if not listens:
+                leg.held = False
                 self._part(name)
         elif verb == "hold":
+            if name in self._rooms.seats:
+                self._rooms.seats[name].options["hold"] = True
+            else:
+                leg.held = True
             self._part(name)
         else:
             if value.get("what", "play") == "play":
+                leg.held = False
                 self._played(name, "stopped")
             if value.get("what", "collect") == "collect":
                 leg.collect, leg.digits = None, ""
                 self._stop_clocks(name, "collect")
             if value.get("what", "record") == "record":
                 self._recorded(name, "stopped")
+            if "what" not in value:
+                self._end_listeners(name, "stopped")
             if value.get("what", "stream") == "stream":
                 self._streamed(name, "stopped")
                 self._rooms.end_bot(name, "stopped", self._now)
             if value.get("what", "conference") == "conference":
                 self._rooms.leave(name, "stopped", self._now)
+
+    def _has_bot(self, name: str) -> bool:
+        stream = self._legs[name].stream
+        return stream is not None and not stream.get("listen")
+
+    def _crosses_exit(self, name: str, room: str) -> bool:
+        return any(one["event"] == "conference_left" and (one["leg"], one["room"]) == (name, room)
+                   and one["why"] in ("removed", "ended", "full", "failed") for one in self._waiting)
+
+    def _cancel_ringing(self, room: str) -> None:
+        for name, options in self.conferences.items():
+            if options["name"] == room and self.legs.get(name) == "dialing":
+                self._rooms.leave(name, "ended", self._now)
+                self._leave(name, "hangup")
+
+    def _pass_digit(self, name: str, key: str) -> None:
+        passing = {leg for leg, options in self.conferences.items() if options.get("pass_digits")}
+        if name in passing and not (self._legs[name].collect or {}).get("secret"):
+            for other in passing:
+                if name in self.hears.get(other, ()):
+                    self.passed_digits[other] += key
+
+    def _pause(self, verb: str, wanted: str | None, name: str) -> None:
+        records = [one for leg in self._legs.values() for one in leg.records if wanted in (None, one["name"])]
+        for record in records:
+            record["paused"] = verb == "pause_recording"
+            for leg in self._legs if record["paused"] else ():
+                self._stop_clocks(leg, f"silence {record['name']}")
+        seated = [leg for leg, options in self.conferences.items()
+                  if (options["name"] == wanted if wanted else leg == name)]
+        if not any([self._rooms.request(leg, verb) for leg in seated]) and not records:
+            warnings.warn(f"`{verb}` matches no recording")
+
+    def _listen(self, name: str, arguments: dict[str, Any]) -> None:
+        listeners = self._legs[name].listeners
+        self._end_listener(name, arguments["name"], "stopped")
+        listeners[arguments["name"]] = Bot(dict(arguments))
+        if len(listeners) > 4:
+            self._end_listener(name, arguments["name"], "failed", error="the leg has 4 listeners already")
+
+    def _end_listener(self, name: str, listener: str, why: str, **more: str) -> None:
+        if ended := name in self._legs and self._legs[name].listeners.pop(listener, None):
+            ms = 0 if ended.began is None else self._now - ended.began
+            self._tell("streamed", name, name=listener, ms=ms, why=why, **more)
+
+    def _end_listeners(self, name: str, why: str) -> None:
+        for listener in list(self._legs[name].listeners):
+            self._end_listener(name, listener, why)
 
     def _streamed(self, name: str, why: str, **more: str) -> None:
         leg = self._legs[name]
@@ -436,7 +583,7 @@ class FakeCall:
 
     def _played(self, name: str, why: str) -> None:
         leg = self._legs[name]
-        leads = leg.collect is not None or any("began" not in one for one in leg.records)
+        leads = leg.collect is not None or any("began" not in one and not one.get("prompts") for one in leg.records)
         if leg.playing and why == "failed":
             leg.failure = {"name": _event_name(leg.playing[-1]), "error": "the prompt is missing"}
         if leg.playing and not leads and not leg.leaving:
@@ -482,7 +629,8 @@ class FakeCall:
         assert all(":" in to for to in leg.targets), "dial: to: expected sip:USER@HOST"
         if leg.partner and leg.partner not in self._legs:
             return self._leave(name, "hangup")
-        assert leg.partner or not (dial.get("keep") or dial.get("early_media")), "dial: keep and early_media require join"
+        assert leg.partner or not dial.get("keep"), "dial: keep requires join"
+        leg.early_media = bool(dial.get("early_media"))
         if leg.partner:
             self._keep(name, leg.partner, dial.get("keep", ()))
         self._next_target(name, 480)
@@ -513,6 +661,7 @@ class FakeCall:
             self._part(name)
         for name, partner in dialled or pairs:
             self._legs[name].partner = partner
+            self._legs[name].held &= bool(dialled)
             if not dialled and not self.streams.get(name, {}).get("listen"):
                 self._streamed(name, "joined")
                 self._rooms.leave(name, "joined", self._now)
@@ -523,6 +672,7 @@ class FakeCall:
         if name not in self._legs:
             return
         self._recorded(name, "left")
+        self._end_listeners(name, "left")
         self._streamed(name, "left")
         self._rooms.leave(name, "left", self._now)
         self._stop_clocks(name, "play", "collect", "ring")

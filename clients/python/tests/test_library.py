@@ -32,7 +32,15 @@ class Library(unittest.TestCase):
                 return {"do": expected.get("do")}
             call = FakeCall(step, missing=["missing"])
             for (act, what), in (one.items() for one in story if "hear" not in one):
-                getattr(call, act)(what)
+                if act == "audio":
+                    actual = json.dumps({field: getattr(call, field) for field in what}, default=sorted)
+                    self.assertEqual(json.loads(actual), what, name)
+                elif act == "close_listener":
+                    call.close_stream(what[0], name=what[1])
+                elif act == "control_recording":
+                    call.control_recording(*what)
+                else:
+                    getattr(call, act)(what)
             self.assertTrue(call.over if name in complete else len(call.events) == len(heard) - 1, name)
 
     def test_vocabulary(self):
@@ -97,6 +105,43 @@ class Library(unittest.TestCase):
         self.assertEqual((call.heard["caller"], call.joined), (["say:Hello"], set()))
         call.wait(1)
         self.assertEqual(call.joined, {"caller", "callee"})
+
+    def test_room_gets_ringback_passes_digits_and_cancels_a_ringing_leg_at_its_end(self):
+        app, alone = App(), App()
+
+        @app.on("incoming")
+        def dial(call):
+            call.conference("r", pass_digits=True)
+            for leg in "menu", "late":
+                call.dial("sip:b@c", as_=leg, early_media=True)
+                call.conference("r", leg=leg, pass_digits=True)
+
+        call = FakeCall(app)
+        self.assertEqual(call.hears, {"caller": {"late", "menu"}})
+        call.pick_up("menu")
+        call.press("12")
+        self.assertEqual(call.passed_digits, {"menu": "12"})
+        call.end_conference("r")
+        self.assertEqual(call.legs, {"caller": "up", "menu": "up"})
+
+        alone.on("incoming")(lambda call: call.dial("sip:b@c", as_="menu", early_media=True))
+        self.assertRaisesRegex(AssertionError, "early_media requires join", FakeCall, alone)
+
+    def test_fifth_listener_fails_and_paused_recording_outlasts_silence(self):
+        app = App()
+
+        @app.on("incoming")
+        def listen(call):
+            for name in "abcde":
+                call.stream(name=name, listen="inbound")
+            call.record("message", silence_s=2)
+            call.pause_recording()
+
+        call = FakeCall(app)
+        call.fail_stream(name="b")
+        call.stay_silent(5)
+        self.assertEqual([(one["name"], one["why"]) for one in call.events[1:]], [("e", "failed"), ("b", "failed")])
+        self.assertEqual((list(call.listeners["caller"]), call.recordings), (["a", "c", "d"], {"message": "paused"}))
 
     def test_forged_old_and_unreadable(self):
         app, now = App(secret="s", version="2", reads=["1"]), int(time.time())
