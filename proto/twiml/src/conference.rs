@@ -4,6 +4,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::document::Element;
+use crate::input::recording_mode;
 use crate::interpreter::Interpreter;
 use crate::rest::Form;
 use crate::session::{Activity, Fetch, Room, RoomCallbacks};
@@ -70,7 +71,7 @@ impl Interpreter<'_> {
                 None
             },
         };
-        let room = Room {
+        let mut room = Room {
             verb: verb.clone(),
             callbacks,
             ..Room::default()
@@ -85,8 +86,9 @@ impl Interpreter<'_> {
         self.command_for(name, "conference", options);
         self.on_answer(name);
         self.watch_dial(name, &verb);
-        if let Err(reason) = self.record_call(name, &verb, "DialVerb") {
-            self.warn(reason);
+        match self.record_call(name, &verb, "DialVerb") {
+            Ok(recording) => room.recording = recording,
+            Err(reason) => self.warn(reason),
         }
         let leg = self.leg(name);
         (leg.activity, leg.room) = (Activity::Passive, Some(room));
@@ -231,8 +233,9 @@ impl Interpreter<'_> {
     pub(crate) fn leave_room(&mut self, name: &str, mut room: Room) -> Room {
         self.resume(name, &mut room);
         self.unwatch_dial(name, &room.verb);
-        if room.verb.get("record").is_some() {
-            self.command_for(name, "stop", json!({"what": "record"}));
+        if recording_mode(&room.verb).is_some() {
+            let recording = room.recording.take();
+            self.command_for(name, "stop", json!({"what": "record", "name": recording}));
         }
         if !room.id.is_empty() {
             if !room.is_reported {

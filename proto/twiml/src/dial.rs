@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 use url::form_urlencoded;
 
 use crate::document::Element;
+use crate::input::OUTBOUND_API;
 use crate::interpreter::{Interpreter, Settings};
 use crate::session::{Activity, Callback, Dialling, Fetch, Leg, Program};
 use crate::sid::{FIRST_LEG, LEGS_MAX, RecordingName, leg_name};
@@ -375,7 +376,7 @@ impl Interpreter<'_> {
         self.on_answer(name);
         if let Some(options) = self.leg(name).on_answer.take() {
             self.set_timer(&format!("end {name}"), options.number("timeLimit"));
-            if let Err(reason) = self.record_call(name, &options, "OutboundAPI") {
+            if let Err(reason) = self.record_call(name, &options, OUTBOUND_API) {
                 self.warn(reason);
             }
         }

@@ -1,16 +1,29 @@
-//! `Record`, recordings in general, and `Stream`.
+//! `Record`, and recordings in general.
 
 use serde_json::{Value, json};
 
 use crate::document::Element;
 use crate::interpreter::Interpreter;
-use crate::session::{Activity, Callback, Stream};
+use crate::session::{Activity, Callback};
 use crate::sid::{RecordingName, leg_number, recording_sid};
-use crate::webhook::{API_VERSION, Effect, Params, Request, date, params};
+use crate::webhook::{API_VERSION, Effect, Params, Request, params};
 
 const KEYS: &str = "1234567890*#";
 /// The longest silence that the `record` command can wait for, in seconds.
 const SILENCE_MAX: u64 = 60;
+/// The `RecordingSource` of a call that was created with `Record=true`.
+pub(crate) const OUTBOUND_API: &str = "OutboundAPI";
+
+/// Returns the recording that the attribute `record` of a `Dial` requests, if any.
+pub(crate) fn recording_mode(verb: &Element) -> Option<&str> {
+    verb.get("record")
+        .filter(|mode| !matches!(*mode, "do-not-record" | "false"))
+}
+
+/// Returns the `RecordingDuration` of a `recorded` event.
+fn recorded_seconds(event: &Value) -> String {
+    ((event["ms"].as_u64().unwrap_or(0) + 500) / 1_000).to_string()
+}
 
 impl Interpreter<'_> {
     /// Returns the SID of a recording of a call or a conference. Nobody can guess it, because its
@@ -100,20 +113,34 @@ impl Interpreter<'_> {
         verb: &Element,
         source: &str,
     ) -> Result<Option<String>, String> {
-        let mode = verb
-            .get("record")
-            .filter(|one| !matches!(*one, "do-not-record" | "false"));
-        let arguments =
-            |mode: &str| json!({"max_s": 14_400, "channels": 1 + u8::from(mode.ends_with("dual"))});
-        mode.map(|mode| self.record(name, (verb, source), arguments(mode)))
-            .transpose()
+        let Some(mode) = recording_mode(verb) else {
+            return Ok(None);
+        };
+
+        let channels = 1 + u8::from(mode.ends_with("dual"));
+        let mut arguments = json!({"max_s": 14_400, "channels": channels});
+        if source == OUTBOUND_API {
+            arguments["prompts"] = json!(true);
+        }
+        self.record(name, (verb, source), arguments).map(Some)
     }
 
     /// Handles `recorded`, whichever verb has started the recording.
     pub(crate) fn report_recording(&mut self) {
         let callback = self.session.recordings.remove(self.text("name"));
-        if let Some((callback, name)) = callback.zip(RecordingName::parse(self.text("name"))) {
-            let call = params([("CallSid", &self.sid(self.text("leg")))]);
+        let Some(name) = RecordingName::parse(self.text("name")) else {
+            return;
+        };
+
+        let leg = self.text("leg");
+        if name.source == OUTBOUND_API && self.text("why") != "failed" {
+            let mut recording = self.recording_params(&name.sid);
+            let seconds = recorded_seconds(self.event);
+            recording.extend(params([("RecordingDuration", &seconds)]));
+            self.leg(leg).recording = recording;
+        }
+        if let Some(callback) = callback {
+            let call = params([("CallSid", &self.sid(leg))]);
             self.recording_callback(&callback, (&name.sid, &name.source), call, false);
         }
     }
@@ -139,7 +166,7 @@ impl Interpreter<'_> {
     }
 
     pub(crate) fn on_recorded(&mut self, name: &str, verb: &Element) {
-        let (why, ms) = (self.text("why"), self.event["ms"].as_u64().unwrap_or(0));
+        let why = self.text("why");
         let Some(recording) = RecordingName::parse(self.text("name")).filter(|_| why != "failed")
         else {
             return self.fail_verb(name, verb, "the recording has failed");
@@ -151,104 +178,9 @@ impl Interpreter<'_> {
             self.text("digit")
         };
         more.extend(params([
-            ("RecordingDuration", &((ms + 500) / 1_000).to_string()),
+            ("RecordingDuration", &recorded_seconds(self.event)),
             ("Digits", digits),
         ]));
         self.finish_verb(name, verb, more, true);
-    }
-
-    fn report_stream(&mut self, name: &str, stream: &Stream, event: &str, error: Option<&str>) {
-        let Some(target) = &stream.callback else {
-            return;
-        };
-        let mut more = params([
-            ("StreamSid", &stream.sid),
-            ("StreamName", &stream.name),
-            ("StreamEvent", event),
-            ("Timestamp", &date(self.now)),
-        ]);
-        more.extend(error.map(|error| ("StreamError".to_owned(), error.to_owned())));
-        self.effect(Effect::Callback(self.request_of(name, target, more)));
-    }
-
-    /// Ends the leg's `Start` stream for a verb that needs its place, and then runs that verb
-    /// again. Returns false if there is no such stream.
-    pub(crate) fn yields_stream(&mut self, name: &str, verb: &Element) -> bool {
-        if self.leg(name).stream.is_none() {
-            return false;
-        }
-        self.warn(format!(
-            "line {}: <{}> ends the running <Stream>, because a leg has one at a time",
-            verb.line, verb.name
-        ));
-        self.command_for(name, "stop", json!({"what": "stream"}));
-        self.leg(name).program.verbs.push_front(verb.clone());
-        self.defer(name, Activity::Next);
-        true
-    }
-
-    /// Runs `Connect` or `Start`.
-    pub(crate) fn start_stream(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        if self.yields_stream(name, &verb) {
-            return Ok(());
-        }
-        let noun = &verb.children[0];
-        self.target(name, &verb, ["action", "method"])?;
-        let callback = self.target(name, noun, ["statusCallback", "statusCallbackMethod"])?;
-        let track = noun.get("track").unwrap_or("inbound").split('_').next();
-        let listen = track.filter(|_| verb.name == "Start");
-        self.command_for(name, "answer", json!({}));
-        self.command_for(
-            name,
-            "stream",
-            json!({"url": noun.get("url"), "parameters": noun.parameters(), "listen": listen}),
-        );
-        self.on_answer(name);
-        let sid = format!("MZ{}", self.text("id"));
-        let stream = Stream {
-            name: noun.get("name").unwrap_or(&sid).to_owned(),
-            sid,
-            callback,
-        };
-        self.report_stream(name, &stream, "stream-started", None);
-        self.leg(name).stream = Some(stream);
-        match listen {
-            Some(_) => self.defer(name, Activity::Next),
-            None => (self.leg(name).activity, self.leg(name).requests) = (Activity::Await(verb), 0),
-        }
-        Ok(())
-    }
-
-    pub(crate) fn stop_stream(&mut self, name: &str, verb: &Element) {
-        let wanted = verb.children[0].get("name");
-        let running = self.leg(name).stream.as_ref();
-        match running
-            .filter(|one| wanted.is_none_or(|wanted| wanted == one.name || wanted == one.sid))
-        {
-            Some(_) => self.command_for(name, "stop", json!({"what": "stream"})),
-            None => self.warn(format!(
-                "line {}: <Stop> names no running stream",
-                verb.line
-            )),
-        }
-        self.defer(name, Activity::Next);
-    }
-
-    pub(crate) fn on_streamed(&mut self, name: &str) {
-        let error = self.event["error"].as_str();
-        if let Some(stream) = self.leg(name).stream.take() {
-            self.report_stream(
-                name,
-                &stream,
-                error.map_or("stream-stopped", |_| "stream-error"),
-                error,
-            );
-        }
-        if let Activity::Await(verb) = self.leg(name).activity.clone()
-            && verb.name == "Connect"
-        {
-            let status = error.map_or("completed", |_| "failed");
-            self.finish_verb(name, &verb, params([("StreamStatus", status)]), false);
-        }
     }
 }

@@ -306,8 +306,10 @@ impl<'a> Interpreter<'a> {
             "played", "digits", "recorded", "streamed", "done", "failed", "left",
         ]
         .contains(&kind);
+        let is_listener = kind == "streamed" && self.event["name"].is_string();
         if has_failed
             && is_last
+            && !is_listener
             && self.event["legs"]
                 .as_object()
                 .is_some_and(|legs| legs.len() == 1)
@@ -696,7 +698,8 @@ impl<'a> Interpreter<'a> {
             "Dial" if verb.children[0].name == "Conference" => self.start_conference(name, verb)?,
             "Dial" => self.start_dial(name, verb)?,
             "Refer" => self.start_refer(name, verb)?,
-            "Connect" | "Start" => self.start_stream(name, verb)?,
+            "Connect" => self.connect_stream(name, verb)?,
+            "Start" => self.start_listener(name, &verb)?,
             "Stop" => self.stop_stream(name, &verb),
             _ => self.hang_up(name),
         }
@@ -731,6 +734,7 @@ impl<'a> Interpreter<'a> {
             ("CallDuration", &seconds.to_string()),
             ("Duration", &seconds.div_ceil(60).to_string()),
         ]);
+        more.append(&mut leg.recording);
         more.extend(code.map(|code| ("SipResponseCode".to_owned(), code.to_string())));
         self.report(name, status, "completed", more);
         if self.settings.has_storage {

@@ -15,6 +15,7 @@ mod prompts;
 mod rest;
 mod session;
 mod sid;
+mod stream;
 mod vocabulary;
 mod webhook;
 

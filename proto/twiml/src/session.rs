@@ -129,6 +129,9 @@ pub(crate) struct Room {
     pub(crate) is_held: bool,
     /// The leg's own document, while that of `waitUrl` runs.
     pub(crate) suspended: Option<Program>,
+    /// The name of the `Dial`'s own recording. A state of 0.1.1 lacks it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) recording: Option<String>,
 }
 
 /// One leg, which is a call in Twilio's terms. Times are in ms since the Unix epoch.
@@ -174,8 +177,15 @@ pub(crate) struct Leg {
     /// A `Dial` whose `record` and `timeLimit` apply from the answer of an outbound call.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) on_answer: Option<Element>,
+    /// The parameters of that recording for its last status callback, once the recording has ended.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) recording: Params,
+    /// Its unnamed stream: that of a `Connect`, or of a `Start` that 0.1.1 has run.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) stream: Option<Stream>,
+    /// The streams of its `Start` verbs, oldest first.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) listeners: Vec<Stream>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) room: Option<Room>,
 }

@@ -19,8 +19,11 @@ pub(crate) fn settings() -> Settings {
 
 /// Handles an event of a call with this state. Each request gets `document`.
 pub(crate) fn respond(mut event: Value, state: &Value, document: &[u8]) -> Result<Value, String> {
-    (event["call"], event["id"], event["state"]) =
-        (json!("0".repeat(32)), json!("1".repeat(32)), state.clone());
+    (event["call"], event["state"]) = (json!("0".repeat(32)), state.clone());
+    if event["id"].is_null() {
+        event["id"] = json!("1".repeat(32));
+    }
+
     let settings = settings();
     let mut interpreter = Interpreter::new(&settings, &|_| 7, &event, 1_000);
     if interpreter.request().is_some() {
