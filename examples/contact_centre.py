@@ -20,8 +20,8 @@ A_DAY_S = 86_400
 app = App()
 
 
-def dial_into_room(call: Call, to: str, leg: str) -> None:
-    call.dial(to, as_=leg)
+def dial_into_room(call: Call, to: str, leg: str, *, has_ringback: bool = False) -> None:
+    call.dial(to, as_=leg, early_media=has_ringback)
     call.conference(call.call, leg=leg)
 
 
@@ -60,7 +60,7 @@ def await_digit(call: Call) -> None:
 def transfer(call: Call) -> None:
     if call.digits == "1" and "expert" not in call.legs:
         call.conference(call.call, hold=True, leg="caller")
-        dial_into_room(call, EXPERT, "expert")
+        dial_into_room(call, EXPERT, "expert", has_ringback=True)
     elif call.digits == "2":
         call.conference(call.call, hold=False, leg="caller")
     await_digit(call)

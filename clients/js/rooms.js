@@ -5,9 +5,12 @@ const { randomBytes } = require('node:crypto')
 const { isDeepStrictEqual } = require('node:util')
 
 /** @typedef {{ id: string, guests: number, hasStarted: boolean, recording?: string }} Room */
-/** @typedef {{ options: Record<string, any>, began?: number }} Bot */
 /**
- * `changes` has the changes of the whole room that wait for the leg's entry.
+ * `follows` is whether it has followed its leg from a stream. Only such a bot can follow it further.
+ * @typedef {{ options: Record<string, any>, began?: number, follows?: boolean }} Bot
+ */
+/**
+ * `changes` has the actions for the room's recording that wait for the leg's entry.
  * @typedef {{ options: Record<string, any>, room?: Room, began: number, hasStarted: boolean, bot?: Bot, changes: string[] }} Seat
  */
 
@@ -21,7 +24,6 @@ const RECORDING_ACTIONS = {
   resume_recording: { paused: 'running' },
   stop_recording: { running: 'none', paused: 'none' },
 }
-const REMOVE_BOTS = 'remove_bots'
 
 /**
  * Returns whether a command names the running bot, which then keeps its connection.
@@ -72,7 +74,7 @@ class Rooms {
     if ('bot' in options) {
       this.endBot(leg, 'stopped')
       if (options.bot) seat.bot = bot ?? { options: options.bot }
-      else if (isEntry || !hadBot) seat.changes.push(REMOVE_BOTS)
+      else if (isEntry || !hadBot) this.#removeBots(options.name)
     }
     if (options.record) seat.changes.push('start_recording', ...isEntry ? [] : ['resume_recording'])
     else if (options.record === false && !isEntry) seat.changes.push('stop_recording')
@@ -85,7 +87,7 @@ class Rooms {
    */
   releaseBot(leg, named) {
     const seat = this.seats.get(leg)
-    return seat?.bot && named && isSameBot(seat.bot.options, named) ? this.#takeBot(seat) : undefined
+    return seat?.bot?.follows && named && isSameBot(seat.bot.options, named) ? this.#takeBot(seat) : undefined
   }
 
   /** @param {Seat} seat */
@@ -96,14 +98,16 @@ class Rooms {
     return bot
   }
 
-  /** @param {string} leg @param {Seat} seat */
-  #applyChanges(leg, seat) {
+  /** @param {Seat} seat */
+  #applyChanges(seat) {
     if (!seat.room) return
     if (seat.bot) seat.bot.began ??= this.#now()
-    for (const change of seat.changes.splice(0)) {
-      if (change !== REMOVE_BOTS) this.controlRecording(seat.options.name, change)
-      else for (const [other] of this.#present(seat.room)) if (other !== leg) this.endBot(other, 'stopped')
-    }
+    for (const action of seat.changes.splice(0)) this.controlRecording(seat.options.name, action)
+  }
+
+  /** @param {string} name */
+  #removeBots(name) {
+    for (const [leg, seat] of this.seats) if (seat.options.name === name) this.endBot(leg, 'stopped')
   }
 
   /** @param {Room} room */
@@ -129,7 +133,7 @@ class Rooms {
 
   /** Applies the legs' changes, and queues the events of rooms that have started or ended. */
   settle() {
-    for (const [leg, seat] of this.seats) this.#applyChanges(leg, seat)
+    for (const seat of this.seats.values()) this.#applyChanges(seat)
     for (const [name, room] of this.#rooms) {
       const speakers = this.#present(room).map(([, seat]) => seat.options).filter(one => !one.coach)
       const count = room.guests + speakers.length + speakers.filter(one => one.bot).length
@@ -218,7 +222,7 @@ class Rooms {
       const { muted, hold, name } = seat.options, room = this.#rooms.get(name)
       if (!room) continue
       const audience = this.#audience(seat, room, prompted)
-      if (ringing.includes(leg) && !muted && !hold) send(leg, audience)
+      if (ringing.includes(leg)) send(leg, audience)
       if (!seat.room?.hasStarted) continue
 
       const own = hold || prompted.includes(leg) ? [] : [leg], bot = seat.bot ? [`bot:${leg}`] : []
@@ -237,7 +241,7 @@ class Rooms {
     const others = this.#present(room).filter(([, other]) => other !== seat), { coach } = seat.options
     const legs = others.filter(([leg, other]) => !other.options.hold && !prompted.includes(leg)).map(([leg]) => leg)
     if (coach) return legs.filter(leg => leg === coach.leg && (coach.call ?? this.#call) === this.#call)
-    return [...legs, ...others.filter(([, other]) => other.bot && room.hasStarted).map(([leg]) => `bot:${leg}`)]
+    return [...legs, ...others.filter(([, other]) => other.bot).map(([leg]) => `bot:${leg}`)]
   }
 }
 

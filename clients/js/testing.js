@@ -414,7 +414,7 @@ class FakeCall {
       return process.emitWarning(`a \`conference\` for '${leg.name}' is skipped, because the leg has just left that room`)
     }
     const follows = hasBot(leg) && options.bot && isSameBot(leg.stream.options, options.bot)
-    const bot = follows ? this.#drop(leg, 'stream') : undefined
+    const bot = follows ? { ...this.#drop(leg, 'stream'), follows: true } : undefined
     this.#streamed(leg, 'stopped')
     this.#rooms.enter(leg.name, options, bot)
     leg.held = false

@@ -13,7 +13,6 @@ _RECORDING_ACTIONS: dict[str, dict[str | None, str | None]] = {
     "resume_recording": {"paused": "running"},
     "stop_recording": {"running": None, "paused": None},
 }
-_REMOVE_BOTS = "remove_bots"
 
 
 def is_same_bot(running: dict[str, Any], named: dict[str, Any]) -> bool:
@@ -34,6 +33,8 @@ class Bot:
 
     arguments: dict[str, Any]
     began: int | None = None
+    # Whether it has followed its leg from a stream. Only such a bot can follow it further.
+    follows: bool = False
 
 
 @dataclass
@@ -51,7 +52,7 @@ class _Seat:
     began: int = 0
     has_started: bool = False
     bot: Bot | None = None
-    # The changes of the whole room that wait for the leg's entry.
+    # The actions for the room's recording that wait for the leg's entry.
     changes: list[str] = field(default_factory=list)
 
 
@@ -84,7 +85,7 @@ class Rooms:
             if options["bot"] is not None:
                 seat.bot = bot or Bot(options["bot"])
             elif is_entry or not had_bot:
-                seat.changes.append(_REMOVE_BOTS)
+                self._remove_bots(options["name"], now)
         if options.get("record"):
             seat.changes += ["start_recording", *["resume_recording"] * (not is_entry)]
         elif options.get("record") is False and not is_entry:
@@ -94,9 +95,9 @@ class Rooms:
     def release_bot(self, leg: str, named: dict[str, Any] | None) -> Bot | None:
         """Takes the leg's bot out of its room without an event, if it is the one that is named."""
         seat = self.seats.get(leg)
-        if seat and seat.bot and named is not None and is_same_bot(seat.bot.arguments, named):
-            return self._take_bot(seat)
-        return None
+        if not seat or not seat.bot or not seat.bot.follows or named is None:
+            return None
+        return self._take_bot(seat) if is_same_bot(seat.bot.arguments, named) else None
 
     @staticmethod
     def _take_bot(seat: _Seat) -> Bot | None:
@@ -112,13 +113,12 @@ class Rooms:
         if seat.bot and seat.bot.began is None:
             seat.bot.began = now
         while seat.changes:
-            change = seat.changes.pop(0)
-            if change != _REMOVE_BOTS:
-                self.control_recording(seat.options["name"], change)
-                continue
-            for other in self._present(seat.room):
-                if other != leg:
-                    self.end_bot(other, "stopped", now)
+            self.control_recording(seat.options["name"], seat.changes.pop(0))
+
+    def _remove_bots(self, name: str, now: int) -> None:
+        for leg, seat in self.seats.items():
+            if seat.options.get("name") == name:
+                self.end_bot(leg, "stopped", now)
 
     def _present(self, room: _Room) -> dict[str, _Seat]:
         return {leg: seat for leg, seat in self.seats.items() if seat.room is room}
@@ -249,11 +249,11 @@ class Rooms:
     def _ringback_receivers(self, leg: str, attentive: set[str]) -> set[str]:
         options = self.seats[leg].options
         room = self._rooms.get(options["name"])
-        if not room or options.get("muted") or options.get("hold"):
+        if not room:
             return set()
         present = self._present(room)
         if coach := options.get("coach"):
             is_own = coach.get("call", self.call) == self.call
             return present.keys() & attentive & {coach["leg"]} if is_own else set()
-        bots = {f"bot:{other}" for other, seat in present.items() if seat.bot and room.has_started}
+        bots = {f"bot:{other}" for other, seat in present.items() if seat.bot}
         return present.keys() & attentive | bots

@@ -490,7 +490,7 @@ class FakeCall:
         elif verb == "conference":
             bot = None
             if self._has_bot(name) and value.get("bot") is not None and is_same_bot(leg.stream or {}, value["bot"]):
-                bot, leg.stream = Bot(leg.stream or {}, leg.stream_began), None
+                bot, leg.stream = Bot(leg.stream or {}, leg.stream_began, follows=True), None
             self._streamed(name, "stopped")
             self._rooms.enter(name, value, self._now, bot)
             leg.held = False

@@ -4,9 +4,11 @@ import hmac
 import json
 import os
 import re
+import runpy
 import time
 import unittest
 from pathlib import Path
+from unittest import mock
 
 from callring import App, Call
 from callring.filters import FIELDS
@@ -142,6 +144,23 @@ class Library(unittest.TestCase):
         call.stay_silent(5)
         self.assertEqual([(one["name"], one["why"]) for one in call.events[1:]], [("e", "failed"), ("b", "failed")])
         self.assertEqual((list(call.listeners["caller"]), call.recordings), (["a", "c", "d"], {"message": "paused"}))
+
+    def test_example_hands_a_call_from_a_bot_to_a_person(self):
+        with mock.patch("sys.argv", ["", "ws://bot/", "ws://text/", "sip:agent@a"]):
+            call = FakeCall(runpy.run_path(str(HERE / "../../examples/bot_handover.py"))["app"])
+        call.wait(1)
+        call.signal("person")
+        call.refuse("agent")
+        self.assertEqual((call.hears["caller"], call.conferences), ({"bot:caller"}, {}))
+        call.signal("person")
+        call.pick_up("agent")
+        self.assertEqual(call.hears["listener:caller:transcript"], {"caller", "agent", "bot:caller"})
+        self.assertNotIn("streamed", [one["event"] for one in call.events])
+        call.signal("leave")
+        call.signal("pause")
+        self.assertEqual((call.hears["caller"], call.recordings), ({"agent"}, {"call": "paused"}))
+        call.hang_up("agent")
+        self.assertTrue(call.over)
 
     def test_forged_old_and_unreadable(self):
         app, now = App(secret="s", version="2", reads=["1"]), int(time.time())
