@@ -101,6 +101,7 @@ fn every_scenario_has_a_test() {
         diagnostics::scenarios(),
         examples::scenarios(),
         failover::scenarios(),
+        leg_audio::scenarios(),
         media::scenarios(),
         membership::scenarios(),
         monitoring::scenarios(),

@@ -123,7 +123,8 @@ fn exit_ends_the_room_only_if_requested() {
 #[test]
 fn command_that_crosses_a_removal_or_the_end_does_not_enter_again() {
     for why in ["removed", "ended"] {
-        let mut app = in_room(json!({"muted": true, "coach": {"leg": "agent"}}));
+        let mut app = in_room(json!({"muted": true}));
+        app.command(enter(json!({"coach": {"leg": "agent"}})));
         app.signal("1");
         match why {
             "removed" => control(&mut app, ["menu", "r"], "remove"),

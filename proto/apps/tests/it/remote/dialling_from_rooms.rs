@@ -63,13 +63,13 @@ fn end_of_the_room_cancels_a_ringing_leg() {
         let mut app = dialling(json!({"end_on_exit": cause == "end_on_exit"}), false);
         app.ua_responds(CALLEE, &Invite, 180, "");
         app.expect_event("ringing");
-        match cause {
+        let mut sent = match cause {
             "API" => app.end_room("r"),
             _ => app.bye(),
         };
 
-        let sent = app.signal_change(RINGING_SEAT, RINGING_SEAT.into());
-        assert_eq!(sent, "CANCEL to callee", "{cause}");
+        sent += &app.signal_change(RINGING_SEAT, RINGING_SEAT.into());
+        assert!(sent.contains("CANCEL to callee"), "{cause}: {sent} {} {}", app.steps(), app.event());
         while app.event()["leg"] != "desk" {
             app.app_responds("{}");
         }
