@@ -1,7 +1,8 @@
 //! A model of where the participants of one room are mixed (SIP.md S15).
 //!
 //! Three members rank in the order of their numbers. Each member learns of a change by itself, so
-//! their views differ. A member may crash and restart, drain, or be cut off until a heal.
+//! their views differ. A member may crash and restart, drain, or be cut off until a heal. A
+//! host that a call cannot reach when it moves keeps a stale copy of the room for a while.
 
 use std::collections::HashSet;
 
@@ -17,10 +18,14 @@ const FAULTS_MAX: u8 = 3;
 pub(crate) struct Rules {
     /// All members rank the hosts of a room in the same order.
     pub(crate) same_order: bool,
-    /// A host signals its participants' calls while a member before it would accept the room.
+    /// A host signals its participants' calls while the room must move.
     pub(crate) rebalance: bool,
     /// Each step asks the members in order, even if the participant's host responds.
     pub(crate) in_order: bool,
+    /// A member that serves the room is preferred to one before it that would only accept it.
+    pub(crate) stays: bool,
+    /// A member serves a room only while a call uses one of its seats.
+    pub(crate) in_use: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -37,6 +42,8 @@ struct State {
     views: [[Member; MEMBERS]; MEMBERS],
     /// The host to which the engine sends each call's audio, unless that has crashed.
     hosts: [Option<usize>; 2],
+    /// Whether each member has a seat that its call no longer uses.
+    has_stale_seat: [bool; MEMBERS],
     /// Whether each call has been signalled.
     is_signalled: [bool; 2],
     faults: u8,
@@ -63,25 +70,55 @@ impl State {
         let is_known = self.views[from][host].is_draining;
         self.reaches(from, host) && (!self.members[host].is_draining || is_known)
     }
+
+    /// Returns whether all calls use one host, which drains only if all other members do.
+    fn is_settled(&self) -> bool {
+        let is_available = |member: &Member| !member.is_down && !member.is_draining;
+        let is_best = |host: usize| {
+            is_available(&self.members[host]) || !self.members.iter().any(is_available)
+        };
+        self.hosts[0] == self.hosts[1] && self.hosts[0].is_some_and(is_best)
+    }
+
+    /// Returns whether all calls use one host, which their owners reach and see as it is: up and
+    /// not draining.
+    fn is_healthy(&self) -> bool {
+        let Some(host) = self.hosts[0].filter(|_| self.hosts[0] == self.hosts[1]) else {
+            return false;
+        };
+        let is_usable = |owner: usize| {
+            self.reaches(owner, host) && self.views[owner][host] == Member::default()
+        };
+        !self.members[host].is_draining && (0..OWNERS.len()).all(|call| is_usable(self.owner(call)))
+    }
 }
 
-/// Explores all histories. Returns the number of states and the violated invariants.
+/// Explores all histories, up to the first violation. Returns the number of states and the
+/// violated invariants.
 pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
     let mut open = vec![State {
         members: [Member::default(); MEMBERS],
         views: [[Member::default(); MEMBERS]; MEMBERS],
         hosts: [None; 2],
+        has_stale_seat: [false; MEMBERS],
         is_signalled: [false; 2],
         faults: 0,
     }];
     let (mut seen, mut violated) = (HashSet::new(), Invariants::NONE);
-    while let Some(state) = open.pop() {
+    while let Some(state) = open.pop().filter(|_| violated.is_empty()) {
         if seen.insert(state.clone()) {
             let is_whole = state.members.iter().all(|one| !one.is_cut_off);
             if is_whole && !rules.converges(&state) {
                 violated.add(Invariants::STREAM_UNSETTLED);
             }
-            open.extend(rules.steps(&state).into_iter().chain(faults(&state)));
+
+            // A call also makes a step without a signal, as when it mutes its leg.
+            let mut steps = rules.steps(&state);
+            steps.extend((0..OWNERS.len()).map(|call| rules.join(&state, call)));
+            if state.is_healthy() && steps.iter().any(|next| next.hosts != state.hosts) {
+                violated.add(Invariants::NEEDLESS_MOVE);
+            }
+            open.extend(steps.into_iter().chain(faults(&state)));
         }
     }
     (seen.len(), violated)
@@ -96,13 +133,49 @@ impl Rules {
         all
     }
 
+    fn serves(self, state: &State, member: usize) -> bool {
+        state.hosts.contains(&Some(member)) || !self.in_use && state.has_stale_seat[member]
+    }
+
+    /// Returns the state after a step of this call.
+    fn join(self, state: &State, call: usize) -> State {
+        let owner = state.owner(call);
+        let kept = state.hosts[call].filter(|host| state.reaches(owner, *host));
+        let mut accepting = self.candidates(state, owner);
+        accepting.retain(|member| state.accepts(owner, *member));
+
+        // Of equal keys the first is chosen. A seat that is kept is in use, so its host serves.
+        let best = accepting.into_iter().min_by_key(|member| {
+            let is_draining = state.views[owner][*member].is_draining;
+            (is_draining, self.stays && !self.serves(state, *member))
+        });
+        state.with(|next| {
+            if let Some(lost) = state.hosts[call].filter(|_| kept.is_none()) {
+                next.has_stale_seat[lost] = true;
+            }
+            next.hosts[call] = kept.filter(|_| !self.in_order).or(best);
+            next.is_signalled[call] = false;
+        })
+    }
+
+    /// Returns whether a host signals the calls of its room.
+    fn must_move(self, state: &State, host: usize) -> bool {
+        let view = state.views[host];
+        let relieves = |member: usize| view[host].is_draining && !view[member].is_draining;
+        let candidates = self.candidates(state, host).into_iter();
+        candidates
+            .take_while(|member| *member != host)
+            .filter(|member| state.accepts(host, *member))
+            .any(|member| !self.stays || relieves(member) || self.serves(state, member))
+    }
+
     /// Returns whether the calls come to rest at one host if no further fault happens.
     fn converges(self, state: &State) -> bool {
         let mut state = state.clone();
         for _ in 0..32 {
             match self.steps(&state).into_iter().find(|next| *next != state) {
                 Some(next) => state = next,
-                None => return state.hosts[0].is_some() && state.hosts[0] == state.hosts[1],
+                None => return state.is_settled(),
             }
         }
         false
@@ -124,20 +197,14 @@ impl Rules {
             let owner = state.owner(call);
             let host = state.hosts[call].filter(|host| state.reaches(owner, *host));
             if host.is_none() || state.is_signalled[call] {
-                let mut candidates = self.candidates(state, owner).into_iter();
-                let first = candidates.find(|one| state.accepts(owner, *one));
-                let found = host.filter(|_| !self.in_order).or(first);
-                next.push(state.with(|next| {
-                    (next.hosts[call], next.is_signalled[call]) = (found, false);
-                }));
+                next.push(self.join(state, call));
             }
             if let Some(host) = host.filter(|_| self.rebalance) {
-                let candidates = self.candidates(state, host).into_iter();
-                let mut before = candidates.take_while(|one| *one != host);
-                let is_due = before.any(|one| state.accepts(host, one));
+                let is_due = self.must_move(state, host);
                 next.push(state.with(|next| next.is_signalled[call] |= is_due));
             }
         }
+        next.extend((0..MEMBERS).map(|at| state.with(|next| next.has_stale_seat[at] = false)));
         next
     }
 }
@@ -153,6 +220,7 @@ fn faults(state: &State) -> Vec<State> {
         next.extend(changes.map(|member| {
             state.with(|next| {
                 (next.members[at], next.faults) = (member, state.faults + 1);
+                next.has_stale_seat[at] &= !member.is_down;
                 next.hosts = state
                     .hosts
                     .map(|host| host.filter(|one| *one != at || !member.is_down));

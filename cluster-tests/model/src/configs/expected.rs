@@ -111,6 +111,8 @@ const VIOLATIONS: &[(&str, Invariants, usize)] = &[
     ("V room -same_order", Invariants::STREAM_UNSETTLED, 1_000_000),
     ("V room -rebalance", Invariants::STREAM_UNSETTLED, 1_000_000),
     ("V room -in_order", Invariants::STREAM_UNSETTLED, 1_000_000),
+    ("V room -stays", Invariants::NEEDLESS_MOVE, 1_000_000),
+    ("V room -in_use", Invariants::NEEDLESS_MOVE, 1_000_000),
     ("P -initiative", Invariants::FALSE_CDR, 200_000),
     ("P -contact", Invariants::FALSE_CDR, 200_000),
     ("P -lineage", Invariants::ROLLED_BACK, 200_000),

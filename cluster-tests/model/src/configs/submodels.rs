@@ -202,18 +202,22 @@ pub(super) fn room_hosts(table: &mut Table) {
         same_order: true,
         rebalance: true,
         in_order: true,
+        stays: true,
+        in_use: true,
     };
     for (name, rules) in [
         ("V room kept", kept),
         ("V room -same_order", with!(kept, same_order: false)),
         ("V room -rebalance", with!(kept, rebalance: false)),
         ("V room -in_order", with!(kept, in_order: false)),
+        ("V room -stays", with!(kept, stays: false)),
+        ("V room -in_use", with!(kept, in_use: false)),
     ] {
         table.add(
             name,
             Method::RoomHost(rules),
             Rules::kept(),
-            Invariants::STREAM_UNSETTLED,
+            Invariants::STREAM_UNSETTLED.and(Invariants::NEEDLESS_MOVE),
         );
     }
 }
