@@ -5,9 +5,9 @@ use callring::admin::api::{Conference, ConferencesResponse};
 use callring::config::Env;
 use clap::ValueEnum as _;
 
+use super::Outcome;
 use super::table::{Table, age};
 use super::watch::{Page, WatchArgs};
-use super::{Failure, Outcome};
 
 /// `callring conferences`
 #[derive(Debug, clap::Args)]
@@ -43,20 +43,39 @@ enum Action {
     Remove,
     /// Take all participants out of the room
     End,
+    /// Start to record the room
+    StartRecording,
+    /// Record silence in place of the room
+    PauseRecording,
+    /// Continue a paused recording
+    ResumeRecording,
+    /// End the recording and upload it
+    StopRecording,
+}
+
+impl Action {
+    const fn concerns_participant(self) -> bool {
+        matches!(
+            self,
+            Self::Mute | Self::Unmute | Self::Hold | Self::Unhold | Self::Remove
+        )
+    }
 }
 
 pub(super) fn run(args: &ConferencesArgs, env: &Env) -> Outcome {
     let room = [("app", args.app.as_deref()), ("name", args.room.as_deref())];
     if let Some(action) = args.action {
-        if args.call.is_some() == (action == Action::End) {
-            return Err(Failure(
-                "end takes no call key, and the other actions need one".into(),
-            ));
+        let value = action.to_possible_value().unwrap_or_default();
+        let name = value.get_name();
+        match (action.concerns_participant(), &args.call) {
+            (true, None) => return Err(format!("{name} needs the key of a call").into()),
+            (false, Some(_)) => return Err(format!("{name} takes no call key").into()),
+            _ => {}
         }
-        let action = action.to_possible_value();
-        let action = action.as_ref().map(clap::builder::PossibleValue::get_name);
+
+        let action = name.replace('-', "_");
         let control = [
-            ("action", action),
+            ("action", Some(&*action)),
             ("call", args.call.as_deref()),
             ("leg", args.leg.as_deref()),
         ];
@@ -99,6 +118,7 @@ fn render_rooms(rooms: &[Conference]) -> String {
         let state = match (one.started, one.recorded) {
             (false, _) => "waiting",
             (true, false) => "started",
+            (true, true) if one.recording_paused => "recording paused",
             (true, true) => "recording",
         };
         let (size, age) = (one.size.to_string(), age(one.age_s));

@@ -96,6 +96,22 @@ async def leaves(site, host, size):
     await until(f"the room has left {host.name}", has_moved)
 
 
+async def stays(site, host, size):
+    """Waits until the host has had the room for 3 s more. A move would have taken less."""
+
+    async def hosted_s():
+        (room,) = await rooms(host)
+        assert (room["member"], room["size"]) == (host.name, size), room
+        return room["hosted_s"]
+
+    least = await hosted_s() + 3
+
+    async def has_stayed():
+        return await hosted_s() >= least
+
+    await until(f"the room stays at {host.name}", has_stayed)
+
+
 def events(app, user, kind):
     return [one for one in app.events[user] if one["event"] == kind]
 
@@ -149,17 +165,24 @@ async def failover(site):
     await interrupt("drain", expected, drain)
     second = await host_of(site, 4)
     assert await host.command("undrain")
-    await leaves(site, second, 4)
+    await stays(site, second, 4)
 
     async def kill(node):
         studio.kill(node)
 
-    await interrupt("host killed", expected, partial(kill, await host_of(site, 4)))
-    second = await host_of(site, 4)
-    host.start()
-    await leaves(site, second, 4)
+    await interrupt("host killed", expected, partial(kill, second))
+    assert await host_of(site, 4) is host
+    second.start()
     await site.meet()
-    host = await host_of(site, 4)
+    await host_of(site, 4)
+
+    # The member that ranks first for the room returns, and does not get it back.
+    await interrupt("first host killed", expected, partial(kill, host))
+    first, host = host, await host_of(site, 4)
+    first.start()
+    await site.meet()
+    await stays(site, host, 4)
+    assert await host_of(site, 4) is host
     owners = {one["owner"] for one in await host.rows("calls")} - {host.name}
     owner = next(one for one in site.nodes if one.name in owners)
     await interrupt("owner killed", expected, partial(kill, owner))
@@ -268,6 +291,58 @@ async def options(site):
     assert (await event(app, f"u{CALLER}", "conference_left"))["why"] == "ended"
     await no_streams(site)
     assert not caller.count("BYE") and not await rooms(node)
+
+
+async def recording_actions(site):
+    """The CLI pauses and resumes a room's recording across a move, and each stop uploads a file."""
+    app, studio = await open_studio(site)
+    calls = [await enter(studio, app, hz) for hz in (CALLER, AGENT)]
+    node = site.nodes[0]
+
+    async def change(action):
+        return await api(site, f"control_conference('sales', '{action}_recording')")
+
+    async def state():
+        (room,) = await rooms(node)
+        return room["recorded"], room["recording_paused"]
+
+    async def speak():
+        least = len(calls[0].packets) + 50
+        await until("the room has mixed a second", lambda: len(calls[0].packets) >= least)
+
+    await all_receive(each_other(*calls))
+    assert await change("pause") == 409
+    await node.command("conferences", "sales", "start-recording")
+    await speak()
+    await node.command("conferences", "sales", "pause-recording")
+    assert await state() == (True, True)
+
+    expert = await enter(studio, app, EXPERT, record=True)
+    await all_receive(each_other(*calls, expert))
+    host = await host_of(site, 3)
+    assert await host.command("drain", "--timeout", "60")
+    await leaves(site, host, 3)
+    await speak()
+    await expert.end()
+    await all_receive(each_other(*calls))
+    await host_of(site, 2)
+    assert await state() == (True, True)
+
+    await node.command("conferences", "sales", "resume-recording")
+    await speak()
+    await node.command("conferences", "sales", "stop-recording")
+    assert await state() == (False, False)
+    _, wav = next(iter((await until("the first recording", lambda: app.recordings)).values()))
+    samples = memoryview(wav[44:]).cast("h")
+    parts = [notes_in(samples[at : at + 1600]) for at in range(0, len(samples) - 1600, 1600)]
+    assert parts[0] == parts[-1] == {CALLER, AGENT} and set() in parts, parts
+    assert EXPERT not in set().union(*parts)
+
+    await node.command("conferences", "sales", "start-recording")
+    await speak()
+    await asyncio.gather(*(call.end() for call in calls))
+    await until("the second recording", lambda: len(app.recordings) == 2)
+    await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])
 
 
 async def without_code(site):
@@ -544,6 +619,7 @@ async def real_phones(site):
 SCENES = {
     "conference-failover": failover,
     "conference-options": options,
+    "conference-recording-actions": recording_actions,
     "conference-without-code": without_code,
     "conference-wrong-pins": wrong_pins,
     "conference-example": contact_centre,

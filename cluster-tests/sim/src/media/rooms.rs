@@ -55,6 +55,24 @@ fn candidates(env: &Env, asker: usize, room: &str) -> Vec<Process> {
 }
 
 impl RoomHosts {
+    fn serves(&self, env: &Env, host: Process, name: &str) -> bool {
+        let rooms = self.hosts.get(&host);
+        rooms.is_some_and(|rooms| {
+            (rooms.find((APP, name), |room| room.is_served(ms(env)))).is_some()
+        })
+    }
+
+    /// Notes that the call of a seat has used it this many ms ago.
+    pub(super) fn on_use(&mut self, env: &Env, host: Process, token: u64, unused_for: u64) {
+        if let Some(room) = self
+            .hosts
+            .get_mut(&host)
+            .and_then(|rooms| rooms.room_of_mut(token))
+        {
+            room.on_use(ms(env).saturating_sub(unused_for));
+        }
+    }
+
     /// Seats a participant under `token`, unless its host has the seat `kept`. Returns both.
     pub(super) fn join(
         &mut self,
@@ -63,8 +81,16 @@ impl RoomHosts {
         seat: &Seat,
         (token, kept): (u64, Option<u64>),
     ) -> Result<(Process, u64), &'static str> {
-        let hosts = candidates(env, owner.node, &seat.participant.room);
-        let host = *hosts.first().ok_or("no member responds")?;
+        let name = &seat.participant.room;
+        let hosts = candidates(env, owner.node, name);
+        let has_seat = |host| kept.is_some_and(|kept| self.status(host, kept).is_some());
+        let serving = hosts.iter().find(|host| self.serves(env, **host, name));
+        let keeping = || hosts.iter().find(|host| has_seat(**host));
+        let host = *serving
+            .or_else(keeping)
+            .or(hosts.first())
+            .ok_or("no member responds")?;
+
         let rooms = self.hosts.entry(host).or_default();
         if let Some(kept) = kept.filter(|one| rooms.status(*one).is_some()) {
             rooms.update(kept, seat.version, &seat.participant);
@@ -91,15 +117,27 @@ impl RoomHosts {
             app: APP.into(),
             ..exit
         };
-        let outcome = candidates(env, node, &exit.room)
-            .into_iter()
-            .find_map(|host| {
-                let rooms = self.hosts.get_mut(&host)?;
-                if let Some(token) = rooms.token_of(run.key, &exit) {
-                    rooms.remove(token, true, ms(env));
+        let mut outcome = None::<Vec<u64>>;
+        for host in candidates(env, node, &exit.room) {
+            let is_served = self.serves(env, host, &exit.room);
+            let rooms = self.hosts.entry(host).or_default();
+            if !is_served && rooms.find((APP, &exit.room), Room::is_open).is_some() {
+                continue;
+            }
+
+            if let Some(token) = rooms.token_of(run.key, &exit) {
+                rooms.remove(token, true, ms(env));
+            }
+            match rooms.outcome(run.key, &exit) {
+                Some(ids) if is_served => {
+                    outcome = Some(ids);
+                    break;
                 }
-                rooms.outcome(run.key, &exit)
-            });
+                Some(ids) => outcome = outcome.filter(|known| !known.is_empty()).or(Some(ids)),
+                None => {}
+            }
+        }
+
         let at = env.after_us(if outcome.is_some() {
             100..4_000
         } else {
@@ -113,23 +151,25 @@ impl RoomHosts {
     /// Starts the moves that are due. Returns the seats whose calls must be signalled.
     pub(super) fn on_tick(&mut self, env: &Env) -> Vec<u64> {
         self.hosts.retain(|host, _| host.is_alive(env));
+        let running = self.hosts.iter().filter(|(host, _)| host.is_running(env));
+        let keys =
+            running.flat_map(|(host, rooms)| rooms.open().map(|(key, _)| (*host, key.clone())));
+
         let mut signalled = Vec::new();
-        for (host, rooms) in self
-            .hosts
-            .iter_mut()
-            .filter(|(host, _)| host.is_running(env))
-        {
-            for key in Vec::from_iter(rooms.open().map(|(key, _)| key.clone())) {
-                let is_preferred = candidates(env, host.node, &key.1).first() == Some(host);
-                let room = rooms.get(&key).expect("it is open");
-                let next = self.next_move.entry((*host, key)).or_insert(env.now);
-                if !is_preferred && *next <= env.now {
-                    *next = env.now + MOVE_INTERVAL;
-                    room.request_move(ms(env));
-                }
-                if std::mem::take(&mut room.effects).signals {
-                    signalled.extend(room.seats.keys());
-                }
+        for (host, key) in Vec::from_iter(keys) {
+            let all = candidates(env, host.node, &key.1).into_iter();
+            let mut before = all.take_while(|member| *member != host);
+            let must_move = before.any(|member| self.serves(env, member, &key.1));
+
+            let room = self.hosts.get_mut(&host).and_then(|rooms| rooms.get(&key));
+            let room = room.expect("it is open");
+            let next = self.next_move.entry((host, key)).or_insert(env.now);
+            if must_move && *next <= env.now {
+                *next = env.now + MOVE_INTERVAL;
+                room.request_move(ms(env));
+            }
+            if std::mem::take(&mut room.effects).signals {
+                signalled.extend(room.seats.keys());
             }
         }
         signalled

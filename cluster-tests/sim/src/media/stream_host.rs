@@ -68,6 +68,11 @@ impl HostedStream {
         u64::try_from(now.since(self.opened_at).as_millis()).expect("a few minutes")
     }
 
+    /// Returns the ms since its call last used it.
+    pub(super) fn unused_for(&self, now: Instant) -> u64 {
+        self.reporter.unused_for(self.age(now))
+    }
+
     fn set_phase(&mut self, phase: StreamPhase) {
         self.reporter.on_phase(&phase);
         self.status.phase = phase;

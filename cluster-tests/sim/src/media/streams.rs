@@ -112,7 +112,11 @@ impl Streams {
             let leg = leg(stream.call, *token);
             match stream.is_seat {
                 _ if !stream.host.is_running(env) => {}
-                true => stream.on_seat_tick(env, leg.has_rtp, signalled.contains(token)),
+                true => {
+                    stream.on_seat_tick(env, leg.has_rtp, signalled.contains(token));
+                    self.rooms
+                        .on_use(env, stream.host, *token, stream.unused_for(env.now));
+                }
                 false => stream.on_tick(env, &mut self.bot, leg),
             }
         }

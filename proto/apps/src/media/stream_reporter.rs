@@ -57,6 +57,8 @@ pub struct StreamReporter {
     is_unconfirmed: bool,
     /// When the call last accepted a signal.
     accepted_at: u64,
+    /// The latest time at which the call is known to have used the stream.
+    used_at: u64,
     /// When the last signal failed, unless one has been accepted since.
     failed_at: Option<u64>,
     /// When the signal in progress was sent, and whether it reports a change.
@@ -75,6 +77,7 @@ impl StreamReporter {
             steady_from: 0,
             is_unconfirmed: false,
             accepted_at: 0,
+            used_at: 0,
             failed_at: None,
             pending: None,
         }
@@ -96,6 +99,15 @@ impl StreamReporter {
             self.steady_from = now + STEADY_AFTER;
         }
         self.rtp_at = now;
+        if now >= self.steady_from {
+            self.used_at = now;
+        }
+    }
+
+    /// Returns the time since the stream was opened, had steady RTP or sent an accepted signal.
+    #[must_use]
+    pub const fn unused_for(&self, now: u64) -> u64 {
+        now.saturating_sub(self.used_at)
     }
 
     /// Returns whether a connection to a bot may start. If not, the call is signalled. A bot may
@@ -146,7 +158,11 @@ impl StreamReporter {
         let (idle_for, sent) = (self.idle_for(now), self.pending.take());
         let is_idle = idle_for >= CHECK_AFTER;
         match outcome {
-            Ok(()) => (self.accepted_at, self.failed_at) = (now, None),
+            Ok(()) => {
+                (self.accepted_at, self.failed_at) = (now, None);
+                // The outcome may have waited during a stall of the host.
+                self.used_at = self.used_at.max(sent.map_or(0, |(at, _)| at));
+            }
             Err(SignalError::Ended) => return Err(Release::Ended),
             Err(SignalError::NoCall) if is_idle => return Err(Release::Ended),
             Err(SignalError::Refused(SignalRejection::Forbidden)) if is_idle => {
@@ -191,6 +207,17 @@ mod tests {
         assert!(reporter.poll_signal(7_000).is_some());
         let release = reporter.on_outcome(&forbidden, 7_020);
         assert_eq!(release, Err(Release::Superseded));
+    }
+
+    #[test]
+    fn what_has_waited_during_a_stall_is_no_recent_use() {
+        let mut reporter = streaming();
+        assert_eq!(reporter.unused_for(1_010), 10);
+        assert!(reporter.poll_signal(3_000).is_some());
+
+        reporter.on_rtp(9_000);
+        assert_eq!(reporter.on_outcome(&Ok(()), 9_000), Ok(()));
+        assert_eq!(reporter.unused_for(9_000), 6_000);
     }
 
     #[test]

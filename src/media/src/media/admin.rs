@@ -94,7 +94,11 @@ async fn control_room<C: MediaCluster>(
     mut params: Params,
 ) -> JsonResult<serde_json::Value> {
     let name = params.require("name", "the name of a room")?;
-    let action = params.require("action", "mute, unmute, hold, unhold, remove or end")?;
+    let action = params.require(
+        "action",
+        "mute, unmute, hold, unhold, remove, end, start_recording, pause_recording, \
+         resume_recording or stop_recording",
+    )?;
     let [app, call, leg] = ["app", "call", "leg"].map(|one| params.take(one));
     params.finish()?;
     let streams = cluster

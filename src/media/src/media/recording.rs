@@ -257,7 +257,7 @@ impl RecordingUploader {
     pub(super) async fn run(self: Arc<Self>, run: TaskRun) -> Result<Vec<u8>, BoxError> {
         let (delivery, source) = RecordingDelivery::decode_with_source(&run.task.payload)?;
         if let Some(ids) = delivery.place.strip_prefix(ROOM_SCHEME) {
-            self.upload_room(&run, &delivery, serde_json::from_str(ids)?)
+            self.upload_room(&run, &delivery, serde_json::from_str(ids)?, source.finished)
                 .await?;
             return Ok(postcard::to_stdvec(&0_u32)?);
         }
@@ -303,12 +303,14 @@ impl RecordingUploader {
         Ok(postcard::to_stdvec(&ms)?)
     }
 
-    /// Uploads the recording of the conference with these IDs, unless it has no files.
+    /// Uploads each recording of the conference with these IDs that has files. If the room
+    /// continues, those are the first `finished` ones.
     async fn upload_room(
         &self,
         run: &TaskRun,
         delivery: &RecordingDelivery,
         ids: Vec<u64>,
+        finished: Option<u32>,
     ) -> Result<(), BoxError> {
         let Some((dir, id)) = self.engines.recording_dir().zip(ids.iter().min()) else {
             return Ok(()); // The host has reported that it cannot record.
@@ -316,31 +318,33 @@ impl RecordingUploader {
         tokio::time::sleep(FLUSH_TIME).await;
         let (id, app) = (format!("{id:016x}"), delivery.app.clone());
         let find = move || {
-            let files = RoomFiles::find(&dir, &app, &ids);
-            let files = files.map_err(|error| format!("cannot read {}: {error}", dir.display()))?;
-            Ok::<_, String>((files.size_mb(), Arc::new(files)))
+            RoomFiles::find(&dir, &app, &ids, finished)
+                .map_err(|error| format!("cannot read {}: {error}", dir.display()))
         };
-        let (mb, files) = spawn_blocking(find).await??;
-        let Some((start, first)) = files.0.first().cloned() else {
-            return Ok(());
-        };
-        let _permit = self
-            .memory
-            .acquire_many(mb.saturating_mul(2).clamp(1, MEMORY_MB))
-            .await;
-        let mixed = files.clone();
-        let wav = spawn_blocking(move || mixed.mix().map(|all| pcm::wav(&all))).await??;
-        self.post(
-            (run, delivery),
-            (&format!("{id}-{start}"), Some(&id)),
-            wav.into(),
-            Some(&first),
-        )
-        .await?;
-        let removed =
-            spawn_blocking(move || files.0.iter().try_for_each(|(_, one)| fs::remove_file(one)));
-        if let Err(error) = removed.await? {
-            log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
+
+        for (index, files) in spawn_blocking(find).await?? {
+            let Some((start, first)) = files.0.first().cloned() else {
+                continue;
+            };
+            let (mb, files) = spawn_blocking(move || (files.size_mb(), Arc::new(files))).await?;
+            let _permit = self
+                .memory
+                .acquire_many(mb.saturating_mul(2).clamp(1, MEMORY_MB))
+                .await;
+            let mixed = files.clone();
+            let wav = spawn_blocking(move || mixed.mix().map(|all| pcm::wav(&all))).await??;
+
+            let key = match index {
+                0 => format!("{id}-{start}"),
+                _ => format!("{id}-{start}-{index}"),
+            };
+            self.post((run, delivery), (&key, Some(&id)), wav.into(), Some(&first))
+                .await?;
+
+            let remove = move || (files.0.iter()).try_for_each(|(_, path)| fs::remove_file(path));
+            if let Err(error) = spawn_blocking(remove).await? {
+                log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
+            }
         }
         Ok(())
     }

@@ -156,6 +156,11 @@ impl Rooms {
         self.rooms.get(self.keys.get(&token)?)
     }
 
+    /// Like [`Self::room_of`], for a change.
+    pub fn room_of_mut(&mut self, token: u64) -> Option<&mut Room> {
+        self.rooms.get_mut(self.keys.get(&token)?)
+    }
+
     /// Removes a seat. Unless its participant `has_left`, that may continue at another host.
     pub fn remove(&mut self, token: u64, has_left: bool, now: u64) -> Option<()> {
         let key = self.keys.remove(&token)?;

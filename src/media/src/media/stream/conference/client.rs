@@ -1,4 +1,5 @@
-//! Finds the host of a room: the first member, in an order that all compute alike, that accepts it.
+//! Finds the host of a room: the first member, in an order that all compute alike, that serves it.
+//! A room that no member serves goes to the first that accepts it.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -8,44 +9,142 @@ use std::time::Duration;
 use callring_apps::conference::{Exit, ROOM_FULL, RoomKey, Rooms, host_rank};
 use callring_apps::media_commands::StreamPhase;
 use callring_proto::app::{BoxError, TaskRun};
-use callring_proto::base::ids::NodeId;
+use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::cluster::view::Role;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::host::{Join, RoomReply, RoomRequest, is_draining};
+use super::host::{Join, Presence, RoomReply, RoomRequest, is_draining};
 use crate::media::stream::Streams;
 use crate::media::stream::client::{
     CANDIDATES_MAX, StreamHandle, hosting_service, report_refusal, request,
 };
 use crate::media::stream::host::{HostReply, HostRequest};
 use crate::node::Node;
-use crate::util::JoinSetExt as _;
+use crate::util::{JoinSetExt as _, spawn};
 
-/// The interval at which a host checks that it is still the preferred one.
+/// The interval at which a host checks whether a room must move.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often in that interval it checks whether it is draining.
 const DRAIN_CHECKS: u32 = 5;
-/// A room moves to a member that has just appeared after this time, by which all know that member.
-const MOVE_AFTER: Duration = Duration::from_secs(1);
 /// The time in which the participants of a lost host reach the next.
 const RESUME_TIME: Duration = Duration::from_secs(3);
 /// How often an exit waits that long for a member that does not respond.
 const EXIT_WAITS_MAX: usize = 5;
 
-/// Returns the members that may host a room in order, each with whether it is draining.
-fn candidates(node: &Node, name: (&str, &str)) -> Vec<(NodeId, bool)> {
+/// A member that may host a room.
+#[derive(Clone, Copy)]
+struct Candidate {
+    host: NodeId,
+    /// Whether it gets the room only if no other member accepts it.
+    is_draining: bool,
+}
+
+/// The reply of a member that would accept a room.
+#[derive(Clone, Copy)]
+struct Probed {
+    presence: Presence,
+    /// False for release 0.1.1, which signals a room's calls until they have moved to the first
+    /// member that accepts it.
+    keeps_rooms: bool,
+}
+
+/// Returns the members that may host a room, in order.
+fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
     let view = node.view();
     let members = view
         .live()
-        .filter(|one| one.known && one.meta.role == Role::Member);
-    let mut hosts = Vec::from_iter(members.map(|one| (one.id.node, one.meta.draining)));
-    hosts.sort_by_cached_key(|(host, is_draining)| (*is_draining, host_rank(name, *host)));
+        .filter(|member| member.known && member.meta.role == Role::Member);
+    let mut hosts = Vec::from_iter(members.map(|member| Candidate {
+        host: member.id.node,
+        is_draining: member.meta.draining,
+    }));
+    hosts.sort_by_cached_key(|candidate| {
+        (
+            candidate.is_draining,
+            host_rank((app, room), candidate.host),
+        )
+    });
     hosts.truncate(CANDIDATES_MAX);
-    if hosts.iter().all(|(host, _)| *host != view.me.node) {
-        hosts.push((view.me.node, true));
+
+    if hosts.iter().all(|candidate| candidate.host != view.me.node) {
+        hosts.push(Candidate {
+            host: view.me.node,
+            is_draining: true,
+        });
     }
     hosts
+}
+
+/// Asks a member whether it has a room. Returns `None` if it would not accept the room.
+async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -> Option<Probed> {
+    let Candidate { host, is_draining } = candidate;
+    let name = (app.to_owned(), room.to_owned());
+    let question = HostRequest::Room(RoomRequest::Locate(name.clone(), is_draining));
+    match request(streams, host, &question).await? {
+        HostReply::Room(RoomReply::Located(presence)) => {
+            return Some(Probed {
+                presence,
+                keeps_rooms: true,
+            });
+        }
+        HostReply::Refused(_) => {}
+        _ => return None,
+    }
+
+    let question = HostRequest::Room(RoomRequest::Probe(name, is_draining));
+    let HostReply::Room(RoomReply::Accepts(has_room)) = request(streams, host, &question).await?
+    else {
+        return None;
+    };
+    let presence = if has_room {
+        Presence::Served
+    } else {
+        Presence::Absent
+    };
+    Some(Probed {
+        presence,
+        keeps_rooms: false,
+    })
+}
+
+/// Returns the index of the member that a participant asks first: the first that serves the room,
+/// or else the host of its seat `kept`, or else the first of all.
+async fn preferred(
+    streams: &Streams,
+    candidates: &[Candidate],
+    join: &Join,
+    kept: Option<StreamHandle>,
+) -> usize {
+    // All are asked at once, and no reply is awaited from a member behind the room's host.
+    let start_probe = |candidate: &Candidate| {
+        let (sender, reply) = oneshot::channel();
+        let (app, room) = (join.new.app.clone(), join.participant.room.clone());
+        if let Some(streams) = streams.me.upgrade() {
+            let candidate = *candidate;
+            spawn(async move {
+                let _ = sender.send(probe(&streams, candidate, &app, &room).await);
+            });
+        }
+        reply
+    };
+    let replies = Vec::from_iter(candidates.iter().map(start_probe));
+
+    let mut found = None;
+    for (index, reply) in replies.into_iter().enumerate() {
+        let Ok(Some(probed)) = reply.await else {
+            continue;
+        };
+        let is_served = probed.presence == Presence::Served;
+        if is_served || kept.is_some_and(|kept| kept.host == candidates[index].host) {
+            found = probed.keeps_rooms.then_some(index);
+        }
+        if is_served {
+            break;
+        }
+    }
+    found.unwrap_or(0)
 }
 
 /// Sends a request to all members. A reply is `None` if its member has not responded.
@@ -62,8 +161,11 @@ pub(super) async fn ask_all(
                 view.name(host).to_string(),
             );
             replies.spawn_boxed(async move {
-                // A change of path repeats a request, so the path is found before a prompt is sent.
-                if matches!(*question, HostRequest::Room(RoomRequest::Play(..))) {
+                // A change of path repeats a request, so the path is found before a change is sent.
+                if matches!(
+                    *question,
+                    HostRequest::Room(RoomRequest::Play(..) | RoomRequest::Record(..))
+                ) {
                     request(&streams, host, &HostRequest::Check(Vec::new())).await;
                 }
                 (name, request(&streams, host, &question).await)
@@ -83,47 +185,57 @@ pub(in crate::media::stream) async fn join(
     let found = streams.apps.app(&join.new.app).zip(streams.apps.node());
     let (app, node) = found.ok_or("this node does not have the application")?;
     let (mut error, began) = ("no member responds".to_owned(), Instant::now());
-    for (host, is_draining) in candidates(node, (&join.new.app, &join.participant.room)) {
-        let token = kept.filter(|one| one.host == host).map(|one| one.token);
-        let question = HostRequest::Room(RoomRequest::Join(
-            Box::new(join.clone()),
-            token,
-            is_draining,
-        ));
-        match request(streams, host, &question).await {
-            Some(HostReply::Room(RoomReply::Seated(token, address))) => {
-                app.errors.succeeded(&hosting_service(app), began);
-                return Ok(Ok((StreamHandle { host, token }, address)));
+
+    let all = candidates(node, &join.new.app, &join.participant.room);
+    for group in all.chunk_by(|left, right| left.is_draining == right.is_draining) {
+        let mut order = group.to_vec();
+        order[..=preferred(streams, group, &join, kept).await].rotate_right(1);
+
+        for Candidate { host, is_draining } in order {
+            let token = kept.filter(|kept| kept.host == host).map(|kept| kept.token);
+            let seat = Box::new(join.clone());
+            let question = HostRequest::Room(match join.participant.ringing {
+                Some(_) => RoomRequest::JoinRinging(seat, token, is_draining),
+                None => RoomRequest::Join(seat, token, is_draining),
+            });
+            match request(streams, host, &question).await {
+                Some(HostReply::Room(RoomReply::Seated(token, address))) => {
+                    app.errors.succeeded(&hosting_service(app), began);
+                    return Ok(Ok((StreamHandle { host, token }, address)));
+                }
+                Some(HostReply::Room(RoomReply::Full)) => ROOM_FULL.clone_into(&mut error),
+                Some(HostReply::Refused(reason)) => error = reason,
+                _ => {}
             }
-            Some(HostReply::Room(RoomReply::Full)) => ROOM_FULL.clone_into(&mut error),
-            Some(HostReply::Refused(reason)) => error = reason,
-            _ => {}
-        }
-        if let Some(phase) = Rooms::phase_after(&error) {
-            return Ok(Err(phase));
+            if let Some(phase) = Rooms::phase_after(&error) {
+                return Ok(Err(phase));
+            }
         }
     }
     Err(report_refusal(app, join.new.call, &error))
 }
 
-/// Returns whether a member before this one has the room, or `None` if none would accept it.
-async fn probe(streams: &Streams, node: &Node, (app, name, _): &RoomKey) -> Option<bool> {
-    let all = candidates(node, (app, name)).into_iter();
-    for (host, is_draining) in all.take_while(|(host, _)| *host != node.member_id().node) {
-        let question =
-            HostRequest::Room(RoomRequest::Probe((app.clone(), name.clone()), is_draining));
-        if let Some(HostReply::Room(RoomReply::Accepts(has_room))) =
-            request(streams, host, &question).await
-        {
-            return Some(has_room);
+/// Returns whether a member before this one serves the room, or would relieve this one of it in a
+/// drain.
+async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> bool {
+    let all = candidates(node, app, room);
+    let me = node.member_id().node;
+    let Some(own) = all.iter().position(|candidate| candidate.host == me) else {
+        return false;
+    };
+
+    for candidate in &all[..own] {
+        let relieves = all[own].is_draining && !candidate.is_draining;
+        let probed = probe(streams, *candidate, app, room).await;
+        if probed.is_some_and(|probed| relieves || probed.presence == Presence::Served) {
+            return true;
         }
     }
-    None
+    false
 }
 
-/// Makes the participants of a room at this member move whenever a member before it would accept.
+/// Signals the calls of a room at this member whenever the room must move.
 pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible {
-    let mut since = None;
     loop {
         // The calls that a drain hands over move at once, so the others must follow as soon.
         for _ in 0..DRAIN_CHECKS {
@@ -135,11 +247,7 @@ pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible
         let Some(node) = streams.apps.node() else {
             continue;
         };
-        let found = probe(&streams, node, &key).await;
-        since = found.map(|_| since.unwrap_or_else(Instant::now));
-        if since.is_some_and(|at| {
-            found == Some(true) || is_draining(node) || at.elapsed() >= MOVE_AFTER
-        }) {
+        if must_move(&streams, node, &key.0, &key.1).await {
             streams.rooms.with(|rooms, now| {
                 if let Some(room) = rooms.get(&key).filter(|room| room.is_open()) {
                     room.request_move(now);
@@ -150,6 +258,54 @@ pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible
     }
 }
 
+/// What the members know of the effect of an exit.
+struct ExitReplies {
+    /// The room's IDs if it has ended with the exit, and none if it has not.
+    outcome: Option<Vec<u64>>,
+    /// Whether all that were asked have responded.
+    is_complete: bool,
+}
+
+/// Reports an exit to the members in order, up to one that serves the room and knows the outcome.
+/// A previous host may still have a copy of the room, and may rank before the present one.
+async fn report_exit(
+    streams: &Streams,
+    node: &Node,
+    call: CallId,
+    exit: &Exit,
+    trusts_stale: bool,
+) -> ExitReplies {
+    let question = HostRequest::Room(RoomRequest::Leave(call, exit.clone()));
+    let (mut outcome, mut is_complete) = (None::<Vec<u64>>, true);
+    for Candidate { host, .. } in candidates(node, &exit.app, &exit.room) {
+        // A member that has just begun to drain must reply too.
+        let candidate = Candidate {
+            host,
+            is_draining: true,
+        };
+        let probed = probe(streams, candidate, &exit.app, &exit.room).await;
+        let presence = probed.map(|probed| probed.presence);
+        if presence == Some(Presence::Stale) && !trusts_stale {
+            continue;
+        }
+
+        match request(streams, host, &question).await {
+            Some(HostReply::Room(RoomReply::Outcome(Some(ids)))) => {
+                if presence == Some(Presence::Served) {
+                    outcome = Some(ids);
+                    break;
+                }
+                outcome = outcome.filter(|known| !known.is_empty()).or(Some(ids));
+            }
+            reply => is_complete &= reply.is_some(),
+        }
+    }
+    ExitReplies {
+        outcome,
+        is_complete,
+    }
+}
+
 /// Runs the task [`LEAVE_ROOM`](callring_apps::conference::LEAVE_ROOM).
 pub(in crate::media) async fn leave(
     streams: Arc<Streams>,
@@ -157,30 +313,27 @@ pub(in crate::media) async fn leave(
 ) -> Result<Vec<u8>, BoxError> {
     let exit: Exit = postcard::from_bytes(&run.task.payload)?;
     let node = streams.apps.node().ok_or("the node is starting")?;
+    let name = (exit.app.clone(), exit.room.clone());
     if exit.ends {
-        ask_all(
-            &streams,
-            RoomRequest::End((exit.app.clone(), exit.room.clone()), exit.state.id),
-        )
-        .await;
+        ask_all(&streams, RoomRequest::End(name.clone(), exit.state.id)).await;
     }
-    let question = HostRequest::Room(RoomRequest::Leave(run.key, exit.clone()));
+
     for waits in 0..=EXIT_WAITS_MAX {
-        let mut is_complete = true;
-        for (host, _) in candidates(node, (&exit.app, &exit.room)) {
-            match request(&streams, host, &question).await {
-                Some(HostReply::Room(RoomReply::Outcome(Some(ids)))) => {
-                    return Ok(postcard::to_stdvec(&ids)?);
-                }
-                reply => is_complete &= reply.is_some(),
-            }
+        let ExitReplies {
+            outcome,
+            is_complete,
+        } = report_exit(&streams, node, run.key, &exit, waits > 0).await;
+        if let Some(ids) = outcome {
+            return Ok(postcard::to_stdvec(&ids)?);
         }
         if waits > 0 && is_complete || waits == EXIT_WAITS_MAX {
             break;
         }
         sleep(RESUME_TIME).await;
     }
-    // No member has the room any more.
+
+    // No member has a participant of the room any more.
+    ask_all(&streams, RoomRequest::EndRinging(name, exit.state.id)).await;
     let ids = Vec::from_iter(Some(exit.state.id).filter(|id| *id != 0));
     Ok(postcard::to_stdvec(&ids)?)
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use callring_apps::conference::{
-    ParticipantAction, ParticipantSignal, Room, RoomKey, Seat, host_rank,
+    ParticipantAction, ParticipantSignal, RecordingChange, RecordingPhase, Room, RoomKey, Seat,
+    host_rank,
 };
 use callring_apps::remote::check_commands;
 use callring_proto::app::{SignalError, SignalRejection};
@@ -31,6 +32,8 @@ use crate::util::wall;
 const REHOST_TIME: Duration = Duration::from_secs(3);
 /// The time from the takeover of a call until its leg has entered its room again.
 const REJOIN_TIME: Duration = Duration::from_secs(1);
+/// After this many seconds at a host, a room has no participants left at members that rank behind.
+const SETTLED_AFTER_S: u64 = 6;
 /// The interval at which an incomplete list is collected again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -58,10 +61,16 @@ pub struct Conference {
     pub member: String,
     /// The time since its first participant entered.
     pub age_s: u64,
+    /// The time since it came to that member. Release 0.1.1 reports 0.
+    #[serde(default)]
+    pub hosted_s: u64,
     /// Whether it has started.
     pub started: bool,
-    /// Whether it is recorded.
+    /// Whether it has a recording that is running or paused.
     pub recorded: bool,
+    /// Whether that recording is paused.
+    #[serde(default)]
+    pub recording_paused: bool,
     /// The number of its participants.
     pub size: usize,
     /// The participants, if the request has named the room.
@@ -89,27 +98,28 @@ pub struct ConferenceParticipant {
 
 impl Conference {
     pub(super) fn new(
-        ((app, name, _), room): (&RoomKey, &Room),
+        key: &RoomKey,
+        room: &Room,
         member: &str,
         is_detailed: bool,
+        now: u64,
     ) -> Self {
-        let describe = |Seat {
-                            call,
-                            participant: one,
-                            ..
-                        }: &Seat| ConferenceParticipant {
-            call: call.to_string(),
-            leg: one.leg.clone(),
-            muted: one.is_muted,
-            hold: one.is_held,
-            bot: one.bot.is_some(),
-            coach: (one.coaches.as_ref())
+        let (app, name, _) = key;
+        let describe = |(token, seat): (u64, &Seat)| ConferenceParticipant {
+            call: seat.call.to_string(),
+            leg: seat.participant.leg.clone(),
+            muted: seat.participant.is_muted,
+            hold: seat.participant.is_held,
+            bot: room.has_bot(token),
+            coach: (seat.participant.coaches.as_ref())
                 .map(|(call, leg)| json!({"call": call.to_string(), "leg": leg})),
         };
         let mut participants =
-            Vec::from_iter(room.seats.values().filter(|_| is_detailed).map(describe));
+            Vec::from_iter(room.participants().filter(|_| is_detailed).map(describe));
         participants
             .dyn_sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
+
+        let recording = room.state.recording_phase();
         Self {
             app: app.clone(),
             name: name.clone(),
@@ -118,9 +128,11 @@ impl Conference {
             age_s: wall()
                 .as_secs()
                 .saturating_sub((room.state.id >> ID_RANDOM_BITS) / 1_000),
+            hosted_s: room.hosted_for(now) / 1_000,
             started: room.state.has_started,
-            recorded: room.state.is_recorded,
-            size: room.seats.len(),
+            recorded: recording != RecordingPhase::Stopped,
+            recording_paused: recording == RecordingPhase::Paused,
+            size: room.participants().count(),
             participants,
         }
     }
@@ -216,9 +228,10 @@ pub async fn list_complete(
         let missing = Vec::from_iter(found.unreachable.iter().map(|name| NodeId::of(name)));
         let is_unaffected = |room: &Conference| {
             let rank = |host| host_rank((&room.app, &room.name), host);
-            missing
-                .iter()
-                .all(|host| rank(*host) > rank(NodeId::of(&room.member)))
+            room.hosted_s >= SETTLED_AFTER_S
+                && missing
+                    .iter()
+                    .all(|host| rank(*host) > rank(NodeId::of(&room.member)))
         };
         if missing.is_empty()
             || name.is_some() && missing.len() == 1 && found.conferences.iter().any(is_unaffected)
@@ -266,6 +279,10 @@ fn unavailable(reason: impl std::fmt::Display) -> HttpError {
     HttpError(StatusCode::SERVICE_UNAVAILABLE, reason.to_string())
 }
 
+fn conflict(reason: impl Into<String>) -> HttpError {
+    HttpError(StatusCode::CONFLICT, reason.into())
+}
+
 /// Returns the room with this name at each of its hosts. Without `app`, the name must be unique.
 pub async fn find(
     streams: &Arc<Streams>,
@@ -303,7 +320,11 @@ impl Control {
         name: String,
     ) -> Result<(), HttpError> {
         let action = serde_json::from_value::<ParticipantAction>(json!(self.action)).ok();
+        let change = recording_change(&self.action);
         let is_valid = match (&*self.action, action) {
+            _ if change.is_some() => {
+                self.call.is_none() && self.leg.is_none() && self.prompts.is_none()
+            }
             (_, Some(_)) => self.call.is_some() && self.prompts.is_none(),
             (verb @ ("play" | "end"), _) => {
                 self.call.is_none()
@@ -314,7 +335,8 @@ impl Control {
         };
         if !is_valid {
             return Err(bad_request(
-                "expected the action mute, unmute, hold, unhold or remove with `call`, play with `prompts`, or end",
+                "expected the action mute, unmute, hold, unhold or remove with `call`, play with `prompts`, \
+                 end, start_recording, pause_recording, resume_recording or stop_recording",
             ));
         }
         // A participant's call has its state, so it can be changed while the room has no host.
@@ -348,6 +370,9 @@ impl Control {
         if let Some(prompts) = self.prompts {
             return play(streams, room, &prompts).await;
         }
+        if let Some(change) = change {
+            return change_recording(streams, room, &rooms, change).await;
+        }
         for id in rooms
             .iter()
             .flat_map(|one| u64::from_str_radix(&one.id, 16))
@@ -355,6 +380,65 @@ impl Control {
             ask_all(streams, RoomRequest::End(room.clone(), id)).await;
         }
         Ok(())
+    }
+}
+
+fn recording_change(action: &str) -> Option<RecordingChange> {
+    serde_json::from_value(json!(action.strip_suffix("_recording")?)).ok()
+}
+
+/// Changes a room's recording at the hosts of its `parts`.
+async fn change_recording(
+    streams: &Arc<Streams>,
+    room: (String, String),
+    parts: &[Conference],
+    change: RecordingChange,
+) -> Result<(), HttpError> {
+    let app = streams.apps.app(&room.0);
+    if change == RecordingChange::Start && app.is_some_and(|app| !app.config.settings.recordings) {
+        return Err(conflict("recording requires `recordings` in [app.NAME]"));
+    }
+
+    let replies = ask_all(streams, RoomRequest::Record(room, change)).await;
+    let hosts = Vec::from_iter(parts.iter().map(|part| &*part.member));
+    recording_outcome(change, &hosts, replies)
+}
+
+fn recording_outcome(
+    change: RecordingChange,
+    hosts: &[&str],
+    replies: Vec<(String, Option<HostReply>)>,
+) -> Result<(), HttpError> {
+    let mut has_changed = None;
+    for (member, reply) in replies {
+        match reply {
+            Some(HostReply::Room(RoomReply::Done(is_done))) => {
+                has_changed = has_changed.max(Some(is_done));
+            }
+            _ if !hosts.contains(&&*member) => {}
+            Some(HostReply::Refused(_)) => {
+                return Err(conflict(format!(
+                    "the room's host {member} runs a release that cannot change a recording"
+                )));
+            }
+            Some(_) => {}
+            None => {
+                return Err(unavailable(format!(
+                    "the room's host {member} does not respond"
+                )));
+            }
+        }
+    }
+
+    match has_changed {
+        Some(true) => Ok(()),
+        Some(false) => Err(conflict(match change {
+            RecordingChange::Start => "the room already has a running or paused recording",
+            RecordingChange::Pause => "the room has no running recording",
+            RecordingChange::Resume => "the room has no paused recording",
+            RecordingChange::Stop => "the room has no running or paused recording",
+        })),
+        None => Err(unavailable("the room has just moved or ended")),
     }
 }
 
@@ -404,4 +488,32 @@ async fn play(
     is_queued
         .then_some(())
         .ok_or_else(|| unavailable("the room has not accepted the prompts"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recording_change_succeeds_only_if_the_host_has_applied_it() {
+        let done = |is_done| Some(HostReply::Room(RoomReply::Done(is_done)));
+        let refused = || Some(HostReply::Refused("cannot parse the request".into()));
+        for (of_host, of_other, expected) in [
+            (done(true), refused(), None),
+            (done(true), None, None),
+            (done(false), None, Some((409, "no running recording"))),
+            (refused(), None, Some((409, "n1 runs a release"))),
+            (None, refused(), Some((503, "n1 does not respond"))),
+        ] {
+            let replies = vec![("n1".into(), of_host), ("n2".into(), of_other)];
+            let error = recording_outcome(RecordingChange::Pause, &["n1"], replies).err();
+            assert_eq!(error.is_some(), expected.is_some());
+            if let Some((HttpError(status, reason), (code, text))) = error.zip(expected) {
+                assert!(
+                    status == code && reason.contains(text),
+                    "{status}: {reason}"
+                );
+            }
+        }
+    }
 }

@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
-use callring_apps::conference::{Exit, Participant, ROOM_FULL, Room, RoomKey, Rooms, Seat};
+use callring_apps::conference::{
+    Exit, Participant, ROOM_FULL, RecordingChange, Room, RoomKey, Rooms, Seat,
+};
 use callring_apps::media_commands::Release;
 use callring_proto::base::ids::CallId;
 use serde::{Deserialize, Serialize};
@@ -14,7 +16,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::control::Conference;
-use super::task::{Member, RoomTask};
+use super::member::Member;
+use super::task::RoomTask;
 use crate::media::stream::Streams;
 use crate::media::stream::host::{HostReply, NewStream};
 use crate::media::stream::threads::Thread;
@@ -39,13 +42,29 @@ pub(in crate::media::stream) struct Join {
 pub(in crate::media::stream) enum RoomRequest {
     /// The token is that of a seat to keep. The flag is whether the sender knows of a drain.
     Join(Box<Join>, Option<u64>, bool),
-    /// Asks whether the member would accept the room, with the same flag.
+    /// Like `Locate`, from or to release 0.1.1.
     Probe((String, String), bool),
     Leave(CallId, Exit),
     End((String, String), u64),
     Play((String, String), Vec<String>),
     /// Lists the rooms of one application or all. With a name, it lists their participants too.
     List(Option<String>, Option<String>),
+    /// Like `Join` for a ringing leg, which release 0.1.1 would seat as a participant.
+    JoinRinging(Box<Join>, Option<u64>, bool),
+    /// Asks whether the member would accept the room and has it, with the flag of `Join`.
+    Locate((String, String), bool),
+    Record((String, String), RecordingChange),
+    /// Ends the conference with this ID if it has only ringing legs.
+    EndRinging((String, String), u64),
+}
+
+/// Whether a member has a room.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::media::stream) enum Presence {
+    Absent,
+    /// It has seats, but no call has used them lately.
+    Stale,
+    Served,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -53,12 +72,13 @@ pub(in crate::media::stream) enum RoomReply {
     /// The token of the seat, and the address at which the engine reaches it.
     Seated(u64, SocketAddr),
     Full,
-    /// Whether the member has the room already.
+    /// Whether the member serves the room.
     Accepts(bool),
     Outcome(Option<Vec<u64>>),
     /// Whether the request had an effect.
     Done(bool),
     Rooms(Vec<Conference>),
+    Located(Presence),
 }
 
 #[derive(Default)]
@@ -107,20 +127,29 @@ impl RoomHost {
             return HostReply::Refused("the node is starting".into());
         };
         HostReply::Room(match request {
-            RoomRequest::Join(_, _, false) | RoomRequest::Probe(_, false) if is_draining(node) => {
+            RoomRequest::Join(_, _, false)
+            | RoomRequest::JoinRinging(_, _, false)
+            | RoomRequest::Probe(_, false)
+            | RoomRequest::Locate(_, false)
+                if is_draining(node) =>
+            {
                 return HostReply::Refused("the node is draining".into());
             }
-            RoomRequest::Join(join, kept, _) => match self.join(streams, join, *kept) {
-                Ok(reply) => reply,
-                Err(error) => return HostReply::Refused(error.to_string()),
-            },
-            RoomRequest::Probe((app, _), _) if streams.apps.app(app).is_none() => {
+            RoomRequest::Join(join, kept, _) | RoomRequest::JoinRinging(join, kept, _) => {
+                match self.join(streams, join, *kept) {
+                    Ok(reply) => reply,
+                    Err(error) => return HostReply::Refused(error.to_string()),
+                }
+            }
+            RoomRequest::Probe((app, _), _) | RoomRequest::Locate((app, _), _)
+                if streams.apps.app(app).is_none() =>
+            {
                 RoomReply::Done(false)
             }
-            RoomRequest::Probe((app, name), _) => RoomReply::Accepts(
-                self.with(|rooms, _| rooms.find((app, name), Room::is_open))
-                    .is_some(),
-            ),
+            RoomRequest::Probe((app, name), _) => {
+                RoomReply::Accepts(self.presence(app, name) == Presence::Served)
+            }
+            RoomRequest::Locate((app, name), _) => RoomReply::Located(self.presence(app, name)),
             RoomRequest::Leave(call, exit) => {
                 if let Some(token) = self.with(|rooms, _| rooms.token_of(*call, exit)) {
                     streams.host.release(streams, token, Release::Ended);
@@ -131,23 +160,62 @@ impl RoomHost {
                 self.with(|rooms, now| rooms.end((app, name), *id, now));
                 RoomReply::Done(true)
             }
-            RoomRequest::Play((app, name), prompts) => RoomReply::Done(self.with(|rooms, _| {
-                let room = rooms
-                    .find((app, name), Room::is_open)
-                    .and_then(|key| rooms.get(&key));
-                room.and_then(|room| Some((room.seats.values().next()?.call, room)))
-                    .is_some_and(|(call, room)| room.play(call, prompts.clone()))
-            })),
-            RoomRequest::List(app, name) => RoomReply::Rooms(self.with(|rooms, _| {
-                let matches =
-                    |wanted: &Option<String>, own| wanted.as_ref().is_none_or(|one| one == own);
-                let found = rooms
-                    .open()
-                    .filter(|(key, _)| matches(app, &key.0) && matches(name, &key.1));
-                found
-                    .map(|one| Conference::new(one, node.name(), name.is_some()))
-                    .collect()
-            })),
+            RoomRequest::EndRinging((app, name), id) => {
+                self.with(|rooms, _| rooms.end_ringing(app, name, *id));
+                RoomReply::Done(true)
+            }
+            RoomRequest::Play((app, name), prompts) => {
+                let play = |room: &mut Room| {
+                    let call = room.participants().next().map(|(_, seat)| seat.call);
+                    call.is_some_and(|call| room.play(call, prompts.clone()))
+                };
+                RoomReply::Done(self.with_listed(app, name, play) == Some(true))
+            }
+            RoomRequest::Record((app, name), change) => self
+                .with_listed(app, name, |room| room.change_recording(*change))
+                .map_or(RoomReply::Located(Presence::Absent), RoomReply::Done),
+            RoomRequest::List(app, name) => {
+                RoomReply::Rooms(self.list(node, app.as_deref(), name.as_deref()))
+            }
+        })
+    }
+
+    fn presence(&self, app: &str, name: &str) -> Presence {
+        self.with(|rooms, now| {
+            let key = rooms.find((app, name), Room::is_open);
+            match key.and_then(|key| rooms.get(&key)) {
+                None => Presence::Absent,
+                Some(room) if room.is_served(now) => Presence::Served,
+                Some(_) => Presence::Stale,
+            }
+        })
+    }
+
+    /// Calls `change` with the open room of this name, if that has a participant.
+    fn with_listed<T>(
+        &self,
+        app: &str,
+        name: &str,
+        change: impl FnOnce(&mut Room) -> T,
+    ) -> Option<T> {
+        self.with(|rooms, _| {
+            let key = rooms.find((app, name), |room| {
+                room.is_open() && room.has_participants()
+            })?;
+            rooms.get(&key).map(change)
+        })
+    }
+
+    fn list(&self, node: &Node, app: Option<&str>, name: Option<&str>) -> Vec<Conference> {
+        let is_wanted = |key: &RoomKey| {
+            app.is_none_or(|app| app == key.0) && name.is_none_or(|name| name == key.1)
+        };
+        self.with(|rooms, now| {
+            rooms
+                .open()
+                .filter(|(key, room)| is_wanted(key) && room.has_participants())
+                .map(|(key, room)| Conference::new(key, room, node.name(), name.is_some(), now))
+                .collect()
         })
     }
 

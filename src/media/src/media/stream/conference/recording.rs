@@ -1,6 +1,8 @@
 //! Records a room in `recording_dir`. Each host appends PCMU to a file of its own, whose name has
 //! the time of its first sample, so the files of a room that has moved add up to one recording.
+//! A pause is a gap between two files. A recording that is started after a stop has the next index.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -29,8 +31,35 @@ const DRIFT_MAX: u64 = 500;
 /// A host that was replaced drops its room within this time.
 const RELEASE_TIME: Duration = Duration::from_secs(10);
 
-fn prefix(app: &str, id: u64) -> String {
-    format!("conference-{app}-{id:016x}-")
+/// Returns what the names of a recording's files have before the time.
+fn prefix(app: &str, id: u64, index: u32) -> String {
+    match index {
+        0 => format!("conference-{app}-{id:016x}-"),
+        _ => format!("conference-{app}-{id:016x}-r{index}-"),
+    }
+}
+
+/// Returns the index and the time from the name of a file of this conference.
+fn parse_name(name: &str, app: &str, id: u64) -> Option<(u32, u64)> {
+    let rest = name
+        .strip_prefix(&prefix(app, id, 0))?
+        .strip_suffix(".ulaw")?;
+    let (index, start) = match rest.strip_prefix('r') {
+        Some(indexed) => indexed.split_once('-')?,
+        None => ("0", rest),
+    };
+    index.parse().ok().zip(start.parse().ok())
+}
+
+/// Identifies one recording of a room.
+#[derive(Clone, Copy)]
+pub(super) struct RecordingId {
+    /// The room's ID.
+    pub(super) room: u64,
+    /// The number of the room's recordings that were stopped before it.
+    pub(super) index: u32,
+    /// The call for which errors are reported.
+    pub(super) call: CallId,
 }
 
 /// Passes a room's audio to a task that writes it, so that a slow disk does not delay the mixer.
@@ -39,6 +68,7 @@ pub(super) struct RoomRecorder {
     /// Each chunk, with the time of its end.
     queue: mpsc::Sender<(u64, Vec<u8>)>,
     samples: usize,
+    index: u32,
 }
 
 /// The file that is being written, and the time at which its audio ends.
@@ -81,12 +111,8 @@ async fn is_uploaded(position: Position) -> bool {
 }
 
 impl RoomRecorder {
-    /// Starts to record the room with this ID. Errors are reported for `call`.
-    pub(super) fn start(
-        dir: Option<PathBuf>,
-        app: Arc<RemoteApp>,
-        (id, call): (u64, CallId),
-    ) -> Self {
+    pub(super) fn start(dir: Option<PathBuf>, app: Arc<RemoteApp>, id: RecordingId) -> Self {
+        let RecordingId { room, index, call } = id;
         let (queue, mut chunks) = mpsc::channel(QUEUE_MAX);
         spawn(async move {
             let Some(dir) = dir else {
@@ -95,7 +121,9 @@ impl RoomRecorder {
                     &"cannot record a room: set `recording_dir` in [[media]]",
                 );
             };
-            let stem: Arc<Path> = dir.join(prefix(app.config.settings.name, id)).into();
+            let stem: Arc<Path> = dir
+                .join(prefix(app.config.settings.name, room, index))
+                .into();
             let (mut position, mut has_failed) = (Position::None, false);
             while let Some(chunk) = chunks.recv().await {
                 // No member would upload or delete a new file, unless the room continues here.
@@ -122,7 +150,12 @@ impl RoomRecorder {
             chunk: Vec::new(),
             queue,
             samples: 0,
+            index,
         }
+    }
+
+    pub(super) const fn index(&self) -> u32 {
+        self.index
     }
 
     pub(super) fn push(&mut self, frame: &[u8]) {
@@ -154,29 +187,34 @@ impl Drop for RoomRecorder {
     }
 }
 
-/// The files of one conference, each with its start in ms, oldest first.
+/// The files of one recording, each with its start in ms, oldest first.
 pub(in crate::media) struct RoomFiles(pub(in crate::media) Vec<(u64, PathBuf)>);
 
 impl RoomFiles {
-    pub(in crate::media) fn find(dir: &Path, app: &str, ids: &[u64]) -> io::Result<Self> {
-        let mut files = Vec::new();
+    /// Returns the recordings of the conference with these IDs, by index. With `finished`, it
+    /// returns only those with a lower index.
+    pub(in crate::media) fn find(
+        dir: &Path,
+        app: &str,
+        ids: &[u64],
+        finished: Option<u32>,
+    ) -> io::Result<BTreeMap<u32, Self>> {
+        let mut recordings = BTreeMap::new();
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let start = |id: &u64| {
-                name.strip_prefix(&prefix(app, *id))?
-                    .strip_suffix(".ulaw")?
-                    .parse()
-                    .ok()
-            };
-            files.extend(
-                ids.iter()
-                    .find_map(start)
-                    .map(|start| (start, entry.path())),
-            );
+            if let Some((index, start)) = ids.iter().find_map(|id| parse_name(&name, app, *id))
+                && finished.is_none_or(|finished| index < finished)
+            {
+                let files = recordings.entry(index).or_insert(Self(Vec::new()));
+                files.0.push((start, entry.path()));
+            }
         }
-        files.dyn_sort();
-        Ok(Self(files))
+
+        for files in recordings.values_mut() {
+            files.0.dyn_sort();
+        }
+        Ok(recordings)
     }
 
     /// Returns the size of the files in MiB.
@@ -217,7 +255,12 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("callring-rooms-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let write = |id, position, end| {
-            append(&dir.join(prefix("a", id)), position, (end, vec![0xfe; 8])).unwrap()
+            append(
+                &dir.join(prefix("a", id, 0)),
+                position,
+                (end, vec![0xfe; 8]),
+            )
+            .unwrap()
         };
         let position = write(1, None, 1_001);
         let position = write(1, position, 1_100);
@@ -225,9 +268,29 @@ mod tests {
         write(1, position, 2_001);
         write(2, None, 1_002);
         write(3, None, 1_001);
-        let mixed = RoomFiles::find(&dir, "a", &[1, 2]).unwrap().mix().unwrap();
+        let mixed = RoomFiles::find(&dir, "a", &[1, 2], None).unwrap()[&0]
+            .mix()
+            .unwrap();
         let levels = Vec::from_iter(mixed.into_iter().step_by(8));
         assert_eq!(levels, [&[8, 16][..], &[0; 998], &[8]].concat());
+        fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn recordings_of_one_room_have_separate_files() {
+        let dir = std::env::temp_dir().join(format!("callring-indexes-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        for (index, end) in [(0, 1_001), (1, 2_001), (1, 2_005), (2, 3_001)] {
+            append(&dir.join(prefix("a", 1, index)), None, (end, vec![0xfe; 8])).unwrap();
+        }
+        assert!(dir.join("conference-a-0000000000000001-1000.ulaw").exists());
+
+        let lengths = |finished| {
+            let found = RoomFiles::find(&dir, "a", &[1], finished).unwrap();
+            Vec::from_iter(found.values().map(|files| files.mix().unwrap().len()))
+        };
+        assert_eq!(lengths(None), [8, 40, 8]);
+        assert_eq!(lengths(Some(2)), [8, 40]);
         fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -1,0 +1,296 @@
+//! One seat in a room's task: its socket, its bot and its signals to the call.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use callring_apps::conference::{Ringing, RoomBot};
+use callring_apps::media_commands::Release;
+use callring_stream::{Mixer, Route};
+use tokio::time::Instant;
+
+use super::roster::{SeatMix, bot_channel_id};
+use crate::media::stream::Streams;
+use crate::media::stream::host::{HostedStream, NewStream};
+use crate::media::stream::reporter::Reporter;
+use crate::media::stream::threads::Thread;
+use crate::util::locked;
+
+/// The most packets that are read from one socket per tick: 800 a second.
+const PACKETS_PER_TICK: usize = 16;
+/// For how long a participant gets no packets from a room without audio, because its music is about
+/// to start. baresip 1.0 can drop all packets of a source that follows only a few of another.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+
+/// A bot to which this host has connected. Its stream exchanges RTP with `socket` as if that were
+/// an engine.
+struct HostedBot {
+    token: u64,
+    socket: UdpSocket,
+    route: Route,
+}
+
+/// A participant's socket and signalling.
+pub(super) struct Member {
+    stream: Arc<HostedStream>,
+    socket: UdpSocket,
+    reporter: Reporter,
+    opened: Instant,
+    route: Route,
+    mix: SeatMix,
+    last_packet_at: u64,
+    /// The number of its hosted bot, and the bot unless its stream could not be opened.
+    bot: Option<(u32, Option<HostedBot>)>,
+    /// Counts towards its thread's load.
+    _thread: Thread,
+}
+
+/// Reads the packets of one tick. Returns false if more may be waiting.
+fn receive(socket: &UdpSocket, mut on_packet: impl FnMut(SocketAddr, &[u8])) -> bool {
+    let mut packet = [0; 1_500];
+    for _ in 0..PACKETS_PER_TICK {
+        let Ok((length, source)) = socket.recv_from(&mut packet) else {
+            return true;
+        };
+        on_packet(source, &packet[..length]);
+    }
+    false
+}
+
+/// Returns the route of a leg's channel. The call reports a leg that has not answered as muted.
+fn leg_route(seat: &Route, is_ringing: bool) -> Route {
+    let mut route = seat.clone();
+    if is_ringing {
+        (route.muted, route.is_paused) = ([false; 2], false);
+    }
+    route
+}
+
+/// Returns the route of a following bot's channel, which nothing that interrupts its leg affects.
+fn following_route(seat: &Route) -> Route {
+    Route {
+        sources: [seat.sources[1], None],
+        muted: [false; 2],
+        is_paused: false,
+        ..seat.clone()
+    }
+}
+
+impl Member {
+    pub(super) fn new(stream: Arc<HostedStream>, socket: UdpSocket, thread: Thread) -> Self {
+        locked(&stream.app.stream_counters).participants += 1;
+        Self {
+            reporter: stream.reporter(stream.new.token),
+            stream,
+            socket,
+            opened: Instant::now(),
+            route: Route::default(),
+            mix: SeatMix::SILENT,
+            last_packet_at: 0,
+            bot: None,
+            _thread: thread,
+        }
+    }
+
+    pub(super) fn token(&self) -> u64 {
+        self.stream.new.token
+    }
+
+    fn now(&self) -> u64 {
+        self.opened.elapsed().as_millis() as u64
+    }
+
+    /// Returns the ms since its call last used the seat.
+    pub(super) fn unused_for(&self) -> u64 {
+        self.reporter.state.unused_for(self.now())
+    }
+
+    pub(super) const fn signal_call(&mut self) {
+        self.reporter.state.on_report();
+    }
+
+    /// Returns the digits that its leg has sent since the last call.
+    pub(super) fn take_digits(&self) -> String {
+        std::mem::take(&mut locked(&self.stream.state).digits)
+    }
+
+    /// Returns the socket for its leg's mix, unless the leg gets no packets.
+    pub(super) fn leg_socket(&self, room_has_audio: bool) -> Option<&UdpSocket> {
+        let is_due = room_has_audio || self.opened.elapsed() > QUIET_TIME;
+        (is_due && self.mix.ringing.is_none()).then_some(&self.socket)
+    }
+
+    pub(super) fn bot_socket(&self) -> &UdpSocket {
+        self.hosted_bot().map_or(&self.socket, |bot| &bot.socket)
+    }
+
+    fn hosted_bot(&self) -> Option<&HostedBot> {
+        self.bot.as_ref()?.1.as_ref()
+    }
+
+    pub(super) fn set_mix(&mut self, streams: &Streams, mixer: &mut Mixer, mix: &SeatMix) {
+        let was_ringing = self.mix.ringing.is_some();
+        if was_ringing != mix.ringing.is_some() {
+            let mut counters = locked(&self.stream.app.stream_counters);
+            match was_ringing {
+                true => counters.participants += 1,
+                false => counters.participants -= 1,
+            }
+        }
+
+        self.mix = mix.clone();
+        self.set_hosted_bot(streams, mixer, mix.hosted_bot.as_ref());
+        self.set_channels(mixer);
+    }
+
+    fn set_channels(&self, mixer: &mut Mixer) {
+        let (token, mix) = (self.token(), &self.mix);
+        let route = leg_route(&self.route, mix.ringing.is_some());
+        mixer.set_channel(token, &route, mix.audience);
+        mixer.set_ringback(token, mix.ringing == Some(Ringing::Ringback));
+
+        let hosted = self.hosted_bot().map(|bot| bot.route.clone());
+        let following = || mix.has_following_bot.then(|| following_route(&self.route));
+        match hosted.or_else(following) {
+            Some(route) => mixer.set_channel(bot_channel_id(token), &route, mix.bot_audience),
+            None => mixer.remove_channel(bot_channel_id(token)),
+        }
+    }
+
+    /// Removes its channels, after its seat has been removed.
+    pub(super) fn close(&mut self, streams: &Streams, mixer: &mut Mixer) {
+        let why = locked(&self.stream.state).release;
+        self.close_hosted_bot(streams, why.unwrap_or(Release::Superseded));
+        mixer.remove_channel(self.token());
+        mixer.remove_channel(bot_channel_id(self.token()));
+    }
+
+    pub(super) fn on_tick(&mut self, mixer: &mut Mixer) -> Result<(), Release> {
+        let (token, now) = (self.token(), self.now());
+        let mut state = locked(&self.stream.state);
+        let route = state.route.take();
+        if self.mix.ringing.is_none() {
+            self.reporter
+                .check_rtp(&mut state.report, self.last_packet_at, now);
+        }
+        drop(state);
+        if let Some(route) = route {
+            self.route = route;
+            self.set_channels(mixer);
+        }
+
+        let mut has_rtp = false;
+        let is_drained = receive(&self.socket, |source, packet| {
+            if mixer.on_packet(token, source, packet) {
+                has_rtp = true;
+            } else if self.mix.has_following_bot {
+                mixer.on_packet(bot_channel_id(token), source, packet);
+            }
+        });
+        if has_rtp {
+            self.last_packet_at = now;
+        }
+        // The backlog of a long stall does not show that the call still uses the seat.
+        if has_rtp && is_drained {
+            self.reporter.state.on_rtp(now);
+        }
+
+        if let Some(bot) = self.hosted_bot() {
+            receive(&bot.socket, |source, packet| {
+                mixer.on_packet(bot_channel_id(token), source, packet);
+            });
+        }
+        self.reporter.on_tick(now)
+    }
+
+    fn open_hosted_bot(
+        &self,
+        streams: &Streams,
+        bot: &RoomBot,
+    ) -> io::Result<(HostedBot, Weak<HostedStream>)> {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+        socket.set_nonblocking(true)?;
+        let new = NewStream {
+            token: getrandom::u64().map_err(io::Error::other)?,
+            spec: bot.spec.clone(),
+            resumes: bot.has_connected.then(String::new),
+            ..self.stream.new.clone()
+        };
+        let own = socket.local_addr()?;
+        let stream = streams.host.open(streams, &new, own, self.token())?;
+
+        let route = |source| Route {
+            sources: [Some(source), None],
+            event_payload_type: 101,
+            ..Route::default()
+        };
+        let mut state = locked(&stream.state);
+        (state.route, state.version) = (Some(route(own)), Some((0, 0)));
+        let hosted = HostedBot {
+            token: new.token,
+            socket,
+            route: route(stream.address_towards(own)?),
+        };
+        Ok((hosted, Arc::downgrade(&stream)))
+    }
+
+    fn close_hosted_bot(&mut self, streams: &Streams, why: Release) {
+        if let Some((_, Some(bot))) = self.bot.take() {
+            streams.host.release(streams, bot.token, why);
+        }
+    }
+
+    fn set_hosted_bot(&mut self, streams: &Streams, mixer: &mut Mixer, wanted: Option<&RoomBot>) {
+        if self.bot.as_ref().map(|(number, _)| *number) == wanted.map(|bot| bot.number) {
+            return;
+        }
+
+        // The call must not take the end of a removed bot's stream for a failure.
+        locked(&self.stream.state).bot = None;
+        self.close_hosted_bot(streams, Release::Ended);
+        mixer.remove_channel(bot_channel_id(self.token()));
+
+        if let Some(bot) = wanted {
+            let (hosted, stream) = match self.open_hosted_bot(streams, bot) {
+                Ok((hosted, stream)) => (Some(hosted), Ok(stream)),
+                Err(error) => (None, Err(format!("cannot open the stream: {error}"))),
+            };
+            locked(&self.stream.state).bot = Some((bot.number, stream));
+            self.bot = Some((bot.number, hosted));
+            self.signal_call();
+        }
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if self.mix.ringing.is_none() {
+            locked(&self.stream.app.stream_counters).participants -= 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interruptions_of_a_seat_affect_neither_its_bot_nor_early_media() {
+        let [leg, bot] = [1, 2].map(|port| Some(SocketAddr::from(([192, 0, 2, 1], port))));
+        let open = |sources| Route {
+            sources,
+            is_alaw: true,
+            ..Route::default()
+        };
+        let seat = Route {
+            muted: [true; 2],
+            is_paused: true,
+            ..open([leg, bot])
+        };
+
+        assert_eq!(leg_route(&seat, false), seat);
+        assert_eq!(leg_route(&seat, true), open([leg, bot]));
+        assert_eq!(following_route(&seat), open([bot, None]));
+    }
+}

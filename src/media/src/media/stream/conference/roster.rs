@@ -1,0 +1,90 @@
+//! A copy of what a room's task needs of the room, so that it mixes without the table's lock.
+
+use std::collections::BTreeMap;
+
+use callring_apps::conference::{Ringing, Room, RoomAudience, RoomBot, RoomChannel, Seat};
+use callring_stream::Audience;
+
+use super::recording::RecordingId;
+
+/// Returns the ID of a bot's channel in the mixer from the token of its seat, and the reverse. A
+/// leg's channel has the token as its ID.
+pub(super) const fn bot_channel_id(token: u64) -> u64 {
+    !token
+}
+
+pub(super) fn mixer_audience(audience: RoomAudience) -> Audience {
+    let id = |channel| match channel {
+        RoomChannel::Leg(token) => token,
+        RoomChannel::Bot(token) => bot_channel_id(token),
+    };
+    match audience {
+        RoomAudience::Room => Audience::Room,
+        RoomAudience::One(only) => Audience::One(id(only)),
+        RoomAudience::Two(first, second) => Audience::Two(id(first), id(second)),
+        RoomAudience::Nobody => Audience::Nobody,
+    }
+}
+
+/// How one seat is mixed.
+#[derive(Clone)]
+pub(super) struct SeatMix {
+    pub(super) audience: Audience,
+    pub(super) ringing: Option<Ringing>,
+    /// The bot to which the host connects.
+    pub(super) hosted_bot: Option<RoomBot>,
+    /// Whether a bot's RTP arrives from the second source of the seat's route.
+    pub(super) has_following_bot: bool,
+    pub(super) bot_audience: Audience,
+}
+
+impl SeatMix {
+    pub(super) const SILENT: Self = Self {
+        audience: Audience::Nobody,
+        ringing: None,
+        hosted_bot: None,
+        has_following_bot: false,
+        bot_audience: Audience::Nobody,
+    };
+
+    fn of(room: &Room, token: u64, seat: &Seat) -> Self {
+        let has_bot = room.has_bot(token);
+        Self {
+            audience: mixer_audience(room.audience(token)),
+            ringing: seat.participant.ringing,
+            hosted_bot: seat.participant.bot.clone().filter(|_| has_bot),
+            has_following_bot: has_bot && seat.participant.bot.is_none(),
+            bot_audience: mixer_audience(room.bot_audience(token)),
+        }
+    }
+}
+
+pub(super) struct Roster {
+    pub(super) seats: BTreeMap<u64, SeatMix>,
+    pub(super) is_mixed: bool,
+    /// The recording that is running.
+    pub(super) recording: Option<RecordingId>,
+}
+
+impl Roster {
+    pub(super) fn of(room: &Room) -> Self {
+        let first = room.participants().next().filter(|_| room.is_recording());
+        Self {
+            seats: (room.seats.iter())
+                .map(|(token, seat)| (*token, SeatMix::of(room, *token, seat)))
+                .collect(),
+            is_mixed: room.is_mixed(),
+            recording: first.map(|(_, seat)| RecordingId {
+                room: room.state.id,
+                index: room.state.recording.finished,
+                call: seat.call,
+            }),
+        }
+    }
+
+    /// Returns whether a ringing leg has audio for other seats.
+    pub(super) fn has_ringing(&self) -> bool {
+        (self.seats.values())
+            .any(|seat| seat.ringing.is_some() && seat.audience != Audience::Nobody)
+    }
+}
