@@ -8,7 +8,7 @@ use callring_proto::app::Reason;
 use serde_json::{Value, json};
 
 /// The path, media subtype and content of each file.
-const FILES: [[&str; 3]; 9] = [
+const FILES: [[&str; 3]; 10] = [
     ["/", "html", include_str!("page/index.html")],
     ["/page.css", "css", include_str!("page/page.css")],
     ["/page.js", "javascript", include_str!("page/page.js")],
@@ -21,6 +21,7 @@ const FILES: [[&str; 3]; 9] = [
         "javascript",
         include_str!("page/outcomes.js"),
     ],
+    ["/rooms.js", "javascript", include_str!("page/rooms.js")],
     ["/trunks.js", "javascript", include_str!("page/trunks.js")],
 ];
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from documented_apps import Deployment
 from hosts import VIRTUAL, Node, Site, run, until, written
 from phones import Pjsip
+from screens import Page
 from streams import PATIENT, SPEECH, Bot, explains, no_streams, place_call
 from studio import LEVELS, ROW, TOP, Browser, Puppet, Softphone, Studio, share, sound
 
@@ -345,6 +346,27 @@ async def recording_actions(site):
     await until("the files are deleted", lambda: not [*Path("mount").glob("conference-*")])
 
 
+async def web_page(site):
+    """The page shows a room's recording and its participants."""
+    app, studio = await open_studio(site)
+    agent = await enter(studio, app, AGENT, record=True)
+    caller = await enter(studio, app, CALLER, muted=True)
+    await enter(studio, app, COACH, coach={"call": agent.key, "leg": "caller"})
+    node = site.nodes[0]
+    await node.command("conferences", "sales", "hold", caller.key)
+
+    page = Page(node)
+    await page.shows("#verdict", ".")
+    page.type("2")
+    await page.shows("#rooms [data-column=Recording]", "^recording$")
+    await page.shows("#rooms .participants tr", f"{caller.key}.*muted, on hold")
+    await page.shows("#rooms [data-column=Coaches]", f"caller of {agent.key[:8]}")
+
+    await node.command("conferences", "sales", "pause-recording")
+    await page.shows("#rooms [data-column=Recording]", "^paused$")
+    assert not page.faults, page.faults
+
+
 async def without_code(site):
     """The dialled user names the room, and a PIN protects it."""
     studio = await Studio(site).open('conference = {}, pin = "42", hold = "hold.wav"', SOUNDS)
@@ -620,6 +642,7 @@ SCENES = {
     "conference-failover": failover,
     "conference-options": options,
     "conference-recording-actions": recording_actions,
+    "conference-page": web_page,
     "conference-without-code": without_code,
     "conference-wrong-pins": wrong_pins,
     "conference-example": contact_centre,

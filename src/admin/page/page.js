@@ -5,6 +5,7 @@ import { SILENCE_MS, ask, get } from './api.js'
 import { callDetail } from './call.js'
 import { badge, faint, h, link, mood, number, prose, span, table } from './dom.js'
 import { failureList, pastCallList } from './outcomes.js'
+import { roomList } from './rooms.js'
 import { trunkList } from './trunks.js'
 
 const $ = selector => document.querySelector(selector)
@@ -175,7 +176,7 @@ const gaps = answers => faint([
   answers.some(one => one.more) ? 'The list is truncated; narrow the search.' : '',
   ...[...new Set(answers.flatMap(answer => answer.unreachable))].map(name => `${name} did not respond.`)].join(' '))
 
-async function callList({ number: wanted, key: _, ...filter }) {
+async function callList({ number: wanted, key: _, room: _room, ...filter }) {
   const ends = wanted ? [{ from: wanted }, { to: wanted }] : [{}]
   const answers = await Promise.all(ends.map(end => get('calls', { ...filter, ...end })))
   const found = new Map(answers.flatMap(one => one.calls)
@@ -202,14 +203,6 @@ async function subscriptionList({ member: _, ...query }) {
   const answer = await get('subscriptions', query)
   return [table(answer.subscriptions, 'No subscriptions.', {
     User: one => one.aor, Watches: one => one.resource, Event: one => one.event, Server: one => one.server, Expires: one => span(one.expires_s)
-  }), gaps([answer])]
-}
-
-async function roomList() {
-  const answer = await get('conferences')
-  return [table(answer.conferences, 'No conference rooms.', {
-    Room: one => one.name, Application: one => one.app, State: one => badge(one.started ? 'ok' : '', one.started ? 'started' : 'waiting'),
-    Participants: one => number(one.size), Age: one => span(one.age_s), Member: one => one.member
   }), gaps([answer])]
 }
 

@@ -10,6 +10,10 @@ scenarios! {
         "conference-options" => room_and_participant_options_take_effect,
     }
 
+    mod chromium {
+        "conference-page" => web_page_shows_the_recording_and_the_participants,
+    }
+
     mod firewall {
         "conference-broken-link" => room_stays_whole_if_one_link_fails,
 
