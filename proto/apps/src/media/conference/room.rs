@@ -489,6 +489,8 @@ impl Room {
             self.effects.signals = true;
         }
 
+        // While no call used this copy, its pause may have been resumed at another host.
+        self.is_paused_here &= now <= self.used_at + SERVED_FOR;
         self.on_use(now);
         self.set_seat(token, seat);
         if has_tone {

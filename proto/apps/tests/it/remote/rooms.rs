@@ -213,6 +213,17 @@ fn joining_copy_undoes_no_pause_or_stop() {
 }
 
 #[test]
+fn stale_copy_does_not_repeat_its_pause() {
+    let mut host = Host::with_participants(2);
+    host.request(1, Start);
+    host.request(1, Pause);
+
+    host.now = 10_000;
+    host.join(3, |participant| participant.state = running_copy(3));
+    assert!(host.room().is_recording());
+}
+
+#[test]
 fn next_host_takes_the_latest_copy_of_the_recording() {
     let mut host = Host::default();
     host.join(1, |participant| {
