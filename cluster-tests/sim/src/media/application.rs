@@ -52,21 +52,59 @@ pub(super) const fn room_options(call: usize) -> (bool, bool) {
     (call.is_multiple_of(3), call % 4 == 3)
 }
 
+/// What a call does in its room besides taking part.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RoomRole {
+    /// It pauses and resumes the recording. Each room has one such call.
+    Pauses,
+    /// It talks to a bot first, which then follows it.
+    BringsBot,
+    /// It has a named listener.
+    HasListener,
+    Plain,
+}
+
+pub(super) const fn room_role(call: usize) -> RoomRole {
+    match call % 4 {
+        0 => RoomRole::Pauses,
+        1 => RoomRole::BringsBot,
+        2 => RoomRole::HasListener,
+        _ => RoomRole::Plain,
+    }
+}
+
 /// Puts four calls into each room, some muted or coaching, and plays a prompt to a leg now and
 /// then. No room is full or is ended, so it is a violation if a leg is no longer in its room.
 pub(super) fn conference(delivery: &Delivery<'_>) -> Value {
-    let call = index_of(delivery.phone());
+    let (event, call) = (delivery.body, index_of(delivery.phone()));
     let (name, (is_muted, coaches)) = (format!("room{}", call / 4), room_options(call));
+    let coach = coaches.then(|| json!({"leg": "agent"}));
+    let mut options =
+        json!({"name": name, "coach": coach, "music": "hold", "record": true, "muted": is_muted});
     let timer = json!({"timer": {"prompt": 5 + delivery.nonce % 40}});
-    match delivery.body["event"].as_str().unwrap_or_default() {
-        "incoming" => {
-            let coach = coaches.then(|| json!({"leg": "agent"}));
-            let options = json!({"name": name, "coach": coach, "music": "hold", "record": true, "muted": is_muted});
+    let welcome = json!({"conference": {"name": name, "play": "welcome"}});
+
+    match (event["event"].as_str().unwrap_or_default(), room_role(call)) {
+        ("incoming", RoomRole::BringsBot) => json!([{"stream": {}}, {"timer": {"enter": 1}}]),
+        ("timer", _) if event["name"] == "enter" => {
+            options["bot"] = json!({});
             json!([{"conference": options}, timer])
         }
-        "conference_started" => json!([{"conference": {"name": name, "play": "welcome"}}]),
-        "timer" => json!([{"play": "prompt"}, timer]),
-        "conference_left" | "left" => json!([{"hangup": {}}, {"timer": {"prompt": null}}]),
+        ("incoming", RoomRole::HasListener) => {
+            let listener = json!({"name": "transcript", "listen": "both"});
+            json!([{"stream": listener}, {"conference": options}, timer])
+        }
+        ("incoming", _) => json!([{"conference": options}, timer]),
+        ("conference_started", RoomRole::Pauses) => json!([welcome, {"pause_recording": {}}]),
+        ("conference_started", _) => json!([welcome]),
+        ("timer", RoomRole::Pauses) => {
+            let command = ["pause_recording", "resume_recording"][usize::from(delivery.nonce % 2)];
+            json!([{command: {}}, {"play": "prompt"}, timer])
+        }
+        ("timer", _) => json!([{"play": "prompt"}, timer]),
+        ("conference_left" | "left", _) => {
+            json!([{"hangup": {}}, {"timer": {"prompt": null, "enter": null}}])
+        }
         _ => json!([]),
     }
 }

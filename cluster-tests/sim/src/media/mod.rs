@@ -24,9 +24,10 @@ use callring_proto::base::time::Duration;
 use callring_proto::io::ControlResponse;
 use callring_proto::sip::Message;
 use callring_test_ua::Call;
-use callring_testkit::{AudioPath, MediaEngines};
+use callring_testkit::{AudioPath, LineAudio, MediaAddress, MediaEngines};
 use rand::RngExt as _;
 
+use self::application::RoomRole;
 pub(crate) use self::application::is_bridged;
 use self::rooms::RoomHosts;
 use self::sessions::{SessionChecks, media_address, open_dialogs, path};
@@ -76,8 +77,7 @@ impl MediaCalls {
             let open = caller.and_then(|phone| open_dialogs(phone).next());
             Leg {
                 call_id: first.map(|one| one.call_id.clone()).unwrap_or_default(),
-                has_rtp: open.and_then(|one| path(engines, key, one))
-                    == Some(AudioPath::Stream(token)),
+                has_rtp: open.is_some_and(|dialog| gets_audio(engines, key, dialog, token)),
             }
         });
         self.checks.check_closed_ports(env, phones);
@@ -87,7 +87,13 @@ impl MediaCalls {
             };
             match self.kind {
                 WorkloadKind::Streams => check_stream(&actual, &self.streams.bot.streams_of(key)),
-                WorkloadKind::Rooms => check_seat(&self.streams.rooms, (key, call), &actual),
+                WorkloadKind::Rooms => {
+                    let audio = line_audio(engines, key, dialog)
+                        .cloned()
+                        .unwrap_or_default();
+                    check_seat(&self.streams.rooms, (key, call), &actual)?;
+                    check_side_stream(call, &audio, &self.streams.bot.streams_of(key))
+                }
                 _ => check_bridge((phones, engines), (key, call), &actual),
             }
         });
@@ -104,6 +110,35 @@ impl MediaCalls {
     }
 }
 
+fn line_audio<'a>(engines: &'a MediaEngines, key: CallId, dialog: &Call) -> Option<&'a LineAudio> {
+    engines.line_audio(key, &MediaAddress::of(&dialog.description))
+}
+
+/// Returns whether the stream with this token gets RTP because of the caller's dialog.
+fn gets_audio(engines: &MediaEngines, key: CallId, dialog: &Call, token: u64) -> bool {
+    let has = |audio: &LineAudio| audio.listeners.contains(&token) || audio.room_bot == Some(token);
+    path(engines, key, dialog) == Some(AudioPath::Stream(token))
+        || line_audio(engines, key, dialog).is_some_and(has)
+}
+
+/// Checks that a participant has the listener or the following bot of its role, and that this is
+/// the call's only stream at the bot.
+fn check_side_stream(call: usize, audio: &LineAudio, connected: &[u64]) -> Result<(), String> {
+    let is_right = match (application::room_role(call), connected) {
+        (RoomRole::BringsBot, [token]) => {
+            audio.room_bot == Some(*token) && audio.listeners.is_empty()
+        }
+        (RoomRole::HasListener, [token]) => audio.room_bot.is_none() && audio.listeners == [*token],
+        (RoomRole::Pauses | RoomRole::Plain, []) => {
+            audio.room_bot.is_none() && audio.listeners.is_empty()
+        }
+        _ => false,
+    };
+    is_right
+        .then_some(())
+        .ok_or_else(|| format!("its line has {audio:?}, and the bot has {connected:?}"))
+}
+
 /// Checks that the bot has exactly one stream of a call, which gets the caller's audio.
 fn check_stream(actual: &AudioPath, connected: &[u64]) -> Result<(), String> {
     match connected {
@@ -114,7 +149,8 @@ fn check_stream(actual: &AudioPath, connected: &[u64]) -> Result<(), String> {
     }
 }
 
-/// Checks that the caller's audio goes to its only seat, which has its options.
+/// Checks that the caller's audio goes to its only seat, which has its options, and that the
+/// room's recording is as the call has last requested.
 fn check_seat(
     hosts: &RoomHosts,
     (key, call): (CallId, usize),
@@ -134,7 +170,13 @@ fn check_seat(
         .seats
         .values()
         .filter(|one| one.participant.coaches.is_none());
+    let phase = room.state.recording_phase();
+    let brings_bot = application::room_role(call) == RoomRole::BringsBot;
     let is_right = seat.call == key
+        && seat.participant.following_bot.is_some() == brings_bot
+        && hosts
+            .expected_phase(seat)
+            .is_none_or(|expected| expected == phase)
         && options == application::room_options(call)
         && room.seats.values().filter(|one| one.call == key).count() == 1
         && (room.state.has_started || speakers.count() < 2);

@@ -3,10 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use callring_apps::conference::{Exit, Room, RoomKey, RoomReport, Rooms, Seat, host_rank};
+use callring_apps::conference::{
+    Exit, RecordingChange, RecordingPhase, Room, RoomChange, RoomKey, RoomReport, Rooms, Seat,
+    host_rank,
+};
 use callring_apps::media_commands::StreamPhase;
 use callring_proto::app::TaskRun;
-use callring_proto::base::ids::NodeId;
+use callring_proto::base::ids::{CallId, NodeId};
 use callring_proto::base::time::{Duration, Instant};
 
 use super::process::Process;
@@ -28,6 +31,11 @@ pub(super) struct RoomHosts {
     /// Since when all members have been running, connected and alive in all views.
     whole_since: Option<Instant>,
     has_reported: bool,
+    /// For each call that has paused or resumed a recording, the last step that has sent that, and
+    /// the phase that it has requested.
+    requested_phases: BTreeMap<CallId, ((u32, u32), RecordingPhase)>,
+    /// The rooms whose recording may have been changed at two hosts or by two owners of a call.
+    diverged: BTreeSet<String>,
 }
 
 fn ms(env: &Env) -> u64 {
@@ -73,6 +81,25 @@ impl RoomHosts {
         }
     }
 
+    fn note_request(&mut self, env: &Env, seat: &Seat) {
+        let phase = match seat.participant.changes.last() {
+            Some((_, RoomChange::Recording(RecordingChange::Pause))) => RecordingPhase::Paused,
+            Some((_, RoomChange::Recording(RecordingChange::Resume))) => RecordingPhase::Running,
+            _ => return,
+        };
+        let previous = (self.requested_phases).insert(seat.call, (seat.version, phase));
+        let is_late = previous.is_some_and(|(version, _)| version > seat.version);
+        if is_late || env.checker.may_be_split(env.now) {
+            self.diverged.insert(seat.participant.room.clone());
+        }
+    }
+
+    /// Returns the phase that the recording of a seat's room must have, if its call decides that.
+    pub(super) fn expected_phase(&self, seat: &Seat) -> Option<RecordingPhase> {
+        let (_, phase) = self.requested_phases.get(&seat.call)?;
+        (!self.diverged.contains(&seat.participant.room)).then_some(*phase)
+    }
+
     /// Seats a participant under `token`, unless its host has the seat `kept`. Returns both.
     pub(super) fn join(
         &mut self,
@@ -81,6 +108,7 @@ impl RoomHosts {
         seat: &Seat,
         (token, kept): (u64, Option<u64>),
     ) -> Result<(Process, u64), &'static str> {
+        self.note_request(env, seat);
         let name = &seat.participant.room;
         let hosts = candidates(env, owner.node, name);
         let has_seat = |host| kept.is_some_and(|kept| self.status(host, kept).is_some());
@@ -209,6 +237,7 @@ impl RoomHosts {
                 .push(name(host.node));
         }
         hosts.retain(|_, all| all.len() > 1);
+        self.diverged.extend(hosts.keys().cloned());
         env.exercise.split_rooms += hosts.len() as u64;
         let is_due = self.whole_since.is_some_and(|at| at + MERGE_TIME < env.now);
         if is_due && !hosts.is_empty() && !std::mem::replace(&mut self.has_reported, true) {
