@@ -11,8 +11,13 @@ use crate::util::{TIMEOUT, eventually};
 /// check calls setgroups(2), so it needs root.
 pub(super) fn start_all(cluster: &TestCluster) -> Vec<Program> {
     let switch = cluster.network().switch();
-    let start = |at| start(switch.host(at), cluster.dir(), &cluster.name(at));
-    let all: Vec<Program> = cluster.running().into_iter().map(start).collect();
+    let running = cluster.running();
+    let priority_step = 200 / (running.len() - 1).max(1);
+    let start = |at: usize| {
+        let priority = 250 - at * priority_step;
+        start(switch.host(at), cluster.dir(), &cluster.name(at), priority)
+    };
+    let all: Vec<Program> = running.into_iter().map(start).collect();
     let is_master = |one: &Program| one.count("Entering MASTER STATE") > 0;
     let has_master = eventually(TIMEOUT, || all.iter().any(is_master));
     assert!(
@@ -23,7 +28,7 @@ pub(super) fn start_all(cluster: &TestCluster) -> Vec<Program> {
     all
 }
 
-fn start(host: &Host, dir: &Path, node: &str) -> Program {
+fn start(host: &Host, dir: &Path, node: &str, priority: usize) -> Program {
     let file = |kind| dir.join(format!("{node}-keepalived.{kind}"));
     let guide = include_str!("../../../docs/topology.md");
     let mut blocks = guide
@@ -33,6 +38,7 @@ fn start(host: &Host, dir: &Path, node: &str) -> Program {
     let config = config
         .expect("docs/topology.md has a keepalived.conf")
         .replace("script_user callring", "script_user root")
+        .replace("priority 250", &format!("priority {priority}"))
         .replace("10.0.0.10/", &format!("{}/", Switch::VIRTUAL_IP))
         .replace(":8060/", &format!(":{ADMIN_PORT}/"));
     std::fs::write(file("conf"), config).expect("a configuration");

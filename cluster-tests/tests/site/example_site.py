@@ -121,6 +121,7 @@ async def example_site(site):
         if len(killed) > 1:
             for machine in killed:
                 await machine.run("systemctl start keepalived")
+            await office.wait_backups()
 
     # New calls work after the last kill, and their CDRs go to new files after a rotation.
     await office.wait_cdrs(len(made))

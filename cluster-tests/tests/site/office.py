@@ -9,10 +9,11 @@ from pathlib import Path
 from agent import Agent, Call
 from carrier import DOMAIN as CARRIER_DOMAIN
 from carrier import Carrier, TimedCall
-from hosts import HERE, PASSWORD, run, until
+from hosts import HERE, PASSWORD, run, until, written
 from machine import DEPLOY, HAS_USERS, TOP, Machine
 
 VIP, DOMAIN = "203.0.113.10", "sip.example.com"
+PRIORITIES = 250, 150, 50
 
 
 def guide(heading, page="example-site.md"):
@@ -87,7 +88,9 @@ class Office:
 
     async def install(self, machine, edit):
         _, install = guide("Install each node")
-        await machine.run(f"NAME={machine.name} CLUSTER_IP={machine.cluster_ip}\n{install}")
+        priority = PRIORITIES[self.machines.index(machine)]
+        values = f"NAME={machine.name} CLUSTER_IP={machine.cluster_ip} PRIORITY={priority}"
+        await machine.run(f"{values}\n{install}")
         await machine.run(f"sed -i '{edit}' /etc/callring/callring.toml")
         (start,) = guide("Start each node")
         await machine.run(start)
@@ -113,6 +116,15 @@ class Office:
                 return status and (status["members_alive"], status["verdict"]) == (3, "ok")
 
             await until(f"{machine.name} reports ok; see status.json", is_ok, every=0.3)
+
+    async def wait_backups(self):
+        """Waits until keepalived on each of the other machines could take the virtual IP."""
+
+        def states():
+            logs = (written(machine.files / "keepalived") for machine in self.machines)
+            return sorted(log.rpartition("Entering ")[2].partition(" ")[0] for log in logs)
+
+        await until("two machines are backups", lambda: states() == ["BACKUP", "BACKUP", "MASTER"])
 
     async def wait_idle(self):
         async def is_idle():
