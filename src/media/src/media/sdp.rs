@@ -191,13 +191,16 @@ fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, O
         let mapped = stream.value(&format!("a=rtpmap:{number} "));
         mapped.is_some_and(|mapped| mapped.trim_end_matches("/1").eq_ignore_ascii_case(name))
     };
-    let mut wanted = preferred.iter().filter(|one| all.contains(one)).chain(&all);
-    let (codec, name) = wanted.find_map(|&one| {
+    let wanted = preferred.iter().filter(|one| all.contains(one)).chain(&all);
+    let known = wanted.filter_map(|&number| {
         let known = CODECS
             .iter()
-            .find(|(name, fixed)| *fixed == Some(one) || is(one, name));
-        Some((one, known?.0))
-    })?;
+            .find(|(name, fixed)| *fixed == Some(number) || is(number, name));
+        Some((number, known?.0))
+    });
+    // AMR is the last resort, because Debian's engines can only decode it.
+    let (codec, name) = known.min_by_key(|(_, name)| name.starts_with("AMR"))?;
+
     let events = format!("telephone-event/{}", name.split('/').nth(1)?);
     let named = |name: &str| all.iter().copied().find(|one| is(*one, name));
     Some(match (named(&events), named(DEFAULT_EVENTS)) {
@@ -400,6 +403,18 @@ mod tests {
         );
         let old_hold = EndpointSdp::parse(&BROWSER.replace("a=ice", "a=x"), &[]).unwrap();
         assert_eq!(old_hold.mode.answer(), "a=recvonly");
+    }
+
+    #[test]
+    fn amr_is_selected_only_without_an_alternative() {
+        for (formats, selected) in [("96 97 9", 9), ("96 97", 96)] {
+            let offer = format!(
+                "v=0\nc=IN IP4 10.0.0.1\nm=audio 4000 RTP/AVP {formats}\n\
+                 a=rtpmap:96 AMR-WB/16000\na=rtpmap:97 AMR/8000"
+            );
+            let sdp = EndpointSdp::parse(&offer, &[0, 8]).unwrap();
+            assert_eq!(sdp.payload_types, [selected]);
+        }
     }
 
     #[test]
