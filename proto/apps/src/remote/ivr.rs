@@ -305,7 +305,8 @@ impl Ivr<'_> {
     pub(super) fn start_recordings(&mut self, at: usize) {
         let party = &self.parties[at];
         let is_due = |recording: &&mut Recording| {
-            let waits = party.is_prompted() && !recording.ext.has_prompts;
+            let is_new = recording.began.is_none();
+            let waits = is_new && party.is_prompted() && !recording.ext.has_prompts;
             let is_own = recording.party == party.number && party.is_media_ready();
             is_own && recording.take.is_none() && !waits
         };

@@ -213,3 +213,14 @@ fn recording_with_prompts_starts_before_the_prompt() {
     app.pass(2);
     app.expect_event("played name=notice");
 }
+
+#[test]
+fn recording_continues_on_another_engine_during_a_prompt() {
+    let mut app = AppFixture::up(settings(true), json!([{"record": {}}]));
+    app.engines.prompt_ms = 60_000;
+    app.command(json!([{"play": "long"}]));
+
+    fail_over(&mut app);
+    app.ua_responds(CALLER, &Invite, 200, OFFER);
+    assert!(app.engines.recorded_file(app.key()).is_some());
+}
