@@ -117,13 +117,17 @@ fn add_bot(legs: &mut Legs<'_>, at: usize, command: arguments::Stream) -> Option
     Some(())
 }
 
-/// Removes the party's bot or, if it has none, all bots of its room.
+/// Removes the party's bot or, if it has none, all bots of its room. Those stay while the party's
+/// entry waits for its answer or its prompt.
 fn remove_bots(legs: &mut Legs<'_>, at: usize) -> Option<()> {
     if legs.end_bot(at, "stopped", None).is_some() {
         return Some(());
     }
 
-    for other in legs.parties.indexes() {
+    let party = &legs.parties[at];
+    let is_delayed = party.stage == PartyStage::Dialing || party.is_prompted();
+    let waits = is_delayed && !party.has_entered_room();
+    for other in legs.parties.indexes().filter(|_| !waits) {
         if legs.parties[other].room() == legs.parties[at].room() {
             legs.end_bot(other, "stopped", None);
         }

@@ -107,3 +107,15 @@ fn room_gets_only_the_digits_that_are_passed_and_not_secret() {
         assert_eq!(app.steps(), expected);
     }
 }
+
+#[test]
+fn dialled_leg_removes_the_bot_only_when_it_enters() {
+    let with_bot = json!([{"conference": {"name": "r", "bot": {}}}]);
+    let mut app = AppFixture::up(settings(true), with_bot);
+    let enter = json!({"conference": {"name": "r", "bot": null}, "leg": "desk"});
+    app.on("conference_joined", json!([dial(false), enter]));
+    assert!(app.rooms().room_of(1).unwrap().has_bot(1));
+
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    assert!(!app.rooms().room_of(1).unwrap().has_bot(1));
+}
