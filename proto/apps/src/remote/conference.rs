@@ -11,6 +11,7 @@ use super::legs::Legs;
 use super::outbox::Outbox;
 use super::party::{Party, PartyStage};
 use super::party_stream::{Membership, RingingSeat, Slot, Stream};
+use super::recording_pause::change_room_recording;
 use super::setup::LegSetup;
 use super::streams;
 use crate::media::commands::{RecordingDelivery, RecordingSource, StreamPhase};
@@ -154,8 +155,15 @@ fn set_recorded(legs: &mut Legs<'_>, at: usize, records: bool, is_entry: bool) -
     let member = legs.parties[at].membership_mut()?;
     // A host of release 0.1.1 reads only this flag.
     member.participant.state.is_recorded |= records;
-    for change in changes {
-        member.request(legs.numbers.next(), RoomChange::Recording(*change));
+
+    let room = member.participant.room.clone();
+    for &change in changes {
+        if legs.parties[at].has_entered_room() {
+            change_room_recording(legs, &room, change);
+        } else {
+            let member = legs.parties[at].membership_mut()?;
+            member.request(legs.numbers.next(), RoomChange::Recording(change));
+        }
     }
     Some(())
 }

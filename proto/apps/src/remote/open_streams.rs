@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use callring_app::Command;
+use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 use super::conference;
@@ -117,18 +118,18 @@ impl OpenStreams {
         legs: &mut Legs<'_>,
         lines: &BTreeSet<LineId>,
     ) -> NextStep {
-        // A change of a room must not apply to what later commands have brought into it.
-        for only_changes in [true, false] {
-            for party in legs.parties.iter_mut() {
-                if only_changes && !party.has_room_changes() {
-                    continue;
-                }
-                for (slot, id) in Vec::from_iter(party.slots()) {
-                    let step = attachment(party, slot, lines)
-                        .and_then(|attachment| self.update(party, slot, id, attachment, legs.now));
-                    if step.is_some() {
-                        return step;
-                    }
+        // Changes of a room go first and in their order, so that none applies to what later
+        // commands have brought into it.
+        let mut order = Vec::from_iter(legs.parties.indexes());
+        order.dyn_sort_by_key(|at| legs.parties[*at].first_room_change().unwrap_or(u32::MAX));
+
+        for at in order {
+            let party = &mut legs.parties[at];
+            for (slot, id) in Vec::from_iter(party.slots()) {
+                let step = attachment(party, slot, lines)
+                    .and_then(|attachment| self.update(party, slot, id, attachment, legs.now));
+                if step.is_some() {
+                    return step;
                 }
             }
         }

@@ -302,10 +302,9 @@ impl Party {
         streams.any(|stream| stream.room.is_some() && stream.began.is_some())
     }
 
-    /// Returns whether its room's host has yet to confirm a change of the room.
-    pub(super) fn has_room_changes(&self) -> bool {
-        let member = self.membership();
-        member.is_some_and(|member| !member.participant.changes.is_empty())
+    /// Returns the number of its oldest change of a room that the host has yet to confirm.
+    pub(super) fn first_room_change(&self) -> Option<u32> {
+        Some(self.membership()?.participant.changes.first()?.0)
     }
 
     pub(super) fn membership(&self) -> Option<&Membership> {

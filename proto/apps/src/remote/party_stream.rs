@@ -160,6 +160,12 @@ impl Membership {
             .cloned()
     }
 
+    /// Returns whether a change of the room's recording waits for its host.
+    pub(super) fn changes_recording(&self) -> bool {
+        let mut changes = self.participant.changes.iter();
+        changes.any(|(_, change)| matches!(change, RoomChange::Recording(_)))
+    }
+
     /// Queues a change of the room for its host. `number` is unique within the call.
     pub(super) fn request(&mut self, number: u32, change: RoomChange) {
         let changes = &mut self.participant.changes;

@@ -2,6 +2,8 @@
 //! rooms.
 
 use super::legs::Legs;
+use super::party::Party;
+use super::party_stream::Membership;
 use crate::media::conference::{RecordingChange, RoomChange};
 
 /// Pauses or resumes the recordings with this name. Without a name, those are all recordings of the
@@ -20,16 +22,18 @@ pub(super) fn set_paused(
         }
     }
 
-    if let Some(at) = member_of_room(legs, target, name)
-        && let Some(member) = legs.parties[at].membership_mut()
-    {
+    let own_room = || legs.parties[target?].room().cloned();
+    if let Some(room) = name.map(str::to_owned).or_else(own_room) {
         let change = match is_paused {
             true => RecordingChange::Pause,
             false => RecordingChange::Resume,
         };
-        member.request(legs.numbers.next(), RoomChange::Recording(change));
-        // The host may know of a recording that this call has yet to learn of.
-        has_match |= member.participant.state.is_recorded;
+        // This also goes to a room that seems unrecorded: the call may not know of a start yet.
+        change_room_recording(legs, &room, change);
+
+        let members = legs.parties.iter().filter_map(Party::membership);
+        let mut participants = members.map(|member| &member.participant);
+        has_match |= participants.any(|own| own.room == room && own.state.is_recorded);
     }
 
     if !has_match {
@@ -41,12 +45,25 @@ pub(super) fn set_paused(
     }
 }
 
-/// Returns a party in the room with this name, or else in that of `target`. It prefers one that has
-/// entered, because another reaches the host only later.
-fn member_of_room(legs: &Legs<'_>, target: Option<usize>, name: Option<&str>) -> Option<usize> {
-    let parties = &*legs.parties;
-    let room = name.or_else(|| Some(parties[target?].room()?.as_str()))?;
-    let members = parties.indexes();
-    let members = members.filter(|at| parties[*at].room().is_some_and(|own| own == room));
-    members.min_by_key(|at| !parties[*at].has_entered_room())
+/// Requests a change of a room's recording, after the changes that the call has requested before.
+///
+/// The parties' steps have no order, so all changes go through one party that has entered. A party
+/// that will change the recording at its entry repeats this change then, so as not to undo it.
+pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: RecordingChange) {
+    let parties = &mut *legs.parties;
+    let is_member = |at: &usize| parties[*at].room().is_some_and(|own| own == room);
+    let members = parties.indexes().filter(is_member);
+    let (entered, mut waiting): (Vec<_>, Vec<_>) =
+        members.partition(|at| parties[*at].has_entered_room());
+
+    let sender = (entered.into_iter()).min_by_key(|at| parties[*at].first_room_change().is_none());
+    waiting.retain(|at| {
+        let member = parties[*at].membership();
+        sender.is_none() || member.is_some_and(Membership::changes_recording)
+    });
+    for at in sender.into_iter().chain(waiting) {
+        if let Some(member) = parties[at].membership_mut() {
+            member.request(legs.numbers.next(), RoomChange::Recording(change));
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! A leg that is dialled into a room waits there while it rings.
 
-use callring_apps::conference::Ringing;
+use callring_apps::conference::{RecordingPhase, Ringing};
 use callring_apps::media_commands::{LineId, MediaEvent};
 use callring_apps::remote::check_commands;
 use callring_proto::app::Method::Invite;
@@ -118,4 +118,30 @@ fn dialled_leg_removes_the_bot_only_when_it_enters() {
 
     app.ua_responds(CALLEE, &Invite, 200, ANSWER);
     assert!(!app.rooms().room_of(1).unwrap().has_bot(1));
+}
+
+fn recording_phase(app: &mut AppFixture) -> RecordingPhase {
+    app.rooms().room_of(1).unwrap().state.recording_phase()
+}
+
+#[test]
+fn changes_of_a_recording_keep_their_order_across_legs() {
+    let record = |leg, is_on| json!({"conference": {"name": "r", "record": is_on}, "leg": leg});
+    let pause = json!({"pause_recording": {}, "leg": "caller"});
+
+    let mut app = dialling(json!({}), false);
+    app.command(json!([record("desk", true), pause]));
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    assert_eq!(recording_phase(&mut app), RecordingPhase::Paused);
+
+    app.on(
+        "answered",
+        json!([record("desk", true), record("caller", false)]),
+    );
+    assert_eq!(recording_phase(&mut app), RecordingPhase::Stopped);
+
+    let leave = json!({"stop": {}, "leg": "caller"});
+    let commands = [leave, record("desk", false), record("caller", true)];
+    app.on("conference_joined", json!(commands));
+    assert_eq!(recording_phase(&mut app), RecordingPhase::Running);
 }
