@@ -27,6 +27,7 @@ mod media_control;
 mod negotiation;
 mod open_streams;
 mod outbox;
+mod parting;
 mod party;
 mod party_stream;
 mod prompt_loads;

@@ -256,17 +256,14 @@ pub(super) fn on_report(
     }
 
     let participant = &mut member.participant;
-    let before = participant.state;
+    let previous = participant.clone();
+    let before = previous.state;
     participant.state.merge(report.state);
     (participant.prompt).take_if(|(number, _)| report.prompt == Some(*number));
     (participant.changes).retain(|(number, _)| Some(*number) > report.change);
 
-    let (room, state) = (&*participant.room.clone(), participant.state);
-    let is_uploader = state.recording.uploader == Some((legs.call.id(), participant.number));
-    if is_uploader && state.recording.finished > before.recording.finished {
-        let finished = Some(state.recording.finished);
-        queue_upload(legs, uploads, room, &report.ids, finished);
-    }
+    let (room, state) = (&*previous.room, participant.state);
+    upload_stopped(legs, uploads, &previous, &report);
 
     let conference_id = &id_text(state.id);
     if before.id == 0 {
@@ -285,6 +282,22 @@ pub(super) fn on_report(
         legs.report(at, &event);
     }
     on_bot_report(legs, at, report)
+}
+
+/// Queues the upload of the recordings that have been stopped since the participant's last report,
+/// if the host has assigned that to it.
+pub(super) fn upload_stopped(
+    legs: &mut Legs<'_>,
+    uploads: &mut Outbox,
+    participant: &Participant,
+    report: &RoomReport,
+) {
+    let recording = report.state.recording;
+    let is_uploader = recording.uploader == Some((legs.call.id(), participant.number));
+    if is_uploader && recording.finished > participant.state.recording.finished {
+        let finished = Some(recording.finished);
+        queue_upload(legs, uploads, &participant.room, &report.ids, finished);
+    }
 }
 
 /// Applies what the host has reported of the party's bot.

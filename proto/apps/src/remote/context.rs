@@ -79,6 +79,7 @@ impl EventContext<'_> {
             events: &mut state.events,
             recordings: &mut state.recordings,
             exits: &mut state.exits,
+            partings: &mut state.partings,
             cdr: &mut state.cdr,
             numbers: &mut state.numbers,
             settings: self.settings,
@@ -437,7 +438,7 @@ impl EventContext<'_> {
         if !state.shared.is_empty() && state.events.inbox.events("shared").next().is_none() {
             state.shared.start(&mut self.call, self.settings.name);
         }
-        if state.exits.try_start() {
+        if state.partings.is_empty() && state.exits.try_start() {
             self.call
                 .run_task(EXIT_TASK, Task::of_state(LEAVE_ROOM).timeout(EXIT_TIMEOUT));
         }

@@ -14,6 +14,7 @@ use super::caller_identity::CallerIdentity;
 use super::dialing::DialingExtension;
 use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
+use super::parting::Parting;
 use super::party::PartyExtension;
 use super::shared::SharedQueue;
 use super::signal_ids::SignalHashes;
@@ -55,6 +56,8 @@ struct StateExtension {
     exits: Outbox,
     #[serde(skip_serializing_if = "is_default")]
     callbacks: Outbox<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    partings: Vec<Parting>,
 }
 
 /// Returns the recording of the whole call, which is the only one in the original layout.
@@ -86,6 +89,7 @@ impl StateExtension {
             loads: state.loads.clone(),
             shared: state.shared.clone(),
             exits: state.exits.clone(),
+            partings: state.partings.clone(),
             callbacks: state.callbacks.clone(),
             signal_ids: state.events.inbox.older_ids.clone(),
             streams: state.streams.clone(),
@@ -131,6 +135,7 @@ impl StateExtension {
         state.open_recordings.files = self.recorded_files;
         (state.loads, state.shared) = (self.loads, self.shared);
         state.events.inbox.older_ids = self.signal_ids;
+        state.partings = self.partings;
         (state.streams, state.exits, state.callbacks) = (self.streams, self.exits, self.callbacks);
     }
 }

@@ -22,6 +22,7 @@ use super::inbox::InboxEntry;
 use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::outbox::Outbox;
+use super::parting::Parting;
 use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest};
 use super::settings::Settings;
 use super::task_payloads::push_task;
@@ -51,6 +52,8 @@ pub(super) struct Legs<'a> {
     pub(super) recordings: &'a mut Vec<Recording>,
     /// The exits from conference rooms that their hosts have not confirmed.
     pub(super) exits: &'a mut Outbox,
+    /// The seats that have changes to send before those exits.
+    pub(super) partings: &'a mut Vec<Parting>,
     pub(super) cdr: &'a mut Cdr,
     pub(super) numbers: &'a mut Counter,
     pub(super) settings: &'a Settings,

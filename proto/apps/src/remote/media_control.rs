@@ -49,7 +49,7 @@ impl MediaControl<'_> {
         let before = self.engine.actual.clone();
         let next = self
             .next_recovery()
-            .or_else(|| self.streams.next_removal(self.legs.parties));
+            .or_else(|| (self.streams).next_removal(&mut self.legs, &self.engine.actual.lines));
         let next = next.or_else(|| {
             let removal = self.next_removal(&joins);
             if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
@@ -101,7 +101,7 @@ impl MediaControl<'_> {
                 options.line = recording.and_then(|one| Some(one.ext.leg?.line));
             }
             Some(&MediaStep::Stream(id, _)) => {
-                options = (self.streams.options(self.legs.parties, id)).unwrap_or_default();
+                options = (self.streams.options(&self.legs, id)).unwrap_or_default();
             }
             _ => {}
         }

@@ -105,8 +105,24 @@ impl OpenStreams {
         may_use
     }
 
-    pub(super) fn next_removal(&mut self, parties: &Parties) -> NextStep {
-        let mut open = self.open.iter();
+    /// Returns the next step for a stream that has ended: its parting, or its removal.
+    pub(super) fn next_removal(
+        &mut self,
+        legs: &mut Legs<'_>,
+        lines: &BTreeSet<LineId>,
+    ) -> NextStep {
+        while let Some(parting) = legs.partings.first() {
+            let mut open = self.open.iter_mut();
+            let found = open.find(|(_, open)| open.number == parting.number);
+            if let Some(((&id, open), &line)) = found.zip(lines.first()) {
+                open.attachment = Some(Attachment::new(line, StreamRole::Detached));
+                self.running = Some((id, false));
+                return upkeep(MediaStep::Stream(id, parting.request()));
+            }
+            legs.partings.remove(0);
+        }
+
+        let (parties, mut open) = (&*legs.parties, self.open.iter());
         let (&id, _) = open.find(|(id, open)| find(parties, **id, open.number).is_none())?;
         self.running = Some((id, true));
         upkeep(MediaStep::CloseStream(id))
@@ -190,9 +206,18 @@ impl OpenStreams {
         upkeep(MediaStep::Stream(id, request))
     }
 
-    /// Returns the options of the step that [`Self::next_update`] has just returned for `id`.
-    pub(super) fn options(&self, parties: &Parties, id: LineId) -> Option<StepOptions> {
-        let open = self.open.get(&id)?;
+    /// Returns the options of the step that has just been returned for `id`.
+    pub(super) fn options(&self, legs: &Legs<'_>, id: LineId) -> Option<StepOptions> {
+        let (open, parties) = (self.open.get(&id)?, &*legs.parties);
+        let mut partings = legs.partings.iter();
+        if let Some(parting) = partings.find(|parting| parting.number == open.number) {
+            return Some(StepOptions {
+                participant: Some(parting.participant.clone()),
+                attachment: open.attachment,
+                ..StepOptions::default()
+            });
+        }
+
         let (at, slot) = find(parties, id, open.number)?;
         Some(StepOptions {
             has_ended: parties[at].stream(slot)?.has_ended,
@@ -216,8 +241,9 @@ impl OpenStreams {
         let open = self.open.get_mut(&id)?;
         let found = find(legs.parties, id, open.number);
         match result {
-            StepResult::Lost if has_lines || !is_closing => open.is_current = false,
+            StepResult::Lost if has_lines || found.is_some() => open.is_current = false,
             _ if is_closing => drop(self.open.remove(&id)),
+            _ if found.is_none() => open.on_parted(legs, uploads, report),
             StepResult::Stream(status) => {
                 let (at, slot) = found?;
                 open.on_report(legs, at, slot, &report);
@@ -237,6 +263,19 @@ impl OpenStreams {
 }
 
 impl OpenStream {
+    /// Handles the result of a step for a stream that has ended, which may have been its parting.
+    fn on_parted(&self, legs: &mut Legs<'_>, uploads: &mut Outbox, report: StreamReport) {
+        let mut partings = legs.partings.iter();
+        let index = partings.position(|parting| parting.number == self.number);
+        let is_detached = (self.attachment).is_some_and(|own| own.role == StreamRole::Detached);
+        if let Some(index) = index.filter(|_| is_detached) {
+            let participant = legs.partings.remove(index).participant;
+            if let Some(report) = report.room {
+                conference::upload_stopped(legs, uploads, &participant, &report);
+            }
+        }
+    }
+
     fn on_report(&mut self, legs: &mut Legs<'_>, at: usize, slot: Slot, report: &StreamReport) {
         if let Some(stream) = legs.parties[at].stream_mut(slot) {
             stream.has_ended |= report.has_ended;

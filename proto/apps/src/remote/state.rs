@@ -15,6 +15,7 @@ use super::delivery::{EventQueue, InFlightEvent};
 use super::events::Cdr;
 use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
+use super::parting::Parting;
 use super::party::{Counter, Parties, Party, PartyStage};
 use super::setup::CallOrigin;
 use super::shared::SharedQueue;
@@ -70,6 +71,8 @@ pub struct State {
     pub(super) shared: SharedQueue,
     /// Exits from conference rooms.
     pub(super) exits: Outbox,
+    /// The seats that have changes to send before those exits.
+    pub(super) partings: Vec<Parting>,
     /// The callbacks of a TwiML application.
     pub(super) callbacks: Outbox<String>,
 }

@@ -4,6 +4,7 @@ use callring_app::Command;
 
 use super::events::{AppEvent, truncate};
 use super::legs::Legs;
+use super::parting::Parting;
 use super::party_stream::{Membership, Slot, Stream};
 use super::task_payloads::CONNECT_TASK;
 use crate::media::conference::{Exit, ROOM_FULL};
@@ -51,6 +52,9 @@ impl Legs<'_> {
             self.call.cancel_task(CONNECT_TASK);
         }
         self.report_end(at, &stream, why, error);
+        if !matches!(why, "ended" | "full" | "failed") {
+            self.partings.extend(Parting::of(&stream));
+        }
 
         if let Some(member) = stream.room {
             self.parties[at].is_held = false;

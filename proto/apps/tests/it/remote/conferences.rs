@@ -194,6 +194,20 @@ fn entry_neither_stops_nor_resumes_a_recording() {
 }
 
 #[test]
+fn change_of_a_leg_that_leaves_in_the_same_response_takes_effect() {
+    for exit in [json!({"hangup": {}}), json!({"stop": {}})] {
+        let mut app = in_room(json!({"record": true}));
+        let stop = json!({"conference": {"name": "r", "record": false}});
+        app.command(json!([stop, exit]));
+
+        let (_, room) = app.rooms().open().next().unwrap();
+        assert_eq!(room.state.recording_phase(), RecordingPhase::Stopped);
+        assert_eq!(room.seats.len(), 1);
+        assert!(app.take(DELIVER_RECORDING).is_some());
+    }
+}
+
+#[test]
 fn next_host_keeps_a_recording_paused() {
     let mut app = in_room(json!({"record": true}));
     app.command(json!([{"pause_recording": {}}]));
