@@ -10,8 +10,9 @@ const { isDeepStrictEqual } = require('node:util')
  * @typedef {{ options: Record<string, any>, began?: number, follows?: boolean }} Bot
  */
 /**
- * `changes` has the actions for the room's recording that wait for the leg's entry.
- * @typedef {{ options: Record<string, any>, room?: Room, began: number, hasStarted: boolean, bot?: Bot, changes: string[] }} Seat
+ * `changes` has the actions for the room's recording that wait for the leg's entry. `hasSettled` is
+ * whether it was in the room before the legs that enter now.
+ * @typedef {{ options: Record<string, any>, room?: Room, began: number, hasStarted: boolean, bot?: Bot, changes: string[], removesBots?: boolean, hasSettled?: boolean }} Seat
  */
 
 /**
@@ -60,10 +61,11 @@ class Rooms {
   }
 
   /**
-   * Executes a `conference` command. `following` is the bot that follows the leg from its stream.
-   * @param {string} leg @param {Record<string, any>} options @param {Bot} [following]
+   * Executes a `conference` command. `following` is the bot that follows the leg from its stream, and
+   * `waits` is whether the leg rings or gets a prompt.
+   * @param {string} leg @param {Record<string, any>} options @param {{ following?: Bot, waits: boolean }} state
    */
-  enter(leg, options, following) {
+  enter(leg, options, { following, waits }) {
     assert(options.name, 'conference: missing field `name`')
     const hadBot = Boolean(this.seats.get(leg)?.bot), bot = following ?? this.releaseBot(leg, options.bot)
     if (this.seats.get(leg)?.options.name !== options.name) this.leave(leg, 'stopped')
@@ -74,11 +76,20 @@ class Rooms {
     if ('bot' in options) {
       this.endBot(leg, 'stopped')
       if (options.bot) seat.bot = bot ?? { options: options.bot }
-      else if (isEntry || !hadBot) this.#removeBots(options.name)
+      else if (isEntry || !hadBot) {
+        seat.removesBots = waits && !seat.room
+        if (!seat.removesBots) this.#removeBots(options.name)
+      }
     }
-    if (options.record) seat.changes.push('start_recording', ...isEntry ? [] : ['resume_recording'])
-    else if (options.record === false && !isEntry) seat.changes.push('stop_recording')
     delete Object.assign(seat.options, options).leg
+
+    const actions = []
+    if (options.record) actions.push('start_recording', ...isEntry ? [] : ['resume_recording'])
+    else if (options.record === false && !isEntry) actions.push('stop_recording')
+    for (const action of actions) {
+      if (seat.room) this.request(options.name, action)
+      else seat.changes.push(action)
+    }
   }
 
   /**
@@ -101,6 +112,10 @@ class Rooms {
   /** @param {Seat} seat */
   #applyChanges(seat) {
     if (!seat.room) return
+    for (const [leg, other] of seat.removesBots ? this.#present(seat.room) : []) {
+      if (other.hasSettled) this.endBot(leg, 'stopped')
+    }
+    seat.removesBots = false
     if (seat.bot) seat.bot.began ??= this.#now()
     for (const action of seat.changes.splice(0)) this.controlRecording(seat.options.name, action)
   }
@@ -134,6 +149,7 @@ class Rooms {
   /** Applies the legs' changes, and queues the events of rooms that have started or ended. */
   settle() {
     for (const seat of this.seats.values()) this.#applyChanges(seat)
+    for (const seat of this.seats.values()) seat.hasSettled = Boolean(seat.room)
     for (const [name, room] of this.#rooms) {
       const speakers = this.#present(room).map(([, seat]) => seat.options).filter(one => !one.coach)
       const count = room.guests + speakers.length + speakers.filter(one => one.bot).length
@@ -200,12 +216,16 @@ class Rooms {
   }
 
   /**
-   * Queues an action for the recording of a leg's room. Returns whether there is one.
-   * @param {Seat} seat @param {string} action
+   * Applies a command's action to a room's recording. Returns whether there is one. A leg that will
+   * change the recording at its entry repeats the action then.
+   * @param {string} name @param {string} action
    */
-  request(seat, action) {
-    seat.changes.push(action)
-    return Object.hasOwn(this.recordings, seat.options.name) || seat.changes.includes('start_recording')
+  request(name, action) {
+    const seats = [...this.seats.values()].filter(seat => seat.options.name === name)
+    const isInside = seats.some(seat => seat.room)
+    if (isInside) this.controlRecording(name, action)
+    for (const seat of seats) if (!seat.room && (seat.changes.length || !isInside)) seat.changes.push(action)
+    return seats.some(seat => seat.changes.includes('start_recording') || Object.hasOwn(this.recordings, name))
   }
 
   /**

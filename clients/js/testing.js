@@ -414,9 +414,9 @@ class FakeCall {
       return process.emitWarning(`a \`conference\` for '${leg.name}' is skipped, because the leg has just left that room`)
     }
     const follows = hasBot(leg) && options.bot && isSameBot(leg.stream.options, options.bot)
-    const bot = follows ? { ...this.#drop(leg, 'stream'), follows: true } : undefined
+    const following = follows ? { ...this.#drop(leg, 'stream'), follows: true } : undefined
     this.#streamed(leg, 'stopped')
-    this.#rooms.enter(leg.name, options, bot)
+    this.#rooms.enter(leg.name, options, { following, waits: leg.stage === 'dialing' || Boolean(leg.play) })
     leg.held = false
     if (leg.stage === 'ringing') this.#up(leg)
     this.#part(leg)
@@ -450,9 +450,8 @@ class FakeCall {
       record.paused = verb === 'pause_recording'
       if (record.paused) this.#clocks.delete(`silence ${record.name}`)
     }
-    const seats = [...this.#rooms.seats].filter(([name, seat]) => wanted ? seat.options.name === wanted : name === leg?.name)
-    const recorded = seats.filter(([, seat]) => this.#rooms.request(seat, verb))
-    if (!records.length && !recorded.length) process.emitWarning(`\`${verb}\` matches no recording`)
+    const room = wanted ?? this.conferences[leg?.name]?.name
+    if (!this.#rooms.request(room, verb) && !records.length) process.emitWarning(`\`${verb}\` matches no recording`)
   }
 
   #listen(leg, options) {

@@ -54,6 +54,9 @@ class _Seat:
     bot: Bot | None = None
     # The actions for the room's recording that wait for the leg's entry.
     changes: list[str] = field(default_factory=list)
+    removes_bots: bool = False
+    # Whether it was in the room before the legs that enter now.
+    has_settled: bool = False
 
 
 class Rooms:
@@ -70,8 +73,13 @@ class Rooms:
         self._emptied: list[tuple[str, str]] = []
         self._tell = tell
 
-    def enter(self, leg: str, options: dict[str, Any], now: int, bot: Bot | None) -> None:
-        """Executes a `conference` command. `bot` follows the leg from its stream."""
+    def enter(
+        self, leg: str, options: dict[str, Any], now: int, *, bot: Bot | None, waits: bool
+    ) -> None:
+        """Executes a `conference` command.
+
+        `bot` follows the leg from its stream. `waits` is whether the leg rings or gets a prompt.
+        """
         assert options.get("name"), "conference: missing field `name`"
         had_bot = leg in self.seats and self.seats[leg].bot is not None
         bot = bot or self.release_bot(leg, options.get("bot"))
@@ -85,12 +93,21 @@ class Rooms:
             if options["bot"] is not None:
                 seat.bot = bot or Bot(options["bot"])
             elif is_entry or not had_bot:
-                self._remove_bots(options["name"], now)
-        if options.get("record"):
-            seat.changes += ["start_recording", *["resume_recording"] * (not is_entry)]
-        elif options.get("record") is False and not is_entry:
-            seat.changes.append("stop_recording")
+                seat.removes_bots = waits and not seat.room
+                if not seat.removes_bots:
+                    self._remove_bots(options["name"], now)
         seat.options.update({name: value for name, value in options.items() if name != "leg"})
+
+        actions = []
+        if options.get("record"):
+            actions = ["start_recording"] if is_entry else ["start_recording", "resume_recording"]
+        elif options.get("record") is False and not is_entry:
+            actions = ["stop_recording"]
+        for action in actions:
+            if seat.room:
+                self.request(options["name"], action)
+            else:
+                seat.changes.append(action)
 
     def release_bot(self, leg: str, named: dict[str, Any] | None) -> Bot | None:
         """Takes the leg's bot out of its room without an event, if it is the one that is named."""
@@ -110,6 +127,11 @@ class Rooms:
         seat = self.seats[leg]
         if not seat.room:
             return
+        if seat.removes_bots:
+            seat.removes_bots = False
+            for other, own in self._present(seat.room).items():
+                if own.has_settled:
+                    self.end_bot(other, "stopped", now)
         if seat.bot and seat.bot.began is None:
             seat.bot.began = now
         while seat.changes:
@@ -144,6 +166,8 @@ class Rooms:
         """Applies the legs' changes, and queues the events of rooms that have started or ended."""
         for leg in self.seats:
             self._apply_changes(leg, now)
+        for seat in self.seats.values():
+            seat.has_settled = seat.room is not None
         for name, room in self._rooms.items():
             present = self._present(room)
             speakers = [one.options for one in present.values() if not one.options.get("coach")]
@@ -204,13 +228,22 @@ class Rooms:
         room = self._rooms[name]
         room.recording = _RECORDING_ACTIONS[action].get(room.recording, room.recording)
 
-    def request(self, leg: str, action: str) -> bool:
-        """Queues an action for the recording of the leg's room. Returns whether there is one."""
-        seat = self.seats[leg]
-        seat.changes.append(action)
-        return seat.options["name"] in self.recordings or "start_recording" in seat.changes
+    def request(self, name: str, action: str) -> bool:
+        """Applies a command's action to a room's recording. Returns whether there is one.
 
-    def receivers(self, leg: str) -> set[str]:
+        A leg that will change the recording at its entry repeats the action then.
+        """
+        seats = [seat for seat in self.seats.values() if seat.options["name"] == name]
+        is_inside = any(seat.room for seat in seats)
+        if is_inside:
+            self.control_recording(name, action)
+        for seat in seats:
+            if not seat.room and (seat.changes or not is_inside):
+                seat.changes.append(action)
+        starts = any("start_recording" in seat.changes for seat in seats)
+        return starts or (bool(seats) and name in self.recordings)
+
+    def _receivers(self, leg: str) -> set[str]:
         """Returns the other legs for which this leg's audio is meant."""
         seat = self.seats.get(leg)
         if not seat or not seat.room or not seat.room.has_started:
@@ -229,7 +262,7 @@ class Rooms:
         for leg, seat in seated.items():
             if not seat.room or not seat.room.has_started:
                 continue
-            others = self.receivers(leg)
+            others = self._receivers(leg)
             audience = others & attentive
             if not seat.options.get("coach"):
                 audience |= {f"bot:{other}" for other in others if seated[other].bot}

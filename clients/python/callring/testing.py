@@ -492,7 +492,7 @@ class FakeCall:
             if self._has_bot(name) and value.get("bot") is not None and is_same_bot(leg.stream or {}, value["bot"]):
                 bot, leg.stream = Bot(leg.stream or {}, leg.stream_began, follows=True), None
             self._streamed(name, "stopped")
-            self._rooms.enter(name, value, self._now, bot)
+            self._rooms.enter(name, value, self._now, bot=bot, waits=leg.stage != "up" or bool(leg.playing))
             leg.held = False
             self._part(name)
         elif verb == "stream":
@@ -553,9 +553,8 @@ class FakeCall:
             record["paused"] = verb == "pause_recording"
             for leg in self._legs if record["paused"] else ():
                 self._stop_clocks(leg, f"silence {record['name']}")
-        seated = [leg for leg, options in self.conferences.items()
-                  if (options["name"] == wanted if wanted else leg == name)]
-        if not any([self._rooms.request(leg, verb) for leg in seated]) and not records:
+        room = wanted or self.conferences.get(name, {}).get("name")
+        if not (room and self._rooms.request(room, verb)) and not records:
             warnings.warn(f"`{verb}` matches no recording")
 
     def _listen(self, name: str, arguments: dict[str, Any]) -> None:
