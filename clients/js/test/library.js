@@ -27,12 +27,28 @@ for (const [name, story] of Object.entries({ ...complete, ...more })) {
       return { do: heard[event.n - 1].do }
     }, { missing: ['missing'] })
     for (const [[act, what]] of story.filter(one => !one.hear).map(Object.entries)) {
-      if (act === 'audio') for (const field in what) assert.deepEqual(call[camelCase(field)], what[field], field)
-      else if (act === 'close_listener') await call.closeStream(what[0], { name: what[1] })
-      else if (act === 'control_recording') await call.controlRecording(...what)
-      else await call[camelCase(act)](what)
+      await call[camelCase(act)](what)
     }
     assert(name in complete ? call.over : call.events.length === heard.length - 1)
+  })
+}
+
+for (const [name, story] of Object.entries(process.env.AUDIO_STORIES ? require(process.env.AUDIO_STORIES) : {})) {
+  test(name, async t => {
+    t.mock.method(process, 'emitWarning', () => {})
+    const call = await FakeCall.incoming(event => ({ do: event.n === 1 ? [{ answer: {} }] : event.body }))
+    let seen = 1
+    for (const [[act, what]] of story.map(Object.entries)) {
+      if (act === 'audio') {
+        const events = call.events.slice(seen).filter(one => one.event !== 'signal')
+          .map(one => [one.event, one.leg, one.name, one.room, one.why].filter(Boolean).join(' ')).sort()
+        const hears = Object.fromEntries(Object.entries(call.hears).filter(([, sources]) => sources.length))
+        assert.deepEqual({ hears, recordings: call.recordings, room_recordings: call.roomRecordings, events }, what)
+        seen = call.events.length
+      } else if (act === 'close_stream') await call.closeStream(what[0], { name: what[1] ?? undefined })
+      else if (act === 'control_recording') await call.controlRecording(...what)
+      else await call[act === 'respond' ? 'signal' : camelCase(act)](what)
+    }
   })
 }
 

@@ -7,6 +7,7 @@ import re
 import runpy
 import time
 import unittest
+import warnings
 from pathlib import Path
 from unittest import mock
 
@@ -34,16 +35,34 @@ class Library(unittest.TestCase):
                 return {"do": expected.get("do")}
             call = FakeCall(step, missing=["missing"])
             for (act, what), in (one.items() for one in story if "hear" not in one):
-                if act == "audio":
-                    actual = json.dumps({field: getattr(call, field) for field in what}, default=sorted)
-                    self.assertEqual(json.loads(actual), what, name)
-                elif act == "close_listener":
-                    call.close_stream(what[0], name=what[1])
-                elif act == "control_recording":
-                    call.control_recording(*what)
-                else:
-                    getattr(call, act)(what)
+                getattr(call, act)(what)
             self.assertTrue(call.over if name in complete else len(call.events) == len(heard) - 1, name)
+
+    def test_audio_stories(self):
+        stories = json.loads(Path(file).read_text()) if (file := os.environ.get("AUDIO_STORIES")) else {}
+        for name, story in stories.items():
+            with self.subTest(name), warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                self.play_audio_story(story)
+
+    def play_audio_story(self, story):
+        call = FakeCall(lambda event: {"do": [{"answer": {}}] if event["n"] == 1 else event.get("body")})
+        seen = 1
+        for at, ((act, what),) in enumerate(one.items() for one in story):
+            if act == "audio":
+                events = [" ".join(one[field] for field in ("event", "leg", "name", "room", "why") if field in one)
+                          for one in call.events[seen:] if one["event"] != "signal"]
+                actual = {"hears": {key: sorted(sources) for key, sources in call.hears.items() if sources},
+                          "recordings": call.recordings, "room_recordings": call.room_recordings,
+                          "events": sorted(events)}
+                self.assertEqual(actual, what, story[:at])
+                seen = len(call.events)
+            elif act == "close_stream":
+                call.close_stream(what[0], name=what[1])
+            elif act == "control_recording":
+                call.control_recording(*what)
+            else:
+                getattr(call, "signal" if act == "respond" else act)(what)
 
     def test_vocabulary(self):
         schema = json.loads((HERE / "../../docs/api/exchange.schema.json").read_text())["$defs"]

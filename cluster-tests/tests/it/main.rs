@@ -56,6 +56,8 @@ mod webhooks;
 #[allow(dead_code, reason = "its own package uses the rest")]
 #[path = "../../../proto/apps/tests/it/remote/fixture.rs"]
 mod app_fixture;
+#[path = "../../../proto/apps/tests/it/remote/audio_model/mod.rs"]
+mod audio_model;
 #[allow(dead_code, reason = "its own package uses the rest")]
 #[path = "../../../tests/it/harness/mod.rs"]
 mod harness;
@@ -64,4 +66,5 @@ mod registrar_fixture;
 #[path = "../../../proto/apps/tests/it/remote/validator.rs"]
 mod validator;
 
+use app_fixture as fixture;
 use cluster_tests::binary::callring as program;

@@ -1,6 +1,8 @@
 //! A webhook application receives every event of a call once and in order, and its outages and
 //! errors affect callers as little as possible. The tests run one shard without sockets.
 
+mod audio_model;
+mod audio_model_sequences;
 mod cdr;
 mod clients;
 mod conferences;

@@ -69,7 +69,12 @@ fn end_of_the_room_cancels_a_ringing_leg() {
         };
 
         sent += &app.signal_change(RINGING_SEAT, RINGING_SEAT.into());
-        assert!(sent.contains("CANCEL to callee"), "{cause}: {sent} {} {}", app.steps(), app.event());
+        assert!(
+            sent.contains("CANCEL to callee"),
+            "{cause}: {sent} {} {}",
+            app.steps(),
+            app.event()
+        );
         while app.event()["leg"] != "desk" {
             app.app_responds("{}");
         }

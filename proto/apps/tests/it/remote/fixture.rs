@@ -99,7 +99,7 @@ impl StreamHosts for Host {
 pub(super) struct AppFixture {
     pub(super) shard: B2buaFixture,
     pub(super) engines: MediaEngines,
-    /// If true, the engine leaves its steps pending.
+    /// If true, the engine leaves its steps pending, and a room's host its exits.
     pub(super) is_slow: bool,
     /// For how long the recorded audio has been silent. `None` while somebody speaks.
     pub(super) silent_ms: Option<u32>,
@@ -170,7 +170,7 @@ impl AppFixture {
         self.finish_with(run, postcard::to_stdvec(outcome).unwrap())
     }
 
-    fn finish_with(&mut self, run: &TaskRun, outcome: Vec<u8>) -> String {
+    pub(super) fn finish_with(&mut self, run: &TaskRun, outcome: Vec<u8>) -> String {
         self.shard.input(Input::TaskDone {
             key: run.key,
             number: run.number,
@@ -256,7 +256,9 @@ impl AppFixture {
             report.room = self.host.report.take();
             sent += &self.finish_with(&run, response.encode(report));
         }
-        if let Some(run) = self.take(LEAVE_ROOM) {
+        if !self.is_slow
+            && let Some(run) = self.take(LEAVE_ROOM)
+        {
             let (exit, rooms): (Exit, _) = (
                 postcard::from_bytes(&run.task.payload).unwrap(),
                 &mut self.host.rooms,
