@@ -202,7 +202,7 @@ fn joining_copy_undoes_no_pause_or_stop() {
 
         for (token, version) in [(3, 0), (4, 9)] {
             host.join(token, |participant| {
-                participant.state = running_copy(version)
+                participant.state = running_copy(version);
             });
             let mut copy = running_copy(version);
             copy.merge(host.report(token).state);
