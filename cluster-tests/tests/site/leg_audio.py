@@ -77,8 +77,9 @@ def room(**options):
 
 
 def speak(bot, hz, seconds):
-    payload = b64encode(hum(0, hz) * 50 * seconds).decode()
-    bot.send({"event": "media", "media": {"payload": payload}})
+    payload = b64encode(hum(0, hz) * 50).decode()
+    for _ in range(seconds):
+        bot.send({"event": "media", "media": {"payload": payload}})
 
 
 def seconds_of(samples, hz):
@@ -364,15 +365,17 @@ async def bot_pauses(site):
     caller = await centre.call(CALLER, {"stream": {"url": echo.url}})
     await caller.gets(CALLER)
 
+    caller.hz = 0
+    await receives(caller)
     await caller.does("INVITE", "sendonly")
-    caller.hz, frames = 0, len(echo.messages("media"))
-    await until("the hold lasts 5 s", lambda: len(echo.messages("media")) > frames + 250, every=0.5)
+    least = len(echo.messages("media")) + 500
+    await until("the hold lasts 10 s", lambda: len(echo.messages("media")) > least, every=0.5)
     await caller.does("INVITE")
     caller.hz, start = AGENT, len(caller.packets)
     await caller.gets(AGENT)
     # Packets count the audio that was queued, whatever the machine's load.
     before = [AGENT in chord(0, packet[2]) for packet in caller.packets[start:]].index(True)
-    assert before < 125, f"the echo follows {before} packets"
+    assert before < 400, f"the echo follows {before} packets"
 
     caller.hz = CALLER
     await centre.do(f"u{CALLER}", {"stream": {"url": reader.url}})

@@ -341,6 +341,24 @@ async def conference(app):
     assert await rest(client.recordings.list) == []
 
 
+async def restarted_recording(site, app):
+    """A recording that is started after a stop is another resource."""
+    room = '<Dial><Conference record="record-from-start" beep="false">c</Conference></Dial>'
+    callers = [await app.call(room), await app.call(room)]
+    await asyncio.gather(*(caller.gets(400) for caller in callers))
+
+    async def stored(count):
+        return len(await app.rest(app.client.recordings.list)) == count
+
+    await site.nodes[0].command("conferences", "c", "stop-recording")
+    await until("the first recording is stored", lambda: stored(1), every=0.5)
+    await site.nodes[0].command("conferences", "c", "start-recording")
+    least = len(callers[0].packets) + 50
+    await until("a second passes", lambda: len(callers[0].packets) > least)
+    await asyncio.gather(*(caller.end() for caller in callers))
+    await until("the second recording is stored", lambda: stored(2), every=0.5)
+
+
 async def with_node_sdk(site, app):
     program = f"""
         const client = require('twilio')('{ACCOUNT}', '{PASSWORD}')
@@ -371,6 +389,7 @@ async def rest(site):
     assert "the auth token of [app.menu] is shorter" in written(site.nodes[0].name)
     await calls(site, app)
     await conference(app)
+    await restarted_recording(site, app)
     await with_node_sdk(site, app)
     await transfer_by_caller(app)
 

@@ -130,11 +130,18 @@ impl CatchUp {
         }
     }
 
+    /// Returns whether the end of a finished sentence is being played. A gap behind it would only
+    /// delay the bot's next response.
+    const fn is_finishing(&self, queue: &Range<u64>) -> bool {
+        !self.is_paused && self.quiet_length > GAP_KEPT && self.sound_end <= queue.start + GAP_KEPT
+    }
+
     /// Returns the position after which the queue has only silence or background.
     const fn droppable_from(&self, queue: &Range<u64>) -> u64 {
         match self.run {
             Some(run) if run.length >= BACKGROUND_AFTER => run.start,
             _ if self.sound_end <= queue.start => queue.start,
+            _ if self.is_paced() && self.is_finishing(queue) => self.sound_end,
             _ if self.is_paced() => self.sound_end + GAP_KEPT,
             _ => self.sound_end + BURST_GAP_KEPT,
         }

@@ -288,7 +288,7 @@ impl EventContext<'_> {
                 streams::start(&mut self.setup(), at, stream);
             }
             (Verb::Conference(command), Some(at)) => {
-                conference::enter(&mut self.setup(), at, *command)
+                conference::enter(&mut self.setup(), at, *command);
             }
             (Verb::Request(request), Some(at)) => legs.request(at, request),
             (Verb::Transfer { to, headers }, Some(at)) => legs.transfer(at, &to, headers.0),

@@ -17,10 +17,12 @@ pub(super) struct Parting {
 }
 
 impl Parting {
-    /// Returns the parting of a stream that has ended, if it is a seat with unconfirmed changes.
+    /// Returns the parting of a stream that has ended, if it is a seat with unconfirmed changes or
+    /// prompts.
     pub(super) fn of(stream: &Stream) -> Option<Self> {
         let participant = &stream.room.as_ref()?.participant;
-        let is_needed = stream.began.is_some() && !participant.changes.is_empty();
+        let has_requests = !participant.changes.is_empty() || participant.prompt.is_some();
+        let is_needed = stream.began.is_some() && has_requests;
         is_needed.then(|| Self {
             number: stream.number,
             spec: stream.spec.clone(),

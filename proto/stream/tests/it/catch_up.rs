@@ -78,6 +78,20 @@ fn echo_bot_has_no_delay_after_two_holds() {
 }
 
 #[test]
+fn echo_that_a_hold_has_cut_leaves_no_gap_behind_it() {
+    let mut call = Call::new();
+    call.pace(WORD, 50);
+    call.hold(true);
+    call.pace(WORD, 5);
+    call.pace(SILENCE, 350);
+    call.hold(false);
+
+    call.pace(SILENCE, 1);
+    assert!(call.delay() <= 5, "{}", call.delay());
+    assert_eq!(call.runs(WORD), [55]);
+}
+
+#[test]
 fn continuous_noise_or_tone_is_dropped() {
     for (before, held) in [(500, 350), (0, 3_000), (50, 100)] {
         let mut call = Call::new();

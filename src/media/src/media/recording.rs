@@ -245,6 +245,27 @@ pub(super) struct RecordingUploader {
     memory: Semaphore,
 }
 
+/// Identifies one uploaded file.
+#[derive(Clone, Copy)]
+struct Part<'a> {
+    /// Its idempotency key.
+    key: &'a str,
+    /// The ID of the conference that it records.
+    conference: Option<&'a str>,
+    /// The number of that conference's earlier recordings.
+    index: u32,
+}
+
+impl<'a> Part<'a> {
+    const fn of_call(key: &'a str) -> Self {
+        Self {
+            key,
+            conference: None,
+            index: 0,
+        }
+    }
+}
+
 impl RecordingUploader {
     pub(super) const fn new(engines: Engines, exchange: Arc<RemoteApps>) -> Self {
         Self {
@@ -293,7 +314,7 @@ impl RecordingUploader {
         let ms = u32::try_from(wav.len() / 2 / usize::from(channels) / (RATE as usize / 1_000))?;
         let last = pcaps.last().map(PathBuf::as_path);
         let id = format!("{}-{}", run.key, delivery.number);
-        self.post((&run, &delivery), (&id, None), wav.into(), last)
+        self.post(&run, &delivery, Part::of_call(&id), wav.into(), last)
             .await?;
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
@@ -338,7 +359,12 @@ impl RecordingUploader {
                 0 => format!("{id}-{start}"),
                 _ => format!("{id}-{start}-{index}"),
             };
-            self.post((run, delivery), (&key, Some(&id)), wav.into(), Some(&first))
+            let part = Part {
+                key: &key,
+                conference: Some(&id),
+                index,
+            };
+            self.post(run, delivery, part, wav.into(), Some(&first))
                 .await?;
 
             let remove = move || (files.0.iter()).try_for_each(|(_, path)| fs::remove_file(path));
@@ -352,17 +378,19 @@ impl RecordingUploader {
     /// Uploads one part. If the server rejects its size, the WAV file is saved next to `pcap`.
     async fn post(
         &self,
-        (run, delivery): (&TaskRun, &RecordingDelivery),
-        (id, conference): (&str, Option<&str>),
+        run: &TaskRun,
+        delivery: &RecordingDelivery,
+        part: Part<'_>,
         wav: Bytes,
         pcap: Option<&Path>,
     ) -> Result<(), BoxError> {
         let app = self.exchange.app(&delivery.app);
         let app = app.ok_or("no such application on this node")?;
+        let (id, conference) = (part.key, part.conference);
         match (&app.twiml, conference) {
             (Some(twiml), Some(id)) => {
                 return Ok(twiml
-                    .put_room_recording(&self.exchange, app, (&delivery.name, id), wav)
+                    .put_room_recording(&self.exchange, app, &delivery.name, id, part.index, wav)
                     .await?);
             }
             (Some(twiml), None) => {

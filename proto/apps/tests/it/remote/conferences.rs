@@ -208,6 +208,16 @@ fn change_of_a_leg_that_leaves_in_the_same_response_takes_effect() {
 }
 
 #[test]
+fn prompt_of_a_leg_that_leaves_in_the_same_response_is_played() {
+    let mut app = in_room(json!({}));
+    let play = json!({"conference": {"name": "r", "play": "bye.wav"}});
+    app.command(json!([play, {"hangup": {}}]));
+
+    let (_, room) = app.rooms().open().next().unwrap();
+    assert_eq!(room.effects.prompts.len(), 1);
+}
+
+#[test]
 fn next_host_keeps_a_recording_paused() {
     let mut app = in_room(json!({"record": true}));
     app.command(json!([{"pause_recording": {}}]));

@@ -225,17 +225,24 @@ impl Twiml {
         self.storage()?.put_recording(upload).await
     }
 
-    /// Stores the recording of the room with this name and ID.
+    /// Stores a recording of the room with this name and ID, after `index` earlier ones.
     pub(crate) async fn put_room_recording(
         &self,
         apps: &RemoteApps,
         app: &RemoteApp,
-        (room, id): (&str, &str),
+        room: &str,
+        id: &str,
+        index: u32,
         wav: Bytes,
     ) -> Result<(), String> {
         let keyed_hash = sid_hasher(apps, app).await;
+        let secret = match index {
+            0 => keyed_hash(id),
+            _ => keyed_hash(&format!("{id}-{index}")),
+        };
+
         let owner = &conference_sid(room, id);
-        let sid = &recording_sid(owner, keyed_hash(id));
+        let sid = &recording_sid(owner, secret);
         let upload = Upload {
             sid,
             owner,
