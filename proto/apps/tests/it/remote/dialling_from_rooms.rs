@@ -69,12 +69,7 @@ fn end_of_the_room_cancels_a_ringing_leg() {
         };
 
         sent += &app.signal_change(RINGING_SEAT, RINGING_SEAT.into());
-        assert!(
-            sent.contains("CANCEL to callee"),
-            "{cause}: {sent} {} {}",
-            app.steps(),
-            app.event()
-        );
+        assert!(sent.contains("CANCEL to callee"), "{cause}: {sent}");
         while app.event()["leg"] != "desk" {
             app.app_responds("{}");
         }
