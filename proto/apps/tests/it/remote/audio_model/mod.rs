@@ -73,6 +73,7 @@ pub(crate) fn play(seed: u64, has_crossings: bool) -> Vec<Value> {
 }
 
 impl Drop for Sequence {
+    #[expect(clippy::print_stderr, reason = "a failed test shows its sequence")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("seed {}, crossings {}:", self.seed, self.has_crossings);
