@@ -11,6 +11,7 @@ use super::legs::Legs;
 use super::outbox::Outbox;
 use super::party::{Party, PartyStage};
 use super::party_stream::{Membership, RingingSeat, Slot, Stream};
+use super::recording_pause::change_room_recording;
 use super::setup::LegSetup;
 use super::streams;
 use crate::media::commands::{RecordingDelivery, RecordingSource, StreamPhase};
@@ -117,13 +118,17 @@ fn add_bot(legs: &mut Legs<'_>, at: usize, command: arguments::Stream) -> Option
     Some(())
 }
 
-/// Removes the party's bot or, if it has none, all bots of its room.
+/// Removes the party's bot or, if it has none, all bots of its room. Those stay while the party's
+/// entry waits for its answer or its prompt.
 fn remove_bots(legs: &mut Legs<'_>, at: usize) -> Option<()> {
     if legs.end_bot(at, "stopped", None).is_some() {
         return Some(());
     }
 
-    for other in legs.parties.indexes() {
+    let party = &legs.parties[at];
+    let is_delayed = party.stage == PartyStage::Dialing || party.is_prompted();
+    let waits = is_delayed && !party.has_entered_room();
+    for other in legs.parties.indexes().filter(|_| !waits) {
         if legs.parties[other].room() == legs.parties[at].room() {
             legs.end_bot(other, "stopped", None);
         }
@@ -150,8 +155,15 @@ fn set_recorded(legs: &mut Legs<'_>, at: usize, records: bool, is_entry: bool) -
     let member = legs.parties[at].membership_mut()?;
     // A host of release 0.1.1 reads only this flag.
     member.participant.state.is_recorded |= records;
-    for change in changes {
-        member.request(legs.numbers.next(), RoomChange::Recording(*change));
+
+    let room = member.participant.room.clone();
+    for &change in changes {
+        if legs.parties[at].has_entered_room() {
+            change_room_recording(legs, &room, change);
+        } else {
+            let member = legs.parties[at].membership_mut()?;
+            member.request(legs.numbers.next(), RoomChange::Recording(change));
+        }
     }
     Some(())
 }
@@ -244,17 +256,14 @@ pub(super) fn on_report(
     }
 
     let participant = &mut member.participant;
-    let before = participant.state;
+    let previous = participant.clone();
+    let before = previous.state;
     participant.state.merge(report.state);
     (participant.prompt).take_if(|(number, _)| report.prompt == Some(*number));
     (participant.changes).retain(|(number, _)| Some(*number) > report.change);
 
-    let (room, state) = (&*participant.room.clone(), participant.state);
-    let is_uploader = state.recording.uploader == Some((legs.call.id(), participant.number));
-    if is_uploader && state.recording.finished > before.recording.finished {
-        let finished = Some(state.recording.finished);
-        queue_upload(legs, uploads, room, &report.ids, finished);
-    }
+    let (room, state) = (&*previous.room, participant.state);
+    upload_stopped(legs, uploads, &previous, &report);
 
     let conference_id = &id_text(state.id);
     if before.id == 0 {
@@ -273,6 +282,22 @@ pub(super) fn on_report(
         legs.report(at, &event);
     }
     on_bot_report(legs, at, report)
+}
+
+/// Queues the upload of the recordings that have been stopped since the participant's last report,
+/// if the host has assigned that to it.
+pub(super) fn upload_stopped(
+    legs: &mut Legs<'_>,
+    uploads: &mut Outbox,
+    participant: &Participant,
+    report: &RoomReport,
+) {
+    let recording = report.state.recording;
+    let is_uploader = recording.uploader == Some((legs.call.id(), participant.number));
+    if is_uploader && recording.finished > participant.state.recording.finished {
+        let finished = Some(recording.finished);
+        queue_upload(legs, uploads, &participant.room, &report.ids, finished);
+    }
 }
 
 /// Applies what the host has reported of the party's bot.

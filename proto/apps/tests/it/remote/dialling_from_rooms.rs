@@ -1,6 +1,6 @@
 //! A leg that is dialled into a room waits there while it rings.
 
-use callring_apps::conference::Ringing;
+use callring_apps::conference::{RecordingPhase, Ringing};
 use callring_apps::media_commands::{LineId, MediaEvent};
 use callring_apps::remote::check_commands;
 use callring_proto::app::Method::Invite;
@@ -69,7 +69,7 @@ fn end_of_the_room_cancels_a_ringing_leg() {
         };
 
         sent += &app.signal_change(RINGING_SEAT, RINGING_SEAT.into());
-        assert!(sent.contains("CANCEL to callee"), "{cause}: {sent} {} {}", app.steps(), app.event());
+        assert!(sent.contains("CANCEL to callee"), "{cause}: {sent}");
         while app.event()["leg"] != "desk" {
             app.app_responds("{}");
         }
@@ -106,4 +106,42 @@ fn room_gets_only_the_digits_that_are_passed_and_not_secret() {
         app.press("5");
         assert_eq!(app.steps(), expected);
     }
+}
+
+#[test]
+fn dialled_leg_removes_the_bot_only_when_it_enters() {
+    let with_bot = json!([{"conference": {"name": "r", "bot": {}}}]);
+    let mut app = AppFixture::up(settings(true), with_bot);
+    let enter = json!({"conference": {"name": "r", "bot": null}, "leg": "desk"});
+    app.on("conference_joined", json!([dial(false), enter]));
+    assert!(app.rooms().room_of(1).unwrap().has_bot(1));
+
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    assert!(!app.rooms().room_of(1).unwrap().has_bot(1));
+}
+
+fn recording_phase(app: &mut AppFixture) -> RecordingPhase {
+    app.rooms().room_of(1).unwrap().state.recording_phase()
+}
+
+#[test]
+fn changes_of_a_recording_keep_their_order_across_legs() {
+    let record = |leg, is_on| json!({"conference": {"name": "r", "record": is_on}, "leg": leg});
+    let pause = json!({"pause_recording": {}, "leg": "caller"});
+
+    let mut app = dialling(json!({}), false);
+    app.command(json!([record("desk", true), pause]));
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    assert_eq!(recording_phase(&mut app), RecordingPhase::Paused);
+
+    app.on(
+        "answered",
+        json!([record("desk", true), record("caller", false)]),
+    );
+    assert_eq!(recording_phase(&mut app), RecordingPhase::Stopped);
+
+    let leave = json!({"stop": {}, "leg": "caller"});
+    let commands = [leave, record("desk", false), record("caller", true)];
+    app.on("conference_joined", json!(commands));
+    assert_eq!(recording_phase(&mut app), RecordingPhase::Running);
 }
