@@ -110,7 +110,7 @@ impl EngineState {
     pub(crate) fn record(&mut self, recordings: &[Recording]) -> NextStep {
         let due = recordings
             .iter()
-            .filter_map(|one| Some((one.running_take()?, &one.name)));
+            .filter_map(|recording| Some((recording.running_take()?, &recording.name)));
         let (take, name) = due.max().filter(|_| self.recording.is_none())?;
         self.recording = Some((take, name.clone()));
         Some((MediaStep::Record(take), StepPurpose::Record))

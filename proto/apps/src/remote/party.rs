@@ -245,8 +245,8 @@ impl Party {
         self.is_secret() || self.hidden_until.is_some()
     }
 
-    /// Returns the slot and the ID of each stream that hosts must have for it, in the order in which
-    /// they are connected.
+    /// Returns the slot and the ID of each stream that hosts must have for it, in the order in
+    /// which they are connected.
     pub(super) fn slots(&self) -> impl Iterator<Item = (Slot, LineId)> {
         let listeners = (0..self.ext.listeners.len()).map(Slot::Listener);
         let slots = [Slot::RoomBot, Slot::Main, Slot::Ringing].into_iter();

@@ -40,8 +40,8 @@ pub(super) fn start(setup: &mut LegSetup<'_>, at: usize, command: arguments::Str
     replace(legs, at, stream, connects_first);
 }
 
-/// Makes `stream` the party's main stream. If it `connects_first`, an unanswered call stays so until
-/// a bot accepts.
+/// Makes `stream` the party's main stream. If it `connects_first`, an unanswered call stays so
+/// until a bot accepts.
 pub(super) fn replace(legs: &mut Legs<'_>, at: usize, mut stream: Stream, connects_first: bool) {
     legs.end_stream(at, "stopped", None);
 

@@ -2,8 +2,8 @@
 //! last.
 //!
 //! An engine writes one file per call. It starts another whenever a recording begins, pauses,
-//! resumes or ends, so each recording consists of whole files, which it may share with others. It skips those that
-//! were written while it was paused.
+//! resumes or ends, so each recording consists of whole files, which it may share with others. It
+//! skips those that were written while it was paused.
 //!
 //! A recording has one part per engine. When a part is uploaded after an engine failure, it is not
 //! yet known whether another will follow. If none does, an empty part marks the end.

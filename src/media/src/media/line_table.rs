@@ -51,7 +51,7 @@ pub(super) struct LineTable {
     /// Whether to use the alternative fingerprint hash. A browser repeats the DTLS handshake only
     /// for a new fingerprint, and an engine that has lost a call still has the same certificate.
     pub(super) has_other_digest: bool,
-    /// Release 3bb3eee lacks this field and the next three, so they are stored in the memo's extension.
+    /// Release 3bb3eee lacks this field and the next three, so they are in the memo's extension.
     #[serde(skip)]
     pub(super) hops: Hops,
     #[serde(skip)]

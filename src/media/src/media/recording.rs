@@ -535,8 +535,9 @@ mod tests {
             let packets = samples.map(|(port, sample)| packet(micros, port, timestamp, 0, sample));
             io::Cursor::new([vec![0; 24], packets.concat()].concat())
         };
-        let files =
-            || [file(0, 7), file(125, 8)].map(|one| (one, Selection::of_line(([0; 4], 2).into())));
+        let files = || {
+            [file(0, 7), file(125, 8)].map(|pcap| (pcap, Selection::of_line(([0; 4], 2).into())))
+        };
         assert_eq!(mix(files().into(), 2).unwrap(), [32_124, -32_124].repeat(2));
         assert_eq!(mix(files().into(), 1).unwrap(), [0, 0]);
     }

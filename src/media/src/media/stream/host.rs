@@ -131,8 +131,9 @@ pub(super) struct SharedState {
     pub(super) report: StreamReport,
     pub(super) route: Option<Route>,
     pub(super) digits: String,
-    /// Whether the last update has reported a failed engine, and whether any has since the last tick.
+    /// Whether the last update has reported a failed engine.
     pub(super) lacks_engine: bool,
+    /// Whether any update has done so since the last tick.
     pub(super) must_rewind: bool,
     /// Set when the call no longer uses the stream.
     pub(super) release: Option<Release>,
