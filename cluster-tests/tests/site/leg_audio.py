@@ -19,7 +19,7 @@ from conferences import (
     event,
     events,
     heard,
-    notes_in,
+    lasting_notes,
     receives,
     recorded_notes,
     rooms,
@@ -185,8 +185,8 @@ async def handover(site, kills):
     await centre.do("shop", {"hangup": {}})
     ((name, samples),) = await centre.uploads(1)
     left, right = samples[::2], samples[1::2]
-    assert name == "all" and notes_in(left[-8000:]) == {CALLER}, notes_in(left[-8000:])
-    assert notes_in(right[-8000:]) == {AGENT}, notes_in(right[-8000:])
+    last = [lasting_notes(channel[-8000:]) for channel in (left, right)]
+    assert name == "all" and last == [{CALLER}, {AGENT}], last
     seconds = {hz: seconds_of(right, hz) for hz in (NOTICE, SPEECH, CARD)}
     assert seconds[NOTICE] > 0.8 and seconds[SPEECH] > 1 and not seconds[CARD], seconds
 
@@ -406,7 +406,7 @@ async def voicemail(site):
     await caller.gets(NOTICE)
     await caller.end()
     ((_, samples),) = await centre.uploads(1)
-    assert notes_in(samples) == {CALLER} and not seconds_of(samples, NOTICE)
+    assert lasting_notes(samples) == {CALLER} and not seconds_of(samples, NOTICE)
 
 
 SCENES = {
