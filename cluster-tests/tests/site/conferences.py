@@ -166,6 +166,16 @@ async def failover(site):
     await all_receive(expected)
     muted_at, host = len(caller.packets), await host_of(site, 4)
 
+    async def kill(node):
+        studio.kill(node)
+
+    owners = {row["owner"] for row in await host.rows("calls")} - {host.name}
+    owner = next(node for node in site.nodes if node.name in owners)
+    await interrupt("owner killed", expected, partial(kill, owner))
+    owner.start()
+    await site.meet()
+    assert await host_of(site, 4) is host
+
     async def drain():
         assert await host.command("drain", "--timeout", "60")
         await leaves(site, host, 4)
@@ -174,9 +184,6 @@ async def failover(site):
     second = await host_of(site, 4)
     assert await host.command("undrain")
     await stays(site, second, 4)
-
-    async def kill(node):
-        studio.kill(node)
 
     await interrupt("host killed", expected, partial(kill, second))
     assert await host_of(site, 4) is host
@@ -191,9 +198,7 @@ async def failover(site):
     await site.meet()
     await stays(site, host, 4)
     assert await host_of(site, 4) is host
-    owners = {one["owner"] for one in await host.rows("calls")} - {host.name}
-    owner = next(one for one in site.nodes if one.name in owners)
-    await interrupt("owner killed", expected, partial(kill, owner))
+    await interrupt("other member killed", expected, partial(kill, first))
     assert not any(call.count("INVITE") for call in expected), "an endpoint's SDP has changed"
 
     async def kill_engine():
