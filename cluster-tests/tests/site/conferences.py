@@ -26,6 +26,13 @@ def notes_in(samples, rate=8000):
     return {hz for hz in NOTES if share(samples, hz, rate) > 0.1}
 
 
+def lasting_notes(samples):
+    """Returns the notes of at least half of the frames. Unlike `notes_in` for all samples, it does
+    not depend on the phase, which changes when a jitter buffer adapts."""
+    frames = [notes_in(samples[at : at + 160]) for at in range(0, len(samples) - 159, 160)]
+    return {hz for hz in NOTES if 2 * sum(hz in frame for frame in frames) >= len(frames) > 0}
+
+
 @cache
 def chord(law, payload):
     return notes_in([LEVELS[law].get(byte, 0) for byte in payload])
@@ -159,6 +166,16 @@ async def failover(site):
     await all_receive(expected)
     muted_at, host = len(caller.packets), await host_of(site, 4)
 
+    async def kill(node):
+        studio.kill(node)
+
+    owners = {row["owner"] for row in await host.rows("calls")} - {host.name}
+    owner = next(node for node in site.nodes if node.name in owners)
+    await interrupt("owner killed", expected, partial(kill, owner))
+    owner.start()
+    await site.meet()
+    assert await host_of(site, 4) is host
+
     async def drain():
         assert await host.command("drain", "--timeout", "60")
         await leaves(site, host, 4)
@@ -167,9 +184,6 @@ async def failover(site):
     second = await host_of(site, 4)
     assert await host.command("undrain")
     await stays(site, second, 4)
-
-    async def kill(node):
-        studio.kill(node)
 
     await interrupt("host killed", expected, partial(kill, second))
     assert await host_of(site, 4) is host
@@ -184,9 +198,7 @@ async def failover(site):
     await site.meet()
     await stays(site, host, 4)
     assert await host_of(site, 4) is host
-    owners = {one["owner"] for one in await host.rows("calls")} - {host.name}
-    owner = next(one for one in site.nodes if one.name in owners)
-    await interrupt("owner killed", expected, partial(kill, owner))
+    await interrupt("other member killed", expected, partial(kill, first))
     assert not any(call.count("INVITE") for call in expected), "an endpoint's SDP has changed"
 
     async def kill_engine():
@@ -206,7 +218,7 @@ async def failover(site):
     samples = memoryview(wav[44:]).cast("h")
     assert name == "sales" and COACH not in notes_in(samples[:24000])
     for part in (samples[:24000], samples[-8000:]):
-        assert {*both} <= notes_in(part), "the first or the last host is missing"
+        assert {*both} <= lasting_notes(part), "the first or the last host is missing"
     await site.rest()
     await no_streams(site)
     ids = {
