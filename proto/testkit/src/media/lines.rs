@@ -250,10 +250,31 @@ impl StepRun<'_> {
         let expected = self.memo.destination(id).filter(|_| has_stream);
         // On rtpengine, other listeners need another hop, which is then the line's destination.
         let listeners = Vec::from_iter(self.memo.tokens(id, StreamRole::Listener));
+        let room_bot = self.memo.tokens(id, StreamRole::RoomBot).next();
         let both = expected.zip(self.line(id));
-        both.is_some_and(|(expected, line)| {
-            line.destination != expected || line.audio.listeners != listeners
-        })
+        both.is_some_and(
+            |(
+                expected,
+                Line {
+                    destination, audio, ..
+                },
+            )| {
+                *destination != expected
+                    || audio.listeners != listeners
+                    || audio.room_bot != room_bot
+            },
+        )
+    }
+
+    /// Makes the next step of each of the line's streams open a new one, if it has several and they
+    /// are replaced.
+    fn forget_replaced(&mut self, line: LineId) {
+        let attached = self.memo.attached.iter();
+        let ids =
+            Vec::from_iter(attached.filter_map(|(id, (to, _))| (to.line == line).then_some(*id)));
+        if ids.len() > 1 && self.is_replaced(line) {
+            self.memo.streams.extend(ids.into_iter().map(|id| (id, 0)));
+        }
     }
 
     /// Creates or updates a line, with its endpoint's SDP if known. Returns the engine's SDP.
@@ -356,6 +377,9 @@ impl StepRun<'_> {
             }
             _ => self.hosts.open(id, &wanted.spec),
         };
+        if known.is_some_and(|known| known != token) {
+            self.forget_replaced(attachment.line);
+        }
         self.memo.streams.insert(id, token);
         let is_attached = attachment.role != StreamRole::Detached;
         self.attach(id, is_attached.then_some((attachment, token)))?;

@@ -153,6 +153,22 @@ impl Hops {
         })
     }
 
+    /// Returns whether the engine lacks the hop with this ID, which another owner has replaced.
+    pub(super) async fn is_replaced(
+        &self,
+        session: &EngineSession<'_>,
+        id: LineId,
+    ) -> Result<bool, MediaError> {
+        let Some(hop) = self.hops.iter().find(|hop| hop.plan.lines.contains(&id)) else {
+            return Ok(false);
+        };
+        match session.remote_address(&hop.tag(0)).await {
+            Ok(actual) => Ok(actual != Some(hop.plan.targets[0])),
+            Err(MediaError::Refused(_)) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Returns the address from which a tap is sent.
     pub(super) fn tap_source(&self, tap: Tap) -> Option<SocketAddr> {
         self.hops.iter().find_map(|one| {

@@ -257,7 +257,7 @@ impl Lines<'_> {
 
     /// Returns where the line's audio goes, if another owner has replaced its stream or that of its
     /// partner.
-    pub(super) async fn replacement(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
+    async fn replacement(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
         let expected = self.table.destination(line);
         let partner = self.table.ends.get(&line).and_then(|end| end.partner);
         let has_stream = |line| self.table.streams_of(line).next().is_some();
@@ -266,6 +266,17 @@ impl Lines<'_> {
         }
         let actual = self.session.remote_address(&inner_tag(line)).await?;
         Ok(actual.filter(|actual| *actual != expected))
+    }
+
+    /// Returns whether another owner has replaced any stream of the line.
+    pub(super) async fn is_replaced(&self, line: LineId) -> Result<bool, MediaError> {
+        if self.replacement(line).await?.is_some() {
+            return Ok(true);
+        }
+        match self.table.wanted_bot_hop(line) {
+            Some(plan) => (self.table.hops.is_replaced(&self.session, plan.lines[0])).await,
+            None => Ok(false),
+        }
     }
 
     /// Keeps this step from attaching a replaced stream again (SIP.md S12).

@@ -99,8 +99,7 @@ impl StreamSteps<'_> {
         let attachment = options.attachment.unwrap_or(Attachment::main(id));
         let (line, known) = (attachment.line, self.streams.get(&id).cloned());
         let engine = lines.inner_address(line)?;
-        let is_replaced =
-            known.is_some() && wanted.reclaims && lines.replacement(line).await?.is_some();
+        let is_replaced = known.is_some() && wanted.reclaims && lines.is_replaced(line).await?;
         let kept = known.as_ref().filter(|_| !is_replaced);
         let kept = kept.map(|known| known.handle);
 
@@ -110,6 +109,9 @@ impl StreamSteps<'_> {
             Err(phase) => return Ok(HostStatus::in_phase(phase, 0)),
         };
         if kept != Some(handle) {
+            if known.is_some() {
+                self.forget_replaced(&lines, line).await?;
+            }
             if let Some(previous) = known.as_ref().filter(|_| options.participant.is_some()) {
                 previous.handle.close(self.hosts, Release::Superseded);
             }
@@ -142,13 +144,22 @@ impl StreamSteps<'_> {
             status.phase,
             StreamPhase::Connecting | StreamPhase::Connected
         );
-        if (!is_open || report.has_ended)
-            && !options.has_ended
-            && lines.replacement(line).await?.is_some()
-        {
+        if (!is_open || report.has_ended) && !options.has_ended && lines.is_replaced(line).await? {
             (status.phase, report.has_ended) = (StreamPhase::Connecting, false);
         }
         Ok(reply)
+    }
+
+    /// Makes the next step of each of the line's streams open a new one, if it has several and they
+    /// are replaced. The engine no longer shows that once one of them has been attached again.
+    async fn forget_replaced(&mut self, lines: &Lines<'_>, line: LineId) -> Result<(), MediaError> {
+        let ids = Vec::from_iter(lines.table.streams_of(line).map(|(id, _)| id));
+        if ids.len() > 1 && lines.is_replaced(line).await? {
+            for (_, stream) in self.streams.iter_mut().filter(|(id, _)| ids.contains(id)) {
+                stream.handle.token = 0;
+            }
+        }
+        Ok(())
     }
 
     pub(in crate::media) fn close(&mut self, id: LineId) {
