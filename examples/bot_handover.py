@@ -4,7 +4,9 @@
     python3 bot_handover.py ws://127.0.0.1:8765/ ws://127.0.0.1:8766/ sip:agent@127.0.0.1:5070
 
 The arguments are the bot, the transcriber and the person. The bot, or `callring signal`, sends the
-call the signals "person" and "leave", and "pause" and "resume" around a card number.
+call the signals "person" and "leave", and "pause" and "resume" around a card number:
+
+    callring signal KEY '"person"'
 """
 
 import sys

@@ -298,6 +298,40 @@ async def room_recording(site):
     assert found == [[EXPERT, COACH], [NOTICE]], found
 
 
+async def recording_edges(site):
+    """Recordings that are requested before the answer have audio, and the pauses at their ends. A
+    bot that has followed its leg can end its stream."""
+    centre = await Centre().open(site)
+    await centre.studio.phone((HERE, 5070), hz=AGENT)
+    caller = await centre.call(CALLER, {"stream": {"url": centre.bot.url}})
+    await centre.bot.receives("start")
+    do, pause = partial(centre.do, f"u{CALLER}"), {"pause_recording": {}}
+
+    async def lasts_2_s():
+        least = len(caller.packets) + 100
+        await until("2 s pass", lambda: len(caller.packets) > least)
+
+    await do(
+        room(bot={"url": centre.bot.url}, record=True),
+        {"dial": {"to": f"sip:desk@{HERE}:5070", "as": "desk"}},
+        {**room(), "leg": "desk"},
+        {"record": {"name": "desk", "scope": "leg"}, "leg": "desk"},
+        pause,
+    )
+    await receives(caller, AGENT)
+    for command in ({"resume_recording": {}}, pause):
+        await lasts_2_s()
+        await do(command)
+    await lasts_2_s()
+
+    centre.bot.send(1000)
+    assert (await event(centre.app, f"u{CALLER}", "streamed"))["why"] == "closed"
+    await do({"hangup": {}, "leg": "desk"}, {"hangup": {}})
+    for name, samples in await centre.uploads(2):
+        ends = [lasting_notes(part) for part in (samples[:8000], samples[-8000:])]
+        assert ends == [set(), set()] and seconds_of(samples, AGENT) > 0.5, (name, ends)
+
+
 async def coaching(site):
     """The tone, the prompt and the bot of a coach reach only the coached leg."""
     centre = await Centre().open(site)
@@ -414,6 +448,7 @@ SCENES = {
     "audio-handover-kills": partial(handover, kills=True),
     "audio-listeners": listeners,
     "audio-room-recording": room_recording,
+    "audio-recording-edges": recording_edges,
     "audio-coaching": coaching,
     "audio-dialling": dialling,
     "audio-bot-pauses": bot_pauses,

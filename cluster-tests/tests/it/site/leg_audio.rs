@@ -3,6 +3,7 @@
 scenarios! {
     "audio-listeners" => listeners_continue_while_the_source_changes,
     "audio-room-recording" => recording_of_a_room_is_paused_and_stopped,
+    "audio-recording-edges" => early_recordings_have_their_audio_and_pauses,
     "audio-coaching" => nothing_of_a_coach_reaches_the_caller,
     "audio-dialling" => room_gets_early_media_sends_digits_and_cancels_ringing_legs,
     "audio-bot-pauses" => bot_has_no_delay_after_a_hold_and_repeats_unheard_audio,

@@ -225,6 +225,9 @@ pub(crate) struct RecordingExtension {
     pub(crate) leg: Option<LegAudio>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_paused: bool,
+    /// Whether it has been resumed after it was due to start.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) was_resumed: bool,
     /// Whether it includes prompts, and therefore waits for none.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) has_prompts: bool,
@@ -285,12 +288,20 @@ impl Recording {
     /// Pauses or resumes it. The time of a pause does not count as silence.
     pub(crate) fn set_paused(&mut self, is_paused: bool, now: Ms) {
         let was_paused = std::mem::replace(&mut self.ext.is_paused, is_paused);
-        if let Some(silence) = &mut self.ext.silence
-            && was_paused
-            && !is_paused
-        {
+        if !was_paused || is_paused {
+            return;
+        }
+
+        self.ext.was_resumed = self.began.is_some();
+        if let Some(silence) = &mut self.ext.silence {
             silence.on_measured(0, now);
         }
+    }
+
+    /// Returns for how long it has been paused, when an engine is first asked to record it.
+    pub(crate) fn first_pause(&self, now: Ms) -> Ms {
+        let began = self.began.filter(|_| self.ext.was_resumed);
+        began.map_or(0, |began| now.saturating_sub(began))
     }
 
     /// Returns whether it includes the prompts of this line.

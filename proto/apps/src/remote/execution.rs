@@ -306,7 +306,7 @@ impl EventContext<'_> {
         let mut legs = self.legs();
         match (name, target) {
             (Some(Name(name)), _) if what == Some(Activity::Record) => {
-                (legs.ivr()).end_any_recordings("stopped", |recording| recording.name == name);
+                recording_pause::stop(&mut legs, &name);
             }
             (Some(Name(name)), Some(at)) => streams::stop_listener(&mut legs, at, &name),
             (None, Some(at)) => {

@@ -304,6 +304,16 @@ impl Ivr<'_> {
     /// Starts the party's recordings that do not wait for its prompt.
     pub(super) fn start_recordings(&mut self, at: usize) {
         let party = &self.parties[at];
+        // A dialled party gets another line at each answer.
+        for recording in self.recordings.iter_mut() {
+            if let Some(leg) = &mut recording.ext.leg
+                && recording.party == party.number
+                && std::mem::replace(&mut leg.line, party.line) != party.line
+            {
+                recording.take = None;
+            }
+        }
+
         let is_due = |recording: &&mut Recording| {
             let is_new = recording.began.is_none();
             let waits = is_new && party.is_prompted() && !recording.ext.has_prompts;

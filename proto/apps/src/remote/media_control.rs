@@ -66,7 +66,8 @@ impl MediaControl<'_> {
             .or_else(|| self.next_addition(&joins))
             .or_else(|| self.next_measurement());
         if matches!(next, Some((MediaStep::Record(_), _))) {
-            self.uploads.on_file_starting(self.legs.recordings);
+            self.uploads
+                .on_file_starting(self.legs.recordings, self.legs.now);
         }
         let (app, options) = (self.legs.settings.name, self.options_of(&next));
         if let Some(task) = self.engine.start(app, next, before, &options) {

@@ -1,10 +1,10 @@
-//! Executes `pause_recording` and `resume_recording`, for the recordings of a call and of its
-//! rooms.
+//! Pauses, resumes and stops the recordings of a call and of its rooms.
 
 use super::legs::Legs;
 use super::party::Party;
 use super::party_stream::Membership;
 use crate::media::conference::{RecordingChange, RoomChange};
+use crate::media::ivr::Recording;
 
 /// Pauses or resumes the recordings with this name. Without a name, those are all recordings of the
 /// call, and that of the room of the party `target`.
@@ -43,6 +43,19 @@ pub(super) fn set_paused(
         };
         legs.warn(&reason, "cannot pause or resume a recording");
     }
+}
+
+/// Stops the call's recording with this name.
+pub(super) fn stop(legs: &mut Legs<'_>, name: &str) {
+    let matches = |recording: &Recording| recording.name == name;
+    if legs.recordings.iter().any(matches) {
+        return legs.ivr().end_any_recordings("stopped", matches);
+    }
+
+    let reason = format!(
+        "the call has no recording {name:?}; `conference` with `\"record\": false` stops a room's"
+    );
+    legs.warn(&reason, "cannot stop a recording");
 }
 
 /// Requests a change of a room's recording, after the changes that the call has requested before.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::legs::Legs;
 use super::outbox::Outbox;
-use crate::common::is_default;
+use crate::common::{Ms, is_default};
 use crate::media::commands::{LegAudio, RecordingDelivery, RecordingSource};
 use crate::media::ivr::Recording;
 
@@ -40,6 +40,12 @@ pub(super) struct OpenRecording {
     /// Whether it skips the file that the engine is writing.
     #[serde(skip_serializing_if = "is_default")]
     is_paused: bool,
+    /// Since when the application has paused it, unless the engine has recorded it since.
+    #[serde(skip_serializing_if = "is_default")]
+    paused_at: Option<Ms>,
+    /// The length of the pause with which the current part begins.
+    #[serde(skip_serializing_if = "is_default")]
+    leading_pause: Ms,
     #[serde(skip_serializing_if = "is_default")]
     has_prompts: bool,
 }
@@ -53,7 +59,21 @@ impl OpenRecording {
     }
 
     fn is_of(&self, recording: &Recording) -> bool {
-        recording.ext.is_started && recording.name == self.name && recording.ext.leg == self.leg
+        let is_stereo = |leg: Option<LegAudio>| leg.map(|leg| leg.is_stereo);
+        let is_same =
+            recording.name == self.name && is_stereo(recording.ext.leg) == is_stereo(self.leg);
+        recording.ext.is_started && is_same
+    }
+
+    /// Notes that the engine is asked to start a file for this `take`.
+    fn resume(&mut self, take: u32, now: Ms) {
+        (self.take, self.is_paused) = (Some(take), false);
+
+        // The times of its packets show a pause between two files of a part.
+        let has_audio = self.paused_files.count_ones() as usize != self.files;
+        if let Some(paused_at) = self.paused_at.take().filter(|_| !has_audio) {
+            self.leading_pause = now.saturating_sub(paused_at);
+        }
     }
 }
 
@@ -81,7 +101,7 @@ impl Uploads<'_> {
     }
 
     /// Notes that the engine is asked to start a file for the recordings that are due.
-    pub(super) fn on_file_starting(&mut self, recordings: &mut [Recording]) {
+    pub(super) fn on_file_starting(&mut self, recordings: &mut [Recording], now: Ms) {
         for open in &mut self.open.all {
             open.is_paused = true;
         }
@@ -92,10 +112,14 @@ impl Uploads<'_> {
             };
             recording.ext.is_started = true;
             match self.open.all.iter_mut().find(|open| open.is_of(recording)) {
-                Some(open) => (open.take, open.is_paused) = (Some(take), false),
+                Some(open) => {
+                    open.leg = recording.ext.leg;
+                    open.resume(take, now);
+                }
                 None => self.open.all.push(OpenRecording {
                     leg: recording.ext.leg,
                     take: Some(take),
+                    leading_pause: recording.first_pause(now),
                     has_prompts: recording.ext.has_prompts,
                     ..OpenRecording::new(&recording.name)
                 }),
@@ -122,9 +146,12 @@ impl Uploads<'_> {
     /// be finished.
     pub(super) fn queue_parts(&mut self, legs: &mut Legs<'_>) {
         for at in (0..self.open.all.len()).rev() {
-            let open = &self.open.all[at];
+            let open = &mut self.open.all[at];
             let wanted = legs.recordings.iter_mut().find(|one| open.is_of(one));
             let is_last = wanted.is_none();
+            if wanted.as_ref().is_some_and(|wanted| wanted.ext.is_paused) {
+                open.paused_at.get_or_insert(legs.now);
+            }
             if let Some(wanted) = wanted.filter(|one| one.take.is_some() && one.take == open.take) {
                 if open.files < FILES_MAX {
                     continue;
@@ -157,6 +184,7 @@ impl Uploads<'_> {
             place: earlier.pop().unwrap_or_default(),
             is_last,
         };
+        let paused_at = open.paused_at.filter(|_| is_last);
         let source = RecordingSource {
             earlier,
             kept: kept.min(count),
@@ -164,6 +192,8 @@ impl Uploads<'_> {
             paused_files: std::mem::take(&mut open.paused_files),
             has_prompts: open.has_prompts,
             finished: None,
+            leading_pause_ms: std::mem::take(&mut open.leading_pause),
+            trailing_pause_ms: paused_at.map_or(0, |at| legs.now.saturating_sub(at)),
         };
         self.outbox.push_encoded(part.encode(&source));
     }

@@ -40,6 +40,8 @@ const DRIFT_MAX: u64 = RATE as u64;
 const PROMPT_DRIFT_MAX: u64 = RATE as u64 / 10;
 /// The MiB of pcap that may be mixed in memory at once. A larger file is mixed alone.
 const MEMORY_MB: u32 = 256;
+/// A pause of this length counts as one MiB of that.
+const PAUSE_MS_PER_MB: u64 = 30_000;
 const SOURCES_MAX: usize = 64;
 const RESPONSE_MAX: usize = 65_536;
 /// The time in which a room's host has written its last audio.
@@ -306,9 +308,14 @@ impl RecordingUploader {
             }
             pcaps.push(pcap);
         }
+        let pauses_ms = [source.leading_pause_ms, source.trailing_pause_ms];
+        let pauses_mb = pauses_ms.iter().sum::<u64>() / PAUSE_MS_PER_MB;
+        let total_mb = total_mb.saturating_add(pauses_mb.try_into().unwrap_or(u32::MAX));
         let _permit = self.memory.acquire_many(total_mb.clamp(1, MEMORY_MB)).await;
-        let mixed =
-            move || mix(files, channels.into()).map(|all| pcm::interleaved_wav(&all, channels));
+        let mixed = move || {
+            let samples = with_pauses(mix(files, channels.into())?, channels.into(), pauses_ms);
+            io::Result::Ok(pcm::interleaved_wav(&samples, channels))
+        };
         let wav = spawn_blocking(mixed).await?;
         let wav = wav.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
         let ms = u32::try_from(wav.len() / 2 / usize::from(channels) / (RATE as usize / 1_000))?;
@@ -486,6 +493,17 @@ fn mix(files: Vec<(impl Read, Selection)>, channels: usize) -> io::Result<Vec<i1
         }
     }
     Ok(mixed)
+}
+
+/// Adds silence for the pauses before and after the samples.
+fn with_pauses(mut samples: Vec<i16>, channels: usize, pauses_ms: [u64; 2]) -> Vec<i16> {
+    let [before, after] = pauses_ms.map(|ms| {
+        let length = ms.saturating_mul(u64::from(RATE) / 1_000);
+        length.min(SAMPLES_MAX as u64) as usize * channels
+    });
+    samples.splice(..0, std::iter::repeat_n(0, before));
+    samples.resize((samples.len() + after).min(SAMPLES_MAX * channels), 0);
+    samples
 }
 
 #[cfg(test)]

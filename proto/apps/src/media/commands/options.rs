@@ -273,6 +273,10 @@ pub struct RecordingSource {
     pub has_prompts: bool,
     /// For a room that continues: the number of its recordings that have been stopped.
     pub finished: Option<u32>,
+    /// The length of the pause before its first file.
+    pub leading_pause_ms: u64,
+    /// The length of the pause after its last file.
+    pub trailing_pause_ms: u64,
 }
 
 impl RecordingDelivery {
@@ -284,6 +288,8 @@ impl RecordingDelivery {
         set(&mut fields, 4, &source.paused_files);
         set(&mut fields, 5, &source.has_prompts);
         set(&mut fields, 6, &source.finished);
+        set(&mut fields, 7, &source.leading_pause_ms);
+        set(&mut fields, 8, &source.trailing_pause_ms);
         encode(self, &fields)
     }
 
@@ -306,6 +312,8 @@ impl RecordingDelivery {
             paused_files: get(&fields, 4)?,
             has_prompts: get(&fields, 5)?,
             finished: get(&fields, 6)?,
+            leading_pause_ms: get(&fields, 7)?,
+            trailing_pause_ms: get(&fields, 8)?,
         };
         Ok((delivery, source))
     }

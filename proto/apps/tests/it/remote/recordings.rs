@@ -2,7 +2,7 @@
 
 use callring_apps::media_commands::{DELIVER_RECORDING, MediaEvent, RecordingDelivery};
 use callring_proto::app::Method::Invite;
-use callring_testkit::{CALLER, OFFER};
+use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER};
 use serde_json::{Value, json};
 
 use super::fixture::{AppFixture, settings};
@@ -203,6 +203,40 @@ fn recording_stays_paused_on_another_engine() {
     app.command(json!([{"resume_recording": {}}]));
     app.bye();
     assert_eq!(uploads(&mut app), [part(true, false), part(true, true)]);
+}
+
+#[test]
+fn pauses_at_the_start_and_the_end_are_part_of_the_upload() {
+    let pause = json!({"pause_recording": {}});
+    let mut app = AppFixture::up(settings(true), json!([{"record": {}}, pause]));
+    app.pass(2);
+    app.command(json!([{"resume_recording": {}}]));
+    app.command(json!([pause]));
+    app.pass(3);
+    app.bye();
+
+    let run = app.take(DELIVER_RECORDING).unwrap();
+    let (_, source) = RecordingDelivery::decode_with_source(&run.task.payload).unwrap();
+    let pauses = [source.leading_pause_ms, source.trailing_pause_ms];
+    assert_eq!(pauses.map(|ms| ms / 1_000), [2, 3]);
+}
+
+#[test]
+fn recording_of_a_dialled_leg_has_the_line_that_answers() {
+    let dial = json!({"dial": {"to": format!("sip:{CALLEE}"), "as": "desk", "join": "caller"}});
+    let record = json!({"record": {"name": "desk", "scope": "leg"}, "leg": "desk"});
+    let mut app = AppFixture::up(settings(true), json!([{"answer": {}}, dial, record]));
+    app.ua_responds(CALLEE, &Invite, 200, ANSWER);
+    let steps = app.steps();
+    app.bye();
+
+    let run = app.take(DELIVER_RECORDING).unwrap();
+    let (_, source) = RecordingDelivery::decode_with_source(&run.task.payload).unwrap();
+    let line = source.leg.unwrap().line;
+    assert!(
+        steps.contains(&format!("Accept({line})")),
+        "{line}: {steps}"
+    );
 }
 
 #[test]

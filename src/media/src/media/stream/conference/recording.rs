@@ -1,6 +1,6 @@
 //! Records a room in `recording_dir`. Each host appends PCMU to a file of its own, whose name has
 //! the time of its first sample, so the files of a room that has moved add up to one recording.
-//! A pause is a gap between two files. A recording that is started after a stop has the next index.
+//! A pause is written as silence. A recording that is started after a stop has the next index.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,6 +22,8 @@ use crate::remote::RemoteApp;
 use crate::util::{spawn, spawn_blocking, wall};
 
 const SAMPLES_PER_MS: usize = RATE as usize / 1_000;
+/// Silence in PCMU.
+const SILENCE: u8 = 0xff;
 /// The samples that are written at once, and that the death of a host loses: 200 ms.
 const CHUNK: usize = 200 * SAMPLES_PER_MS;
 /// The chunks that may wait for the disk: 30 s.
@@ -69,6 +71,7 @@ pub(super) struct RoomRecorder {
     queue: mpsc::Sender<(u64, Vec<u8>)>,
     samples: usize,
     index: u32,
+    pub(super) is_paused: bool,
 }
 
 /// The file that is being written, and the time at which its audio ends.
@@ -151,6 +154,7 @@ impl RoomRecorder {
             queue,
             samples: 0,
             index,
+            is_paused: false,
         }
     }
 
@@ -161,7 +165,8 @@ impl RoomRecorder {
     pub(super) fn push(&mut self, frame: &[u8]) {
         self.samples += frame.len();
         if self.samples <= SAMPLES_MAX {
-            self.chunk.extend(frame);
+            let recorded = |sample: &u8| if self.is_paused { SILENCE } else { *sample };
+            self.chunk.extend(frame.iter().map(recorded));
         }
         if self.chunk.len() >= CHUNK {
             self.flush();

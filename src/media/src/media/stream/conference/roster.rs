@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::conference::{Ringing, Room, RoomAudience, RoomBot, RoomChannel, Seat};
+use callring_apps::conference::{
+    RecordingPhase, Ringing, Room, RoomAudience, RoomBot, RoomChannel, Seat,
+};
 use callring_stream::Audience;
 
 use super::recording::RecordingId;
@@ -62,18 +64,22 @@ impl SeatMix {
 pub(super) struct Roster {
     pub(super) seats: BTreeMap<u64, SeatMix>,
     pub(super) is_mixed: bool,
-    /// The recording that is running.
+    /// The recording that is running or paused.
     pub(super) recording: Option<RecordingId>,
+    /// Whether that gets the room's audio, and not silence.
+    pub(super) is_recording: bool,
 }
 
 impl Roster {
     pub(super) fn of(room: &Room) -> Self {
-        let first = room.participants().next().filter(|_| room.is_recording());
+        let is_open = room.is_mixed() && room.state.recording_phase() != RecordingPhase::Stopped;
+        let first = room.participants().next().filter(|_| is_open);
         Self {
             seats: (room.seats.iter())
                 .map(|(token, seat)| (*token, SeatMix::of(room, *token, seat)))
                 .collect(),
             is_mixed: room.is_mixed(),
+            is_recording: room.is_recording(),
             recording: first.map(|(_, seat)| RecordingId {
                 room: room.state.id,
                 index: room.state.recording.finished,

@@ -226,6 +226,9 @@ impl RoomTask {
                 .filter(|recorder| recorder.index() == id.index)
                 .unwrap_or_else(|| RoomRecorder::start(dir, self.app.clone(), id))
         });
+        if let Some(recorder) = &mut self.recorder {
+            recorder.is_paused = !roster.is_recording;
+        }
     }
 
     fn receive(&mut self) {
