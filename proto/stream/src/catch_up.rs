@@ -91,10 +91,15 @@ impl CatchUp {
             return 0;
         }
 
+        // Silence that arrives early in a pause, as after a stall, would remain as a delay.
+        let is_idle = self.is_paused && self.quiet_length >= FRAME;
         let end = (self.droppable_from(&queue))
             .max(self.protected)
-            .max(queue.start + self.lead)
+            .max(queue.start + if is_idle { 0 } else { self.lead })
             .min(queue.end);
+        if end < queue.end {
+            self.lead = self.lead.min(end - queue.start);
+        }
         self.sound_end = self.sound_end.min(end);
         if let Some(run) = &mut self.run {
             run.start = run.start.min(end);

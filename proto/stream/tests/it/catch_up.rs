@@ -92,6 +92,20 @@ fn echo_that_a_hold_has_cut_leaves_no_gap_behind_it() {
 }
 
 #[test]
+fn silence_that_arrives_at_once_during_a_hold_leaves_no_delay() {
+    let mut call = Call::new();
+    call.pace(WORD, 50);
+    call.hold(true);
+    call.wait(50);
+    call.burst(SILENCE, 50);
+    call.pace(SILENCE, 300);
+    call.hold(false);
+
+    call.pace(PROBE, 2);
+    assert!(call.delay() <= 1, "{}", call.delay());
+}
+
+#[test]
 fn continuous_noise_or_tone_is_dropped() {
     for (before, held) in [(500, 350), (0, 3_000), (50, 100)] {
         let mut call = Call::new();
