@@ -135,10 +135,10 @@ impl CatchUp {
         }
     }
 
-    /// Returns whether the end of a finished sentence is being played. A gap behind it would only
-    /// delay the bot's next response.
+    /// Returns whether only the end of a finished sentence is queued. A gap behind it would delay
+    /// the bot's next response.
     const fn is_finishing(&self, queue: &Range<u64>) -> bool {
-        !self.is_paused && self.quiet_length > GAP_KEPT && self.sound_end <= queue.start + GAP_KEPT
+        self.quiet_length > GAP_KEPT && self.sound_end <= queue.start + GAP_KEPT
     }
 
     /// Returns the position after which the queue has only silence or background.

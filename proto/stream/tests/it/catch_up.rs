@@ -86,7 +86,6 @@ fn echo_that_a_hold_has_cut_leaves_no_gap_behind_it() {
     call.pace(SILENCE, 350);
     call.hold(false);
 
-    call.pace(SILENCE, 2);
     assert!(call.delay() <= 5, "{}", call.delay());
     assert_eq!(call.runs(WORD), [55]);
 }
