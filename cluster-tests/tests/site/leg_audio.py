@@ -443,6 +443,33 @@ async def voicemail(site):
     assert lasting_notes(samples) == {CALLER} and not seconds_of(samples, NOTICE)
 
 
+async def upgrade(site):
+    """A recorded room and a bot's call continue while each node of release 0.1.1 is replaced."""
+    site.binary, current = site.released("2c442610"), site.binary
+    centre = await Centre().open(site, "echo")
+    calls = [await centre.call(CALLER, room(record=True)), await centre.call(AGENT, room())]
+    talker = await centre.call(NOTICE, {"stream": {"url": centre.bot.url}})
+
+    site.binary = current
+    for node, hz in zip(site.nodes, (COACH, EXPERT, SPEECH), strict=True):
+        await until("all calls have replicas", partial(node.command, "safe-to-stop"))
+        centre.studio.kill(node)
+        await all_receive(each_other(*calls))
+        node.start()
+        await site.meet()
+
+        site.move_to(node)
+        guest = await centre.call(hz, room())
+        await all_receive({**each_other(*calls, guest), talker: [NOTICE]})
+        await guest.end()
+
+    await centre.do(f"u{AGENT}", room(record=False))
+    ((_, samples),) = await centre.uploads(1)
+    assert all(seconds_of(samples, hz) > 0.1 for hz in (COACH, EXPERT, SPEECH))
+    await asyncio.gather(*(call.end() for call in (*calls, talker)))
+    await no_streams(site)
+
+
 SCENES = {
     "audio-handover": partial(handover, kills=False),
     "audio-handover-kills": partial(handover, kills=True),
@@ -453,4 +480,5 @@ SCENES = {
     "audio-dialling": dialling,
     "audio-bot-pauses": bot_pauses,
     "audio-voicemail": voicemail,
+    "audio-upgrade-2c442610": upgrade,
 }
