@@ -42,25 +42,6 @@ fn invite_retransmission_and_cancel_at_three_nodes_are_one_call() {
 }
 
 #[test]
-fn caller_gets_final_response_soon_after_owner_failure() {
-    // If the owner fails at once, the caller may still be retransmitting, and is given 32 s.
-    for (rings_s, limit_s) in [(2, 5), (0, 40)] {
-        let mut cluster = TestCluster::start(ringing("confirmed", 60_000));
-        let mut ua = ManualUa::new();
-        let invite = ua.request("INVITE", "dead", 1, "b", "");
-        ua.send(cluster.sip(0), &invite);
-        ua.expect("180 INVITE", SOON);
-        ua.listen(Duration::from_secs(rings_s), |_| false);
-        cluster.kill(0);
-        let killed = Instant::now();
-        ua.expect("500 INVITE", Duration::from_secs(limit_s));
-        print_note(&format!("500 after {:?}", killed.elapsed()));
-        assert_eq!(ua.tags().len(), 1, "the owner's own tag");
-        cluster.finish();
-    }
-}
-
-#[test]
 fn early_call_is_answered_by_successor() {
     let mut cluster = TestCluster::start(ringing("early", 5_000));
     let mut ua = ManualUa::new();
@@ -81,6 +62,30 @@ fn early_call_is_answered_by_successor() {
     ua.send_request(cluster.sip(3), "BYE", "early", 2, "c", &tag);
     ua.expect("200 BYE", SOON);
     cluster.finish();
+}
+
+/// An arbiter that stalls just after the kill discards the reservation (SIP.md S3.3).
+mod alone {
+    use super::*;
+
+    #[test]
+    fn caller_gets_final_response_soon_after_owner_failure() {
+        // If the owner fails at once, the caller may still be retransmitting, and is given 32 s.
+        for (rings_s, limit_s) in [(2, 5), (0, 40)] {
+            let mut cluster = TestCluster::start(ringing("confirmed", 60_000));
+            let mut ua = ManualUa::new();
+            let invite = ua.request("INVITE", "dead", 1, "b", "");
+            ua.send(cluster.sip(0), &invite);
+            ua.expect("180 INVITE", SOON);
+            ua.listen(Duration::from_secs(rings_s), |_| false);
+            cluster.kill(0);
+            let killed = Instant::now();
+            ua.expect("500 INVITE", Duration::from_secs(limit_s));
+            print_note(&format!("500 after {:?}", killed.elapsed()));
+            assert_eq!(ua.tags().len(), 1, "the owner's own tag");
+            cluster.finish();
+        }
+    }
 }
 
 mod load {
