@@ -187,8 +187,11 @@ async def handover(site, kills):
     left, right = samples[::2], samples[1::2]
     last = [lasting_notes(channel[-8000:]) for channel in (left, right)]
     assert name == "all" and last == [{CALLER}, {AGENT}], last
-    seconds = {hz: seconds_of(right, hz) for hz in (NOTICE, SPEECH, CARD)}
-    assert seconds[NOTICE] > 0.8 and seconds[SPEECH] > 1 and not seconds[CARD], seconds
+    seconds = {hz: seconds_of(right, hz) for hz in (NOTICE, SPEECH)}
+    assert seconds[NOTICE] > 0.8 and seconds[SPEECH] > 1, seconds
+    # A frame in which the bot's tone starts or ends has a little of the card's frequency too.
+    frames = [right[at : at + 160] for at in range(0, len(right) - 160, 160)]
+    assert not any(share(frame, CARD) > max(0.1, share(frame, SPEECH)) for frame in frames)
 
     await no_streams(site)
     ends = [(end.get("name"), end["why"]) for end in events(app, "shop", "streamed")]
