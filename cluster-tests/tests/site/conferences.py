@@ -26,13 +26,6 @@ def notes_in(samples, rate=8000):
     return {hz for hz in NOTES if share(samples, hz, rate) > 0.1}
 
 
-def lasting_notes(samples):
-    """Returns the notes of at least half of the frames. Unlike `notes_in` for all samples, it does
-    not depend on the phase, which changes when a jitter buffer adapts."""
-    frames = [notes_in(samples[at : at + 160]) for at in range(0, len(samples) - 159, 160)]
-    return {hz for hz in NOTES if 2 * sum(hz in frame for frame in frames) >= len(frames) > 0}
-
-
 @cache
 def chord(law, payload):
     return notes_in([LEVELS[law].get(byte, 0) for byte in payload])
@@ -212,13 +205,14 @@ async def failover(site):
     # The recording is silent while the room has no host, and its last second is checked below.
     least = len(muted.packets) + 50
     await until("the last host has mixed a second", lambda: len(muted.packets) >= least)
-    for call in expected:
+    # The speakers leave last, because the recording continues until the last exit.
+    for call in reversed(expected):
         await call.end()
     name, wav = next(iter((await until("the recording", lambda: app.recordings)).values()))
     samples = memoryview(wav[44:]).cast("h")
     assert name == "sales" and COACH not in notes_in(samples[:24000])
     for part in (samples[:24000], samples[-8000:]):
-        assert {*both} <= lasting_notes(part), "the first or the last host is missing"
+        assert {*both} <= notes_in(part), "the first or the last host is missing"
     await site.rest()
     await no_streams(site)
     ids = {

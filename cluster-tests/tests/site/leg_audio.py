@@ -19,7 +19,7 @@ from conferences import (
     event,
     events,
     heard,
-    lasting_notes,
+    notes_in,
     receives,
     recorded_notes,
     rooms,
@@ -185,7 +185,7 @@ async def handover(site, kills):
     await centre.do("shop", {"hangup": {}})
     ((name, samples),) = await centre.uploads(1)
     left, right = samples[::2], samples[1::2]
-    last = [lasting_notes(channel[-8000:]) for channel in (left, right)]
+    last = [notes_in(channel[-8000:]) for channel in (left, right)]
     assert name == "all" and last == [{CALLER}, {AGENT}], last
     seconds = {hz: seconds_of(right, hz) for hz in (NOTICE, SPEECH)}
     assert seconds[NOTICE] > 0.8 and seconds[SPEECH] > 1, seconds
@@ -331,7 +331,7 @@ async def recording_edges(site):
     assert (await event(centre.app, f"u{CALLER}", "streamed"))["why"] == "closed"
     await do({"hangup": {}, "leg": "desk"}, {"hangup": {}})
     for name, samples in await centre.uploads(2):
-        ends = [lasting_notes(part) for part in (samples[:8000], samples[-8000:])]
+        ends = [notes_in(part) for part in (samples[:8000], samples[-8000:])]
         assert ends == [set(), set()] and seconds_of(samples, AGENT) > 0.5, (name, ends)
 
 
@@ -443,7 +443,7 @@ async def voicemail(site):
     await caller.gets(NOTICE)
     await caller.end()
     ((_, samples),) = await centre.uploads(1)
-    assert lasting_notes(samples) == {CALLER} and not seconds_of(samples, NOTICE)
+    assert notes_in(samples) == {CALLER} and not seconds_of(samples, NOTICE)
 
 
 async def upgrade(site):
