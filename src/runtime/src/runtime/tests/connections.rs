@@ -90,7 +90,7 @@ async fn messages_are_echoed_over_tcp() {
         .expect("the node closes it")
         .unwrap();
     assert_starts_with(&received, "SIP/2.0 400 Content-Length is missing\r\n");
-    assert!(node.stream_stats().lost.contains(&("misused", 1)));
+    eventually(|| node.stream_stats().lost.contains(&("misused", 1))).await;
     // The UDP listener is unaffected.
     let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
     client.send_to(b"hello", at[0]).await.unwrap();
