@@ -29,6 +29,7 @@ jq          jq                  jq
 jsonschema  python3-jsonschema  jsonschema
 kamailio    kamailio            kamailio
 keepalived  keepalived          keepalived
+lame        lame                lame
 linphone    linphone-cli        linphonec
 logrotate   logrotate           logrotate
 nft         nftables            nft

@@ -136,8 +136,8 @@ export interface CallStatus<S = any> {
 /** A conference room. A list of rooms omits their `participants`. */
 export interface Conference {
   app: string, name: string, id: string, member: string, age_s: number, started: boolean, recorded: boolean, size: number
-  /** A node of 0.1.1 reports neither. */
-  recording_paused?: boolean, hosted_s?: number
+  /** A node of 0.1.1 reports none of these. */
+  recording_paused?: boolean, recordings_stopped?: number, hosted_s?: number
   participants?: { call: string, leg: string, muted: boolean, hold: boolean, bot: boolean, coach: { call: string, leg: string } | null }[]
 }
 

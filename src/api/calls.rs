@@ -11,7 +11,7 @@ use axum::{Extension, Json};
 use callring_apps::remote::task_payloads::RemoteSignal;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
-use callring_twiml::Form;
+use callring_twiml::Update;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -81,7 +81,7 @@ pub(super) async fn signal(
         return Err(HttpError(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
     let is_twiml = apps.iter().any(|app| app.twiml.is_some());
-    if is_twiml && Form::of_signal(&body).is_some_and(|form| form.updates_call()) {
+    if is_twiml && Update::of_signal(&body).is_some_and(|update| update.changes_call()) {
         client.apps(&api.apps, None, Right::Call)?;
     }
 

@@ -11,7 +11,7 @@ use super::auth::ApiClient;
 use super::calls::{Body, parse_body, retry_later};
 use crate::http::server::tokens::Right;
 use crate::http::server::{HttpError, PathParam, bad_request};
-use crate::media::stream::conference::control::{self, Control};
+use crate::media::stream::conference::control::{self, Control, RoomQuery};
 
 type Client = Extension<ApiClient>;
 
@@ -45,7 +45,7 @@ pub(super) async fn list(
     Extension(client): Client,
 ) -> Result<Response, HttpError> {
     let app = app_of(&api, &client, Right::Read)?;
-    Ok(Json(control::list(&api.streams, app, None).await).into_response())
+    Ok(Json(control::list(&api.streams, &RoomQuery::new(app, None)).await).into_response())
 }
 
 pub(super) async fn get(

@@ -22,6 +22,14 @@ pub(crate) struct Remotes {
     listener: Option<TcpListener>,
 }
 
+/// Twilio's API accepts TLS 1.2, and the runtimes of some of its applications have nothing later.
+fn for_apps(access: Access, apps: &RemoteApps) -> Access {
+    match apps.apps().any(|app| app.twiml.is_some()) {
+        true => access.with_tls12(),
+        false => access,
+    }
+}
+
 impl Remotes {
     /// Does everything that can fail, so that errors are reported before the node starts.
     pub(crate) async fn prepare(
@@ -35,9 +43,10 @@ impl Remotes {
             let failed = |error| format!("cannot listen on {listen} (api): {error}");
             listener = Some(TcpListener::bind(listen).await.map_err(failed)?);
         }
+        let apps = RemoteApps::of_node(configs, tasks)?;
         Ok(Self {
-            apps: RemoteApps::of_node(configs, tasks)?,
-            access: watch::Sender::new(access()?),
+            access: watch::Sender::new(for_apps(access()?, &apps)),
+            apps,
             listener,
         })
     }
@@ -63,7 +72,7 @@ impl Remotes {
     pub(crate) fn read(&self, access: Access) -> Result<impl FnOnce(), String> {
         let apply_secrets = self.apps.read_secrets()?;
         Ok(move || {
-            self.access.send_replace(access);
+            self.access.send_replace(for_apps(access, &self.apps));
             apply_secrets();
         })
     }

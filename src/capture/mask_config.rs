@@ -20,7 +20,8 @@ const DROPPED: &str = "admin api http task trace";
 const DROPPED_KEYS: &str = "ca conference disk events_url origins pin pin_prompt recording_dir \
                             redis redis_ca redis_password_file redis_sentinels seeds \
                             store_wait_s stream stream_parameters tts_url public_url storage \
-                            storage_key_file storage_region status_callback twiml_fallback_url";
+                            storage_key_file storage_region status_callback twiml_fallback_url \
+                            cors_origins number upstream_url";
 const URLS: &str = "cdr hangup_url push_url recordings twiml_url url";
 const PATHS: &str = "cert certificates clients key pki secret_file sounds";
 /// The arrays of tables.

@@ -166,7 +166,7 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
     let level = format!("warn,callring::refused=info,{EXCHANGE_TARGET}=trace");
     let node = NodeProcess::start(&processes, command, &config, &level, &log, READY_TIMEOUT)?;
     printer.print("call", &format!("sip:dev@{}", node.sip()));
-    printer.print("serves", &args.url);
+    printer.print("serves", &callring_apps::remote::hide_passwords(&args.url));
     printer.print("admin", &node.ready().admin);
     printer.print("api", &format!("http://{api}"));
     if args.twiml

@@ -1,11 +1,11 @@
-//! Checks the remote applications' files and prompts, and that their URLs accept connections. Sends
-//! no event.
+//! Checks the remote applications' files, prompts and storage, and that their URLs accept
+//! connections. Sends no event.
 
 use tokio::time::timeout;
 
 use crate::media::{prompt, stream};
-use crate::remote::WebhookClient;
 use crate::remote::config::RemoteConfig;
+use crate::remote::{WebhookClient, twiml};
 use crate::util::Finding;
 
 /// Checks each application. `is_open` is true if any host on the network can call them.
@@ -17,6 +17,9 @@ pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
             Ok(webhook) => {
                 findings.extend(urls(&what, app, &webhook).await);
                 findings.extend(prompt::preflight::check(&what, app, &webhook).await);
+                if let Some(config) = &app.twiml {
+                    findings.extend(twiml::preflight::check(&what, config, &webhook.client).await);
+                }
             }
             Err(reason) => findings.push(Finding::fail(&what, reason)),
         }
@@ -39,11 +42,13 @@ pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
 async fn urls(what: &str, app: &RemoteConfig, webhook: &WebhookClient) -> Vec<Finding> {
     let mut findings = Vec::new();
     let others = [&app.cdr, &app.recordings, &app.tts_url];
+    let upstream = (app.twiml.as_ref()).and_then(|twiml| twiml.upstream.as_ref()?.parse().ok());
     for url in app
         .urls
         .iter()
         .chain(others.into_iter().flatten())
-        .chain(app.twiml.iter().flat_map(|one| &one.urls))
+        .chain(app.twiml.iter().flat_map(|twiml| &twiml.urls))
+        .chain(&upstream)
     {
         let reached = timeout(app.settings.timeout, webhook.client.reach(url)).await;
         findings.push(match reached {

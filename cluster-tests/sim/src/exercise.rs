@@ -77,6 +77,7 @@ exercise! {
     server_failures 0 "failures of a farm's server",
     probes_lost 0 "probes of a healthy server without a response",
     redials 0 "redials",
+    updates 0 "updates of TwiML calls",
     pbx_registrations 0 "registrations at a PBX",
     pbx_resubscriptions 0 "subscriptions that were moved to another PBX",
     to_the_last 3 "runs until no state was left",

@@ -67,6 +67,9 @@ import torture
 import traces
 import transfers
 import twiml
+import twiml_accounts
+import twiml_conferences
+import twiml_storage
 from hosts import Site
 
 SCENES = {**recipes.SCENES, **deaths.SCENES, **crowds.SCENES, **targets.SCENES, **delays.SCENES}
@@ -78,6 +81,7 @@ SCENES.update({**sounds.SCENES, **srtp.SCENES, **streams.SCENES})
 SCENES.update(documented_apps.SCENES)
 SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES, **stream_ends.SCENES})
 SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
+SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)

@@ -1,12 +1,16 @@
 """An application that is written with Twilio's Python SDK, and the cluster that serves it."""
 
 import asyncio
+import http.client
 import importlib
 import inspect
 import json
 import os
 import re
+import ssl
 import sys
+import time
+from base64 import b64encode
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import parse_qsl
@@ -16,6 +20,7 @@ from hosts import HERE, PASSWORD, VIRTUAL, certificate, secret, until
 from studio import Studio, sound
 
 ACCOUNT, BASE, API = "AC" + "1" * 32, f"http://{HERE}:9000", "https://d0.example.com:8444"
+ROOT = f"/2010-04-01/Accounts/{ACCOUNT}"
 KEY = "a-key-that-only-reads"
 SIGNAL_KEY = "a-key-that-only-signals"
 TRUNK = (HERE, 5070)
@@ -29,6 +34,25 @@ def sdk(site, module):
 
 def say(hz, seconds=1):
     return f"<Say>{hz} {seconds}</Say>"
+
+
+def basic(password=PASSWORD):
+    return {"Authorization": "Basic " + b64encode(f"{ACCOUNT}:{password}".encode()).decode()}
+
+
+async def request(method, path, fields=None, body=None, tls=ssl.TLSVersion.TLSv1_3):
+    """Sends a request to the API listener without the SDK."""
+
+    def send():
+        context = ssl.create_default_context(cafile="api.pem")
+        context.maximum_version = tls
+        connection = http.client.HTTPSConnection(API.removeprefix("https://"), context=context)
+        connection.request(method, path, body, fields or {})
+        response = connection.getresponse()
+        response.body = response.read()
+        return response
+
+    return await asyncio.to_thread(send)
 
 
 class Application:
@@ -46,7 +70,7 @@ class Application:
         client.api.base_url = API
         return client
 
-    async def open(self, settings=""):
+    async def open(self, settings="", storage="storage"):
         site = self.site
         certificate("api", "d0.example.com")
         secret("tokens", f"reader {KEY} menu read\ndashboard {SIGNAL_KEY} menu signal")
@@ -60,7 +84,7 @@ class Application:
         )
         table = (
             f'twiml_url = "{BASE}/voice", status_callback = "{BASE}/status", allow_plain = true, '
-            f'account_sid = "{ACCOUNT}", public_url = "{API}", storage = "storage", '
+            f'account_sid = "{ACCOUNT}", public_url = "{API}", storage = "{storage}", '
             f'tts_url = "{BASE}/speech", hold = "hold.wav", '
             f'dial_to = ["^sip:5[0-8][0-9]*@{HERE}:5070$", "^registered:"]{settings}'
         )
@@ -84,9 +108,10 @@ class Application:
         signature = fields.get("x-twilio-signature", "")
         is_valid = not self.validator or self.validator.validate(BASE + target, posted, signature)
         form = {**dict(parse_qsl(query)), **posted}
-        request = SimpleNamespace(path=path, method=method, form=form, fields=fields)
-        request.is_valid = is_valid or path.endswith(".wav")
-        self.requests.append(request)
+        received = SimpleNamespace(path=path, method=method, form=form, fields=fields)
+        received.is_valid = is_valid or path.endswith(".wav") or path.startswith(ROOT)
+        received.at = time.monotonic()
+        self.requests.append(received)
         page = self.pages.get(path, "")
         page = page(form) if callable(page) else page
         page = await page if inspect.isawaitable(page) else page

@@ -5,10 +5,8 @@ import hmac
 import io
 import json
 import ssl
-import urllib.error
 import urllib.request
 import wave
-from base64 import b64encode
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -17,7 +15,7 @@ from development import place_call, start, stop
 from hosts import HERE, PASSWORD, VIRTUAL, spawn, until, written
 from streams import Bot, echoes
 from studio import share
-from twilio_app import ACCOUNT, API, BASE, KEY, SIGNAL_KEY, Application, say, sdk
+from twilio_app import ACCOUNT, API, BASE, KEY, SIGNAL_KEY, Application, basic, request, say, sdk
 
 EVENTS = "initiated ringing answered completed"
 LONG_PAUSE = '<Pause length="600"/>'
@@ -56,7 +54,8 @@ async def failover(site):
         "+1 (555) 0100</Number></Dial>"
     )
     app.pages["/talked"] = (
-        f'<Connect><Stream url="{bot.url}"><Parameter name="a" value="b"/></Stream></Connect>'
+        f'<Connect><Stream url="{bot.url}" statusCallback="/stream">'
+        '<Parameter name="a" value="b"/></Stream></Connect>'
         '<Dial hangupOnStar="true"><Conference>room</Conference></Dial>'
         f"{say(700, 2)}<Redirect>/wait</Redirect>"
     )
@@ -92,6 +91,7 @@ async def failover(site):
         ACCOUNT,
         "b",
     )
+    await app.gets("/stream", StreamSid=begun["streamSid"])
     await app.kill_owner(sid)
     await echoes(caller)
     bot.send(1000)
@@ -146,7 +146,7 @@ async def faults(site, app):
             ((500, {}, b""), "11200", "the status is 500"),
             ((307, {"Location": "/bad"}, b""), "11215", "more than 10 HTTP redirects"),
             ("<Redirect>/loop</Redirect>", "11215", "30 documents in a row"),
-            ("<Dial>a b</Dial>", "12200", "is not a number"),
+            ('<Gather action="ftp://a"/>', "12200", "is not an http or https URL"),
             (lambda _: asyncio.Event().wait(), "11200", "no response within 5000 ms"),
         ]
     ):
@@ -265,21 +265,12 @@ async def calls(site, app):
 
 
 async def status_of_post(path, body, authorization):
-    def post():
-        fields = {"Authorization": authorization}
-        request = urllib.request.Request(API + path, body.encode(), fields)
-        context = ssl.create_default_context(cafile="api.pem")
-        try:
-            return urllib.request.urlopen(request, context=context).status
-        except urllib.error.HTTPError as error:
-            return error.code
-
-    return await asyncio.to_thread(post)
+    return (await request("POST", path, {"Authorization": authorization}, body)).status
 
 
 async def signal_right_gives_no_document(room, sid):
     participant = f"/2010-04-01/Accounts/{ACCOUNT}/Conferences/{room}/Participants/{sid}.json"
-    basic = "Basic " + b64encode(f"{ACCOUNT}:{SIGNAL_KEY}".encode()).decode()
+    login = basic(SIGNAL_KEY)["Authorization"]
     for parameter, expected in [
         (("Muted", "false"), [200, 200, 202]),
         (("Twiml", "<Response><Dial>+1522</Dial></Response>"), [401, 401, 403]),
@@ -289,8 +280,8 @@ async def signal_right_gives_no_document(room, sid):
         form = urlencode([parameter])
         signal = json.dumps({"twilio": {"leg": "caller", "form": [parameter]}})
         statuses = [
-            await status_of_post(participant, form, basic),
-            await status_of_post(f"{participant}?{form}", "", basic),
+            await status_of_post(participant, form, login),
+            await status_of_post(f"{participant}?{form}", "", login),
             await status_of_post(f"/v1/calls/{sid[2:]}/signal", signal, f"Bearer {SIGNAL_KEY}"),
         ]
         assert statuses == expected, (parameter, statuses)
@@ -336,7 +327,7 @@ async def conference(app):
     (recording,) = await rest(client.recordings.list, conference_sid=room.sid)
     assert recording.sid == stored["RecordingSid"] and int(recording.duration) > 0
     assert share((await download(recording.media_url))[0], 400) > 0.2
-    assert await rest(client.recordings.list, date_created_before="2020-01-01") == (400, 20001)
+    assert await rest(client.recordings.list, date_created_before="2020-01-01") == []
     assert await rest(client.recordings(recording.sid).delete) is True
     assert await rest(client.recordings.list) == []
 

@@ -30,6 +30,7 @@ mod outbox;
 mod parting;
 mod party;
 mod party_stream;
+mod passwords;
 mod prompt_loads;
 mod recording_pause;
 mod redial;
@@ -55,6 +56,7 @@ use callring_app::{App, BoxError, Call, Event, LegId, PeerRules, TaskId};
 use callring_base::ids::CallId;
 pub use commands::check_commands;
 use context::EventContext;
+pub use passwords::hide_passwords;
 pub use settings::Settings;
 pub use state::{CallSnapshot, State};
 use task_payloads::{CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK};
@@ -170,8 +172,10 @@ impl App for Remote {
             EXIT_TASK => state.exits.first(),
             RECORDING_TASK => state.uploads.first(),
             _ => {
-                let (app, event) = (self.settings.name, (key, state.cdr.events));
-                let payload = state.events.payload(app, event, &state.parties, &state.app);
+                let inbox = &state.events.inbox;
+                let extra = self.is_twiml.then(|| twiml::interrupted_field(inbox));
+                let extra = extra.unwrap_or_default();
+                let payload = state.events.payload(self.settings.name, key, state, &extra);
                 payload.unwrap_or_default()
             }
         }

@@ -1,22 +1,24 @@
-//! `Conference`, its wait document and its callbacks.
+//! `Conference`: a participant's entry, options and exit, and the documents that it gets meanwhile.
 
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use crate::conference_callbacks::{RoomEvent, SEQUENCE};
 use crate::document::Element;
-use crate::input::recording_mode;
-use crate::interpreter::Interpreter;
-use crate::rest::Form;
+use crate::form::Form;
+use crate::interpreter::{Interpreter, Settings};
+use crate::recording::recording_mode;
+use crate::resource::complete_resource;
 use crate::session::{Activity, Fetch, Room, RoomCallbacks};
 use crate::sid::{FIRST_LEG, conference_sid};
-use crate::webhook::{Effect, Params, Request, date, params};
+use crate::webhook::{Effect, Params, Target, date, params};
 
 impl Room {
     pub(crate) fn noun(&self) -> Option<&Element> {
         self.verb.children.first()
     }
 
-    fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         self.noun().map_or("", |noun| &noun.text)
     }
 
@@ -24,146 +26,189 @@ impl Room {
         conference_sid(self.name(), &self.id)
     }
 
+    fn flag(&self, name: &str) -> bool {
+        self.noun().is_some_and(|noun| noun.flag(name, false))
+    }
+
+    fn coach(&self) -> Option<&str> {
+        self.noun()?.get("coach")
+    }
+
+    /// Returns the URL of what the participant gets while it is on hold or waits for the start.
+    fn background(&self) -> Option<&Target> {
+        match self.is_held {
+            true => self.hold_url.as_ref(),
+            false => self.wait_url.as_ref().filter(|_| !self.has_started),
+        }
+    }
+
+    /// Returns the `music` of the `conference` command, which is empty while a document plays.
+    fn music(&self, settings: &Settings) -> String {
+        let has_empty_url = self
+            .noun()
+            .is_some_and(|noun| noun.get("waitUrl") == Some(""));
+        match self.background() {
+            Some(target) if target.is_audio() => target.url.clone(),
+            None if self.is_held || !has_empty_url => settings.hold.clone().unwrap_or_default(),
+            _ => String::new(),
+        }
+    }
+
     /// Returns the options of the `conference` command that can change.
-    fn options(&self) -> Option<Value> {
-        let noun = self.noun()?;
-        let coach = noun
-            .get("coach")
-            .and_then(|sid| sid.strip_prefix("CA"))
-            .filter(|key| key.len() == 32);
-        // The coach of an invalid SID must stay inaudible too.
-        let coach = coach
-            .and_then(|key| u128::from_str_radix(key, 16).ok())
-            .unwrap_or(0);
-        Some(json!({
-            "name": noun.text,
-            "muted": noun.flag("muted", false),
+    fn options(&self, settings: &Settings) -> Value {
+        let coach = self.coach().map(|sid| {
+            let key = sid.strip_prefix("CA").filter(|key| key.len() == 32);
+            // The coach of an invalid SID must stay inaudible too.
+            let key = key.and_then(|key| u128::from_str_radix(key, 16).ok());
+            json!({"call": format!("{:032x}", key.unwrap_or(0)), "leg": FIRST_LEG})
+        });
+        json!({
+            "name": self.name(),
+            "muted": self.flag("muted"),
             "hold": self.is_held,
-            "end_on_exit": noun.flag("endConferenceOnExit", false),
-            "coach": noun.get("coach").map(|_| json!({"call": format!("{coach:032x}"), "leg": FIRST_LEG})),
-        }))
+            "end_on_exit": self.flag("endConferenceOnExit"),
+            "coach": coach,
+            "music": self.music(settings),
+        })
+    }
+
+    /// Applies the form of a request that updates a participant.
+    fn update(&mut self, form: &Form) -> Option<()> {
+        let attributes = &mut self.verb.children.first_mut()?.attributes;
+        for (field, attribute) in [
+            ("Muted", "muted"),
+            ("EndConferenceOnExit", "endConferenceOnExit"),
+        ] {
+            let value = form.flag(field);
+            attributes.extend(value.map(|value| (attribute.to_owned(), value.to_string())));
+        }
+        let coached = form.get("CallSidToCoach");
+        attributes.extend(coached.map(|sid| ("coach".to_owned(), sid.to_owned())));
+        attributes.retain(|name, _| name != "coach" || form.flag("Coaching") != Some(false));
+
+        self.is_held = form.flag("Hold").unwrap_or(self.is_held);
+        let hold_url = form.target("HoldUrl", "HoldMethod").unwrap_or_default();
+        self.hold_url = hold_url.or(self.hold_url.take()).filter(|_| self.is_held);
+        Some(())
     }
 }
 
-fn is_audio(url: &str) -> bool {
-    let path = url
-        .split('?')
-        .next()
-        .unwrap_or_default()
-        .to_ascii_lowercase();
-    path.ends_with(".mp3") || path.ends_with(".wav")
-}
-
 impl Interpreter<'_> {
+    /// Runs a `Dial` with a `Conference`. A leg that is being dialled enters at its answer.
     pub(crate) fn start_conference(&mut self, name: &str, verb: Element) -> Result<(), String> {
         if self.yields_stream(name, &verb) {
             return Ok(());
         }
+
         let noun = &verb.children[0];
         self.target(name, &verb, ["action", "method"])?;
-        let wait = self.target(name, noun, ["waitUrl", "waitMethod"])?;
         let is_recorded = matches!(noun.get("record"), Some("true" | "record-from-start"));
         let callbacks = RoomCallbacks {
-            status: self.callback(name, noun, "statusCallback", "start end")?,
-            recording: if is_recorded {
-                self.check_recording(name, noun)?
-            } else {
-                None
+            status: self.callback(name, noun, "statusCallback", "start end"),
+            recording: match is_recorded {
+                true => self.check_recording(name, noun)?,
+                false => None,
             },
         };
-        let mut room = Room {
+        let room = Room {
+            wait_url: self.optional_target(name, noun, ["waitUrl", "waitMethod"]),
             verb: verb.clone(),
             callbacks,
             ..Room::default()
         };
-        let mut options = room.options().unwrap_or_default();
+
+        let mut options = room.options(self.settings);
         options["tone"] = json!(noun.get("beep") != Some("false"));
         options["start_on_entry"] = json!(noun.flag("startConferenceOnEnter", true));
-        (options["max"], options["record"]) =
-            (json!(noun.number("maxParticipants")), json!(is_recorded));
-        let file = wait.map(|one| one.url).filter(|url| is_audio(url));
-        options["music"] = json!(noun.get("waitUrl").map(|_| file.unwrap_or_default()));
+        options["max"] = json!(noun.number("maxParticipants"));
+        options["record"] = json!(is_recorded);
         self.command_for(name, "conference", options);
-        self.on_answer(name);
-        self.watch_dial(name, &verb);
-        match self.record_call(name, &verb, "DialVerb") {
-            Ok(recording) => room.recording = recording,
-            Err(reason) => self.warn(reason),
-        }
+
         let leg = self.leg(name);
         (leg.activity, leg.room) = (Activity::Passive, Some(room));
+        if leg.direction == "inbound" || leg.answered_at.is_some() {
+            self.watch_room(name);
+        }
         Ok(())
     }
 
-    /// Sends the callback `event`, if the room's callback wants its `kind`.
-    fn report_room(
-        &mut self,
-        room: &Room,
-        leg: Option<&str>,
-        (kind, event): (&str, &str),
-    ) -> Option<()> {
-        let (callback, noun) = (
-            room.callbacks
-                .status
-                .as_ref()
-                .filter(|one| one.wants(kind))?,
-            room.noun()?,
-        );
-        let mut all = params([
-            ("AccountSid", &self.settings.account_sid),
-            ("ConferenceSid", &room.sid()),
-            ("FriendlyName", room.name()),
-            ("StatusCallbackEvent", event),
-            ("Timestamp", &date(self.now)),
-        ]);
-        if let Some(leg) = leg {
-            let flag = |name, default| noun.flag(name, default).to_string();
-            all.extend(params([
-                ("CallSid", &self.sid(leg)),
-                ("Muted", &flag("muted", false)),
-                ("Hold", &room.is_held.to_string()),
-                ("Coaching", &noun.get("coach").is_some().to_string()),
-                ("EndConferenceOnExit", &flag("endConferenceOnExit", false)),
-                (
-                    "StartConferenceOnEnter",
-                    &flag("startConferenceOnEnter", true),
-                ),
-            ]));
-            all.extend(
-                noun.get("participantLabel")
-                    .map(|label| ("ParticipantLabel".into(), label.into())),
-            );
+    /// Starts what the `Dial` of an answered participant has besides the room.
+    pub(crate) fn watch_room(&mut self, name: &str) -> Option<()> {
+        let verb = self.leg(name).room.as_ref()?.verb.clone();
+        self.on_answer(name);
+        self.watch_dial(name, &verb);
+        match self.record_call(name, &verb, "DialVerb") {
+            Ok(recording) => self.leg(name).room.as_mut()?.recording = recording,
+            Err(reason) => self.warn(reason),
         }
-        let cookie = self.session.cookies.header(&callback.target.url, self.now);
-        self.effect(Effect::Callback(Request {
-            target: callback.target.clone(),
-            params: all,
-            cookie,
-        }));
         Some(())
     }
 
     /// Lets one participant report the start: the first that writes a shared record.
     fn claim_start(&mut self, room: &Room) {
-        if room.is_reported
-            && room.has_started
-            && room
-                .callbacks
-                .status
-                .as_ref()
-                .is_some_and(|one| one.wants("start"))
-        {
-            self.command(json!({"shared": {"name": format!("start {}", room.id), "value": true, "if_version": null}}));
+        let RoomCallbacks { status, recording } = &room.callbacks;
+        let is_wanted = status.iter().any(|callback| callback.wants("start"))
+            || recording
+                .iter()
+                .any(|callback| callback.wants("in-progress"));
+        if room.is_reported && room.has_started && is_wanted {
+            let name = format!("start {}", room.id);
+            self.command(json!({"shared": {"name": name, "value": true, "if_version": null}}));
         }
     }
 
-    /// Ends the wait document, if one is running.
+    /// Ends the document that the participant gets, if one is running.
     fn resume(&mut self, name: &str, room: &mut Room) {
+        room.is_announcing = false;
         if let Some(program) = room.suspended.take() {
             self.command_for(name, "stop", json!({"what": "play"}));
             self.set_timer(name, None);
-            (self.leg(name).program, self.leg(name).activity) = (program, Activity::Passive);
+
+            let leg = self.leg(name);
+            leg.program = program;
+            if leg.activity != Activity::Ending {
+                leg.activity = Activity::Passive;
+                self.await_star(name, &room.verb);
+            }
         }
+    }
+
+    /// Replaces the document that the participant gets with the one at `target`, which may be audio.
+    fn play_document(&mut self, name: &str, room: &mut Room, target: Option<Target>) {
+        self.resume(name, room);
+        let leg = self.leg(name);
+        let Some(target) = target.filter(|_| leg.activity == Activity::Passive) else {
+            return;
+        };
+
+        room.suspended = Some(std::mem::take(&mut leg.program));
+        leg.requests = 0;
+        if target.is_audio() {
+            leg.program
+                .verbs
+                .push_back(Element::new("Play", &target.url));
+            self.defer(name, Activity::Next);
+        } else {
+            self.defer(name, Activity::Fetch(Fetch::of(target)));
+        }
+    }
+
+    /// Starts the document of `HoldUrl` or `waitUrl`, if one applies. The room plays their audio.
+    fn play_background(&mut self, name: &str, room: &mut Room) {
+        let target = room.background().filter(|target| !target.is_audio());
+        self.play_document(name, room, target.cloned());
+    }
+
+    /// Handles the end or the failure of a document that a participant gets.
+    pub(crate) fn on_room_document_ended(&mut self, name: &str) -> Option<()> {
+        let mut room = self.leg(name).room.take()?;
+        self.leg(name).activity = Activity::Passive;
+        match room.is_announcing {
+            true => self.play_background(name, &mut room),
+            false => self.await_star(name, &room.verb),
+        }
+        self.leg(name).room = Some(room);
+        Some(())
     }
 
     pub(crate) fn on_room_event(&mut self, name: &str, kind: &str) {
@@ -182,7 +227,9 @@ impl Interpreter<'_> {
             }
             "conference_started" => {
                 room.has_started = true;
-                self.resume(name, &mut room);
+                if !room.is_held && !room.is_announcing {
+                    self.resume(name, &mut room);
+                }
                 self.claim_start(&room);
             }
             _ => return self.on_room_left(name, room),
@@ -191,42 +238,38 @@ impl Interpreter<'_> {
     }
 
     /// Handles the result of a `shared` command.
-    pub(crate) fn on_shared(&mut self) {
-        let (kind, id) = self.text("name").split_once(' ').unwrap_or_default();
+    pub(crate) fn on_shared(&mut self) -> Option<()> {
+        let (kind, id) = self.text("name").split_once(' ')?;
+        if kind == SEQUENCE {
+            self.on_number();
+            return Some(());
+        }
+
         let is_waiting = |room: &Room| room.id == id && (kind == "start" || !room.is_reported);
         let mut legs = self.session.legs.iter();
         let found =
             legs.find_map(|(name, leg)| Some((name.clone(), leg.room.clone().filter(is_waiting)?)));
-        let Some((name, mut room)) = found else {
-            return;
-        };
         if kind == "start" {
-            if self.event["written"] == true {
-                self.report_room(&room, None, ("start", "conference-start"));
-            }
-            return;
+            let left = || self.session.last_room.clone().filter(is_waiting);
+            let room = found.map(|(_, room)| room).or_else(left);
+            let room = room.filter(|_| self.event["written"] == true)?;
+            self.report_room(&room, RoomEvent::START, Vec::new());
+            self.report_room_recording(&room, &room.id, true);
+            return Some(());
         }
+
+        let (name, mut room) = found?;
         let first = RoomCallbacks::deserialize(&self.event["value"]).unwrap_or_default();
         room.callbacks.status = first.status.or(room.callbacks.status.take());
         room.callbacks.recording = first.recording.or(room.callbacks.recording.take());
         room.is_reported = true;
-        self.report_room(&room, Some(&name), ("join", "participant-join"));
+        self.report_participant(&room, &name, RoomEvent::JOIN);
         self.claim_start(&room);
-        let wait = room
-            .noun()
-            .and_then(|noun| self.target(&name, noun, ["waitUrl", "waitMethod"]).ok()?);
-        let is_waiting = !room.has_started && self.leg(&name).activity == Activity::Passive;
-        if let Some(target) = wait.filter(|one| is_waiting && !is_audio(&one.url)) {
-            room.suspended = Some(std::mem::take(&mut self.leg(&name).program));
-            self.defer(
-                &name,
-                Activity::Fetch(Fetch {
-                    target,
-                    ..Fetch::default()
-                }),
-            );
+        if room.suspended.is_none() {
+            self.play_background(&name, &mut room);
         }
         self.leg(&name).room = Some(room);
+        Some(())
     }
 
     /// Reports a leg's exit, and ends what its `Dial` has started.
@@ -237,13 +280,31 @@ impl Interpreter<'_> {
             let recording = room.recording.take();
             self.command_for(name, "stop", json!({"what": "record", "name": recording}));
         }
-        if !room.id.is_empty() {
-            if !room.is_reported {
-                self.report_room(&room, Some(name), ("join", "participant-join"));
-            }
-            self.report_room(&room, Some(name), ("leave", "participant-leave"));
-            self.session.last_room = Some(room.clone());
+        if room.id.is_empty() {
+            return room;
         }
+
+        if !room.is_reported {
+            self.report_participant(&room, name, RoomEvent::JOIN);
+        }
+        self.report_participant(&room, name, RoomEvent::LEAVE);
+
+        // Of a room that has ended, the call cannot tell whether a participant or the API did that.
+        let reason = match self.text("why") {
+            "ended" => None,
+            _ if room.flag("endConferenceOnExit") => {
+                Some("participant-with-end-conference-on-exit-left")
+            }
+            "removed" => Some("last-participant-kicked"),
+            _ => Some("last-participant-left"),
+        };
+        if let Some(reason) = reason {
+            room.ending = params([
+                ("ReasonConferenceEnded", reason),
+                ("CallSidEndingConference", &self.sid(name)),
+            ]);
+        }
+        self.session.last_room = Some(room.clone());
         room
     }
 
@@ -259,70 +320,89 @@ impl Interpreter<'_> {
             ("DialCallStatus", status),
             ("DialBridged", &(!has_failed).to_string()),
         ]);
-        more.extend((!has_failed).then(|| ("ConferenceSid".into(), room.sid())));
+        more.extend((!room.id.is_empty()).then(|| ("ConferenceSid".into(), room.sid())));
         if self.leg(name).activity != Activity::Ending {
             self.finish_verb(name, &room.verb, more, false);
         }
     }
 
-    pub(crate) fn on_conference_ended(&mut self) {
-        let Some(room) = self
-            .session
-            .last_room
-            .take()
-            .filter(|one| one.name() == self.text("room"))
-        else {
-            return;
-        };
-        self.report_room(&room, None, ("end", "conference-end"));
+    /// Sends the callback for the start or the completion of the recording of the room with `id`.
+    fn report_room_recording(&mut self, room: &Room, id: &str, is_start: bool) {
         if let Some(callback) = &room.callbacks.recording {
-            let id = self.text("conference_id");
             let owner = conference_sid(room.name(), id);
             let sid = self.recording_sid(&owner, id);
-            self.recording_callback(
-                callback,
-                (&sid, "Conference"),
-                params([("ConferenceSid", &owner)]),
-                false,
-            );
+            let more = params([("ConferenceSid", &owner), ("RecordingSource", "Conference")]);
+            self.recording_callback(callback, &sid, more, is_start);
+        }
+    }
+
+    pub(crate) fn on_conference_ended(&mut self) {
+        let (name, id) = (self.text("room"), self.text("conference_id"));
+        let room = self.session.last_room.take();
+        let room = room.filter(|room| room.name() == name).unwrap_or_default();
+        self.report_room(&room, RoomEvent::END, room.ending.clone());
+        self.report_room_recording(&room, id, false);
+
+        if self.settings.has_storage {
+            let ending = |at: usize| room.ending.get(at).map(|(_, value)| value);
+            let own = json!({
+                "sid": conference_sid(name, id),
+                "friendly_name": name,
+                "status": "completed",
+                "date_updated": date(self.now),
+                "reason_conference_ended": ending(0),
+                "call_sid_ending_conference": ending(1),
+            });
+            let resource = complete_resource(&self.settings.account_sid, own);
+            self.effect(Effect::Archive(resource));
         }
     }
 
     /// Applies the form of a request that updates a participant.
     pub(crate) fn update_participant(&mut self, name: &str, form: &Form) -> Option<()> {
-        let before = self.leg(name).room.clone()?;
+        let before = self.leg(name).room.take()?;
         let mut room = before.clone();
-        let attributes = &mut room.verb.children.first_mut()?.attributes;
-        for (field, attribute) in [
-            ("Muted", "muted"),
-            ("EndConferenceOnExit", "endConferenceOnExit"),
-        ] {
-            attributes.extend(
-                form.flag(field)
-                    .map(|value| (attribute.to_owned(), value.to_string())),
-            );
-        }
-        attributes.extend(
-            form.get("CallSidToCoach")
-                .map(|sid| ("coach".to_owned(), sid.to_owned())),
-        );
-        attributes.retain(|name, _| name != "coach" || form.flag("Coaching") != Some(false));
-        room.is_held = form.flag("Hold").unwrap_or(room.is_held);
-        let mut options = room.options()?;
-        options["music"] = json!(form.get("HoldUrl"));
-        self.command_for(name, "conference", options);
-        if let Some(url) = form.get("AnnounceUrl") {
-            self.command_for(name, "play", json!(url));
-        }
-        let muted =
-            [&before, &room].map(|one| one.noun().is_some_and(|noun| noun.flag("muted", false)));
-        for (kind, [was, is]) in [("mute", muted), ("hold", [before.is_held, room.is_held])] {
-            if was != is {
-                let event = format!("participant-{}{kind}", if is { "" } else { "un" });
-                self.report_room(&room, Some(name), (kind, &event));
+        room.update(form);
+        self.command_for(name, "conference", room.options(self.settings));
+
+        let announcement = form.target("AnnounceUrl", "AnnounceMethod");
+        match announcement.unwrap_or_default() {
+            Some(_) if self.leg(name).answered_at.is_none() => {
+                self.warn("a participant that has not answered gets no announcement".into());
             }
+            Some(target) => {
+                self.play_document(name, &mut room, Some(target));
+                room.is_announcing = true;
+            }
+            // The document starts at the entry, or after the announcement.
+            None if !room.is_reported || room.is_announcing => {}
+            None if room.background() != before.background() => {
+                self.play_background(name, &mut room);
+            }
+            None => {}
+        }
+
+        if room.is_reported {
+            self.report_changes(name, &before, &room);
         }
         self.leg(name).room = Some(room);
         Some(())
+    }
+
+    fn report_changes(&mut self, leg: &str, before: &Room, room: &Room) {
+        for (kind, was, is) in [
+            ("mute", before.flag("muted"), room.flag("muted")),
+            ("hold", before.is_held, room.is_held),
+        ] {
+            if was != is {
+                let name = &format!("participant-{}{kind}", if is { "" } else { "un" });
+                self.report_participant(room, leg, RoomEvent { kind, name });
+            }
+        }
+
+        let ends = |room: &Room| room.flag("endConferenceOnExit");
+        if before.coach() != room.coach() || ends(before) != ends(room) {
+            self.report_participant(room, leg, RoomEvent::MODIFY);
+        }
     }
 }

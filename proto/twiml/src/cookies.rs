@@ -1,6 +1,4 @@
-//! The cookies of one call (RFC 6265). They are sent only to the host that has set them.
-
-use std::time::{Duration, UNIX_EPOCH};
+//! The cookies of cookie call (RFC 6265). They are sent only to the host that has set them.
 
 use serde::{Deserialize, Serialize};
 use url::Url;
@@ -16,45 +14,39 @@ struct Cookie {
     value: String,
     /// When it expires, in ms since the Unix epoch.
     until: Option<u64>,
+    /// Whether it is sent only with HTTPS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_secure: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Cookies(Vec<Cookie>);
 
 fn parse(url: &Url, header: &str, now: u64) -> Option<Cookie> {
-    let mut parts = header
-        .split(';')
-        .map(|part| part.split_once('=').unwrap_or((part, "")));
-    let (name, value) = parts.next()?;
-    let attributes = Vec::from_iter(parts);
-    let get = |wanted: &str| {
-        let found = attributes
-            .iter()
-            .rfind(|(name, _)| name.trim().eq_ignore_ascii_case(wanted));
-        found.map(|(_, value)| value.trim())
-    };
-    let max_age = get("Max-Age").and_then(|text| text.parse::<i64>().ok());
-    let max_age = max_age.map(|seconds| now.saturating_add_signed(seconds.saturating_mul(1_000)));
-    let expires =
-        get("Expires").and_then(|text| httpdate::parse_http_date(&text.replace('-', " ")).ok());
-    let expires = expires.map(|at| {
-        at.duration_since(UNIX_EPOCH)
-            .unwrap_or(Duration::ZERO)
-            .as_millis() as u64
+    // Servers also write the zone of Expires in these ways, and RFC 6265 5.1.1 ignores it.
+    let (pair, attributes) = header.split_once(';').unwrap_or((header, ""));
+    let zones = [" UTC", " +0000", " -0000"].into_iter();
+    let attributes = zones.fold(attributes.to_owned(), |text, zone| {
+        text.replace(zone, " GMT")
     });
-    let directory = url
-        .path()
-        .rsplit_once('/')
-        .map_or("", |(directory, _)| directory);
+    let parsed = cookie::Cookie::parse(format!("{pair};{attributes}")).ok()?;
+
+    let ms = |seconds: i64| seconds.saturating_mul(1_000);
+    let max_age = parsed
+        .max_age()
+        .map(|age| now.saturating_add_signed(ms(age.whole_seconds())));
+    let expires = parsed
+        .expires_datetime()
+        .map(|at| ms(at.unix_timestamp()).max(0) as u64);
+    let directory = url.path().rsplit_once('/').map(|(directory, _)| directory);
+    let path = parsed.path().filter(|path| path.starts_with('/'));
     Some(Cookie {
         host: url.host_str()?.to_owned(),
-        path: get("Path")
-            .filter(|path| path.starts_with('/'))
-            .unwrap_or(directory)
-            .to_owned(),
-        name: name.trim().to_owned(),
-        value: value.trim().to_owned(),
+        path: path.or(directory)?.trim_end_matches('/').to_owned(),
+        name: parsed.name().to_owned(),
+        value: parsed.value().to_owned(),
         until: max_age.or(expires),
+        is_secure: parsed.secure() == Some(true),
     })
 }
 
@@ -65,15 +57,16 @@ impl Cookies {
             .ok()
             .and_then(|url| parse(&url, header, now))
         {
-            self.0.retain(|one| {
-                (&one.host, &one.path, &one.name) != (&new.host, &new.path, &new.name)
+            self.0.retain(|cookie| {
+                let is_same_name = (&cookie.host, &cookie.name) == (&new.host, &new.name);
+                !is_same_name || cookie.path.trim_end_matches('/') != new.path
             });
             self.0.push(new);
         }
         self.0
-            .retain(|one| one.until.is_none_or(|until| now < until));
-        let (count, size) = (self.0.len(), |one: &Cookie| {
-            serde_json::to_vec(one).map_or(0, |json| json.len())
+            .retain(|cookie| cookie.until.is_none_or(|until| now < until));
+        let (count, size) = (self.0.len(), |cookie: &Cookie| {
+            serde_json::to_vec(cookie).map_or(0, |json| json.len())
         });
         while self.0.iter().map(size).sum::<usize>() > BYTES_MAX {
             self.0.remove(0);
@@ -86,17 +79,18 @@ impl Cookies {
         let Ok(url) = Url::parse(url) else {
             return String::new();
         };
-        let applies = |one: &&Cookie| {
-            let rest = url.path().strip_prefix(one.path.trim_end_matches('/'));
-            url.host_str() == Some(&one.host)
+        let applies = |cookie: &&Cookie| {
+            let rest = url.path().strip_prefix(cookie.path.trim_end_matches('/'));
+            url.host_str() == Some(&cookie.host)
+                && (!cookie.is_secure || url.scheme() == "https")
                 && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-                && one.until.is_none_or(|until| now < until)
+                && cookie.until.is_none_or(|until| now < until)
         };
         Vec::from_iter(
             self.0
                 .iter()
                 .filter(applies)
-                .map(|one| format!("{}={}", one.name, one.value)),
+                .map(|cookie| format!("{}={}", cookie.name, cookie.value)),
         )
         .join("; ")
     }

@@ -4,8 +4,8 @@ use serde_json::{Map, Value, json};
 use url::form_urlencoded;
 
 use crate::document::Element;
-use crate::input::OUTBOUND_API;
 use crate::interpreter::{Interpreter, Settings};
+use crate::recording::OUTBOUND_API;
 use crate::session::{Activity, Callback, Dialling, Fetch, Leg, Program};
 use crate::sid::{FIRST_LEG, LEGS_MAX, RecordingName, leg_name};
 use crate::webhook::{Params, params};
@@ -15,30 +15,25 @@ const NO_HOST: &str = "callring.invalid";
 /// The characters with which a user name could add a password, a host, parameters or headers.
 const URI_DELIMITERS: [char; 4] = [':', '@', ';', '?'];
 /// For how long `hangupOnStar` waits for a digit, in seconds.
-pub(crate) const STAR_WAIT: u64 = 86_400;
-
-/// Returns a telephone number without its punctuation, or `None` for any other text.
-fn number(text: &str) -> Option<String> {
-    let plain = text.replace([' ', '-', '.', '(', ')'], "");
-    let digits = plain.strip_prefix('+').unwrap_or(&plain);
-    (!digits.is_empty() && digits.bytes().all(|one| one.is_ascii_digit())).then_some(plain)
-}
+const STAR_WAIT: u64 = 86_400;
 
 /// Returns how Twilio names the party with this URI: by its number, or else by the URI.
-fn party(uri: &str) -> String {
+fn party(settings: &Settings, uri: &str) -> String {
     let user = uri
         .split_once(':')
         .and_then(|(_, rest)| rest.split(['@', ';']).next());
     let has_user = uri.contains('@') || uri.starts_with("tel:");
     let found = user
         .filter(|_| has_user)
-        .and_then(|user| number(&user.replace("%2B", "+").replace("%2b", "+")));
+        .and_then(|user| settings.number(&user.replace("%2B", "+").replace("%2b", "+")));
     found.unwrap_or_else(|| uri.to_owned())
 }
 
 /// Returns the URI that presents a caller ID.
 pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String> {
-    let user = number(id).unwrap_or_else(|| id.trim_start_matches("client:").to_owned());
+    let user = settings
+        .number(id)
+        .unwrap_or_else(|| id.trim_start_matches("client:").to_owned());
     let is_plain = |one: char| one.is_ascii_alphanumeric() || "+-_.".contains(one);
     match id.split_once(':') {
         Some(("sip" | "sips", _)) if is_uri(id) && !id.contains('?') => Ok(id.to_owned()),
@@ -83,8 +78,10 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    fn number(text: &str) -> Result<Self, String> {
-        let name = number(text).ok_or_else(|| format!("{text:?} is not a number"))?;
+    fn number(settings: &Settings, text: &str) -> Result<Self, String> {
+        let name = settings
+            .number(text)
+            .ok_or_else(|| format!("{text:?} is not a number"))?;
         Ok(Self {
             target: format!("route:{name}"),
             name,
@@ -131,7 +128,9 @@ impl Destination {
                 let (user, parameters) = split_query(rest);
                 Self::client(settings, user, parameters)?
             }
-            _ => Self::number(text).map_err(|reason| reason + ", a client or a SIP URI")?,
+            _ => {
+                Self::number(settings, text).map_err(|reason| reason + ", a client or a SIP URI")?
+            }
         };
 
         // The text selects its own kind, and a visitor may have typed it in place of a number.
@@ -154,7 +153,7 @@ impl Destination {
                 let parameters = parameters.map(|(name, value)| (name.into(), value.into()));
                 Self::client(settings, &noun.text, parameters.collect())
             }
-            _ => Self::number(&noun.text),
+            _ => Self::number(settings, &noun.text),
         }
     }
 }
@@ -172,14 +171,14 @@ pub(crate) fn first_verbs(digits: Option<&str>, url: Option<&str>, is_get: bool)
 }
 
 /// Returns the parameters that only an incoming call has.
-fn details(event: &Value) -> Params {
+fn details(settings: &Settings, event: &Value) -> Params {
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let diversion = event["headers"]["diversion"]
         .as_str()
         .and_then(|one| one.split(['<', '>']).nth(1));
     let known = [
         ("CallerName", text(&event["from_name"])),
-        ("ForwardedFrom", diversion.map(party)),
+        ("ForwardedFrom", diversion.map(|uri| party(settings, uri))),
         ("SipCallId", text(&event["call_id"])),
     ];
     let mut all = Vec::from_iter(
@@ -211,34 +210,40 @@ fn details(event: &Value) -> Params {
 
 impl Interpreter<'_> {
     pub(crate) fn on_incoming(&mut self) {
-        let callback = |target| Callback {
-            target,
-            events: "completed".to_owned(),
+        let settings = self.settings;
+        let [from, uri, to] = ["from", "uri", "to"].map(|field| party(settings, self.text(field)));
+        // A trunk may put its account's name into the Request-URI, and the number into To.
+        let rank = |text: &str| {
+            (
+                settings.own_number(text).is_some(),
+                settings.number(text).is_some(),
+            )
         };
-        let [uri, to] = ["uri", "to"].map(|field| party(self.text(field)));
+        let to = if rank(&to) > rank(&uri) { to } else { uri };
+
+        let (voice, fallback, status) = match settings.own_number(&to) {
+            Some(own) => (&own.voice, &own.fallback, &own.status),
+            None => (&settings.voice, &settings.fallback, &settings.status),
+        };
         *self.leg(FIRST_LEG) = Leg {
-            from: party(self.text("from")),
-            to: if number(&uri).is_none() && number(&to).is_some() {
-                to
-            } else {
-                uri
-            },
+            from,
+            to: settings
+                .own_number(&to)
+                .map_or(to, |own| own.number.clone()),
             caller_id: self.text("from").to_owned(),
             direction: "inbound".to_owned(),
             status: "ringing".to_owned(),
-            details: details(self.event),
+            details: details(settings, self.event),
             created_at: self.now,
-            fallback: self.settings.fallback.clone(),
-            callback: self.settings.status.clone().map(callback),
+            fallback: fallback.clone(),
+            callback: status.clone().map(|target| Callback {
+                target,
+                events: "completed".to_owned(),
+            }),
             ..Leg::default()
         };
-        self.fetch(
-            FIRST_LEG,
-            Fetch {
-                target: self.settings.voice.clone(),
-                ..Fetch::default()
-            },
-        );
+        // The record gets the leg first, so that the handler finds its call in the REST API.
+        self.defer(FIRST_LEG, Activity::Fetch(Fetch::of(voice.clone())));
     }
 
     fn dialling(&mut self, name: &str) -> Option<&mut Dialling> {
@@ -246,13 +251,6 @@ impl Interpreter<'_> {
             Activity::Dial(dialling) => Some(dialling),
             _ => None,
         }
-    }
-
-    /// Returns the legs that belong to this leg's `Dial`.
-    fn callees(&self, name: &str) -> Vec<String> {
-        let legs = self.session.legs.iter();
-        let found = legs.filter(|(_, leg)| leg.is_callee && leg.parent.as_deref() == Some(name));
-        found.map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the leg that a noun dials, and the arguments of its `dial` command.
@@ -272,11 +270,12 @@ impl Interpreter<'_> {
             url.as_ref().map(|one| &*one.url),
             is_get,
         );
-        let callback = self.callback(name, noun, "statusCallback", "completed")?;
+        let callback = self.callback(name, noun, "statusCallback", "completed");
         let created_at = self.now;
+        let given = given.map(|id| self.settings.number(id).unwrap_or_else(|| id.to_owned()));
         let parent = self.leg(name);
         let leg = Leg {
-            from: given.map_or(parent.from.clone(), str::to_owned),
+            from: given.unwrap_or(parent.from.clone()),
             to: destination.name,
             caller_id: from.unwrap_or(parent.caller_id.clone()),
             direction: "outbound-dial".to_owned(),
@@ -305,10 +304,17 @@ impl Interpreter<'_> {
         {
             self.check_recording(name, &verb)?;
         }
-        let mut is_screened = false;
-        for noun in &verb.children {
-            is_screened |= !self.callee(name, &verb, noun)?.0.program.verbs.is_empty();
+        let given = verb.get("callerId").filter(|id| !id.is_empty());
+        if let Some(Err(reason)) = given.map(|id| caller_uri(self.settings, id)) {
+            self.warn(verb.fault(&reason));
+            self.fail_dial(name, &verb);
+            return Ok(());
         }
+
+        let has_verbs = |noun: &Element| {
+            noun.get("sendDigits").is_some() || noun.get("url").is_some_and(|url| !url.is_empty())
+        };
+        let is_screened = verb.children.iter().any(has_verbs);
         if !verb.flag("answerOnBridge", false) && self.leg(name).answered_at.is_none() {
             self.command_for(name, "answer", json!({}));
             self.on_answer(name);
@@ -324,6 +330,14 @@ impl Interpreter<'_> {
         }
         self.dial_next(name);
         Ok(())
+    }
+
+    /// Ends a `Dial` that has nothing to dial.
+    pub(crate) fn fail_dial(&mut self, name: &str, verb: &Element) {
+        // This command makes the next verb wait for an event of its own.
+        self.set_timer(&format!("limit {name}"), None);
+        let more = params([("DialCallStatus", "failed"), ("DialBridged", "false")]);
+        self.finish_verb(name, verb, more, false);
     }
 
     /// Covers the wait for a callee that is not joined to the caller while it rings.
@@ -382,6 +396,11 @@ impl Interpreter<'_> {
         }
         // A callee without verbs has been bridged, even if it has hung up since.
         match self.leg(name) {
+            leg if leg.room.is_some() => _ = self.watch_room(name),
+            leg if leg.is_redirected => {
+                let verbs = std::mem::take(&mut leg.program.verbs);
+                self.replace_verbs(name, verbs.into());
+            }
             leg if leg.is_callee && leg.program.verbs.is_empty() => self.bridge(name),
             _ => self.run(name),
         }
@@ -401,7 +420,8 @@ impl Interpreter<'_> {
             self.command_for(name, "stop", json!({"what": "play"}));
             self.command(json!({"join": [name, callee], "keep": name}));
         }
-        self.callees(name)
+        self.session
+            .callees(name)
             .iter()
             .filter(|one| *one != callee)
             .for_each(|one| self.hang_up(one));
@@ -421,6 +441,10 @@ impl Interpreter<'_> {
             &format!("limit {name}"),
             Some(verb.number("timeLimit").unwrap_or(14_400)),
         );
+        self.await_star(name, verb);
+    }
+
+    pub(crate) fn await_star(&mut self, name: &str, verb: &Element) {
         if verb.flag("hangupOnStar", false) {
             self.command_for(name, "collect", json!({"max": 1, "first_s": STAR_WAIT}));
         }
@@ -446,13 +470,16 @@ impl Interpreter<'_> {
         if self.leg(name).room.is_some() {
             self.command_for(name, "stop", json!({"what": "conference"}));
         }
-        self.callees(name).iter().for_each(|one| self.hang_up(one));
+        self.session
+            .callees(name)
+            .iter()
+            .for_each(|one| self.hang_up(one));
     }
 
     /// Ends what the `Dial` has started besides its legs, and returns it.
     pub(crate) fn stop_dial(&mut self, name: &str) -> Option<Dialling> {
         let dialling = self.dialling(name)?.clone();
-        for callee in self.callees(name) {
+        for callee in self.session.callees(name) {
             self.leg(&callee).is_callee = false;
             self.hang_up(&callee);
         }
@@ -477,6 +504,7 @@ impl Interpreter<'_> {
             status if leg.ended_at.is_some() => status,
             _ => "canceled",
         };
+        let has_rung = status == "no-answer" && now >= leg.created_at + 1_000;
         let mut more = params([
             ("DialCallSid", &sid),
             ("DialCallStatus", status),
@@ -489,6 +517,9 @@ impl Interpreter<'_> {
                 .into_iter()
                 .flat_map(|one| self.recording_params(&one.sid)),
         );
+        if has_rung {
+            self.leg(name).requests = 0;
+        }
         self.finish_verb(name, &dialling.verb, more, false);
         Some(())
     }
@@ -496,7 +527,7 @@ impl Interpreter<'_> {
     /// Handles the end of a leg during its `Dial`.
     pub(crate) fn abandon_dial(&mut self, name: &str) {
         let bridged = self.dialling(name).and_then(|one| one.bridged.clone());
-        if let Some(callee) = bridged.or(self.callees(name).pop()) {
+        if let Some(callee) = bridged.or(self.session.callees(name).pop()) {
             self.finish_dial(name, &callee);
         }
     }
@@ -511,7 +542,7 @@ impl Interpreter<'_> {
         let is_over = match self.dialling(name)?.bridged.clone() {
             Some(bridged) => bridged == callee,
             None => {
-                self.callees(name).is_empty()
+                self.session.callees(name).is_empty()
                     && (!self.is_present(name) || self.dial_next(name).is_none())
             }
         };

@@ -51,6 +51,11 @@ impl Element {
             .collect()
     }
 
+    /// Returns a message about it that has its line.
+    pub(crate) fn fault(&self, reason: &str) -> String {
+        format!("line {}: <{}>: {reason}", self.line, self.name)
+    }
+
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.get(name)?.parse().ok()
     }

@@ -1,29 +1,22 @@
-//! Handles one event: finds the verb that it ends, requests documents and starts the next verbs.
+//! Handles one event: finds the verb that it ends, and starts the next verbs.
 
 use callring_apps::remote::check_commands;
-use serde::Deserialize as _;
+use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 
+use crate::conference_callbacks::SEQUENCE;
 use crate::dial::Destination;
-use crate::document::{Element, parse};
-use crate::rest::resource;
+use crate::document::Element;
+use crate::numbers::{NumberingPlan, PhoneNumber};
 use crate::session::{Activity, Callback, Fetch, Leg, Program, Session};
-use crate::sid::{FIRST_LEG, call_sid, digest, leg_number};
-use crate::webhook::{Effect, Params, Queued, Reply, Request, Target, date, params};
+use crate::sid::{FIRST_LEG, call_sid, leg_number};
+use crate::webhook::{Effect, Params, Queued, Request, Target, date, params};
 
-/// The most HTTP redirects of one request, and the most documents in a row that take no time.
-const REDIRECTS_MAX: u8 = 10;
-const REQUESTS_MAX: u8 = 30;
 /// The size limit of a call's state, which leaves room for its legs and callbacks in the record.
 const STATE_MAX: usize = 32 * 1024;
 /// The most legs that are kept after their end.
 const ENDED_MAX: usize = 10;
 const WARNINGS_MAX: usize = 8;
-/// Twilio's error codes.
-const RETRIEVAL_FAILED: u16 = 11_200;
-const TOO_MANY_REDIRECTS: u16 = 11_215;
-const PARSE_FAILED: u16 = 12_100;
-pub(crate) const INVALID_VERB: u16 = 12_200;
 
 /// The settings of a TwiML application.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +37,30 @@ pub struct Settings {
     pub domain: Option<String>,
     /// Whether recordings and ended calls can be stored.
     pub has_storage: bool,
+    /// The numbers that have URLs of their own, or that the REST API lists.
+    pub numbers: Vec<PhoneNumber>,
+    /// The plan by which numbers are converted to E.164, if they are.
+    pub plan: Option<NumberingPlan>,
+    /// The default music of a conference.
+    pub hold: Option<String>,
+}
+
+/// The field `twiml` of a response.
+#[derive(Default, Serialize)]
+pub(crate) struct Output {
+    /// Each is a [`Queued`] in JSON.
+    callbacks: Vec<String>,
+    notes: Vec<String>,
+    warnings: Vec<String>,
+    /// The SID of the stream that the response starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) stream_sid: Option<String>,
+    /// The ringing leg whose room gets its early media.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) early_media: Option<String>,
+    /// The recording that leaves out the pause that the response begins.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) skipped_pause: Option<String>,
 }
 
 /// The handling of one event.
@@ -55,12 +72,10 @@ pub struct Interpreter<'a> {
     pub(crate) now: u64,
     pub(crate) session: Session,
     commands: Vec<Value>,
-    effects: Vec<Effect>,
-    notes: Vec<String>,
-    warnings: Vec<String>,
+    pub(crate) output: Output,
     /// The leg whose request is to be sent now.
-    fetching: Option<(String, Fetch)>,
-    has_fetched: bool,
+    pub(crate) fetching: Option<(String, Fetch)>,
+    pub(crate) has_fetched: bool,
     failure: Option<String>,
 }
 
@@ -86,11 +101,12 @@ impl<'a> Interpreter<'a> {
             keyed_hash,
             event,
             now,
-            warnings: std::mem::take(&mut session.warnings),
+            output: Output {
+                warnings: std::mem::take(&mut session.warnings),
+                ..Output::default()
+            },
             session,
             commands: Vec::new(),
-            effects: Vec::new(),
-            notes: Vec::new(),
             fetching: None,
             has_fetched: false,
             failure,
@@ -101,25 +117,7 @@ impl<'a> Interpreter<'a> {
         this
     }
 
-    /// Returns the request whose result [`Self::on_reply`] needs, if there is one, and its
-    /// idempotency token. Two sides of a partition that continue from the same verb compute the
-    /// same token.
-    #[must_use]
-    pub fn request(&self) -> Option<(Request, String)> {
-        let (leg, fetch) = self.fetching.as_ref()?;
-        let (number, url) = (
-            self.session.legs.get(leg)?.fetches,
-            digest(&fetch.target.url),
-        );
-        let token = format!("{}-{number}-{url:016x}", self.sid(leg));
-        Some((
-            self.request_of(leg, &fetch.target, fetch.params.clone()),
-            token,
-        ))
-    }
-
-    /// Returns the response to the event. Its field `twiml` has `callbacks`, `notes` and
-    /// `warnings`.
+    /// Returns the response to the event. Its field `twiml` has what is not a command.
     ///
     /// # Errors
     /// Why the call needs its `fallback` commands.
@@ -131,24 +129,11 @@ impl<'a> Interpreter<'a> {
         if self.has_fetched && state.len() > STATE_MAX {
             return Err("the documents and cookies of the call's legs exceed 32 KiB".to_owned());
         }
-        let omitted = self
-            .warnings
-            .drain(WARNINGS_MAX.min(self.warnings.len())..)
-            .count();
-        self.warnings
-            .extend((omitted > 0).then(|| format!("{omitted} more warnings")));
-        let (id, app, at) = (self.text("id"), &self.settings.name, self.now);
-        let queue = |(index, effect)| {
-            json!(Queued {
-                app: app.clone(),
-                token: format!("{id}-{index}"),
-                at,
-                effect
-            })
-            .to_string()
-        };
-        let callbacks = Vec::from_iter(self.effects.into_iter().enumerate().map(queue));
-        let twiml = json!({"callbacks": callbacks, "notes": self.notes, "warnings": self.warnings});
+
+        let warnings = &mut self.output.warnings;
+        let omitted = warnings.drain(WARNINGS_MAX.min(warnings.len())..).count();
+        warnings.extend((omitted > 0).then(|| format!("{omitted} more warnings")));
+        let twiml = json!(self.output);
         Ok(format!(
             r#"{{"state":{state},"do":{},"twiml":{twiml}}}"#,
             Value::from(self.commands)
@@ -185,15 +170,39 @@ impl<'a> Interpreter<'a> {
     }
 
     pub(crate) fn note(&mut self, leg: &str, text: &str) {
-        self.notes.push(format!("{leg}: {text}"));
+        self.output.notes.push(format!("{leg}: {text}"));
     }
 
     pub(crate) fn warn(&mut self, text: String) {
-        self.warnings.push(text);
+        self.output.warnings.push(text);
     }
 
     pub(crate) fn effect(&mut self, effect: Effect) {
-        self.effects.push(effect);
+        self.effect_for(effect, None);
+    }
+
+    /// Queues an effect. A recording's callback is sent only with one of these `statuses`.
+    pub(crate) fn effect_for(&mut self, effect: Effect, statuses: Option<String>) {
+        let queued = Queued {
+            app: self.settings.name.clone(),
+            token: format!("{}-{}", self.text("id"), self.output.callbacks.len()),
+            at: self.now,
+            after_uploads: matches!(effect, Effect::RecordingCallback(..)),
+            statuses,
+            effect,
+        };
+        self.output.callbacks.push(json!(queued).to_string());
+    }
+
+    /// Returns whether this event has done nothing so far that a request would delay.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.commands.is_empty() && self.output.callbacks.is_empty() && !self.has_fetched
+    }
+
+    /// Returns whether an update is queued that replaces the leg's verbs or ends it.
+    pub(crate) fn is_interrupted(&self, leg: &str) -> bool {
+        let mut legs = self.event["interrupted"].as_array().into_iter().flatten();
+        legs.any(|interrupted| interrupted == leg)
     }
 
     /// Builds a request with the leg's parameters, which `more` extends and overrides.
@@ -231,6 +240,20 @@ impl<'a> Interpreter<'a> {
         target.map_err(|reason| format!("`{url}`: {reason}"))
     }
 
+    /// Like [`Self::target`], for a URL without which the verb can run.
+    pub(crate) fn optional_target(
+        &mut self,
+        leg: &str,
+        element: &Element,
+        attributes: [&str; 2],
+    ) -> Option<Target> {
+        let target = self.target(leg, element, attributes);
+        target.unwrap_or_else(|reason| {
+            self.warn(element.fault(&format!("{reason}, and is ignored")));
+            None
+        })
+    }
+
     /// Reads the attributes `NAME`, `NAMEMethod` and `NAMEEvent`.
     pub(crate) fn callback(
         &mut self,
@@ -238,13 +261,12 @@ impl<'a> Interpreter<'a> {
         element: &Element,
         name: &str,
         default: &str,
-    ) -> Result<Option<Callback>, String> {
-        let target = self.target(leg, element, [name, &format!("{name}Method")])?;
-        let events = element
-            .get(&format!("{name}Event"))
-            .unwrap_or(default)
-            .to_owned();
-        Ok(target.map(|target| Callback { target, events }))
+    ) -> Option<Callback> {
+        let events = element.get(&format!("{name}Event")).unwrap_or(default);
+        Some(Callback {
+            target: self.optional_target(leg, element, [name, &format!("{name}Method")])?,
+            events: events.to_owned(),
+        })
     }
 
     /// Changes a leg's status, and reports that as `event` if its callback wants it.
@@ -285,13 +307,16 @@ impl<'a> Interpreter<'a> {
             .get(FIRST_LEG)
             .is_some_and(|leg| leg.status == "queued")
         {
-            self.report(FIRST_LEG, "initiated", "initiated", Vec::new());
+            self.on_created();
         }
         match kind {
             "incoming" => return self.on_incoming(),
             "timer" => return self.on_timer(self.text("name")),
             "signal" => return self.on_signal(&self.event["body"]),
-            "shared" => return self.on_shared(),
+            "shared" => {
+                self.on_shared();
+                return;
+            }
             "conference_ended" => return self.on_conference_ended(),
             "recorded" => self.report_recording(),
             _ => {}
@@ -335,6 +360,10 @@ impl<'a> Interpreter<'a> {
             ("digits", Activity::Prompts(verb, at)) if verb.name == "Gather" => {
                 self.on_gathered(name, verb, at);
             }
+            // With `hangupOnStar`, this event ends a participant's prompts in place of `played`.
+            ("digits", Activity::Prompts(verb, at)) if self.text("digits") != "*" => {
+                self.play(name, verb, at);
+            }
             ("recorded", Activity::Record(verb, own)) if own == self.text("name") => {
                 self.on_recorded(name, &verb);
             }
@@ -342,7 +371,7 @@ impl<'a> Interpreter<'a> {
                 self.on_referred(name, &verb);
             }
             ("played", Activity::Dial(dial)) if dial.bridged.is_none() => self.play_ringback(name),
-            ("digits", Activity::Dial(_) | Activity::Passive) => self.on_dial_digit(name),
+            ("digits", _) => self.on_dial_digit(name),
             _ => {}
         }
     }
@@ -354,7 +383,11 @@ impl<'a> Interpreter<'a> {
         if let Some(leg) = name.strip_prefix("end ") {
             return self.hang_up(leg);
         }
+        if name == SEQUENCE {
+            return self.read_number();
+        }
         match self.session.legs.get(name).map(|leg| leg.activity.clone()) {
+            Some(Activity::Failed(_)) if self.is_interrupted(name) => self.set_timer(name, Some(0)),
             Some(Activity::Next) => self.run(name),
             Some(Activity::Fetch(fetch)) => self.fetch(name, fetch),
             Some(Activity::Failed(reason)) => self.failure = Some(reason),
@@ -373,239 +406,23 @@ impl<'a> Interpreter<'a> {
         self.leg(name).activity = Activity::Ending;
     }
 
-    /// Requests the leg's next document. Nothing that this event has done waits for the response.
-    pub(crate) fn fetch(&mut self, name: &str, mut fetch: Fetch) {
-        let is_idle = self.commands.is_empty() && self.effects.is_empty() && !self.has_fetched;
-        if !self.is_present(name) {
-            self.leg(name).activity = Activity::Ending;
-            // The end of a verb is reported also after the hang-up.
-            if !fetch.params.is_empty() {
-                fetch.params.extend(params([("CallStatus", "completed")]));
-                self.effect(Effect::Callback(self.request_of(
-                    name,
-                    &fetch.target,
-                    fetch.params,
-                )));
-            }
-        } else if is_idle {
-            (self.fetching, self.has_fetched) = (Some((name.to_owned(), fetch)), true);
-        } else {
-            self.defer(name, Activity::Fetch(fetch));
-        }
-    }
-
-    /// Requests the `action` of a verb that has ended. Without one, the next verb runs, unless the
-    /// verb `repeats` its own document.
-    pub(crate) fn finish_verb(
-        &mut self,
-        name: &str,
-        verb: &Element,
-        params: Params,
-        repeats: bool,
-    ) {
-        let own = Target {
-            url: self.leg(name).program.url.clone(),
-            is_get: verb.get("method") == Some("GET"),
-        };
-        match self.target(name, verb, ["action", "method"]) {
-            Ok(action) => match action.or(Some(own).filter(|own| repeats && !own.url.is_empty())) {
-                Some(target) => self.fetch(
-                    name,
-                    Fetch {
-                        target,
-                        params,
-                        ..Fetch::default()
-                    },
-                ),
-                // The events of what the verb has stopped come first.
-                None if !self.commands.is_empty() => self.defer(name, Activity::Next),
-                None => self.run(name),
-            },
-            Err(reason) => self.fail_verb(name, verb, &reason),
-        }
-    }
-
-    /// Handles the result of [`Self::request`]. An error says why there is no response.
-    pub fn on_reply(&mut self, reply: Result<Reply, String>, now: u64) {
-        self.now = now;
-        let Some((name, mut fetch)) = self.fetching.take() else {
-            return;
-        };
-        self.leg(&name).fetches += 1;
-        let (name, shown) = (&*name, fetch.target.shown());
-        let method = if fetch.target.is_get { "GET" } else { "POST" };
-        let reply = match reply {
-            Ok(reply) => reply,
-            Err(reason) => return self.fail(name, &fetch, RETRIEVAL_FAILED, &reason),
-        };
-        self.note(name, &format!("{method} {shown} returned {}", reply.status));
-        for cookie in &reply.cookies {
-            if !self
-                .session
-                .cookies
-                .set(&fetch.target.url, cookie, self.now)
-            {
-                self.warn(format!(
-                    "{shown}: the call's cookies exceed 6 KiB, so the oldest are dropped"
-                ));
-            }
-        }
-        let is_get = fetch.target.is_get || reply.status < 307;
-        match (reply.status, &reply.location) {
-            (200..300, _) => self.load(name, &fetch, &reply),
-            (300..400, Some(_)) if fetch.redirects == REDIRECTS_MAX => {
-                self.fail(
-                    name,
-                    &fetch,
-                    TOO_MANY_REDIRECTS,
-                    "more than 10 HTTP redirects",
-                );
-            }
-            (300..400, Some(location)) => {
-                match Target::resolve(&fetch.target.url, location, is_get) {
-                    Ok(target) => {
-                        (fetch.target, fetch.redirects) = (target, fetch.redirects + 1);
-                        self.fetch(name, fetch);
-                    }
-                    Err(reason) => self.fail(
-                        name,
-                        &fetch,
-                        RETRIEVAL_FAILED,
-                        &format!("Location: {reason}"),
-                    ),
-                }
-            }
-            (status, _) => self.fail(
-                name,
-                &fetch,
-                RETRIEVAL_FAILED,
-                &format!("the status is {status}"),
-            ),
-        }
-    }
-
-    /// Runs a response: TwiML, audio that is played, or plain text that is spoken.
-    fn load(&mut self, name: &str, fetch: &Fetch, reply: &Reply) {
-        let (kind, text) = (
-            reply.content_type.to_ascii_lowercase(),
-            String::from_utf8_lossy(&reply.body),
-        );
-        let text = text.trim_start_matches('\u{feff}').trim();
-        let is_waiting = self.leg(name).room.is_some();
-        let document = match () {
-            () if kind.starts_with("audio/") => {
-                let mut play = Element::new("Play", &fetch.target.url);
-                play.attributes
-                    .extend(is_waiting.then(|| ("loop".into(), "0".into())));
-                Ok((vec![play], Vec::new()))
-            }
-            () if text.is_empty() => Ok((Vec::new(), vec!["the response is empty".to_owned()])),
-            () if kind.starts_with("text/plain") && !text.starts_with('<') => {
-                let escaped = quick_xml::escape::escape(text);
-                parse(format!("<Response><Say>{escaped}</Say></Response>").as_bytes())
-                    .map(|one| (one.verbs, one.warnings))
-            }
-            () => parse(&reply.body).map(|one| (one.verbs, one.warnings)),
-        };
-        let leg = self.leg(name);
-        leg.requests += 1;
-        match document {
-            _ if leg.requests > REQUESTS_MAX => {
-                self.fail(
-                    name,
-                    fetch,
-                    TOO_MANY_REDIRECTS,
-                    "30 documents in a row have only redirected",
-                );
-            }
-            Ok((verbs, warnings)) => {
-                leg.program = Program {
-                    url: fetch.target.url.clone(),
-                    verbs: verbs.into(),
-                };
-                let shown = fetch.target.shown();
-                self.warnings
-                    .extend(warnings.iter().map(|one| format!("{shown}: {one}")));
-                self.run(name);
-            }
-            Err(reason) => self.fail(name, fetch, PARSE_FAILED, &reason),
-        }
-    }
-
-    pub(crate) fn fail_verb(&mut self, name: &str, verb: &Element, reason: &str) {
-        let target = Target {
-            url: self.leg(name).program.url.clone(),
-            is_get: false,
-        };
-        let reason = format!("line {}: <{}>: {reason}", verb.line, verb.name);
-        self.fail(
-            name,
-            &Fetch {
-                target,
-                ..Fetch::default()
-            },
-            INVALID_VERB,
-            &reason,
-        );
-    }
-
-    /// Continues after the failure of a request or of its document.
-    fn fail(&mut self, name: &str, fetch: &Fetch, code: u16, reason: &str) {
-        let reason = format!(
-            "{}: {reason}",
-            Some(fetch.target.shown())
-                .filter(|one| !one.is_empty())
-                .unwrap_or("Twiml".into())
-        );
-        let leg = self.leg(name);
-        leg.program.verbs.clear();
-        leg.requests = 0;
-        // A verb of the fallback document must not request that document again.
-        let fallback = leg
-            .fallback
-            .clone()
-            .filter(|one| !fetch.is_fallback && one.url != fetch.target.url);
-        if leg.room.is_some() {
-            leg.activity = Activity::Passive;
-        } else if let Some(target) = fallback {
-            let mut more = fetch.params.clone();
-            more.extend(params([
-                ("ErrorCode", &code.to_string()),
-                ("ErrorUrl", &fetch.target.url),
-            ]));
-            self.fetch(
-                name,
-                Fetch {
-                    target,
-                    params: more,
-                    is_fallback: true,
-                    redirects: 0,
-                },
-            );
-        } else if self.event["legs"]
-            .as_object()
-            .is_some_and(|legs| legs.len() > 1)
-        {
-            self.hang_up(name);
-        } else {
-            return self.defer(name, Activity::Failed(reason));
-        }
-        self.warn(reason);
-    }
-
     /// Starts the leg's next verbs, up to the first that takes time.
     pub(crate) fn run(&mut self, name: &str) {
         if !self.is_present(name) {
             self.leg(name).activity = Activity::Ending;
             return;
         }
-        let Some(verb) = self.leg(name).program.verbs.pop_front() else {
+        if self.is_interrupted(name) {
+            return self.defer(name, Activity::Next);
+        }
+        let Some(mut verb) = self.leg(name).program.verbs.pop_front() else {
             return match self.leg(name) {
-                leg if leg.room.is_some() => leg.activity = Activity::Passive,
+                leg if leg.room.is_some() => _ = self.on_room_document_ended(name),
                 leg if leg.is_callee => self.bridge(name),
                 _ => self.hang_up(name),
             };
         };
+
         // A verb without a line stands for an attribute or a parameter.
         if verb.line > 0 {
             self.note(name, &format!("<{}> in line {}", verb.name, verb.line));
@@ -613,50 +430,55 @@ impl<'a> Interpreter<'a> {
         let leg = self.leg(name);
         let allowed = match (leg.room.is_some(), leg.is_callee) {
             (true, _) => "Say Play Pause Redirect",
-            (_, true) => "Say Play Pause Gather Redirect Hangup",
+            (_, true) => "Say Play Pause Gather Record Redirect Hangup Reject Start Stop",
             _ => &verb.name,
         };
-        if !allowed.split(' ').any(|one| one == verb.name) {
-            return self.fail_verb(
-                name,
-                &verb,
-                &format!("this document can have only {allowed}"),
-            );
+        if !allowed.split(' ').any(|known| known == verb.name) {
+            self.warn(verb.fault(&format!("this document can have only {allowed}")));
+            return self.defer(name, Activity::Next);
         }
-        if let Err(reason) = self
-            .check_arguments(&verb)
-            .and_then(|()| self.start(name, verb.clone()))
-        {
+
+        self.remove_invalid_nouns(name, &mut verb);
+        if let Err(reason) = self.start(name, verb.clone()) {
             self.fail_verb(name, &verb, &reason);
         }
     }
 
-    /// Checks the text that a verb passes on to commands, so that a fault has its line.
-    fn check_arguments(&self, verb: &Element) -> Result<(), String> {
-        let command = |noun: &Element| match (&*verb.name, &*noun.name) {
-            (_, "Conference") => Ok(json!({"conference": {"name": noun.text}})),
-            ("Connect" | "Start", _) => {
-                Ok(json!({"stream": {"url": noun.get("url"), "parameters": noun.parameters()}}))
-            }
-            _ => Destination::of(self.settings, noun).map(|to| match &*verb.name {
-                "Refer" => json!({"transfer": {"to": to.target, "headers": to.headers}}),
-                _ => json!({"dial": {"to": to.target, "headers": to.headers}}),
-            }),
-        };
+    /// Removes the nouns whose text no command would accept, each with a warning.
+    fn remove_invalid_nouns(&mut self, name: &str, verb: &mut Element) {
         if matches!(&*verb.name, "Dial" | "Refer" | "Connect" | "Start") {
-            let commands = verb
-                .children
-                .iter()
-                .map(command)
-                .collect::<Result<Value, _>>()?;
-            check_commands(&commands.to_string())
-                .map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())?;
+            verb.children.retain(|noun| {
+                let checked = self.check_noun(name, &verb.name, noun);
+                let warn =
+                    |reason: &String| self.warn(noun.fault(&format!("{reason}; skipping it")));
+                checked.inspect_err(warn).is_ok()
+            });
         }
-        Ok(())
+    }
+
+    fn check_noun(&mut self, name: &str, verb: &str, noun: &Element) -> Result<(), String> {
+        let command = match &*noun.name {
+            "Conference" => json!({"conference": {"name": noun.text}}),
+            "Stream" => {
+                json!({"stream": {"url": noun.get("url"), "parameters": noun.parameters()}})
+            }
+            _ => {
+                self.target(name, noun, ["url", "method"])?;
+                let to = Destination::of(self.settings, noun)?;
+                let command = if verb == "Refer" { "transfer" } else { "dial" };
+                json!({command: {"to": to.target, "headers": to.headers}})
+            }
+        };
+        check_commands(&json!([command]).to_string())
+            .map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
     }
 
     fn start(&mut self, name: &str, verb: Element) -> Result<(), String> {
         match &*verb.name {
+            "Dial" if verb.children.is_empty() => self.fail_dial(name, &verb),
+            "Refer" | "Connect" | "Start" if verb.children.is_empty() => {
+                self.defer(name, Activity::Next);
+            }
             "Say" | "Play" | "Gather" => self.start_prompts(name, verb)?,
             "Pause" => {
                 if self.leg(name).answered_at.is_none() {
@@ -674,15 +496,9 @@ impl<'a> Interpreter<'a> {
                     &verb.text,
                     verb.get("method") == Some("GET"),
                 )?;
-                self.fetch(
-                    name,
-                    Fetch {
-                        target,
-                        ..Fetch::default()
-                    },
-                );
+                self.fetch(name, Fetch::of(target));
             }
-            "Reject" => {
+            "Reject" if self.leg(name).answered_at.is_none() => {
                 let status = if verb.get("reason") == Some("busy") {
                     486
                 } else {
@@ -699,7 +515,7 @@ impl<'a> Interpreter<'a> {
             "Dial" => self.start_dial(name, verb)?,
             "Refer" => self.start_refer(name, verb)?,
             "Connect" => self.connect_stream(name, verb)?,
-            "Start" => self.start_listener(name, &verb)?,
+            "Start" => self.start_listener(name, &verb),
             "Stop" => self.stop_stream(name, &verb),
             _ => self.hang_up(name),
         }
@@ -738,12 +554,9 @@ impl<'a> Interpreter<'a> {
         more.extend(code.map(|code| ("SipResponseCode".to_owned(), code.to_string())));
         self.report(name, status, "completed", more);
         if self.settings.has_storage {
-            let leg = &self.session.legs[name];
-            self.effect(Effect::Archive(resource(
-                &self.settings.account_sid,
-                self.text("call"),
-                (name, leg),
-            )));
+            let (account_sid, leg) = (&self.settings.account_sid, &self.session.legs[name]);
+            let resource = leg.resource(account_sid, self.text("call"), name);
+            self.effect(Effect::Archive(resource));
         }
         self.on_callee_ended(name);
         let leg = self.leg(name);

@@ -5,27 +5,38 @@
 //! does no IO and has no clock: its driver makes at most one [`Request`] per event, so the record
 //! has the result of each request before the next is sent.
 
+mod announcement;
 mod conference;
+mod conference_callbacks;
 mod cookies;
 mod dial;
 mod document;
-mod input;
+mod form;
 mod interpreter;
+mod numbers;
+mod outbound;
 mod prompts;
-mod rest;
+mod recording;
+mod requests;
+mod resource;
 mod session;
 mod sid;
 mod stream;
+mod update;
 mod vocabulary;
 mod webhook;
 
+pub use announcement::{Announcement, Prompt};
 pub use document::DOCUMENT_MAX;
+pub use form::{Form, Invalid};
 pub use interpreter::{Interpreter, Settings};
-pub use rest::{
-    Form, call_resources, check_update, new_call, participant_form, participant_resource,
-};
+pub use numbers::{NumberingPlan, PhoneNumber, plain_number};
+pub use outbound::{new_call, new_participant};
+pub use recording::new_recording;
+pub use resource::{CallState, complete_resource};
 pub use sid::{
-    LEGS_MAX, RecordingName, call_sid, conference_sid, leg_name, leg_number, recording_prefix,
-    recording_sid,
+    LEGS_MAX, RecordingName, Track, call_sid, conference_sid, is_sid, leg_name, leg_number,
+    recording_prefix, recording_sid,
 };
-pub use webhook::{API_VERSION, Effect, Params, Queued, Reply, Request, Target, date};
+pub use update::{RecordingUpdate, Update, check_update};
+pub use webhook::{API_VERSION, Effect, Params, Queued, Reply, Request, Target, date, parse_date};

@@ -35,7 +35,7 @@ fn split(mut text: &str) -> Vec<String> {
 }
 
 /// Returns the prompts of one `Say`, `Play` or `Pause`, once each.
-fn prompts_of(base: &str, verb: &Element) -> Result<Vec<String>, String> {
+pub(crate) fn prompts_of(base: &str, verb: &Element) -> Result<Vec<String>, String> {
     Ok(match &*verb.name {
         "Say" => split(&verb.text),
         "Play" => {
@@ -108,12 +108,18 @@ fn list<'e>(base: &str, verb: &'e Element, mut skipped: usize) -> Result<List<'e
 }
 
 impl Interpreter<'_> {
-    pub(crate) fn start_prompts(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        let base = &self.leg(name).program.url;
-        verb.children
-            .iter()
-            .chain([&verb])
-            .try_for_each(|one| prompts_of(base, one).map(drop))?;
+    pub(crate) fn start_prompts(&mut self, name: &str, mut verb: Element) -> Result<(), String> {
+        let base = self.leg(name).program.url.clone();
+        let mut is_playable = |part: &Element| {
+            let warn = |reason: &String| self.warn(part.fault(&format!("{reason}; skipping it")));
+            prompts_of(&base, part).inspect_err(warn).is_ok()
+        };
+        verb.children.retain(&mut is_playable);
+        if !is_playable(&verb) {
+            self.defer(name, Activity::Next);
+            return Ok(());
+        }
+
         self.target(name, &verb, ["action", "method"])?;
         self.play(name, verb, 0);
         Ok(())
@@ -155,6 +161,10 @@ impl Interpreter<'_> {
             let first_s = if has_more { 0 } else { timeout };
             let collect = json!({"max": verb.number("numDigits"), "end": end, "first_s": first_s, "next_s": timeout});
             self.command_for(name, "collect", collect);
+        }
+        let room = self.leg(name).room.as_ref();
+        if room.is_some_and(|room| room.verb.flag("hangupOnStar", false)) {
+            self.command_for(name, "collect", json!({"max": 1, "first_s": 0}));
         }
         self.on_answer(name);
         let leg = self.leg(name);

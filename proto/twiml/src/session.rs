@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use crate::conference_callbacks::Sequencer;
 use crate::cookies::Cookies;
 use crate::document::Element;
+use crate::recording::RunningRecording;
 use crate::sid::{call_sid, leg_number};
 use crate::webhook::{API_VERSION, Params, Target, params};
 
@@ -24,12 +26,29 @@ pub(crate) struct Session {
     /// The callback of each running recording that has one, by the recording's name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) recordings: BTreeMap<String, Callback>,
+    /// The recordings that are running or paused, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) running: Vec<RunningRecording>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) sequencer: Sequencer,
+    /// Set until the first event of a new participant: whether its room gets its early media.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) early_media: Option<bool>,
     /// The room that a leg has left last, for the callbacks at its end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_room: Option<Room>,
     /// What the request that has created the call had that is ignored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
+}
+
+impl Session {
+    /// Returns the legs that belong to this leg's `Dial`.
+    pub(crate) fn callees(&self, name: &str) -> Vec<String> {
+        let legs = self.legs.iter();
+        let found = legs.filter(|(_, leg)| leg.is_callee && leg.parent.as_deref() == Some(name));
+        found.map(|(name, _)| name.clone()).collect()
+    }
 }
 
 /// The URL of status callbacks, and the events that it gets.
@@ -62,6 +81,15 @@ pub(crate) struct Fetch {
     pub(crate) params: Params,
     pub(crate) is_fallback: bool,
     pub(crate) redirects: u8,
+}
+
+impl Fetch {
+    pub(crate) fn of(target: Target) -> Self {
+        Self {
+            target,
+            ..Self::default()
+        }
+    }
 }
 
 /// A `Dial` of other legs.
@@ -127,8 +155,18 @@ pub(crate) struct Room {
     pub(crate) is_reported: bool,
     pub(crate) has_started: bool,
     pub(crate) is_held: bool,
-    /// The leg's own document, while that of `waitUrl` runs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) wait_url: Option<Target>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) hold_url: Option<Target>,
+    /// The leg's own document, while that of `waitUrl`, `HoldUrl` or `AnnounceUrl` runs.
     pub(crate) suspended: Option<Program>,
+    /// Whether that is an announcement, after which the other starts again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_announcing: bool,
+    /// After the leg's exit: the reason and the `CallSid`, in case the conference has ended by it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) ending: Params,
     /// The name of the `Dial`'s own recording. A state of 0.1.1 lacks it.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) recording: Option<String>,
@@ -158,6 +196,9 @@ pub(crate) struct Leg {
     /// Whether it still belongs to that leg's `Dial`.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_callee: bool,
+    /// Whether the REST API has replaced its verbs before its answer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) is_redirected: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) program: Program,
     #[serde(skip_serializing_if = "is_default")]
@@ -174,6 +215,9 @@ pub(crate) struct Leg {
     /// The number of its requests since it last waited for anything else.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) requests: u8,
+    /// Until when its requests so far would last at the steady rate.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) paced_until: u64,
     /// A `Dial` whose `record` and `timeLimit` apply from the answer of an outbound call.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) on_answer: Option<Element>,

@@ -18,6 +18,13 @@ pub(crate) fn digest(text: &str) -> u64 {
     hash.finish()
 }
 
+/// Returns whether this is a SID with these two letters, and therefore a safe part of a path.
+#[must_use]
+pub fn is_sid(text: &str, kind: &str) -> bool {
+    text.strip_prefix(kind)
+        .is_some_and(|rest| rest.len() == 32 && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
 /// Returns the name of the leg with this number.
 #[must_use]
 pub fn leg_name(number: u16) -> String {
@@ -54,6 +61,39 @@ pub fn recording_prefix(owner_sid: &str) -> String {
     format!("RE{:016x}", digest(owner_sid))
 }
 
+/// The audio of a leg that a recording has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Track {
+    /// What its endpoint sends and receives.
+    #[default]
+    Both,
+    /// What its endpoint sends.
+    Inbound,
+    /// What its endpoint receives.
+    Outbound,
+}
+
+impl Track {
+    /// Reads a value of `RecordingTrack`, or its abbreviation.
+    pub(crate) fn of(text: &str) -> Self {
+        match text {
+            "inbound" | "in" => Self::Inbound,
+            "outbound" | "out" => Self::Outbound,
+            _ => Self::Both,
+        }
+    }
+
+    /// Returns the value of `RecordingTrack`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Both => "both",
+            Self::Inbound => "inbound",
+            Self::Outbound => "outbound",
+        }
+    }
+}
+
 /// The name of a recording in a `record` command, from which its upload learns what it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordingName {
@@ -63,27 +103,33 @@ pub struct RecordingName {
     pub leg: u16,
     /// Its `RecordingSource`.
     pub source: String,
+    /// Its audio.
+    pub track: Track,
 }
 
 impl RecordingName {
     /// Reads a name that [`fmt::Display`] has written.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
-        let (sid, (leg, source)) = name
-            .split_once(' ')
-            .and_then(|(sid, rest)| Some((sid, rest.split_once(' ')?)))?;
-        let is_sid = sid.len() == 34 && sid.bytes().all(|one| one.is_ascii_alphanumeric());
-        is_sid.then_some(Self {
-            sid: sid.to_owned(),
-            leg: leg.parse().ok()?,
-            source: source.to_owned(),
+        let mut words = name.split(' ');
+        Some(Self {
+            sid: words.next().filter(|sid| is_sid(sid, "RE"))?.to_owned(),
+            leg: words.next()?.parse().ok()?,
+            source: words.next()?.to_owned(),
+            track: Track::of(words.next().unwrap_or_default()),
         })
     }
 }
 
 impl fmt::Display for RecordingName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.sid, self.leg, self.source)
+        // A name has at most 64 bytes.
+        let track = match self.track {
+            Track::Both => "",
+            Track::Inbound => " in",
+            Track::Outbound => " out",
+        };
+        write!(f, "{} {} {}{track}", self.sid, self.leg, self.source)
     }
 }
 

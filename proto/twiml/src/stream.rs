@@ -42,14 +42,15 @@ impl Interpreter<'_> {
     }
 
     /// Reads a `Stream` noun. An event starts at most one, so its ID makes the SID unique.
-    fn new_stream(&mut self, name: &str, noun: &Element) -> Result<Stream, String> {
-        let callback = self.target(name, noun, ["statusCallback", "statusCallbackMethod"])?;
+    fn new_stream(&mut self, name: &str, noun: &Element) -> Stream {
+        let callback = self.optional_target(name, noun, ["statusCallback", "statusCallbackMethod"]);
         let sid = format!("MZ{}", self.text("id"));
-        Ok(Stream {
+        self.output.stream_sid = Some(sid.clone());
+        Stream {
             name: noun.get("name").unwrap_or(&sid).to_owned(),
             sid,
             callback,
-        })
+        }
     }
 
     /// Runs `Connect`.
@@ -59,7 +60,7 @@ impl Interpreter<'_> {
         }
         let noun = &verb.children[0];
         self.target(name, &verb, ["action", "method"])?;
-        let stream = self.new_stream(name, noun)?;
+        let stream = self.new_stream(name, noun);
 
         let arguments = json!({"url": noun.get("url"), "parameters": noun.parameters()});
         self.command_for(name, "answer", json!({}));
@@ -73,11 +74,14 @@ impl Interpreter<'_> {
     }
 
     /// Runs `Start`. It replaces a stream of the same name, so a document that repeats has one.
-    pub(crate) fn start_listener(&mut self, name: &str, verb: &Element) -> Result<(), String> {
+    pub(crate) fn start_listener(&mut self, name: &str, verb: &Element) {
         let noun = &verb.children[0];
-        let stream = self.new_stream(name, noun)?;
-        self.command_for(name, "answer", json!({}));
-        self.on_answer(name);
+        let stream = self.new_stream(name, noun);
+        // The command answers the caller, also if a callee's document has this verb.
+        if self.leg(name).answered_at.is_none() {
+            self.command_for(name, "answer", json!({}));
+            self.on_answer(name);
+        }
 
         self.stop_streams(name, |running| running.name == stream.name);
         let listeners = self.leg(name).listeners.iter();
@@ -97,7 +101,6 @@ impl Interpreter<'_> {
         }
 
         self.defer(name, Activity::Next);
-        Ok(())
     }
 
     /// Stops the leg's streams that match. Returns whether there are any.

@@ -1,7 +1,8 @@
 //! The elements and attributes of TwiML that callring supports.
 //!
 //! As at Twilio, an unknown attribute or an invalid value is a warning, and the default applies. An
-//! element that cannot be run is an error.
+//! unknown, misplaced or incomplete element is a warning too, and is skipped. Only an element that
+//! Twilio would run and callring cannot is an error.
 
 use crate::document::Element;
 
@@ -33,7 +34,8 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
         "Number Sip Client Conference",
         "action method=GET|POST timeout=1..600 timeLimit=1..86400 callerId answerOnBridge? hangupOnStar? sequential? \
          record=do-not-record|false|true|record-from-answer|record-from-ringing|record-from-answer-dual|record-from-ringing-dual \
-         trim=do-not-trim recordingStatusCallback recordingStatusCallbackMethod=GET|POST recordingStatusCallbackEvent",
+         trim=do-not-trim recordingStatusCallback recordingStatusCallbackMethod=GET|POST recordingStatusCallbackEvent \
+         recordingTrack=both|inbound|outbound",
     ),
     (
         "Number",
@@ -73,10 +75,16 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
     ),
     ("Parameter", "", "name value"),
 ];
+/// The elements of TwiML that callring lacks.
+const UNSUPPORTED: &str = "Application Assistant Autopilot Conversation ConversationRelay Echo \
+                           Enqueue Leave Pay Queue Recording Room Sim Siprec Sms Transcription \
+                           VirtualAgent WhatsApp";
 /// The elements whose text has a meaning.
 const WITH_TEXT: &str = "Say Play Dial Number Sip Client Identity Conference Redirect";
 /// The most targets of one `Dial`.
 const NOUNS_MAX: usize = 10;
+/// The longest name of a conference.
+pub(crate) const ROOM_BYTES_MAX: usize = 64;
 
 fn is_among(list: &str, name: &str) -> bool {
     list.split(' ').any(|one| one == name)
@@ -84,6 +92,10 @@ fn is_among(list: &str, name: &str) -> bool {
 
 fn is_name(text: &str) -> bool {
     (1..=64).contains(&text.len()) && !text.contains(char::is_control)
+}
+
+pub(crate) fn is_dtmf(text: &str) -> bool {
+    text.chars().all(|key| "0123456789*#ABCDwW".contains(key))
 }
 
 /// Returns the value in its normal form, or why it is ignored.
@@ -95,6 +107,9 @@ fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
     let choices = match rule.ok_or("is not supported")? {
         "" if matches!(name, "voice" | "language") && !is_name(value) => {
             return Err("must be 1 to 64 bytes".to_owned());
+        }
+        "" if matches!(name, "digits" | "sendDigits") && !is_dtmf(value) => {
+            return Err("may have only 0 to 9, *, #, A to D, w and W".to_owned());
         }
         "" => return Ok(value.to_owned()),
         "?" => "true|false",
@@ -123,98 +138,112 @@ fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
     })
 }
 
-/// Returns what is wrong with an element whose parts are valid.
+/// Returns why an element whose parts are valid must be skipped.
 fn fault(element: &Element) -> Option<&'static str> {
-    let (count, has_text) = (element.children.len(), !element.text.is_empty());
-    let has_room = element.children.iter().any(|one| one.name == "Conference");
-    let is_dtmf = |text: &str| text.chars().all(|one| "0123456789*#ABCDwW".contains(one));
-    let lacks_url = |one: &Element| {
-        !one.get("url")
-            .is_some_and(|url| url.starts_with("ws://") || url.starts_with("wss://"))
-    };
-    let mut digits = ["digits", "sendDigits"]
-        .into_iter()
-        .filter_map(|name| element.get(name));
+    let has_text = !element.text.is_empty();
     Some(match &*element.name {
-        _ if !digits.all(is_dtmf) => "may send only 0 to 9, *, #, A to D, w and W",
         "Play" if !has_text && element.get("digits").is_none() => "needs a URL or digits",
-        "Gather"
-            if element
-                .get("input")
-                .is_some_and(|input| !input.contains("dtmf")) =>
-        {
-            "needs dtmf in `input`: there is no speech recognition"
-        }
-        "Dial" if count == 0 => "needs a target",
-        "Dial" if has_room && count > 1 => "with <Conference> can have no other target",
-        "Dial" if count > NOUNS_MAX => "can have at most 10 targets",
         "Number" | "Sip" | "Client" | "Conference" if !has_text => "is empty",
         "Sip" if !element.text.starts_with("sip:") && !element.text.starts_with("sips:") => {
             "needs a SIP URI"
         }
-        "Conference" if element.text.len() > 64 => "needs a name of at most 64 bytes",
-        "Refer" if count != 1 => "needs one <Sip>",
-        "Connect" | "Start" | "Stop" if count != 1 => "needs one <Stream>",
-        "Connect" | "Start" if element.children.iter().any(lacks_url) => {
-            "needs a <Stream> with a wss:// `url`"
-        }
+        "Conference" if element.text.len() > ROOM_BYTES_MAX => "needs a name of at most 64 bytes",
+        "Refer" if element.children.is_empty() => "needs a <Sip>",
+        "Connect" | "Start" | "Stop" if element.children.is_empty() => "needs a <Stream>",
         "Parameter" if element.get("name").is_none() => "needs a `name`",
         _ => return None,
     })
 }
 
+/// Removes the nouns of a verb that it cannot have beside its first.
+fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
+    let is_room = |noun: &Element| noun.name == "Conference";
+    let limit = match &*verb.name {
+        "Dial" if verb.children.is_empty() => return warnings.push(verb.fault("it has no target")),
+        "Dial" if !is_room(&verb.children[0]) => NOUNS_MAX,
+        "Dial" | "Refer" | "Connect" | "Start" | "Stop" => 1,
+        _ => return,
+    };
+
+    let mut count = 0;
+    verb.children.retain(|noun| {
+        let fits = count < limit && (count == 0 || !is_room(noun));
+        count += usize::from(fits);
+        let reason = "its verb has too many nouns; skipping it";
+        warnings.extend((!fits).then(|| noun.fault(reason)));
+        fits
+    });
+}
+
+/// Checks the children of an element, which may have those in `allowed`, and removes the invalid.
+fn check_children(
+    element: &mut Element,
+    allowed: &str,
+    warnings: &mut Vec<String>,
+) -> Result<(), String> {
+    for mut child in std::mem::take(&mut element.children) {
+        let start = format!("line {}: <{}>", child.line, child.name);
+        if is_among(UNSUPPORTED, &child.name) {
+            return Err(format!("{start} is not supported"));
+        }
+        if !is_among(allowed, &child.name) {
+            warnings.push(format!(
+                "{start} is not valid in <{}>, and is skipped",
+                element.name
+            ));
+            continue;
+        }
+
+        check(&mut child, warnings)?;
+        match fault(&child) {
+            Some(fault) => warnings.push(format!("{start} {fault}, and is skipped")),
+            None => element.children.push(child),
+        }
+    }
+    Ok(())
+}
+
 /// Checks an element and its children, and removes what is ignored.
 pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result<(), String> {
-    let (line, name) = (element.line, &*element.name);
-    let found = ELEMENTS.iter().find(|(known, ..)| *known == name);
-    let (_, children, known) = found.ok_or(format!("line {line}: <{name}> is not supported"))?;
-    element.attributes.retain(
-        |attribute, value| match check_value(known, attribute, value) {
-            Ok(valid) => {
-                *value = valid;
-                true
-            }
-            Err(reason) => {
-                warnings.push(format!(
-                    "line {line}: `{attribute}` of <{name}> {reason}, and is ignored"
-                ));
-                false
-            }
-        },
-    );
-    if element
-        .attributes
+    let line = element.line;
+    let found = ELEMENTS.iter().find(|(known, ..)| *known == element.name);
+    let &(name, children, known) = found.ok_or_else(|| element.fault("it is not supported"))?;
+    element.attributes.retain(|attribute, value| {
+        let checked = check_value(known, attribute, value).map(|valid| *value = valid);
+        if let Err(reason) = &checked {
+            warnings.push(format!(
+                "line {line}: `{attribute}` of <{name}> {reason}, and is ignored"
+            ));
+        }
+        checked.is_ok()
+    });
+
+    match element
         .get("input")
-        .is_some_and(|input| input.contains("speech"))
+        .filter(|input| input.contains("speech"))
     {
-        warnings.push(format!(
-            "line {line}: <{name}> collects only digits, and no speech"
-        ));
+        Some(input) if !input.contains("dtmf") => {
+            return Err(element.fault("it needs dtmf in `input`: there is no speech recognition"));
+        }
+        Some(_) => warnings.push(element.fault("it collects only digits, and no speech")),
+        None => {}
     }
-    let words = element
-        .text
-        .split(|one: char| one.is_whitespace() || one.is_control());
-    element.text = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");
+
+    let is_space = |letter: char| letter.is_whitespace() || letter.is_control();
+    let words = element.text.split(is_space).filter(|word| !word.is_empty());
+    element.text = Vec::from_iter(words).join(" ");
     if !is_among(WITH_TEXT, name) && !std::mem::take(&mut element.text).is_empty() {
         warnings.push(format!("line {line}: the text in <{name}> is ignored"));
     }
-    for child in &mut element.children {
-        if !is_among(children, &child.name) {
-            return Err(format!(
-                "line {}: <{}> is not supported in <{name}>",
-                child.line, child.name
-            ));
-        }
-        check(child, warnings)?;
-    }
+
+    check_children(element, children, warnings)?;
     if name == "Dial" && !element.text.is_empty() {
         let number = Element::new("Number", &std::mem::take(&mut element.text));
         element.children.insert(0, Element { line, ..number });
     }
-    if let Some(identity) = element.children.iter().find(|one| one.name == "Identity") {
+    if let Some(identity) = (element.children.iter()).find(|child| child.name == "Identity") {
         element.text = identity.text.clone();
     }
-    fault(element).map_or(Ok(()), |fault| {
-        Err(format!("line {line}: <{name}> {fault}"))
-    })
+    limit_nouns(element, warnings);
+    Ok(())
 }

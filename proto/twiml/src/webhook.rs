@@ -26,6 +26,13 @@ pub fn date(ms: u64) -> String {
     httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_millis(ms)).replace("GMT", "+0000")
 }
 
+/// Returns the seconds since the Unix epoch of a text that [`date`] has written.
+#[must_use]
+pub fn parse_date(text: &str) -> Option<u64> {
+    let time = httpdate::parse_http_date(&text.replace("+0000", "GMT")).ok()?;
+    Some(time.duration_since(UNIX_EPOCH).ok()?.as_secs())
+}
+
 /// A URL and the method with which it is requested.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
@@ -47,7 +54,8 @@ impl Target {
         let url = url
             .ok()
             .filter(|url| matches!(url.scheme(), "http" | "https"));
-        let shown = reference.split('?').next().unwrap_or_default();
+        let shown = reference.rsplit('@').next().unwrap_or_default();
+        let shown = shown.split('?').next().unwrap_or_default();
         let url = url.ok_or_else(|| format!("{shown:?} is not an http or https URL"))?;
         Ok(Self {
             url: url.into(),
@@ -55,8 +63,36 @@ impl Target {
         })
     }
 
+    /// Returns its method.
+    #[must_use]
+    pub const fn method(&self) -> &'static str {
+        if self.is_get { "GET" } else { "POST" }
+    }
+
+    /// Returns whether its name is that of an audio file, which is played without a request for a
+    /// document.
+    #[must_use]
+    pub fn is_audio(&self) -> bool {
+        let path = self.shown().to_ascii_lowercase();
+        path.ends_with(".mp3") || path.ends_with(".wav")
+    }
+
+    /// Returns the URL without its credentials and its fragment, and `USER:PASSWORD` if it has any.
+    #[must_use]
+    pub fn split_login(&self) -> (String, Option<String>) {
+        let Ok(mut url) = Url::parse(&self.url) else {
+            return (self.url.clone(), None);
+        };
+        let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+        let login = percent_decode_str(&login).decode_utf8_lossy().into_owned();
+        let _ = (url.set_username(""), url.set_password(None)); // An HTTP URL has a host.
+        url.set_fragment(None);
+        (url.into(), Some(login).filter(|login| login != ":"))
+    }
+
     /// Returns the URL without its credentials and its query, which may be secret.
-    pub(crate) fn shown(&self) -> String {
+    #[must_use]
+    pub fn shown(&self) -> String {
         let url = Url::parse(&self.url);
         url.map(|url| url.origin().ascii_serialization() + url.path())
             .unwrap_or_default()
@@ -79,17 +115,14 @@ impl Request {
     /// Returns its URL, which has the parameters of a GET, and `USER:PASSWORD` if that had any.
     #[must_use]
     pub fn url(&self) -> (String, Option<String>) {
-        let Ok(mut url) = Url::parse(&self.target.url) else {
-            return (self.target.url.clone(), None);
-        };
-        let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
-        let login = percent_decode_str(&login).decode_utf8_lossy().into_owned();
-        let _ = (url.set_username(""), url.set_password(None)); // An HTTP URL has a host.
-        url.set_fragment(None);
-        if self.target.is_get {
-            url.query_pairs_mut().extend_pairs(&self.params);
+        let (text, login) = self.target.split_login();
+        match Url::parse(&text) {
+            Ok(mut url) if self.target.is_get => {
+                url.query_pairs_mut().extend_pairs(&self.params);
+                (url.into(), login)
+            }
+            _ => (text, login),
         }
-        (url.into(), Some(login).filter(|login| login != ":"))
     }
 
     /// Returns the body of a POST.
@@ -129,6 +162,20 @@ pub struct Reply {
     pub body: Vec<u8>,
 }
 
+impl Reply {
+    pub(crate) fn has_type(&self, start: &str) -> bool {
+        self.content_type.to_ascii_lowercase().starts_with(start)
+    }
+
+    /// Returns where the request for `target` is repeated, if this is a redirect.
+    pub(crate) fn redirect(&self, target: &Target) -> Option<Result<Target, String>> {
+        let location = self.location.as_ref();
+        let location = location.filter(|_| (300..400).contains(&self.status))?;
+        let next = Target::resolve(&target.url, location, target.is_get || self.status < 307);
+        Some(next.map_err(|reason| format!("Location: {reason}")))
+    }
+}
+
 /// An [`Effect`] as it waits in its call's record, in JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Queued {
@@ -138,6 +185,12 @@ pub struct Queued {
     pub token: String,
     /// When it was queued, in ms since the Unix epoch.
     pub at: u64,
+    /// Whether the call holds it back while it has recordings to upload.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub after_uploads: bool,
+    /// The values of `RecordingStatus` that a recording's callback wants, unless it wants all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub statuses: Option<String>,
     /// The work.
     pub effect: Effect,
 }
@@ -149,6 +202,6 @@ pub enum Effect {
     Callback(Request),
     /// Does the same once the recording with this SID is stored, with its status and duration.
     RecordingCallback(String, Request),
-    /// Stores the resource of a leg that has ended.
+    /// Stores the resource of a leg or a conference that has ended.
     Archive(Value),
 }

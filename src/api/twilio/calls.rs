@@ -1,19 +1,23 @@
 //! The resource `Calls`. Each leg of a call is one.
 
-use axum::Json;
-use axum::http::StatusCode;
-use axum::response::IntoResponse as _;
-use callring_apps::remote::CallSnapshot;
-use callring_apps::remote::task_payloads::RemoteSignal;
-use callring_proto::app::{OriginateError, SignalError};
-use callring_proto::base::ids::CallId;
-use callring_twiml::{Form, LEGS_MAX, call_resources, call_sid, check_update, leg_name, new_call};
-use serde_json::{Value, json};
+use std::time::Duration;
 
-use super::{Account, Failure, Outcome, respond};
+use callring_apps::remote::task_payloads::RemoteSignal;
+use callring_proto::app::{OriginateError, SignalError, SignalRejection};
+use callring_twiml::{
+    CallState, LEGS_MAX, Update, call_sid, check_update, complete_resource, date, is_sid, leg_name,
+    new_call, parse_date,
+};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::dates::{self, DateFilter};
+use super::pages::Selection;
+use super::{Account, Failure, Outcome, optional};
 use crate::api::call_list::calls_of;
 use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key};
-use crate::remote::twiml::is_sid;
+use crate::remote::twiml::archive::{Kind, Listing};
 use crate::util::{locked, wall};
 
 const FILTERS: [(&str, &str); 4] = [
@@ -22,21 +26,47 @@ const FILTERS: [(&str, &str); 4] = [
     ("Status", "status"),
     ("ParentCallSid", "parent_call_sid"),
 ];
+const RUNNING: [&str; 3] = ["queued", "ringing", "in-progress"];
+/// By how many seconds a call's answer and its end can follow its creation, for a filter by them.
+const RINGING_MAX: u64 = 3_600;
+pub(super) const DURATION_MAX: u64 = 2 * 86_400;
+const CONCURRENT_QUERIES: usize = 16;
+/// For how long the response to an update waits until the call has applied that.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The call that a `CallSid` names.
+/// A call of this application that the cluster has.
+pub(super) struct Snapshot {
+    pub(super) state: CallState,
+    /// Whether it has handled every update that it has accepted.
+    is_settled: bool,
+}
+
+/// The leg that a `CallSid` names.
 pub(super) struct Found {
     pub(super) resource: Value,
-    /// Its key and its leg, unless it has ended.
-    pub(super) leg: Option<(CallId, String)>,
-    state: Value,
+    /// Its call and its name, unless it has ended.
+    pub(super) leg: Option<(CallState, String)>,
+}
+
+pub(super) fn now() -> u64 {
+    wall().as_millis() as u64
+}
+
+fn not_in_progress() -> Failure {
+    (
+        21_220,
+        "Call is not in-progress. Cannot redirect.".to_owned(),
+    )
+        .into()
 }
 
 impl Account<'_> {
-    /// Returns the state of a call of this application.
-    pub(super) async fn state_of(&self, key: &str) -> Result<Option<Value>, Failure> {
-        let key = key.parse().map_err(|_| self.not_found())?;
+    /// Returns the call with this key, if it belongs to this application.
+    pub(super) async fn snapshot(&self, key: &str) -> Result<Option<Snapshot>, Failure> {
+        let id = key.parse().map_err(|_| self.not_found())?;
         let failed = locked(&self.unreachable).clone();
-        let found = match self.api.calls.find_call(key, &failed).await {
+        let found = match self.api.calls.find_call(id, &failed).await {
             Ok(found) if found.call.app == self.app.config.settings.name => found,
             Ok(_) => return Ok(None),
             Err(unreachable) => {
@@ -47,170 +77,242 @@ impl Account<'_> {
         };
         *locked(&self.unreachable) = found.unreachable;
 
-        let snapshot = serde_json::from_str::<CallSnapshot>(&found.app_state).ok();
-        Ok(snapshot.and_then(|one| serde_json::from_str(one.state?.get()).ok()))
+        let call: Value = serde_json::from_str(&found.app_state).unwrap_or_default();
+        Ok(call.get("state").map(|state| Snapshot {
+            state: CallState::new(&self.settings().account_sid, key, state),
+            is_settled: call["queued"] == 0 && call["pending"]["event"] != "signal",
+        }))
     }
 
-    fn resources(&self, key: &str, state: &Value) -> Vec<Value> {
-        call_resources(&self.settings().account_sid, key, state)
+    /// Returns the calls with these keys that still exist.
+    pub(super) async fn states(&self, keys: Vec<String>) -> Result<Vec<CallState>, Failure> {
+        let queries = stream::iter(keys).map(|key| async move { self.snapshot(&key).await });
+        let found: Vec<_> = queries.buffered(CONCURRENT_QUERIES).try_collect().await?;
+        Ok(found.into_iter().flatten().map(|call| call.state).collect())
     }
 
-    /// Finds a call. Its SID does not tell the number of its leg, so the lowest are tried first.
-    pub(super) async fn find_call(&self, sid: &str) -> Result<Found, Failure> {
+    /// Returns the keys of the application's calls.
+    pub(super) async fn call_keys(&self) -> Result<Vec<String>, Failure> {
+        let found = calls_of(self.api, self.app.config.settings.name).await?;
+        *locked(&self.unreachable) = found.unreachable;
+        Ok(found.calls.into_iter().map(|call| call.key).collect())
+    }
+
+    /// Finds a leg in the cluster. Its SID does not tell its number, so the lowest are tried first.
+    pub(super) async fn find_running(&self, sid: &str) -> Result<Option<Found>, Failure> {
         if !is_sid(sid, "CA") {
-            return Err(self.not_found());
+            return Ok(None);
         }
         for number in 0..=LEGS_MAX {
             let key = &call_sid(&sid[2..], number)[2..];
-            let state = self.state_of(key).await?;
-            let resource = state
-                .iter()
-                .flat_map(|state| self.resources(key, state))
-                .find(|one| one["sid"] == sid);
-            if let Some(resource) = resource {
-                let leg = key
-                    .parse()
-                    .ok()
-                    .filter(|_| resource["end_time"].is_null())
-                    .map(|key| (key, leg_name(number)));
-                return Ok(Found {
-                    resource,
-                    leg,
-                    state: state.unwrap_or_default(),
-                });
-            }
-            if let Some(storage) = self
-                .twiml
-                .storage
-                .as_ref()
-                .filter(|_| number == 0 || number == LEGS_MAX)
-                && let Some(resource) = storage.call(sid).await?
-            {
-                return Ok(Found {
-                    resource,
-                    leg: None,
-                    state: Value::Null,
-                });
-            }
-            // The state of a call has no leg until its first document has arrived.
-            if state.is_some() && number == 0 {
-                let resource = json!({"sid": sid, "account_sid": self.settings().account_sid, "status": "ringing", "direction": "inbound"});
-                return Ok(Found {
-                    resource,
-                    leg: key.parse().ok().map(|key| (key, leg_name(0))),
-                    state: Value::Null,
-                });
-            }
+            let Some(Snapshot { state, .. }) = self.snapshot(key).await? else {
+                continue;
+            };
+
+            // Release 0.1.1 gives a call its leg only when the first document has arrived.
+            let calls = state.calls();
+            let first = || {
+                let own = json!({"sid": sid, "status": "ringing", "direction": "inbound", "date_created": date(now())});
+                complete_resource(&self.settings().account_sid, own)
+            };
+            let first = (calls.is_empty() && number == 0).then(first);
+            let resource = calls.into_iter().find(|call| call["sid"] == sid).or(first);
+            return Ok(resource.map(|resource| Found {
+                leg: resource["end_time"]
+                    .is_null()
+                    .then(|| (state, leg_name(number))),
+                resource,
+            }));
         }
-        Err(self.not_found())
+        Ok(None)
     }
 
-    /// Places the call of a form. Returns its key and its state.
-    pub(super) async fn originate(&self, form: &Form) -> Result<(String, Value), Failure> {
+    /// Finds a leg in the cluster or in the storage. It waits for neither if the other has it.
+    pub(super) async fn find_call(&self, sid: &str) -> Result<Found, Failure> {
+        let Some(archive) = self.archive().filter(|_| is_sid(sid, "CA")) else {
+            return self
+                .find_running(sid)
+                .await?
+                .ok_or_else(|| self.not_found());
+        };
+
+        let running = tokio::select! {
+            running = Box::pin(self.find_running(sid)) => running,
+            Ok(Some(resource)) = async {
+                // Most requests concern a call in progress, and need no storage.
+                sleep(POLL_INTERVAL).await;
+                archive.resource(sid).await
+            } => return Ok(Found { resource, leg: None }),
+        };
+        if let Ok(Some(found)) = running {
+            return Ok(found);
+        }
+        match archive.resource(sid).await? {
+            Some(resource) => Ok(Found {
+                resource,
+                leg: None,
+            }),
+            None => running?.ok_or_else(|| self.not_found()),
+        }
+    }
+
+    /// Places a call. Returns its first state.
+    pub(super) async fn originate(&self, mut order: Value) -> Result<CallState, Failure> {
         check_dial_to(self.api, self.app)?;
-        let mut order = new_call(self.settings(), form, wall().as_millis() as u64)?;
         let (app, id) = (
             self.app.config.settings.name,
             idempotency_key(self.headers)?,
         );
-        match self
+        let placed = self
             .api
             .node
             .originate_once(app, &id, order.to_string())
-            .await
-        {
-            Ok((key, _)) => Ok((key.to_string(), order["state"].take())),
-            Err(OriginateError::Order(reason)) => Err((21_215, reason).into()),
-            Err(reason) => Err(reason.to_string().into()),
+            .await;
+        let (key, is_new) = match placed {
+            Ok((key, is_new)) => (key.to_string(), is_new),
+            Err(OriginateError::Order(reason)) => return Err((21_215, reason).into()),
+            Err(reason) => return Err(reason.to_string().into()),
+        };
+
+        let first = CallState::new(&self.settings().account_sid, &key, &order["state"].take());
+        match is_new {
+            true => Ok(first),
+            false => Ok(self.snapshot(&key).await?.map_or(first, |call| call.state)),
         }
     }
 
     pub(super) async fn create_call(&self) -> Outcome {
-        let (key, state) = self.originate(&self.form).await?;
-        Ok((
-            StatusCode::CREATED,
-            Json(self.resources(&key, &state).pop()),
-        )
-            .into_response())
+        let state = self
+            .originate(new_call(self.settings(), &self.form, now())?)
+            .await?;
+        let sid = call_sid(state.key(), 0);
+        let resource = state.calls().into_iter().find(|call| call["sid"] == sid);
+        Ok(self.created(resource.unwrap_or_default()))
     }
 
     pub(super) async fn list_calls(&self) -> Outcome {
-        let (mut all, (start, size)) = (Vec::new(), self.window());
-        if let Some(parent) = self.form.get("ParentCallSid") {
-            let found = match self.find_call(parent).await {
-                Ok(found) => found.leg.map(|(key, _)| (key, found.state)),
-                Err(Failure(StatusCode::NOT_FOUND, ..)) => None,
-                Err(failure) => return Err(failure),
-            };
-            all.extend(
-                found
-                    .into_iter()
-                    .flat_map(|(key, state)| self.resources(&key.to_string(), &state)),
-            );
-            all.retain(|one| self.selects(one, &FILTERS));
-            return self.page("calls", all);
-        }
+        dates::reject_others(&self.form, &["StartTime", "EndTime"])?;
+        let start = DateFilter::read(&self.form, "StartTime")?;
+        let end = DateFilter::read(&self.form, "EndTime")?;
+        let selects = |call: &Value| {
+            let started = Some(&call["start_time"]).filter(|date| !date.is_null());
+            self.selects(call, &FILTERS)
+                && start.allows(started.unwrap_or(&call["date_created"]))
+                && end.allows(&call["end_time"])
+        };
+        let mut selection = Selection {
+            earliest: (start.earliest().saturating_sub(RINGING_MAX))
+                .max(end.earliest().saturating_sub(DURATION_MAX)),
+            latest: start.latest().min(end.latest()),
+            selects: &selects,
+        };
 
-        let found = calls_of(self.api, self.app.config.settings.name).await?;
-        *locked(&self.unreachable) = found.unreachable;
-        for call in found.calls {
-            let state = self.state_of(&call.key).await?.unwrap_or_default();
-            all.extend(
-                self.resources(&call.key, &state)
-                    .into_iter()
-                    .filter(|one| self.selects(one, &FILTERS)),
-            );
-            if all.len() > start + size {
-                break;
+        let states = match self.form.get("ParentCallSid") {
+            None => self.states(self.call_keys().await?).await?,
+            Some(parent) => {
+                let Some(parent) = optional(self.find_call(parent).await)? else {
+                    return self.respond_page("calls", Vec::new());
+                };
+                // A leg dials only while it exists.
+                let time = |field| parent.resource[field].as_str().and_then(parse_date);
+                selection.earliest = selection.earliest.max(time("date_created").unwrap_or(0));
+                selection.latest = selection.latest.min(time("end_time").unwrap_or(u64::MAX));
+                let sid = parent.resource["sid"].as_str().unwrap_or_default();
+                match parent.leg {
+                    Some((state, _)) => vec![state],
+                    // A leg that the REST API has redirected outlives its parent.
+                    None => self.states(vec![sid[2..].to_owned()]).await?,
+                }
             }
-        }
-        self.page("calls", all)
+        };
+        let running = states
+            .iter()
+            .flat_map(CallState::calls)
+            .filter(selects)
+            .collect();
+
+        let stored = match self.form.get("Status") {
+            Some(status) if RUNNING.contains(&status) => Listing::default(),
+            _ => self.stored(Kind::Call, &selection).await?,
+        };
+        self.respond_merged("calls", running, stored)
     }
 
-    /// Sends this request's form to a leg.
-    pub(super) async fn update(&self, key: CallId, leg: &str) -> Result<(), Failure> {
-        check_update(&self.form)?;
-        let body = json!({"twilio": {"leg": leg, "form": self.form}});
+    /// Sends an update to the call with this key. Returns whether its leg still exists.
+    pub(super) async fn signal(&self, key: &str, update: &Update) -> Result<bool, Failure> {
+        let body = update.to_signal();
         if body.to_string().len() > SIGNAL_BYTES_MAX {
-            return Err((
-                20_001,
-                "the parameters exceed 4 KiB; use Url in place of Twiml".to_owned(),
-            )
-                .into());
+            let reason = "the parameters exceed 4 KiB; use Url in place of Twiml";
+            return Err((20_001, reason.to_owned()).into());
         }
+
         let signal = RemoteSignal {
             app: self.app.config.settings.name.to_owned(),
             signal_id: idempotency_key(self.headers)?,
             body,
         };
+        let key = key.parse().map_err(|_| self.not_found())?;
         match self.api.node.signal(key, json!(signal).to_string()).await {
-            Err(SignalError::NoCall | SignalError::Ended) => Err(self.not_found()),
-            result => result.map_err(|reason| reason.to_string().into()),
+            Ok(()) => Ok(true),
+            Err(
+                SignalError::NoCall
+                | SignalError::Ended
+                | SignalError::Refused(SignalRejection::Forbidden),
+            ) => Ok(false),
+            Err(reason) => Err(reason.to_string().into()),
         }
     }
 
-    pub(super) async fn update_call(&self, sid: &str) -> Outcome {
-        let Found {
-            mut resource, leg, ..
-        } = self.find_call(sid).await?;
-        match (leg, self.form.get("Status")) {
-            (None, Some(_)) => {}
-            (None, None) => {
-                return Err((
-                    21_220,
-                    "Call is not in-progress. Cannot redirect.".to_owned(),
-                )
-                    .into());
+    /// Returns a call once it has applied its updates, so that the next request finds their effect.
+    /// Returns `None` if it has ended, or is waiting for a handler.
+    pub(super) async fn settled(&self, key: &str) -> Option<CallState> {
+        let deadline = Instant::now() + SETTLE_TIME;
+        while Instant::now() < deadline {
+            let call = self.snapshot(key).await.ok()??;
+            if call.is_settled {
+                return Some(call.state);
             }
-            (Some((key, leg)), status) => {
-                self.update(key, &leg).await?;
-                match (status, resource["status"] == "in-progress") {
-                    (Some("completed"), true) => resource["status"] = json!("completed"),
-                    (Some(_), false) => resource["status"] = json!("canceled"),
-                    _ => {}
-                }
-            }
+            sleep(POLL_INTERVAL).await;
         }
-        respond(resource)
+        None
+    }
+
+    /// Sends this request's form to a leg. Returns whether that still exists.
+    pub(super) async fn update(
+        &self,
+        state: &CallState,
+        leg: &str,
+        is_answered: bool,
+    ) -> Result<bool, Failure> {
+        check_update(&self.form)?;
+        let mut update = Update {
+            leg: leg.to_owned(),
+            form: self.form.clone(),
+            ..Update::default()
+        };
+        if self.form.interrupts(is_answered) {
+            update.interrupts = state.callees(leg);
+            update.interrupts.push(leg.to_owned());
+        }
+        self.signal(state.key(), &update).await
+    }
+
+    pub(super) async fn update_call(&self, sid: &str) -> Outcome {
+        let Found { mut resource, leg } = self.find_call(sid).await?;
+        let is_answered = resource["status"] == "in-progress";
+        let status = self.form.choice("Status", &["completed", "canceled"])?;
+        let is_accepted = match &leg {
+            Some((state, leg)) => self.update(state, leg, is_answered).await?,
+            None => false,
+        };
+
+        match status {
+            None if !is_accepted => return Err(not_in_progress()),
+            Some(_) if leg.is_some() && self.form.interrupts(is_answered) => {
+                resource["status"] = json!(if is_answered { "completed" } else { "canceled" });
+            }
+            _ => {}
+        }
+        Ok(self.respond(resource))
     }
 }

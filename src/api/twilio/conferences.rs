@@ -1,121 +1,144 @@
-//! The resources `Conferences` and `Participants`. Only conferences in progress exist.
+//! The resource `Conferences`.
 
-use axum::Json;
+use std::time::Duration;
+
 use axum::http::StatusCode;
-use axum::response::IntoResponse as _;
-use callring_twiml::{
-    API_VERSION, Form, call_sid, conference_sid, date, leg_name, leg_number, participant_form,
-    participant_resource,
-};
+use callring_proto::base::sort::DynSort as _;
+use callring_twiml::{Target, complete_resource, conference_sid, is_sid};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
-use super::{Account, Failure, Outcome, respond};
-use crate::media::stream::conference::control::{self, Conference, ConferenceParticipant, Control};
-use crate::remote::twiml::is_sid;
-use crate::util::wall;
+use super::calls::DURATION_MAX;
+use super::dates::{self, DateFilter};
+use super::pages::Selection;
+use super::{Account, Failure, Outcome, optional};
+use crate::http::server::HttpError;
+use crate::media::stream::conference::control::{self, Conference, RoomQuery};
+use crate::remote::twiml::announcements;
+use crate::remote::twiml::archive::{Kind, Listing};
+use crate::util::spawn;
 
-/// The parameters of an update, and the fields that they set.
-const FLAGS: [(&str, &str); 4] = [
-    ("Muted", "muted"),
-    ("Hold", "hold"),
-    ("Coaching", "coaching"),
-    ("EndConferenceOnExit", "end_conference_on_exit"),
-];
+/// For how long a request waits for the document of an announcement. Its server may be unable to
+/// respond before this request has ended.
+const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns whether a SID names this room. A room whose parts have merged has the lowest of their
+/// IDs, and an earlier conference with its name has a lower one than that.
+fn has_sid(room: &Conference, sid: &str) -> bool {
+    let own = conference_sid(&room.name, &room.id);
+    own[18..] == sid[18..] && own[..18] <= sid[..18]
+}
 
 impl Account<'_> {
-    fn app_name(&self) -> Option<String> {
-        Some(self.app.config.settings.name.to_owned())
+    /// Returns the parts of all rooms, or with their participants those with this name.
+    pub(super) async fn rooms(&self, name: Option<&str>) -> Result<Vec<Conference>, Failure> {
+        let query = RoomQuery {
+            app: Some(self.app.config.settings.name.to_owned()),
+            name: name.map(str::to_owned),
+            has_ringing: true,
+        };
+        let mut rooms = control::list_complete(&self.api.streams, &query).await?;
+        rooms.dyn_sort_by(|left, right| (&left.name, &left.id).cmp(&(&right.name, &right.id)));
+        Ok(rooms)
     }
 
     fn describe(&self, room: &Conference) -> Value {
-        let (sid, account_sid) = (
-            conference_sid(&room.name, &room.id),
-            &self.settings().account_sid,
-        );
-        let path = format!("/{API_VERSION}/Accounts/{account_sid}/Conferences/{sid}");
-        let created = date(wall().as_secs().saturating_sub(room.age_s) * 1_000);
-        json!({
-            "sid": sid, "account_sid": account_sid, "api_version": API_VERSION, "friendly_name": room.name, "region": null,
-            "status": if room.started { "in-progress" } else { "init" }, "date_created": created, "date_updated": created,
-            "call_sid_ending_conference": null, "reason_conference_ended": null,
-            "uri": format!("{path}.json"),
-            "subresource_uris": {"participants": format!("{path}/Participants.json"), "recordings": format!("{path}/Recordings.json")},
-        })
+        let own = json!({
+            "sid": conference_sid(&room.name, &room.id),
+            "friendly_name": room.name,
+            "status": if room.size > 0 { "in-progress" } else { "init" },
+        });
+        complete_resource(&self.settings().account_sid, own)
     }
 
-    /// Returns the name of the room that a path names by its SID or its name.
-    async fn room_name(&self, given: &str) -> Result<String, Failure> {
-        if !is_sid(given, "CF") {
-            return Ok(given.to_owned());
+    /// Finds the conference that a path names by its SID or its name, with its participants.
+    pub(super) async fn find_room(&self, given: &str) -> Result<Conference, Failure> {
+        let is_by_sid = is_sid(given, "CF");
+        let mut name = given.to_owned();
+        if is_by_sid {
+            let mut all = self.rooms(None).await?.into_iter();
+            let found = all.find(|room| has_sid(room, given));
+            name = found.ok_or_else(|| self.not_found())?.name;
         }
-        let all = control::list_complete(&self.api.streams, self.app_name(), None).await?;
-        // The ID of a room can change when its parts merge, so only the name's digest is compared.
-        let found = all
-            .into_iter()
-            .find(|one| conference_sid(&one.name, &one.id)[18..] == given[18..]);
-        found.map(|one| one.name).ok_or_else(|| self.not_found())
+
+        let room = control::merge(self.rooms(Some(&name)).await?);
+        let room = room.filter(|room| !is_by_sid || has_sid(room, given));
+        room.ok_or_else(|| self.not_found())
     }
 
-    async fn find_room(&self, given: &str) -> Result<Conference, Failure> {
-        let parts = control::find(
-            &self.api.streams,
-            self.app_name(),
-            &self.room_name(given).await?,
-        )
-        .await?;
-        control::merge(parts).ok_or_else(|| self.not_found())
-    }
-
-    async fn control(
-        &self,
-        room: &Conference,
-        action: &str,
-        participant: Option<&ConferenceParticipant>,
-    ) -> Result<(), Failure> {
-        let control = Control {
-            action: action.to_owned(),
-            call: participant.map(|one| one.call.clone()),
-            leg: participant.map(|one| one.leg.clone()),
-            prompts: self
-                .form
-                .get("AnnounceUrl")
-                .filter(|_| action == "play")
-                .map(Value::from),
-        };
-        Ok(control
-            .apply(&self.api.streams, self.app_name(), room.name.clone())
-            .await?)
+    /// Returns the resource of a conference that has ended.
+    pub(super) async fn find_ended(&self, sid: &str) -> Result<Value, Failure> {
+        let archive = self.archive().filter(|_| is_sid(sid, "CF"));
+        let stored = archive
+            .ok_or_else(|| self.not_found())?
+            .resource(sid)
+            .await?;
+        stored.ok_or_else(|| self.not_found())
     }
 
     pub(super) async fn list_conferences(&self) -> Outcome {
-        let mut all = control::list_complete(&self.api.streams, self.app_name(), None).await?;
-        all.dedup_by(|one, other| one.name == other.name);
-        let is_selected = |one: &Value| {
-            self.selects(
-                one,
-                &[("FriendlyName", "friendly_name"), ("Status", "status")],
-            )
+        dates::reject_others(&self.form, &["DateCreated", "DateUpdated"])?;
+        let created = DateFilter::read(&self.form, "DateCreated")?;
+        let updated = DateFilter::read(&self.form, "DateUpdated")?;
+        let selects = |room: &Value| {
+            let name = self.form.get("FriendlyName");
+            name.is_none_or(|name| room["friendly_name"] == name)
+                && self.selects(room, &[("Status", "status")])
+                && created.allows(&room["date_created"])
+                && updated.allows(&room["date_updated"])
         };
-        self.page(
-            "conferences",
-            all.iter()
-                .map(|one| self.describe(one))
-                .filter(is_selected)
-                .collect(),
-        )
+
+        let mut rooms = self.rooms(None).await?;
+        rooms.dedup_by(|later, first| {
+            let is_same = later.name == first.name;
+            first.size += if is_same { later.size } else { 0 };
+            is_same
+        });
+        let running = rooms
+            .iter()
+            .map(|room| self.describe(room))
+            .filter(selects)
+            .collect();
+
+        // A program that asks only for a name expects the conference that is running.
+        let has_date = self.form.0.iter().any(|(name, _)| name.starts_with("Date"));
+        let has_ended = self
+            .form
+            .get("Status")
+            .map_or(has_date, |status| status == "completed");
+        let selection = Selection {
+            earliest: created
+                .earliest()
+                .max(updated.earliest().saturating_sub(DURATION_MAX)),
+            latest: created.latest().min(updated.latest()),
+            selects: &selects,
+        };
+        let stored = match has_ended {
+            true => self.stored(Kind::Conference, &selection).await?,
+            false => Listing::default(),
+        };
+        self.respond_merged("conferences", running, stored)
     }
 
     pub(super) async fn conference(&self, method: &str, given: &str) -> Outcome {
-        let room = self.find_room(given).await?;
+        let ends = self.form.choice("Status", &["completed"])?.is_some();
+        let announcement = self.form.target("AnnounceUrl", "AnnounceMethod")?;
+        let Some(room) = optional(self.find_room(given).await)? else {
+            return match method == "GET" || ends {
+                true => Ok(self.respond(self.find_ended(given).await?)),
+                false => Err(self.not_found()),
+            };
+        };
+
         let mut resource = self.describe(&room);
-        match (self.form.get("Status"), self.form.get("AnnounceUrl")) {
+        match announcement {
             _ if method == "GET" => {}
-            (Some("completed"), _) => {
-                self.control(&room, "end", None).await?;
+            _ if ends => {
+                control::end(&self.api.streams, &room).await;
                 resource["status"] = json!("completed");
             }
-            (None, Some(_)) => self.control(&room, "play", None).await?,
-            _ => {
+            Some(target) => self.announce(room, target).await?,
+            None => {
                 return Err((
                     20_001,
                     "expected Status=completed or AnnounceUrl".to_owned(),
@@ -123,79 +146,34 @@ impl Account<'_> {
                     .into());
             }
         }
-        respond(resource)
+        Ok(self.respond(resource))
     }
 
-    async fn describe_participant(
-        &self,
-        one: &ConferenceParticipant,
-    ) -> Result<Option<Value>, Failure> {
-        let state = self.state_of(&one.call).await?.unwrap_or_default();
-        Ok(participant_resource(
-            &self.settings().account_sid,
-            (&one.call, &one.leg),
-            &state,
-        ))
-    }
+    async fn announce(&self, room: Conference, target: Target) -> Result<(), Failure> {
+        let params = [
+            ("AccountSid", self.settings().account_sid.clone()),
+            ("ConferenceSid", conference_sid(&room.name, &room.id)),
+            ("FriendlyName", room.name.clone()),
+        ];
+        let params = params.map(|(name, value)| (name.to_owned(), value)).into();
+        let (app, streams) = (self.app.clone(), self.api.streams.clone());
 
-    pub(super) async fn list_participants(&self, given: &str) -> Outcome {
-        let mut all = Vec::new();
-        for one in &self.find_room(given).await?.participants {
-            all.extend(self.describe_participant(one).await?);
-        }
-        all.retain(|one| {
-            FLAGS.iter().all(|(name, field)| {
-                self.form
-                    .flag(name)
-                    .is_none_or(|wanted| one[field] == wanted)
-            })
-        });
-        self.page("participants", all)
-    }
-
-    pub(super) async fn add_participant(&self, given: &str) -> Outcome {
-        let form: Form = participant_form(&self.room_name(given).await?, self.form.clone());
-        let (key, state) = self.originate(&form).await?;
-        let mut resource =
-            participant_resource(&self.settings().account_sid, (&key, &leg_name(0)), &state)
-                .unwrap_or_default();
-        resource["conference_sid"] = self
-            .find_room(given)
-            .await
-            .map(|room| self.describe(&room)["sid"].take())
-            .unwrap_or_default();
-        Ok((StatusCode::CREATED, Json(resource)).into_response())
-    }
-
-    /// Handles a request for the participant with this `CallSid` or label.
-    pub(super) async fn participant(&self, method: &str, given: &str, wanted: &str) -> Outcome {
-        let room = self.find_room(given).await?;
-        let may_be = |one: &&ConferenceParticipant| {
-            !is_sid(wanted, "CA") || call_sid(&one.call, leg_number(&one.leg)) == wanted
-        };
-        for one in room.participants.iter().filter(may_be) {
-            let resource = self.describe_participant(one).await?;
-            let Some(mut resource) =
-                resource.filter(|it| it["call_sid"] == wanted || it["label"] == wanted)
-            else {
-                continue;
-            };
-            if method == "DELETE" {
-                self.control(&room, "remove", Some(one)).await?;
-                return Ok(StatusCode::NO_CONTENT.into_response());
-            }
-            if method == "POST" {
-                self.update(one.call.parse().map_err(|_| self.not_found())?, &one.leg)
-                    .await?;
-                for (name, field) in FLAGS {
-                    resource[field] = self
-                        .form
-                        .flag(name)
-                        .map_or(resource[field].take(), Value::from);
+        let playing = spawn(async move {
+            let played = match announcements::prompts(&app, target, params).await {
+                Ok(prompts) => {
+                    control::queue_prompts(&streams, (room.app, room.name), prompts).await
                 }
-            }
-            return respond(resource);
+                Err(reason) => Err(HttpError(
+                    StatusCode::BAD_REQUEST,
+                    format!("AnnounceUrl: {reason}"),
+                )),
+            };
+            played
+                .inspect_err(|HttpError(_, why)| tracing::warn!(why, "an announcement has failed"))
+        });
+        match timeout(ANNOUNCEMENT_WAIT, playing).await {
+            Ok(Ok(played)) => Ok(played?),
+            _ => Ok(()),
         }
-        Err(self.not_found())
     }
 }

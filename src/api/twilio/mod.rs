@@ -1,38 +1,42 @@
-//! Twilio's REST API, for TwiML applications (docs/twiml.md): its authentication, its paths, its
-//! errors and its pages.
+//! Twilio's REST API, for TwiML applications (docs/twiml-api.md): its authentication, its paths and
+//! its errors.
 
+mod audio;
 mod calls;
 mod conferences;
+mod cors;
+mod dates;
+mod forms;
+mod numbers;
+mod pages;
+mod participants;
 mod recordings;
+mod upstream;
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
-use axum::body::to_bytes;
 use axum::extract::{Path, Request, State};
-use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::http::{HeaderMap, StatusCode, Uri};
-use axum::middleware::from_fn;
+use axum::http::header::{AUTHORIZATION, CONNECTION, WWW_AUTHENTICATE};
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{Extension, Json, Router};
-use callring_twiml::{API_VERSION, Form, Settings};
+use callring_twiml::{API_VERSION, Form, Invalid, Settings};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
-use super::{Api, BODY_BYTES_MAX};
+use super::Api;
 use crate::http::server::access::Access;
 use crate::http::server::connection_slots::ConnectionPermit;
-use crate::http::server::guard::{ClientAddr, check_origin, run_with_timeout};
+use crate::http::server::guard::{ClientAddr, REQUEST_TIMEOUT, check_origin};
 use crate::http::server::tokens::Right;
 use crate::http::server::{HttpError, PathParam};
 use crate::remote::RemoteApp;
-use crate::remote::twiml::Twiml;
-
-const PAGE_SIZE: usize = 50;
-const PAGE_SIZE_MAX: usize = 1_000;
+use crate::remote::twiml::archive::Archive;
+use crate::remote::twiml::{StorageError, Twiml};
 
 /// An HTTP status, Twilio's error code and a message.
 struct Failure(StatusCode, u32, String);
@@ -60,24 +64,30 @@ impl From<HttpError> for Failure {
     }
 }
 
-/// A parameter is invalid.
-impl From<(u32, String)> for Failure {
-    fn from((code, message): (u32, String)) -> Self {
+impl From<Invalid> for Failure {
+    fn from((code, message): Invalid) -> Self {
         Self(StatusCode::BAD_REQUEST, code, message)
     }
 }
 
-/// The storage or the cluster has failed.
+/// The cluster has failed.
 impl From<String> for Failure {
     fn from(message: String) -> Self {
         HttpError(StatusCode::SERVICE_UNAVAILABLE, message).into()
     }
 }
 
+impl From<StorageError> for Failure {
+    fn from(error: StorageError) -> Self {
+        tracing::warn!(%error, "a REST request has failed");
+        Self::from("the storage is unavailable; the node's log has the reason".to_owned())
+    }
+}
+
 /// One authenticated request.
 struct Account<'a> {
     api: &'a Api,
-    app: &'a RemoteApp,
+    app: &'a Arc<RemoteApp>,
     twiml: &'a Twiml,
     uri: &'a Uri,
     headers: &'a HeaderMap,
@@ -88,15 +98,16 @@ struct Account<'a> {
 }
 
 fn not_found(uri: &Uri) -> Failure {
-    HttpError(
-        StatusCode::NOT_FOUND,
-        format!("The requested resource {} was not found", uri.path()),
-    )
-    .into()
+    let message = format!("The requested resource {} was not found", uri.path());
+    HttpError(StatusCode::NOT_FOUND, message).into()
 }
 
-fn respond(resource: Value) -> Outcome {
-    Ok(Json(resource).into_response())
+/// Turns a 404 into `None`.
+fn optional<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(Failure(StatusCode::NOT_FOUND, ..)) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 impl Account<'_> {
@@ -104,87 +115,70 @@ impl Account<'_> {
         &self.twiml.config.settings
     }
 
+    fn archive(&self) -> Option<&Archive> {
+        self.twiml.storage.as_deref()
+    }
+
     fn not_found(&self) -> Failure {
         not_found(self.uri)
     }
 
-    /// Returns whether a resource has the values of these parameters in these fields.
-    fn selects(&self, resource: &Value, filters: &[(&str, &str)]) -> bool {
-        filters.iter().all(|(name, field)| {
-            self.form
-                .get(name)
-                .is_none_or(|wanted| resource[field] == wanted)
-        })
+    /// Adds the fields of a resource that depend on the settings.
+    fn present(&self, mut resource: Value) -> Value {
+        let settings = self.settings();
+        match resource["sid"].as_str().and_then(|sid| sid.get(..2)) {
+            Some("RE") => {
+                let uri = resource["uri"].as_str().unwrap_or_default();
+                let path = uri.trim_end_matches(".json");
+                resource["media_url"] = json!(format!("{}{path}", settings.api_url));
+            }
+            Some("CA") => {
+                let side = if resource["direction"] == "inbound" {
+                    "to"
+                } else {
+                    "from"
+                };
+                let own = resource[side]
+                    .as_str()
+                    .and_then(|number| settings.own_number(number));
+                resource["phone_number_sid"] = json!(own.map(|own| own.sid(&settings.account_sid)));
+            }
+            _ => {}
+        }
+        resource
     }
 
-    /// Returns the index of the first resource of the requested page, and the page's size.
-    fn window(&self) -> (usize, usize) {
-        let number = |name| {
-            self.form
-                .get(name)
-                .and_then(|text| text.parse::<usize>().ok())
-        };
-        let size = number("PageSize")
-            .unwrap_or(PAGE_SIZE)
-            .clamp(1, PAGE_SIZE_MAX);
-        (
-            number("Page").unwrap_or(0).min(u32::MAX as usize) * size,
-            size,
-        )
+    fn respond(&self, resource: Value) -> Response {
+        Json(self.present(resource)).into_response()
     }
 
-    /// Responds with the requested page of a list.
-    fn page(&self, name: &str, all: Vec<Value>) -> Outcome {
-        let ((start, size), count) = (self.window(), all.len());
-        let is_kept = |pair: &&str| !pair.is_empty() && !pair.starts_with("Page");
-        let kept = String::from_iter(
-            self.uri
-                .query()
-                .unwrap_or_default()
-                .split('&')
-                .filter(is_kept)
-                .flat_map(|pair| [pair, "&"]),
-        );
-        let (page, uri) = (start / size, |page: usize| {
-            format!("{}?{kept}PageSize={size}&Page={page}", self.uri.path())
-        });
-        let resources = Vec::from_iter(all.into_iter().skip(start).take(size));
-        respond(json!({
-            "page": page, "page_size": size, "start": start, "end": (start + resources.len()).saturating_sub(1), name: resources,
-            "uri": uri(page), "first_page_uri": uri(0), "previous_page_uri": page.checked_sub(1).map(uri),
-            "next_page_uri": (start + size < count).then(|| uri(page + 1)),
-        }))
+    fn created(&self, resource: Value) -> Response {
+        (StatusCode::CREATED, self.respond(resource)).into_response()
     }
 
     async fn route(&self, method: &str, path: &[&str]) -> Outcome {
-        // A program may delete what such a list returns.
-        let is_by_date = |name: &&String| name.starts_with("Date") || name.contains("Time");
-        if let Some(name) = self
-            .form
-            .0
-            .iter()
-            .map(|(name, _)| name)
-            .find(is_by_date)
-            .filter(|_| method == "GET")
-        {
-            return Err((20_001, format!("callring cannot filter by {name}")).into());
-        }
         match (method, path) {
             ("POST", ["Calls"]) => self.create_call().await,
             ("GET", ["Calls"]) => self.list_calls().await,
-            ("GET", ["Calls", sid]) => respond(self.find_call(sid).await?.resource),
+            ("GET", ["Calls", sid]) => Ok(self.respond(self.find_call(sid).await?.resource)),
             ("POST", ["Calls", sid]) => self.update_call(sid).await,
+
             ("GET", ["Recordings"]) => {
-                self.list_recordings(self.form.get("CallSid").or(self.form.get("ConferenceSid")))
-                    .await
+                let owner = self.form.get("CallSid").or(self.form.get("ConferenceSid"));
+                self.list_recordings(owner).await
             }
+            ("GET" | "DELETE", ["Recordings", sid]) => self.recording(method, None, sid).await,
+            ("POST", ["Calls", call, "Recordings"]) => self.start_recording(call).await,
             ("GET", ["Calls" | "Conferences", owner, "Recordings"]) => {
                 self.list_recordings(Some(owner)).await
             }
-            (
-                "GET" | "DELETE",
-                ["Recordings", sid] | ["Calls" | "Conferences", _, "Recordings", sid],
-            ) => self.recording(method, sid).await,
+            ("POST", ["Calls" | "Conferences", owner, "Recordings", sid]) => {
+                self.update_recording(owner, sid).await
+            }
+            ("GET" | "DELETE", ["Calls" | "Conferences", owner, "Recordings", sid]) => {
+                self.recording(method, Some(owner), sid).await
+            }
+
             ("GET", ["Conferences"]) => self.list_conferences().await,
             ("GET" | "POST", ["Conferences", room]) => self.conference(method, room).await,
             ("GET", ["Conferences", room, "Participants"]) => self.list_participants(room).await,
@@ -192,43 +186,143 @@ impl Account<'_> {
             ("GET" | "POST" | "DELETE", ["Conferences", room, "Participants", sid]) => {
                 self.participant(method, room, sid).await
             }
-            _ => Err(HttpError(
-                StatusCode::NOT_FOUND,
-                format!("callring does not implement {method} {}", self.uri.path()),
-            )
-            .into()),
+
+            ("GET", ["IncomingPhoneNumbers"] | ["IncomingPhoneNumbers", "Local"]) => {
+                self.list_numbers()
+            }
+            ("GET" | "POST", ["IncomingPhoneNumbers", sid]) => self.number(method, sid),
+            _ => {
+                let mut message =
+                    format!("callring does not implement {method} {}", self.uri.path());
+                if upstream::lacks(self.twiml, path) {
+                    message += "; to pass such requests on to Twilio, set `upstream_url`";
+                }
+                Err(HttpError(StatusCode::NOT_FOUND, message).into())
+            }
         }
     }
 }
 
-/// Accepts the application's secret, or one of its API tokens with this right, as the password.
-fn authenticate(access: &Access, app: &RemoteApp, headers: &HeaderMap, right: Right) -> Option<()> {
+/// Returns the password of a request's Basic authentication, or an empty one.
+fn password(headers: &HeaderMap) -> Vec<u8> {
     let login = headers.get(AUTHORIZATION).and_then(|value| {
         let (_, encoded) = value.to_str().ok()?.split_once(' ')?;
         BASE64.decode(encoded.as_bytes()).ok()
     });
-    let password = login
-        .as_deref()
-        .and_then(|login| login.splitn(2, |one| *one == b':').nth(1))
-        .unwrap_or_default();
-    let token = access
-        .tokens
-        .find(password)
-        .filter(|one| one.app == app.config.settings.name && one.rights.contains(&right));
-    match app.outlet.has_secret(password) {
-        None if access.tokens.is_empty() => check_origin(access, headers).ok(),
-        is_secret => (is_secret == Some(true) || token.is_some()).then_some(()),
-    }
+    let login = login.unwrap_or_default();
+    login
+        .splitn(2, |byte| *byte == b':')
+        .nth(1)
+        .unwrap_or_default()
+        .to_vec()
 }
 
 /// Logs a request that lacks this right, and returns its response.
-fn refuse(remote: SocketAddr, right: Right) -> Failure {
+fn refuse(remote: SocketAddr, right: &str) -> Failure {
     tracing::warn!(
         %remote,
-        right = right.as_str(),
+        right,
         "API request refused: wrong account SID or password, or a token without the right"
     );
     Failure(StatusCode::UNAUTHORIZED, 20_003, "Authenticate".to_owned())
+}
+
+/// Returns the right that a request needs, unless its form needs more.
+fn right_for(method: &Method, path: &[&str]) -> Right {
+    match (method.as_str(), path) {
+        ("GET", _) => Right::Read,
+        // An update can make a call dial too.
+        ("POST", ["Calls", ..] | [.., "Participants"]) => Right::Call,
+        _ => Right::Signal,
+    }
+}
+
+/// A request for a path of one application, before its authentication.
+struct Visit<'a> {
+    api: &'a Api,
+    access: &'a watch::Receiver<Access>,
+    app: &'a Arc<RemoteApp>,
+    twiml: &'a Twiml,
+    remote: SocketAddr,
+    permit: Arc<ConnectionPermit>,
+}
+
+impl Visit<'_> {
+    /// Accepts the application's secret, or one of its API tokens with this right, as the password.
+    fn authorise(&self, headers: &HeaderMap, right: Right) -> Result<(), Failure> {
+        let (access, password) = (self.access.borrow(), password(headers));
+        let token = access.tokens.find(&password);
+        let has_right = token.is_some_and(|token| {
+            token.app == self.app.config.settings.name && token.rights.contains(&right)
+        });
+
+        let is_allowed = match self.app.outlet.has_secret(&password) {
+            None if access.tokens.is_empty() => check_origin(&access, headers).is_ok(),
+            is_secret => is_secret == Some(true) || has_right,
+        };
+        is_allowed
+            .then_some(())
+            .ok_or_else(|| refuse(self.remote, right.as_str()))
+    }
+
+    fn audit(&self, method: &Method, uri: &Uri) {
+        if method != Method::GET {
+            let (remote, app) = (self.remote, self.app.config.settings.name);
+            let (method, path) = (method.as_str(), uri.path());
+            tracing::info!(target: "callring::audit", %remote, app, method, path, "REST request");
+        }
+    }
+
+    /// Serves a request for this path below the account.
+    async fn serve(&self, path: &str, request: Request) -> Outcome {
+        let (head, body) = request.into_parts();
+        let segments = Vec::from_iter(path.trim_end_matches(".json").split('/'));
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+        if let ["Recordings", name] | ["Calls" | "Conferences", _, "Recordings", name] =
+            segments[..]
+            && is_read
+            && !path.ends_with(".json")
+            && (segments.len() == 2 || name.contains('.'))
+        {
+            return audio::serve(self.twiml, name, &head, self.permit.clone()).await;
+        }
+
+        if let Some(origin) = &self.twiml.config.upstream
+            && upstream::lacks(self.twiml, &segments)
+        {
+            if self.app.outlet.has_secret(&password(&head.headers)) != Some(true) {
+                return Err(refuse(self.remote, "the auth token"));
+            }
+            self.permit.set_authenticated();
+            self.audit(&head.method, &head.uri);
+            return upstream::forward(self.app, origin, &head, body).await;
+        }
+
+        self.authorise(&head.headers, right_for(&head.method, &segments))?;
+        self.permit.set_authenticated();
+        let respond = async {
+            let form = forms::read(&head, body).await?;
+            // The form of a participant goes to its call.
+            let is_participant = matches!(segments[..], [.., "Participants", _]);
+            if head.method == Method::POST && is_participant && form.updates_call() {
+                self.authorise(&head.headers, Right::Call)?;
+            }
+
+            self.audit(&head.method, &head.uri);
+            let account = Account {
+                api: self.api,
+                app: self.app,
+                twiml: self.twiml,
+                uri: &head.uri,
+                headers: &head.headers,
+                form,
+                unreachable: Mutex::default(),
+            };
+            Box::pin(account.route(head.method.as_str(), &segments)).await
+        };
+        let late = |_| HttpError(StatusCode::REQUEST_TIMEOUT, "the request timed out".into());
+        timeout(REQUEST_TIMEOUT, respond).await.map_err(late)?
+    }
 }
 
 async fn handle(
@@ -238,75 +332,34 @@ async fn handle(
     path: PathParam,
     request: Request,
 ) -> Outcome {
-    let (head, body) = request.into_parts();
-    let (method, Path(path)) = (
-        head.method.as_str(),
-        path.map_err(|_| not_found(&head.uri))?,
-    );
-    let (account_sid, rest) = path.split_once('/').unwrap_or_default();
-    let mut apps = api
-        .apps
-        .apps()
-        .filter_map(|app| Some((&**app, app.twiml.as_ref()?)));
-    let found = apps.find(|(_, twiml)| twiml.config.settings.account_sid == account_sid);
-    if let Some((name, (_, twiml))) = rest
-        .strip_prefix("Recordings/")
-        .zip(found)
-        .filter(|_| method == "GET" && !rest.ends_with(".json"))
-    {
-        let audio = recordings::audio(twiml, name)
-            .await?
-            .ok_or_else(|| not_found(&head.uri))?;
-        return Ok(([(CONTENT_TYPE, "audio/x-wav")], audio).into_response());
-    }
-    let segments = Vec::from_iter(rest.trim_end_matches(".json").split('/'));
-    let right = match (method, &segments[..]) {
-        ("GET", _) => Right::Read,
-        // An update can make a call dial too.
-        ("POST", ["Calls", ..] | [.., "Participants"]) => Right::Call,
-        _ => Right::Signal,
-    };
-    let authorise = |right| {
-        found
-            .filter(|(app, _)| authenticate(&access.borrow(), app, &head.headers, right).is_some())
-            .ok_or_else(|| refuse(remote, right))
-    };
-    let (app, twiml) = authorise(right)?;
-    permit.set_authenticated();
-    let body = to_bytes(body, BODY_BYTES_MAX).await;
-    let body = body.map_err(|_| {
-        HttpError(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "the request is larger than 32 KiB".to_owned(),
-        )
-    })?;
-    let mut form = Form::parse(&body);
-    form.0
-        .extend(Form::parse(head.uri.query().unwrap_or_default().as_bytes()).0);
-    // The form of a participant goes to its call.
-    if method == "POST" && matches!(segments[..], [.., "Participants", _]) && form.updates_call() {
-        authorise(Right::Call)?;
-    }
+    let Path(path) = path.map_err(|_| not_found(request.uri()))?;
+    let (account_sid, rest) = path
+        .split_once('/')
+        .unwrap_or((path.trim_end_matches(".json"), ""));
+    let found = api.apps.apps().find_map(|app| {
+        let twiml = app.twiml.as_ref()?;
+        (twiml.config.settings.account_sid == account_sid).then_some((app, twiml))
+    });
+    let (app, twiml) =
+        found.ok_or_else(|| refuse(remote, right_for(request.method(), &[]).as_str()))?;
 
-    if method != "GET" {
-        let (app, path) = (app.config.settings.name, head.uri.path());
-        tracing::info!(target: "callring::audit", %remote, app, method, path, "REST request");
-    }
-    let account = Account {
+    let origin = cors::allowed_origin(&twiml.config.cors_origins, request.headers());
+    let visit = Visit {
         api: &api,
+        access: &access,
         app,
         twiml,
-        uri: &head.uri,
-        headers: &head.headers,
-        form,
-        unreachable: Mutex::default(),
+        remote,
+        permit,
     };
-    account.route(method, &segments).await
+    let response = match request.method() {
+        &Method::OPTIONS => cors::preflight(origin.is_some(), request.headers()),
+        _ => visit.serve(rest, request).await,
+    };
+    Ok(cors::allow(response.into_response(), origin))
 }
 
 pub(super) fn router(api: Api, access: watch::Receiver<Access>) -> Router {
     let routes = Router::new().route(&format!("/{API_VERSION}/Accounts/{{*path}}"), any(handle));
-    routes
-        .route_layer(from_fn(run_with_timeout))
-        .with_state((api, access))
+    routes.with_state((api, access))
 }

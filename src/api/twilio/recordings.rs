@@ -1,61 +1,245 @@
-//! The resource `Recordings`.
+//! The resource `Recordings`. A call or a room has one while it runs, and the storage afterwards.
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
-use bytes::Bytes;
+use callring_apps::conference::RecordingChange;
+use callring_twiml::{
+    LEGS_MAX, RecordingUpdate, Update, call_sid, complete_resource, conference_sid, is_sid,
+    new_recording, recording_prefix, recording_sid,
+};
 use serde_json::{Value, json};
 
-use super::{Account, Failure, Outcome, respond};
-use crate::remote::twiml::{Twiml, is_sid};
+use super::calls::now;
+use super::dates::{self, DateFilter};
+use super::pages::Selection;
+use super::{Account, Failure, Outcome, optional};
+use crate::api::calls::idempotency_key;
+use crate::http::server::HttpError;
+use crate::media::stream::conference::control::{self, Conference};
+use crate::remote::twiml::archive::Kind;
+use crate::remote::twiml::room_recording_sid;
 
-/// Returns the audio of `SID` or `SID.wav`. As at Twilio, the SID is the only credential.
-pub(super) async fn audio(twiml: &Twiml, name: &str) -> Result<Option<Bytes>, Failure> {
-    let sid = name.trim_end_matches(".wav").trim_end_matches(".mp3");
-    match twiml.storage.as_ref().filter(|_| is_sid(sid, "RE")) {
-        Some(storage) => Ok(storage.audio(sid).await?),
-        None => Ok(None),
-    }
+/// Stands for the SID of the recording that was started last.
+const CURRENT: &str = "Twilio.CURRENT";
+
+fn not_eligible() -> Failure {
+    (
+        21_220,
+        "Requested resource is not eligible for recording".to_owned(),
+    )
+        .into()
+}
+
+/// Returns the recording with this SID among those that are running, oldest first.
+fn select(running: Vec<Value>, sid: &str) -> Option<Value> {
+    (running.into_iter()).rfind(|recording| sid == CURRENT || recording["sid"] == sid)
 }
 
 impl Account<'_> {
-    fn with_media_url(&self, mut recording: Value) -> Value {
-        let path = recording["uri"]
-            .as_str()
-            .unwrap_or_default()
-            .trim_end_matches(".json");
-        recording["media_url"] = json!(format!("{}{path}", self.settings().api_url));
-        recording
+    /// Returns the recording of a room, if that is running or paused.
+    async fn room_recording(&self, room: &Conference) -> Option<Value> {
+        let hasher = self.app.sid_hasher(&self.api.apps).await;
+        let account_sid = &self.settings().account_sid;
+        let owner = conference_sid(&room.name, &room.id);
+        let created = complete_resource(account_sid, json!({"sid": owner}))["date_created"].take();
+        let own = json!({
+            "sid": room_recording_sid(&hasher, &room.name, &room.id, room.recordings_stopped),
+            "conference_sid": owner,
+            "status": if room.recording_paused { "paused" } else { "in-progress" },
+            "source": "Conference",
+            "channels": 1,
+            "duration": "-1",
+            "start_time": created,
+            "date_created": created,
+        });
+        room.recorded.then(|| complete_resource(account_sid, own))
+    }
+
+    /// Returns the recordings of a call or a conference that are running or paused, oldest first.
+    async fn running_recordings(&self, owner: &str) -> Result<Vec<Value>, Failure> {
+        if is_sid(owner, "CA") {
+            let leg = self.find_running(owner).await?.and_then(|found| found.leg);
+            return Ok(leg.map_or(Vec::new(), |(state, leg)| state.recordings(&leg)));
+        }
+        match optional(self.find_room(owner).await)? {
+            Some(room) => Ok(Vec::from_iter(self.room_recording(&room).await)),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns the SID of the call or the conference in progress that a recording belongs to.
+    async fn owner_of(&self, sid: &str) -> Result<Option<String>, Failure> {
+        let is_owner = |owner: &String| sid.starts_with(&recording_prefix(owner));
+        let keys = self.call_keys().await?;
+        for leg in 0..=LEGS_MAX {
+            if let Some(owner) = keys.iter().map(|key| call_sid(key, leg)).find(is_owner) {
+                return Ok(Some(owner));
+            }
+        }
+
+        let rooms = self.rooms(None).await?.into_iter();
+        Ok(rooms
+            .map(|room| conference_sid(&room.name, &room.id))
+            .find(is_owner))
     }
 
     pub(super) async fn list_recordings(&self, owner: Option<&str>) -> Outcome {
-        let (mut all, (start, size)) = (Vec::new(), self.window());
-        if let Some(storage) = &self.twiml.storage {
-            // One more shows whether there is a next page.
-            let recordings = storage.recordings(owner, start + size + 1).await?;
-            all.extend(
-                recordings
-                    .into_iter()
-                    .map(|recording| self.with_media_url(recording)),
-            );
+        dates::reject_others(&self.form, &["DateCreated"])?;
+        let created = DateFilter::read(&self.form, "DateCreated")?;
+        let selects = |recording: &Value| created.allows(&recording["date_created"]);
+        let Some(owner) = owner else {
+            let selection = Selection {
+                earliest: created.earliest(),
+                latest: created.latest(),
+                selects: &selects,
+            };
+            let stored = self.stored(Kind::Recording, &selection).await?;
+            return self.respond_merged("recordings", Vec::new(), stored);
+        };
+
+        let mut all = self.running_recordings(owner).await?;
+        if let Some(archive) = self.archive() {
+            let stored = archive.recordings_of(owner).await?;
+            all.retain(|running| stored.iter().all(|other| other["sid"] != running["sid"]));
+            all.extend(stored);
         }
-        self.page("recordings", all)
+        all.retain(selects);
+        self.respond_page("recordings", all)
     }
 
-    pub(super) async fn recording(&self, method: &str, sid: &str) -> Outcome {
-        let storage = self
-            .twiml
-            .storage
-            .as_ref()
-            .filter(|_| is_sid(sid, "RE"))
+    /// Fetches or deletes a recording. `owner` is the call or the conference in its path.
+    pub(super) async fn recording(&self, method: &str, owner: Option<&str>, sid: &str) -> Outcome {
+        let is_own =
+            |owner: &str| !is_sid(owner, "CA") || sid.starts_with(&recording_prefix(owner));
+        let is_valid =
+            is_sid(sid, "RE") && owner.is_none_or(is_own) || sid == CURRENT && owner.is_some();
+        let archive = self
+            .archive()
+            .filter(|_| is_valid)
             .ok_or_else(|| self.not_found())?;
-        if method == "GET" {
-            let recording = storage.await_recording(sid).await?;
-            return respond(self.with_media_url(recording.ok_or_else(|| self.not_found())?));
+
+        // A stored recording needs no query of the cluster, and a running one no storage.
+        let stored = match owner {
+            None => archive.resource(sid).await,
+            Some(_) => Ok(None),
+        };
+        let owner = match (owner, &stored) {
+            (_, Ok(Some(_))) => None,
+            (Some(owner), _) => Some(owner.to_owned()),
+            (None, _) => self.owner_of(sid).await?,
+        };
+        if let Some(owner) = owner
+            && let Some(running) = select(self.running_recordings(&owner).await?, sid)
+        {
+            let reason = "the recording is in progress; stop it first".to_owned();
+            return match method {
+                "GET" => Ok(self.respond(running)),
+                _ => Err(HttpError(StatusCode::CONFLICT, reason).into()),
+            };
         }
 
-        match storage.delete_recording(sid).await? {
-            true => Ok(StatusCode::NO_CONTENT.into_response()),
-            false => Err(self.not_found()),
+        let response = match (method, stored?) {
+            _ if sid == CURRENT => None,
+            ("GET", Some(resource)) => Some(self.respond(resource)),
+            ("GET", None) => archive
+                .await_recording(sid)
+                .await?
+                .map(|resource| self.respond(resource)),
+            _ => (archive.delete_recording(sid).await?)
+                .then(|| StatusCode::NO_CONTENT.into_response()),
+        };
+        response.ok_or_else(|| self.not_found())
+    }
+
+    fn recording_update(&self, leg: &str, sid: &str) -> Update {
+        Update {
+            leg: leg.to_owned(),
+            recording: Some(RecordingUpdate {
+                sid: sid.to_owned(),
+                form: self.form.clone(),
+            }),
+            ..Update::default()
         }
+    }
+
+    pub(super) async fn start_recording(&self, call: &str) -> Outcome {
+        let found = self.find_call(call).await?;
+        let leg = found
+            .leg
+            .filter(|_| found.resource["status"] == "in-progress");
+        let (state, leg) = leg.ok_or_else(not_eligible)?;
+
+        // A request that is repeated with its Idempotency-Key gets the same SID.
+        let secret = format!("{call} {}", idempotency_key(self.headers)?);
+        let sid = recording_sid(call, self.app.sid_hasher(&self.api.apps).await(&secret));
+        let update = self.recording_update(&leg, &sid);
+        let resource = new_recording(self.settings(), state.key(), &update, now())?;
+        if !self.signal(state.key(), &update).await? {
+            return Err(not_eligible());
+        }
+
+        let settled = self.settled(state.key()).await;
+        match settled.map(|state| select(state.recordings(&leg), &sid)) {
+            Some(None) => Err((
+                20_001,
+                "the recording has not started; `callring why` has the reason".to_owned(),
+            )
+                .into()),
+            started => Ok(self.created(started.flatten().unwrap_or(resource))),
+        }
+    }
+
+    /// Pauses, resumes or stops a recording.
+    pub(super) async fn update_recording(&self, owner: &str, sid: &str) -> Outcome {
+        let status = self
+            .form
+            .choice("Status", &["paused", "in-progress", "stopped"])?;
+        let status = status.ok_or((20_001, "Status is required".to_owned()))?;
+        self.form.choice("PauseBehavior", &["silence", "skip"])?;
+
+        let mut resource = match is_sid(owner, "CA") {
+            true => self.update_call_recording(owner, sid).await?,
+            false => self.update_room_recording(owner, sid, status).await?,
+        };
+        resource["status"] = json!(status);
+        Ok(self.respond(resource))
+    }
+
+    async fn update_call_recording(&self, call: &str, sid: &str) -> Result<Value, Failure> {
+        let (state, leg) = self.find_call(call).await?.leg.ok_or_else(not_eligible)?;
+        let resource = select(state.recordings(&leg), sid).ok_or_else(not_eligible)?;
+
+        let update = self.recording_update(&leg, resource["sid"].as_str().unwrap_or_default());
+        if !self.signal(state.key(), &update).await? {
+            return Err(not_eligible());
+        }
+        self.settled(state.key()).await;
+        Ok(resource)
+    }
+
+    async fn update_room_recording(
+        &self,
+        given: &str,
+        sid: &str,
+        status: &str,
+    ) -> Result<Value, Failure> {
+        let room = self.find_room(given).await?;
+        let running = Vec::from_iter(self.room_recording(&room).await);
+        let resource = select(running, sid).ok_or_else(not_eligible)?;
+        if self.form.get("PauseBehavior") == Some("skip") {
+            tracing::warn!(
+                "a pause in a conference's recording is silence; ignoring PauseBehavior"
+            );
+        }
+
+        let change = match status {
+            _ if resource["status"] == status => return Ok(resource),
+            "paused" => RecordingChange::Pause,
+            "stopped" => RecordingChange::Stop,
+            _ => RecordingChange::Resume,
+        };
+        let names = (room.app.clone(), room.name.clone());
+        control::change_recording(&self.api.streams, names, &[room], change).await?;
+        Ok(resource)
     }
 }

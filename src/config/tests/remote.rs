@@ -35,7 +35,7 @@ fn invalid_settings_are_reported() {
         ),
         (
             "[app.a]\ntwiml_url = 'https://a/'\non_takeover = 'x'",
-            "\"repeat\" or",
+            "\"repeat\"",
         ),
         (
             "[app.a]\ntwiml_url = 'https://a/'\nstorage = '/tmp'",
@@ -50,12 +50,54 @@ fn invalid_settings_are_reported() {
             "[app.a]\ntwiml_url = 'https://a/'\nrefer_from = 'pbx'",
             "name of a [[peer]]",
         ),
+        ("[app.a]\ncountry_code = '49'", "needs `twiml_url`"),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\ncountry_code = 'DE'",
+            "1 to 3 digits",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\nnational_prefix = '0'",
+            "needs `country_code`",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\nnumber = [{}]",
+            "expected a `phone_number`",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\nnumber = [{ phone_number = '+1 2' }, { phone_number = '12' }]",
+            "has this number already",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\nupstream_url = 'https://b'",
+            "`secret_file`",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\nupstream_url = 'https://b/c'",
+            "without a path",
+        ),
+        (
+            "[app.a]\ntwiml_url = 'https://a/'\ncors_origins = 'b.example'",
+            "expected an origin",
+        ),
         ("[app.a]\nmax_asked = 0", "out of range"),
         ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
         ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),
     ] {
         let error = load(text).expect_err(text);
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn only_twiml_urls_may_have_a_password_and_no_error_shows_it() {
+    load("[app.a]\ntwiml_url = 'https://u:hunter2@a/'").unwrap();
+    for setting in [
+        "url = 'https://u:hunter2@a/'",
+        "twiml_url = 'http://u:hunter2@a/'",
+        "twiml_url = 'https://u:hunter2/x@a/'",
+    ] {
+        let error = load(&format!("[app.a]\n{setting}")).expect_err(setting);
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }
 

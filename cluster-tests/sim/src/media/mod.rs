@@ -21,7 +21,7 @@ use callring_observer::{Settings, by_to_user};
 use callring_proto::app::{Apps, TaskRun};
 use callring_proto::base::ids::{CallId, MemberId};
 use callring_proto::base::time::Duration;
-use callring_proto::io::ControlResponse;
+use callring_proto::io::{ControlRequest, ControlResponse};
 use callring_proto::sip::Message;
 use callring_test_ua::Call;
 use callring_testkit::{AudioPath, LineAudio, MediaAddress, MediaEngines};
@@ -34,13 +34,13 @@ use self::sessions::{SessionChecks, media_address, open_dialogs, path};
 use self::stream_host::Leg;
 use self::streams::Streams;
 use self::tasks::{MediaTasks, TASK_TIMER};
-use crate::cluster::driver::Workload;
+use crate::cluster::driver::{Driver, Workload};
 use crate::cluster::env::{Env, Event};
 use crate::combined::WorkloadKind;
 use crate::combined::phones::Phones;
 use crate::invariants::Invariant;
 use crate::plan::Plan;
-use crate::remote::Webhook;
+use crate::remote::{Webhook, random_live_node};
 
 /// The index of the periodic [`Event::UaTimer`], and its interval.
 pub(crate) const TICK_TIMER: usize = usize::MAX;
@@ -67,8 +67,23 @@ impl MediaCalls {
         }
     }
 
+    /// Now and then redirects a call of the TwiML application, through a random node.
+    fn update_twiml_call(&mut self, env: &mut Env) -> Option<()> {
+        let twiml = self.webhook.twiml.as_mut()?;
+        let choice = env
+            .rng
+            .random_ratio(1, 4)
+            .then(|| env.rng.random_range(0..1_000))?;
+        let (node, ask) = (random_live_node(env)?, env.next_ask());
+        let (key, body) = twiml.update(choice, ask)?;
+        let body = body.into();
+        Driver::new(env, self).ask(node, key, ask, ControlRequest::Signal { key, body });
+        Some(())
+    }
+
     fn on_tick(&mut self, env: &mut Env) {
         env.push(env.now + TICK, Event::UaTimer(TICK_TIMER));
+        self.update_twiml_call(env);
         self.tasks.on_tick(env);
         let (phones, engines, calls) = (&self.phones, &self.tasks.engines, &self.checks.calls);
         self.streams.on_tick(env, |key, token| {
@@ -265,6 +280,9 @@ impl Workload for MediaCalls {
     fn on_control_response(&mut self, env: &mut Env, ask: u64, response: ControlResponse) {
         if let ControlResponse::Signal(outcome) = response {
             self.streams.on_signal_outcome(env, ask, &outcome);
+            if let (Some(twiml), Ok(())) = (&mut self.webhook.twiml, outcome) {
+                env.exercise.updates += u64::from(twiml.on_accepted(ask));
+            }
         }
     }
 

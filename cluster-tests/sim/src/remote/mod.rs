@@ -164,7 +164,7 @@ impl Customers {
     }
 }
 
-fn random_live_node(env: &mut Env) -> Option<usize> {
+pub(crate) fn random_live_node(env: &mut Env) -> Option<usize> {
     let cx = env.ua_context();
     choose(cx.rng, &cx.live)
 }

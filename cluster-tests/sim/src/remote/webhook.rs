@@ -60,7 +60,7 @@ pub(crate) struct Webhook {
     /// The calls whose `over` event got a response.
     pub(super) over: Vec<CallId>,
     /// Responds in place of a script.
-    twiml: Option<TwimlServer>,
+    pub(crate) twiml: Option<TwimlServer>,
 }
 
 /// Returns the time from which each call must have a single history. A paused or unplugged member

@@ -59,9 +59,9 @@ fn split_rooms_merge_with_their_options() {
 }
 
 #[test]
-fn twiml_application_gets_each_request_with_one_token() {
+fn twiml_application_gets_each_request_with_one_token_and_loses_no_update() {
     let total = run_clean(WorkloadKind::Twiml, &[(FaultKind::Kill, 0..6)]);
-    assert!(total.questions > 500, "{total}");
+    assert!(total.questions > 500 && total.updates > 50, "{total}");
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 scenarios! {
     "twiml-documents" => requests_match_twilio_and_errors_lead_to_the_fallback,
+    "twiml-account" => account_keeps_its_numbers_messages_pages_and_passwords,
+    "twiml-conferences" => conference_has_one_sid_and_numbered_callbacks,
     "lists-kill" => lists_omit_nothing_silently_after_a_kill_or_in_a_handover,
 
     mod firewall {
@@ -14,6 +16,10 @@ scenarios! {
 
     mod nodejs {
         "twiml-rest" => sdks_control_calls_and_conferences_over_rest,
+    }
+
+    mod seaweedfs {
+        "twiml-bucket" => bucket_has_recordings_and_lists_and_its_outage_stops_no_call,
     }
 
     mod long {

@@ -28,6 +28,7 @@ const SANS_IO_CRATES: &[&str] = &[
     "aes-siv",
     "bytes",
     "bytestring",
+    "cookie",
     "data-encoding",
     "foca",
     "hashbrown",

@@ -20,6 +20,9 @@ pub const LEAVE_ROOM: &str = "media-leave";
 pub const ROOM_SCHEME: &str = "conference:";
 /// The reason with which a host rejects a participant for lack of space.
 pub const ROOM_FULL: &str = "the room is full";
+/// The low bits of a room's ID are random. The others are the time of its creation in ms.
+#[doc(hidden)]
+pub const ID_RANDOM_BITS: u32 = 20;
 /// The most participants of one room.
 pub const PARTICIPANTS_MAX: u16 = 250;
 
@@ -185,6 +188,9 @@ pub struct Participant {
     /// Set while its leg is being dialled. It then only waits for the room, and is not counted.
     #[serde(skip_serializing_if = "is_default")]
     pub ringing: Option<Ringing>,
+    /// The ID that the room had while its leg was ringing, or 0. A room that it creates keeps that.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringing_id: u64,
 }
 
 /// What a host reports to a participant's call.

@@ -225,6 +225,9 @@ pub(crate) struct RecordingExtension {
     pub(crate) leg: Option<LegAudio>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_paused: bool,
+    /// Whether its current pause is left out, rather than silent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) skips_pause: bool,
     /// Whether it has been resumed after it was due to start.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) was_resumed: bool,
@@ -292,9 +295,19 @@ impl Recording {
             return;
         }
 
-        self.ext.was_resumed = self.began.is_some();
+        let was_skipped = std::mem::take(&mut self.ext.skips_pause);
+        self.ext.was_resumed = self.began.is_some() && !was_skipped;
         if let Some(silence) = &mut self.ext.silence {
             silence.on_measured(0, now);
+        }
+    }
+
+    /// Leaves out the pause that is about to begin. It continues in the part with the number `take`,
+    /// and parts are joined without a gap.
+    pub(crate) fn skip_pause(&mut self, take: u32) {
+        if !self.ext.is_paused {
+            self.ext.skips_pause = true;
+            self.take = self.take.map(|_| take);
         }
     }
 

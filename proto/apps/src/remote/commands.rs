@@ -19,6 +19,7 @@ use super::arguments::{
 use super::conference_command::ConferenceCommand;
 use super::display_name::display_name;
 use super::shared::SharedCommand;
+use super::twiml::TwimlOutput;
 use crate::common::{Headers, Ms, is_among};
 use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, Speech};
 
@@ -564,13 +565,4 @@ impl OriginateRequest {
         dial.check_early_media(&[])?;
         dial.check().map(|()| Self { update, dial })
     }
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct TwimlOutput {
-    /// The payloads of [`SEND_CALLBACK`](super::task_payloads::SEND_CALLBACK).
-    pub(super) callbacks: Vec<String>,
-    pub(super) notes: Vec<String>,
-    pub(super) warnings: Vec<String>,
 }

@@ -212,6 +212,7 @@ pub(super) fn participant(party: &Party, slot: Slot) -> Option<Participant> {
         },
         _ => Participant {
             following_bot: party.ext.room_bot.as_ref().map(|bot| bot.number),
+            ringing_id: member.ringing.map_or(0, |seat| seat.state.id),
             ..own
         },
     })

@@ -83,6 +83,7 @@ impl EventContext<'_> {
             cdr: &mut state.cdr,
             numbers: &mut state.numbers,
             settings: self.settings,
+            is_twiml: self.is_twiml,
             router: self.router,
             now: self.now,
         };
@@ -206,6 +207,7 @@ impl EventContext<'_> {
                     self.state.app.apply(request.update);
                     // The interpreter reports the call before anybody responds to it.
                     if self.is_twiml {
+                        self.state.note_password();
                         self.state
                             .events
                             .inbox
@@ -332,15 +334,23 @@ impl EventContext<'_> {
 
     fn queue_signal(&mut self, signal_id: Option<&str>, body: &Value) {
         let entry = InboxEntry::Event(AppEvent::Signal { signal_id, body }.to_stored(None));
+        let is_repeated = signal_id.is_some_and(|id| self.state.events.inbox.has_seen(id));
+        if !is_repeated && self.is_late_update(body) {
+            return self.call.reject_signal(SignalRejection::Forbidden);
+        }
+
         let inbox = &mut self.state.events.inbox;
+        let queued_before = inbox.len();
         let is_queued = match signal_id {
             _ if body.to_string().len() > BODY_MAX => false,
-            _ if self.state.life.is_over => signal_id.is_some_and(|id| inbox.has_seen(id)),
+            _ if self.state.life.is_over => is_repeated,
             Some(id) => inbox.try_push_once(id, entry, self.now),
             None => inbox.try_push(entry),
         };
         if !is_queued {
             self.call.reject_signal(SignalRejection::Full);
+        } else if inbox.len() > queued_before {
+            self.interrupt_request(body);
         }
     }
 
@@ -463,7 +473,7 @@ impl EventContext<'_> {
             let task = Task::of_state(DELIVER_RECORDING).timeout(UPLOAD_TIMEOUT);
             self.call.run_task(RECORDING_TASK, task);
         }
-        if state.callbacks.try_start() {
+        if state.try_start_callback() {
             let task = Task::of_state(SEND_CALLBACK).timeout(CALLBACK_TIMEOUT);
             self.call.run_task(CALLBACK_TASK, task);
         }
@@ -555,9 +565,9 @@ impl EventContext<'_> {
             return self.on_invalid_response(&reason);
         }
         self.state.app.apply(response.update);
-        let mut callbacks = std::mem::take(&mut self.state.callbacks);
-        response.twiml.apply(&mut self.legs(), &mut callbacks);
-        self.state.callbacks = callbacks;
+        if self.is_twiml {
+            self.apply_twiml(response.twiml, &mut response.commands);
+        }
         self.execute_response(response.commands, party);
         // The interpreter continues by a timer of 0 s, which must not wait for a majority.
         if self.is_twiml {

@@ -9,12 +9,12 @@ use callring_base::escape::Escaped;
 use callring_base::ids::CallId;
 use serde::{Deserialize, Serialize};
 
-use super::commands::AppState;
 use super::events::{Cdr, StoredEvent};
 use super::inbox::Inbox;
 use super::outbox::backoff;
 use super::party::Parties;
 use super::settings::Settings;
+use super::state::State;
 use super::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EVENT_TASK, EventDelivery,
 };
@@ -150,14 +150,16 @@ impl EventQueue {
         self.in_flight.iter().any(|one| one.pause.is_none())
     }
 
-    /// Builds the delivery task's payload, at the start of each run. `n` is the event's number.
+    /// Builds the delivery task's payload, at the start of each run. The event gets the JSON fields
+    /// in `extra`, each after a comma.
     pub(super) fn payload(
         &self,
         app: &str,
-        (key, n): (CallId, u32),
-        parties: &Parties,
-        state: &AppState,
+        key: CallId,
+        call: &State,
+        extra: &str,
     ) -> Option<Bytes> {
+        let (n, parties, state) = (call.cdr.events, &call.parties, &call.app);
         let in_flight = self.in_flight.as_ref()?;
         let (id, fields) = (in_flight.id(), &in_flight.event.fields);
         let legs = serde_json::to_string(&parties.stages()).ok()?;
@@ -175,7 +177,7 @@ impl EventQueue {
         if in_flight.is_overtaken {
             body += r#","fallback":true"#;
         }
-        body.extend([r#","state":"#, state.json(), "}"]);
+        body.extend([extra, r#","state":"#, state.json(), "}"]);
         let delivery = EventDelivery {
             app: app.to_owned(),
             n,

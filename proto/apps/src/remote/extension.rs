@@ -58,6 +58,8 @@ struct StateExtension {
     callbacks: Outbox<String>,
     #[serde(skip_serializing_if = "is_default")]
     partings: Vec<Parting>,
+    #[serde(skip_serializing_if = "is_default")]
+    has_password: bool,
 }
 
 /// Returns the recording of the whole call, which is the only one in the original layout.
@@ -91,6 +93,7 @@ impl StateExtension {
             exits: state.exits.clone(),
             partings: state.partings.clone(),
             callbacks: state.callbacks.clone(),
+            has_password: state.has_password,
             signal_ids: state.events.inbox.older_ids.clone(),
             streams: state.streams.clone(),
         }
@@ -135,7 +138,7 @@ impl StateExtension {
         state.open_recordings.files = self.recorded_files;
         (state.loads, state.shared) = (self.loads, self.shared);
         state.events.inbox.older_ids = self.signal_ids;
-        state.partings = self.partings;
+        (state.partings, state.has_password) = (self.partings, self.has_password);
         (state.streams, state.exits, state.callbacks) = (self.streams, self.exits, self.callbacks);
     }
 }

@@ -48,14 +48,17 @@ fn music(legs: &Legs<'_>, at: usize) -> Option<String> {
     if !legs.settings.media || !has_audio || bound().any(is_audible) {
         return None;
     }
+
+    // At Twilio, a caller gets music only on hold and in a conference.
+    let waiting_music = hold.filter(|_| !legs.is_twiml);
     if bound().any(|other| other.stage == PartyStage::Dialing && other.has_rung) {
-        return Some(hold.map_or(RINGING, String::as_str).to_owned());
+        return Some(waiting_music.map_or(RINGING, String::as_str).to_owned());
     }
 
     let mut recordings = legs.recordings.iter();
     let is_recorded = recordings.any(|recording| recording.party == party.number);
     let is_busy = party.collecting.is_some() || is_recorded;
-    let waits = legs.events.is_slow() && !is_busy;
+    let waits = waiting_music.is_some() && legs.events.is_slow() && !is_busy;
     let is_waiting = party.is_held || waits || bound().any(|other| other.sdp.holds);
     hold.filter(|_| is_waiting).cloned()
 }

@@ -57,6 +57,7 @@ pub(super) struct Legs<'a> {
     pub(super) cdr: &'a mut Cdr,
     pub(super) numbers: &'a mut Counter,
     pub(super) settings: &'a Settings,
+    pub(super) is_twiml: bool,
     pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
 }

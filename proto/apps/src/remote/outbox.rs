@@ -54,9 +54,21 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
 
     /// Marks the task as running and returns true if it should be started.
     pub(super) fn try_start(&mut self) -> bool {
-        let starts = !self.runs && self.pause.is_none() && !self.waiting.is_empty();
-        self.runs |= starts;
-        starts
+        self.try_start_first(|_| true)
+    }
+
+    /// Like [`Self::try_start`], for the first payload that is ready. It moves that to the front.
+    pub(super) fn try_start_first(&mut self, is_ready: impl Fn(&T) -> bool) -> bool {
+        if self.runs || self.pause.is_some() {
+            return false;
+        }
+
+        let first = self.waiting.iter().position(is_ready);
+        if let Some(payload) = first.and_then(|at| self.waiting.remove(at)) {
+            self.waiting.push_front(payload);
+            self.runs = true;
+        }
+        self.runs
     }
 
     pub(super) fn on_outcome(&mut self, outcome: &TaskOutcome, now: Ms) {

@@ -17,6 +17,7 @@ use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
 use super::parting::Parting;
 use super::party::{Counter, Parties, Party, PartyStage};
+use super::passwords::hide_passwords;
 use super::setup::CallOrigin;
 use super::shared::SharedQueue;
 use super::uploads::OpenRecordings;
@@ -75,6 +76,8 @@ pub struct State {
     pub(super) partings: Vec<Parting>,
     /// The callbacks of a TwiML application.
     pub(super) callbacks: Outbox<String>,
+    /// Whether the state of that application has a URL with a password, which is never shown.
+    pub(super) has_password: bool,
 }
 
 /// A call's state as `callring call` and `GET /v1/calls/KEY` show it. Its JSON is the `Debug`
@@ -108,7 +111,10 @@ impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let legs = self.parties.stages().into_iter();
         let bridged = self.parties.bridged().into_iter();
-        let state = (!self.events.has_secret).then(|| self.app.json().to_owned());
+        let state = (!self.events.has_secret).then(|| match self.has_password {
+            true => hide_passwords(self.app.json()).into_owned(),
+            false => self.app.json().to_owned(),
+        });
         let snapshot = CallSnapshot {
             legs: legs.map(|(name, stage)| (name.to_owned(), stage)).collect(),
             bridged: bridged

@@ -37,6 +37,9 @@ pub const SEND_SIGNAL: &str = "app-tell";
 /// The task that sends one callback of a TwiML application. It is restarted after an error.
 #[doc(hidden)]
 pub const SEND_CALLBACK: &str = "app-callback";
+/// The parameter of a TwiML application's stream that has its `StreamSid`. The bot does not get it.
+#[doc(hidden)]
+pub const STREAM_SID_PARAMETER: &str = "callring_stream_sid";
 
 /// One event to deliver to an application.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

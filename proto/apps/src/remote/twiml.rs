@@ -1,35 +1,149 @@
-//! What only the calls of a TwiML application have: a limit on which parties may transfer, and the
-//! field `twiml` of a response, with the interpreter's callbacks, notes and warnings.
+//! What only the calls of a TwiML application have: the field `twiml` of a response, updates that
+//! interrupt a request, and a limit on which parties may transfer.
 
-use callring_app::{Callee, Command, Source};
+use std::borrow::Cow;
 
-use super::commands::TwimlOutput;
+use callring_app::{Callee, Command as CoreCommand, Source};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::commands::{Command, Verb};
 use super::context::EventContext;
-use super::legs::Legs;
-use super::outbox::Outbox;
+use super::delivery::start_delivery;
+use super::inbox::Inbox;
+use super::passwords::hide_passwords;
+use super::state::State;
+use super::task_payloads::STREAM_SID_PARAMETER;
 use crate::dialler::internal::is_internal_leg;
 
 /// The bytes of the callbacks that may wait in a call's record.
 const CALLBACK_BYTES_MAX: usize = 24 * 1024;
 
-impl TwimlOutput {
-    pub(super) fn apply(self, legs: &mut Legs<'_>, callbacks: &mut Outbox<String>) {
-        for note in self.notes {
-            legs.call.push_command(Command::Note(note));
-        }
-        for warning in self.warnings {
-            legs.warn(&warning, "a TwiML application has a fault");
-        }
-        for callback in self.callbacks {
-            match callbacks.bytes() < CALLBACK_BYTES_MAX {
-                true => callbacks.push_encoded(callback),
-                false => legs.warn("24 KiB of callbacks are waiting", "a callback is dropped"),
-            }
-        }
+/// What the interpreter returns beside the state and the commands.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TwimlOutput {
+    /// The payloads of [`SEND_CALLBACK`](super::task_payloads::SEND_CALLBACK).
+    callbacks: Vec<String>,
+    notes: Vec<String>,
+    warnings: Vec<String>,
+    /// The `StreamSid` of the response's `stream` command.
+    stream_sid: Option<String>,
+    /// A leg that is being dialled, whose room gets its ringback and early media.
+    early_media: Option<String>,
+    /// A recording that the response pauses, and that leaves this pause out.
+    skipped_pause: Option<String>,
+}
+
+/// The one field of a callback's payload that the call reads.
+#[derive(Deserialize)]
+struct CallbackHead {
+    #[serde(default)]
+    after_uploads: bool,
+}
+
+/// Returns the legs whose requests and verbs the update in this signal interrupts.
+fn interrupted_by(body: &Value) -> impl Iterator<Item = &Value> {
+    let legs = body["twilio"]["interrupts"].as_array();
+    legs.into_iter().flatten()
+}
+
+/// Returns the event's field with the legs that a queued update is about to interrupt. The
+/// interpreter starts nothing for them until it has handled that update.
+pub(super) fn interrupted_field(inbox: &Inbox) -> String {
+    let mut legs = Vec::new();
+    for signal in inbox.events("signal") {
+        legs.extend(interrupted_by(&signal.to_json()["body"]).cloned());
+    }
+
+    match legs.is_empty() {
+        true => String::new(),
+        false => format!(r#","interrupted":{}"#, Value::from(legs)),
+    }
+}
+
+impl State {
+    /// Marks the callback task as running and returns true if it should be started. The callback
+    /// of a recording waits for the uploads, and the later ones pass it.
+    pub(super) fn try_start_callback(&mut self) -> bool {
+        let is_uploading =
+            self.uploads.len() > 0 || self.open_recordings.is_finishing(&self.recordings);
+        let waits = |payload: &String| {
+            serde_json::from_str(payload).is_ok_and(|head: CallbackHead| head.after_uploads)
+        };
+        (self.callbacks).try_start_first(|payload| !(is_uploading && waits(payload)))
+    }
+
+    /// Notes whether the interpreter's state has a URL with a password.
+    pub(super) fn note_password(&mut self) {
+        self.has_password = matches!(hide_passwords(self.app.json()), Cow::Owned(_));
     }
 }
 
 impl EventContext<'_> {
+    /// Applies the interpreter's output, before its `commands` are executed.
+    pub(super) fn apply_twiml(&mut self, output: TwimlOutput, commands: &mut [Command]) {
+        self.state.note_password();
+        for note in output.notes {
+            self.call.push_command(CoreCommand::Note(note));
+        }
+        for warning in output.warnings {
+            let message = "a TwiML application has a fault";
+            self.legs().warn(&warning, message);
+        }
+        for callback in output.callbacks {
+            if self.state.callbacks.bytes() < CALLBACK_BYTES_MAX {
+                self.state.callbacks.push_encoded(callback);
+            } else {
+                let reason = "24 KiB of callbacks are waiting";
+                self.legs().warn(reason, "a callback is dropped");
+            }
+        }
+
+        for command in commands {
+            if let (Verb::Stream(stream), Some(sid)) = (&mut command.verb, &output.stream_sid) {
+                (stream.parameters).insert(STREAM_SID_PARAMETER.to_owned(), sid.clone());
+            }
+        }
+
+        let state = &mut self.state;
+        if let Some(at) = (output.early_media).and_then(|leg| state.parties.named(&leg)) {
+            state.parties[at].ext.early_media = true;
+        }
+        for recording in &mut state.recordings {
+            if output.skipped_pause.as_ref() == Some(&recording.name) {
+                recording.skip_pause(state.numbers.next());
+            }
+        }
+    }
+
+    /// Returns whether this signal is an update of a leg that has ended or is being hung up.
+    pub(super) fn is_late_update(&self, body: &Value) -> bool {
+        let Some(leg) = body["twilio"]["leg"].as_str().filter(|_| self.is_twiml) else {
+            return false;
+        };
+        let parties = &self.state.parties;
+        let party = parties.named(leg).map(|at| &parties[at]);
+        party.is_none_or(|party| !party.is_present() || party.is_leaving)
+    }
+
+    /// Starts the delivery in progress again if the update in this queued signal interrupts it.
+    /// That ends its request, and discards a response that is already on its way.
+    pub(super) fn interrupt_request(&mut self, body: &Value) {
+        let events = &self.state.events;
+        let in_flight = events.in_flight.as_ref();
+        let Some(in_flight) = in_flight.filter(|_| self.is_twiml && events.is_delivering()) else {
+            return;
+        };
+
+        // An event leads to a request only for its own leg. A leg's timer has the leg's name.
+        let event = in_flight.event.to_json();
+        let leg = event.get("leg").unwrap_or(&event["name"]);
+        if interrupted_by(body).any(|interrupted| interrupted == leg) {
+            start_delivery(&mut self.call, &mut self.state.parties, self.settings);
+        }
+    }
+
     /// Returns whether a party may transfer the call. A TwiML application gets no request about the
     /// new leg, so only its agents and the parties in `refer_from` may.
     pub(super) fn may_refer(&mut self, at: usize) -> bool {

@@ -84,6 +84,13 @@ pub(super) struct OpenRecordings {
     pub(super) files: Vec<String>,
 }
 
+impl OpenRecordings {
+    /// Returns whether a recording has ended, and its last part is not queued yet.
+    pub(super) fn is_finishing(&self, running: &[Recording]) -> bool {
+        (self.all.iter()).any(|open| !running.iter().any(|recording| open.is_of(recording)))
+    }
+}
+
 /// Queues the uploads of a call's recordings.
 pub(super) struct Uploads<'a> {
     pub(super) outbox: &'a mut Outbox,
@@ -149,7 +156,9 @@ impl Uploads<'_> {
             let open = &mut self.open.all[at];
             let wanted = legs.recordings.iter_mut().find(|one| open.is_of(one));
             let is_last = wanted.is_none();
-            if wanted.as_ref().is_some_and(|wanted| wanted.ext.is_paused) {
+            let is_silent =
+                |wanted: &&mut Recording| wanted.ext.is_paused && !wanted.ext.skips_pause;
+            if wanted.as_ref().is_some_and(is_silent) {
                 open.paused_at.get_or_insert(legs.now);
             }
             if let Some(wanted) = wanted.filter(|one| one.take.is_some() && one.take == open.take) {

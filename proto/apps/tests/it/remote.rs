@@ -23,6 +23,9 @@ mod rooms;
 mod schema;
 mod streams;
 mod twiml;
+mod twiml_call;
+mod twiml_sequences;
+mod twiml_verbs;
 mod validator;
 
 use callring_apps::remote::Settings;

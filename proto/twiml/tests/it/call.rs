@@ -60,7 +60,8 @@ impl Call {
         }
 
         let commands = list(&response["do"]);
-        let continues = (commands.iter()).any(|command| command["timer"]["caller"] == 0);
+        let continues =
+            (commands.iter()).any(|command| command["timer"]["caller"].as_f64() == Some(0.0));
         let stop = json!({"what": "stream"});
         let stops_stream = commands.iter().any(|command| command["stop"] == stop);
         self.commands.extend(commands);

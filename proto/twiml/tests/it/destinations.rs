@@ -1,14 +1,14 @@
 //! A number or a client's name cannot add headers, URI parameters or a host.
 
-use callring_twiml::{Form, new_call, participant_form};
+use callring_twiml::{Form, new_call, new_participant};
 use serde_json::{Value, json};
 
-use super::fuzz_target::{incoming, respond, settings};
+use super::fuzz_target::{first_response, settings};
 
 /// Returns the arguments of the `dial` command for a verb. Without one, there must be a warning.
 fn dial_of(verb: &str) -> Option<Value> {
     let document = format!("<Response>{verb}</Response>");
-    let response = respond(incoming(), &json!({}), document.as_bytes()).unwrap();
+    let response = first_response(document.as_bytes()).unwrap();
     let mut commands = response["do"].as_array().unwrap().iter();
     let dial = commands.find_map(|command| command.get("dial"));
     assert_eq!(dial.is_none(), response["twiml"]["warnings"][0].is_string());
@@ -71,8 +71,12 @@ fn rest_target_has_only_custom_headers_and_a_number_has_none() {
         "client:b@h",
         "sip:+1@h?Privacy=id",
     ] {
-        for form in [form(to, "1"), participant_form("room", form(to, "1"))] {
-            assert_eq!(new_call(&settings(), &form, 0).expect_err(to).0, 21_211);
+        let (settings, form) = (&settings(), &form(to, "1"));
+        for order in [
+            new_call(settings, form, 0),
+            new_participant(settings, "room", form, 0),
+        ] {
+            assert_eq!(order.expect_err(to).0, 21_211);
         }
     }
     for to in ["sip:b@h?X-A=1", "client:b?A=1"] {

@@ -3,7 +3,7 @@
 use callring_twiml::{Request, Target};
 use serde_json::{Value, json};
 
-use super::fuzz_target::{incoming, respond, run};
+use super::fuzz_target::{self, respond, run};
 
 const VERBS: [&str; 12] = [
     r#"<Say voice="a" language="de" loop="2">One. <break/>Two &amp; three</Say>"#,
@@ -21,7 +21,7 @@ const VERBS: [&str; 12] = [
 ];
 
 fn first_response(document: &[u8]) -> Value {
-    respond(incoming(), &json!({}), document).unwrap()
+    fuzz_target::first_response(document).unwrap()
 }
 
 #[test]
@@ -53,10 +53,7 @@ fn each_fault_is_reported_with_its_line() {
         ("<Redirect a='&b'/>", "write & as &amp;"),
         ("<Pay/>", "line 2: <Pay> is not supported"),
         ("<Gather input='speech'/>", "there is no speech recognition"),
-        (
-            "<Dial><Queue>a</Queue></Dial>",
-            "<Queue> is not supported in <Dial>",
-        ),
+        ("<Dial><Queue>a</Queue></Dial>", "<Queue> is not supported"),
         (
             "<Say loop='x'>a</Say>",
             "line 2: `loop` of <Say> must be 0 to 1000, and is ignored",
@@ -66,10 +63,10 @@ fn each_fault_is_reported_with_its_line() {
             "<Play>ftp://a/b</Play>",
             "line 2: <Play>: \"ftp://a/b\" is not an http or https URL",
         ),
-        ("<Dial><Sip>sip:a@b?Via=1</Sip></Dial>", "line 2: <Dial>: "),
+        ("<Dial><Sip>sip:a@b?Via=1</Sip></Dial>", "line 2: <Sip>: "),
         (
             "<Dial><Conference>..</Conference></Dial>",
-            "line 2: <Dial>: ",
+            "line 2: <Conference>: ",
         ),
         (&many, "the verbs exceed 24 KiB"),
         (&"<Say>".repeat(20), "more than 16 nested elements"),

@@ -41,6 +41,13 @@ pub(crate) fn respond(mut event: Value, state: &Value, document: &[u8]) -> Resul
         .map(|text| text.parse().expect("the response is JSON"))
 }
 
+/// Handles `incoming` and the timer that requests the first document.
+pub(crate) fn first_response(document: &[u8]) -> Result<Value, String> {
+    let state = respond(incoming(), &json!({}), document)?["state"].take();
+    let timer = json!({"event": "timer", "name": "caller", "legs": {"caller": "ringing"}});
+    respond(timer, &state, document)
+}
+
 pub(crate) fn incoming() -> Value {
     json!({"event": "incoming", "from": "sip:+4930@a", "to": "sip:1@b", "uri": "sip:1@b", "legs": {"caller": "ringing"}})
 }
@@ -87,7 +94,7 @@ pub(crate) fn run(data: &[u8]) {
     let mut parts = data.splitn(2, |one| *one == 0);
     let (document, mut state) = (parts.next().unwrap_or_default(), json!({}));
     let events = parts.flatten().take(32).copied().map(event_of);
-    for event in [incoming()].into_iter().chain(events) {
+    for event in [incoming(), event_of(0)].into_iter().chain(events) {
         match respond(event, &state, document) {
             Ok(mut response) => {
                 let commands = response["do"].to_string();

@@ -1,8 +1,10 @@
 //! Tests the interpreter through its public interface.
 
 mod call;
+mod cookies;
 mod destinations;
 mod documents;
 mod fuzz_target;
+mod numbers;
 mod recordings;
 mod streams;

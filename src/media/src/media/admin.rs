@@ -13,7 +13,7 @@ use callring_proto::cluster::view::View;
 use serde::{Deserialize, Serialize};
 
 use super::stream::Streams;
-use super::stream::conference::control::{self, ConferencesResponse, Control};
+use super::stream::conference::control::{self, ConferencesResponse, Control, RoomQuery};
 use super::{Capacity, EngineReport};
 use crate::http::server::{JsonResult, Params, bad_request, not_found};
 use crate::node::replies::Replies;
@@ -84,7 +84,7 @@ async fn conferences<C: MediaCluster>(
     let [app, name] = ["app", "name"].map(|one| params.take(one));
     params.finish()?;
     Ok(Json(match cluster.streams() {
-        Some(streams) => control::list(streams, app, name).await,
+        Some(streams) => control::list(streams, &RoomQuery::new(app, name)).await,
         None => ConferencesResponse::default(),
     }))
 }

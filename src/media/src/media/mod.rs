@@ -15,6 +15,7 @@ mod inactivity;
 mod line_table;
 mod lines;
 pub mod metrics;
+pub(crate) mod mixdown;
 mod ng;
 mod orphan_cleanup;
 mod pcap;

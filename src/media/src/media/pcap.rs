@@ -3,6 +3,8 @@
 use std::io::{self, ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr};
 
+use callring_twiml::Track;
+
 use super::pcm::{self, RATE};
 
 const FILE_HEADER: usize = 24;
@@ -44,6 +46,16 @@ impl Selection {
             line: Some(inner),
             ..Self::of_sources(vec![inner])
         }
+    }
+
+    /// Keeps only one direction, unless both are wanted.
+    pub(super) fn of_track(mut self, track: Track) -> Self {
+        match track {
+            Track::Both => {}
+            Track::Inbound => (self.line, self.prompts) = (None, Vec::new()),
+            Track::Outbound => self.sources.clear(),
+        }
+        self
     }
 
     fn kind(&self, source: SocketAddr, destination: SocketAddr) -> Option<PacketKind> {

@@ -7,6 +7,8 @@ pub use callring_stream::g711::{from_alaw, from_ulaw};
 
 /// The sample rate in Hz.
 pub const RATE: u32 = 8_000;
+/// The length of [`wav_header`].
+pub(crate) const WAV_HEADER: u64 = 44;
 
 /// Generates `count` samples of a sine tone. 0 Hz gives silence.
 pub fn tone(hz: u32, count: u32) -> Vec<i16> {
@@ -17,21 +19,27 @@ pub fn tone(hz: u32, count: u32) -> Vec<i16> {
 /// Encodes samples as a mono 16-bit WAV file.
 #[must_use]
 pub fn wav(samples: &[i16]) -> Vec<u8> {
-    interleaved_wav(samples, 1)
-}
-
-pub(super) fn interleaved_wav(samples: &[i16], channels: u8) -> Vec<u8> {
-    let length = u32::try_from(samples.len() * 2).unwrap_or(u32::MAX);
-    let mut file = Vec::with_capacity(44 + samples.len() * 2);
-    file.extend(b"RIFF");
-    file.extend(length.saturating_add(36).to_le_bytes());
-    file.extend(b"WAVEfmt \x10\0\0\0\x01\0");
-    file.extend([channels, 0]);
-    let rates = [RATE, RATE * 2 * u32::from(channels)];
-    file.extend(rates.into_iter().flat_map(u32::to_le_bytes));
-    file.extend([2 * channels, 0]);
-    file.extend(b"\x10\0data");
-    file.extend(length.to_le_bytes());
+    let mut file = wav_header(2 * samples.len() as u64, 1);
     file.extend(samples.iter().flat_map(|sample| sample.to_le_bytes()));
     file
+}
+
+/// Returns the header of a WAV file with this many bytes of samples.
+pub(crate) fn wav_header(bytes: u64, channels: u8) -> Vec<u8> {
+    let length = u32::try_from(bytes).unwrap_or(u32::MAX);
+    let mut header = b"RIFF".to_vec();
+    header.extend(length.saturating_add(36).to_le_bytes());
+    header.extend(b"WAVEfmt \x10\0\0\0\x01\0");
+    header.extend([channels, 0]);
+    let rates = [RATE, RATE * 2 * u32::from(channels)];
+    header.extend(rates.into_iter().flat_map(u32::to_le_bytes));
+    header.extend([2 * channels, 0]);
+    header.extend(b"\x10\0data");
+    header.extend(length.to_le_bytes());
+    header
+}
+
+/// Returns the duration of this many bytes of samples.
+pub(crate) fn duration_ms(bytes: u64, channels: u8) -> u64 {
+    bytes * 1_000 / (2 * u64::from(RATE) * u64::from(channels))
 }

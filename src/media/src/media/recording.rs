@@ -1,20 +1,20 @@
 //! Delivers recordings: mixes the engine's pcaps from `recording_dir` into a WAV, posts it to the
 //! application, and deletes those that no other recording needs.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufReader, ErrorKind, Read, Write as _};
+use std::io::{self, ErrorKind, Write as _};
 use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use callring_apps::b2bua::template::percent_encode;
 use callring_apps::conference::ROOM_SCHEME;
 use callring_apps::media_commands::{LineId, RecordingDelivery};
 use callring_proto::app::{BoxError, TaskRun};
+use callring_twiml::{RecordingName, Track};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -23,25 +23,21 @@ use tokio::time::timeout;
 
 use super::line_table::LineTable;
 use super::lines::Lines;
-use super::pcap::{PacketKind, PcapReader, Selection};
-use super::pcm::{self, RATE};
+use super::mixdown::Mixdown;
+use super::pcap::Selection;
+use super::pcm::{self, WAV_HEADER};
 use super::stream::conference::recording::RoomFiles;
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::http::describe_response;
 use crate::log;
-use crate::remote::RemoteApps;
+use crate::remote::{RemoteApp, RemoteApps};
 use crate::util::spawn_blocking;
 
-/// Four hours. Later audio is dropped.
-pub(super) const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
-/// A stream whose RTP timestamps deviate this far from the arrival times is resynchronised.
-const DRIFT_MAX: u64 = RATE as u64;
-/// The same for prompts, whose timestamps need not advance between one and the next.
-const PROMPT_DRIFT_MAX: u64 = RATE as u64 / 10;
-/// The MiB of pcap that may be mixed in memory at once. A larger file is mixed alone.
+/// The MiB of WAV files that may be in memory at once, for webhook applications, whose requests are
+/// signed. A larger file is alone.
 const MEMORY_MB: u32 = 256;
-/// A pause of this length counts as one MiB of that.
-const PAUSE_MS_PER_MB: u64 = 30_000;
+/// What an upload counts for that is mixed or streamed.
+const STREAMING_MB: u32 = 4;
 const SOURCES_MAX: usize = 64;
 const RESPONSE_MAX: usize = 65_536;
 /// The time in which a room's host has written its last audio.
@@ -287,7 +283,10 @@ impl RecordingUploader {
         let line = source.leg.map(|leg| leg.line);
         let channels = 1 + u8::from(source.leg.is_some_and(|leg| leg.is_stereo));
         let places = source.earlier.iter().chain([&delivery.place]);
-        let (mut pcaps, mut files, mut total_mb) = (Vec::new(), Vec::new(), 0_u32);
+        let app = self.app(&delivery)?;
+        let name = RecordingName::parse(&delivery.name).filter(|_| app.twiml.is_some());
+        let track = name.map_or(Track::Both, |name| name.track);
+        let (mut pcaps, mut files) = (Vec::new(), Vec::new());
         for (index, place) in places.filter(|place| !place.is_empty()).enumerate() {
             let recording = RecordingFile::from_place(place)?;
             let engine = self.engines.by_id(recording.engine);
@@ -296,32 +295,26 @@ impl RecordingUploader {
             let path = pcap.clone();
             let opened = spawn_blocking(move || open(&path)).await?;
             let opened = opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()));
-            let Some((file, mb)) = opened? else {
+            let Some(file) = opened? else {
                 let file = pcap.display();
                 log::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
                 return Ok(postcard::to_stdvec(&0_u32)?);
             };
             if source.paused_files >> index & 1 == 0 {
-                total_mb = total_mb.saturating_add(mb);
                 let selection = recording.selection(line, source.has_prompts);
-                files.push((BufReader::new(file), selection));
+                files.push((Arc::new(file), selection.of_track(track)));
             }
             pcaps.push(pcap);
         }
         let pauses_ms = [source.leading_pause_ms, source.trailing_pause_ms];
-        let pauses_mb = pauses_ms.iter().sum::<u64>() / PAUSE_MS_PER_MB;
-        let total_mb = total_mb.saturating_add(pauses_mb.try_into().unwrap_or(u32::MAX));
-        let _permit = self.memory.acquire_many(total_mb.clamp(1, MEMORY_MB)).await;
-        let mixed = move || {
-            let samples = with_pauses(mix(files, channels.into())?, channels.into(), pauses_ms);
-            io::Result::Ok(pcm::interleaved_wav(&samples, channels))
-        };
-        let wav = spawn_blocking(mixed).await?;
-        let wav = wav.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
-        let ms = u32::try_from(wav.len() / 2 / usize::from(channels) / (RATE as usize / 1_000))?;
+        let audio = self
+            .mix(move || Mixdown::of_pcaps(files, channels, pauses_ms))
+            .await;
+        let audio = audio.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
+        let ms = u32::try_from(pcm::duration_ms(WAV_HEADER + audio.bytes, channels))?;
         let last = pcaps.last().map(PathBuf::as_path);
         let id = format!("{}-{}", run.key, delivery.number);
-        self.post(&run, &delivery, Part::of_call(&id), wav.into(), last)
+        self.post(&run, &delivery, Part::of_call(&id), &audio, last)
             .await?;
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
@@ -329,6 +322,19 @@ impl RecordingUploader {
             log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
         }
         Ok(postcard::to_stdvec(&ms)?)
+    }
+
+    fn app(&self, delivery: &RecordingDelivery) -> Result<&RemoteApp, BoxError> {
+        let app = self.exchange.app(&delivery.app);
+        Ok(app.ok_or("no such application on this node")?)
+    }
+
+    async fn mix(
+        &self,
+        measure: impl FnOnce() -> io::Result<Mixdown> + Send + 'static,
+    ) -> io::Result<Mixdown> {
+        let _permit = self.memory.acquire_many(STREAMING_MB).await;
+        spawn_blocking(measure).await?
     }
 
     /// Uploads each recording of the conference with these IDs that has files. If the room
@@ -354,13 +360,9 @@ impl RecordingUploader {
             let Some((start, first)) = files.0.first().cloned() else {
                 continue;
             };
-            let (mb, files) = spawn_blocking(move || (files.size_mb(), Arc::new(files))).await?;
-            let _permit = self
-                .memory
-                .acquire_many(mb.saturating_mul(2).clamp(1, MEMORY_MB))
-                .await;
+            let files = Arc::new(files);
             let mixed = files.clone();
-            let wav = spawn_blocking(move || mixed.mix().map(|all| pcm::wav(&all))).await??;
+            let audio = self.mix(move || mixed.mix()).await?;
 
             let key = match index {
                 0 => format!("{id}-{start}"),
@@ -371,8 +373,7 @@ impl RecordingUploader {
                 conference: Some(&id),
                 index,
             };
-            self.post(run, delivery, part, wav.into(), Some(&first))
-                .await?;
+            self.post(run, delivery, part, &audio, Some(&first)).await?;
 
             let remove = move || (files.0.iter()).try_for_each(|(_, path)| fs::remove_file(path));
             if let Err(error) = spawn_blocking(remove).await? {
@@ -388,26 +389,29 @@ impl RecordingUploader {
         run: &TaskRun,
         delivery: &RecordingDelivery,
         part: Part<'_>,
-        wav: Bytes,
+        audio: &Mixdown,
         pcap: Option<&Path>,
     ) -> Result<(), BoxError> {
-        let app = self.exchange.app(&delivery.app);
-        let app = app.ok_or("no such application on this node")?;
+        let (app, apps) = (self.app(delivery)?, &*self.exchange);
         let (id, conference) = (part.key, part.conference);
-        match (&app.twiml, conference) {
-            (Some(twiml), Some(id)) => {
-                return Ok(twiml
-                    .put_room_recording(&self.exchange, app, &delivery.name, id, part.index, wav)
-                    .await?);
-            }
-            (Some(twiml), None) => {
-                let number = Some(delivery.number).filter(|_| !delivery.is_last);
-                return Ok(twiml
-                    .put_call_recording(&self.exchange, app, (run.key, &delivery.name), number, wav)
-                    .await?);
-            }
-            (None, _) => {}
+        if let Some(twiml) = &app.twiml {
+            let hasher = app.sid_hasher(apps).await;
+            return match conference {
+                Some(id) => {
+                    (twiml.put_room_recording(&hasher, &delivery.name, id, part.index, audio)).await
+                }
+                None => {
+                    twiml
+                        .put_call_recording(&hasher, run.key, delivery, audio)
+                        .await
+                }
+            };
         }
+
+        // The buffer can have twice the size of its content.
+        let mb = u32::try_from(audio.bytes >> 19).unwrap_or(MEMORY_MB);
+        let _permit = self.memory.acquire_many(mb.clamp(1, MEMORY_MB)).await;
+        let wav = audio.wav().await?;
         let url = app.config.recordings.as_ref();
         let url = url.ok_or("the application has no `recordings` URL")?;
         let name = percent_encode(&delivery.name.replace('%', "%25"), b"-_.");
@@ -452,80 +456,18 @@ fn save(path: &Path, wav: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Opens the pcap and returns it with its size in MiB. `None` means that a previous owner delivered
-/// it.
-fn open(pcap: &Path) -> io::Result<Option<(File, u32)>> {
+/// Opens the pcap. `None` means that a previous owner delivered it.
+fn open(pcap: &Path) -> io::Result<Option<File>> {
     let is_mounted = pcap.parent().is_some_and(Path::is_dir);
     match File::open(pcap) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_mounted => Ok(None),
-        Err(error) => Err(error),
-        Ok(file) => {
-            let mb = u32::try_from(file.metadata()?.len() >> 20).unwrap_or(u32::MAX);
-            Ok(Some((file, mb)))
-        }
+        opened => opened.map(Some),
     }
-}
-
-/// Mixes the selected audio of consecutive files. With two channels, the samples alternate, and the
-/// second has the audio that goes to the selected line.
-fn mix(files: Vec<(impl Read, Selection)>, channels: usize) -> io::Result<Vec<i16>> {
-    let (mut mixed, mut first, mut shifts) = (Vec::<i16>::new(), None, HashMap::new());
-    for (file, selection) in files {
-        let mut pcap = PcapReader::new(file)?;
-        while let Some(packet) = pcap.next_from(&selection)? {
-            let timestamp = i64::from(packet.timestamp);
-            let now = packet.time - *first.get_or_insert(packet.time) - timestamp;
-            let shift: &mut i64 = shifts.entry(packet.source).or_insert(now);
-            let drift_max = match packet.kind {
-                PacketKind::Prompt => PROMPT_DRIFT_MAX,
-                PacketKind::FromSource | PacketKind::ToLine => DRIFT_MAX,
-            };
-            if shift.abs_diff(now) > drift_max {
-                *shift = now;
-            }
-            let start = usize::try_from(timestamp + *shift).unwrap_or(SAMPLES_MAX);
-            let channel = usize::from(packet.kind != PacketKind::FromSource) % channels;
-            for (index, sample) in (start..SAMPLES_MAX).zip(packet.samples) {
-                mixed.resize(mixed.len().max((index + 1) * channels), 0);
-                let sum = &mut mixed[index * channels + channel];
-                *sum = sum.saturating_add(sample);
-            }
-        }
-    }
-    Ok(mixed)
-}
-
-/// Adds silence for the pauses before and after the samples.
-fn with_pauses(mut samples: Vec<i16>, channels: usize, pauses_ms: [u64; 2]) -> Vec<i16> {
-    let [before, after] = pauses_ms.map(|ms| {
-        let length = ms.saturating_mul(u64::from(RATE) / 1_000);
-        length.min(SAMPLES_MAX as u64) as usize * channels
-    });
-    samples.splice(..0, std::iter::repeat_n(0, before));
-    samples.resize((samples.len() + after).min(SAMPLES_MAX * channels), 0);
-    samples
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::pcap::test_record as packet;
     use super::*;
-
-    #[test]
-    fn streams_are_mixed_by_timestamp_even_if_truncated() {
-        let pcap = [
-            vec![0; 24],
-            packet(0, 1, 500, 0, 0x80),
-            packet(0, 2, 9, 8, 0x55),
-            packet(0, 3, 9, 0, 0x80),
-            packet(9_000, 1, 502, 0, 0x00),
-            packet(375, 2, 1 << 30, 8, 0xaa),
-        ];
-        let (pcap, sources) = (pcap.concat(), [1, 2].map(|port| ([0; 4], port).into()));
-        let mix = |pcap| mix(vec![(pcap, Selection::of_sources(sources.into()))], 1).unwrap();
-        assert_eq!(mix(&pcap[..]), [32_116, 0, -32_124, 32_256]);
-        assert!((0..pcap.len()).all(|cut| mix(&pcap[..cut]).len() < 4));
-    }
 
     #[test]
     fn repeated_rename_keeps_the_finished_file_and_the_next_one() {
@@ -544,19 +486,5 @@ mod tests {
         remove(&to).unwrap();
         assert_eq!(dir.join("metadata").read_dir().unwrap().count(), 0);
         fs::remove_dir_all(dir).unwrap();
-    }
-
-    #[test]
-    fn line_has_only_what_it_sends_and_receives() {
-        let file = |micros, timestamp| {
-            let samples = [(1, 0x00), (2, 0x80), (3, 0x80)];
-            let packets = samples.map(|(port, sample)| packet(micros, port, timestamp, 0, sample));
-            io::Cursor::new([vec![0; 24], packets.concat()].concat())
-        };
-        let files = || {
-            [file(0, 7), file(125, 8)].map(|pcap| (pcap, Selection::of_line(([0; 4], 2).into())))
-        };
-        assert_eq!(mix(files().into(), 2).unwrap(), [32_124, -32_124].repeat(2));
-        assert_eq!(mix(files().into(), 1).unwrap(), [0, 0]);
     }
 }

@@ -303,7 +303,10 @@ impl<'a> StepRun<'a> {
             MediaStep::Join(one, other) => self.lines()?.join([one, other], true).await?,
             MediaStep::Part(one, other) => self.lines()?.join([one, other], false).await?,
             MediaStep::Play(line, ref name) => result = self.play(line, name).await?,
-            MediaStep::Stop(line) => self.lines()?.stop(line).await?,
+            MediaStep::Stop(line) => {
+                self.runner.streams.prompts.on_stopped(self.run.key);
+                self.lines()?.stop(line).await?;
+            }
             MediaStep::Hide(line, hides) => self.lines()?.hide(line, hides).await?,
             MediaStep::Record(_) => self.record().await?,
             MediaStep::Recorded(_) => result = self.stop_recording().await?,
@@ -374,7 +377,7 @@ impl<'a> StepRun<'a> {
 
         let app = self.app()?;
         let (prompts, options) = (&self.runner.streams.prompts, &self.options);
-        let result = match loading::for_step(prompts, app, name, options).await {
+        let result = match loading::for_step(prompts, app, self.run.key, name, options).await {
             Ok(None) => return Ok(StepResult::Nothing),
             Ok(Some(audio)) => self.start_prompt(line, name, audio).await,
             Err(reason) => Err(MediaError::Refused(reason)),
@@ -445,7 +448,12 @@ impl<'a> StepRun<'a> {
             let copy = self.copy_player(prompt.line, &prompt.name)?;
             for player in [own].into_iter().chain(copy) {
                 let cache = self.runner.streams.prompts.clone();
-                let load = loading::audio(cache, self.app()?.clone(), prompt.name.clone());
+                let load = loading::audio(
+                    cache,
+                    self.app()?.clone(),
+                    self.run.key,
+                    prompt.name.clone(),
+                );
                 player.resume(load, end).await;
             }
         }

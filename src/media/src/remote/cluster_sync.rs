@@ -11,6 +11,7 @@ use std::time::Duration;
 use callring_proto::base::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, SetOnce, mpsc};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::health::AttemptOutcome;
@@ -19,6 +20,7 @@ use super::pool::{EventKey, WorkerCapacity, WorkerCriteria, WorkerJob};
 use super::{RemoteApps, locked};
 use crate::log;
 use crate::node::Node;
+use crate::util::JoinSetExt as _;
 use crate::util::spawn;
 
 /// The prefix of every batch. An incompatible format needs a new number, but variants may be
@@ -113,12 +115,20 @@ impl RemoteApps {
         self.members.node.wait().await
     }
 
-    /// Advertises this node's workers and watchers to the other members, for as long as it is
-    /// polled.
+    /// Advertises this node's workers and watchers to the other members, and maintains the indexes
+    /// of the storages, for as long as it is polled.
     pub async fn serve(self: Arc<Self>, node: Node) {
         let members = &self.members;
         drop(members.node.set(node)); // A repeated call keeps the first node.
         let node = self.started_node().await;
+        let mut indexers = JoinSet::new();
+        for archive in self
+            .apps()
+            .filter_map(|app| app.twiml.as_ref()?.storage.clone())
+        {
+            indexers.spawn_boxed(archive.maintain_index(node.clone()));
+        }
+
         let mut had = vec![false; self.apps.len()];
         while !self.apps.is_empty() {
             let view = node.view();

@@ -194,7 +194,8 @@ pub fn validate(
         {
             check.error(
                 &draft.name,
-                "another application has the same `account_sid`",
+                "another application has the same `account_sid`; to give one account several \
+                 numbers, add [[app.NAME.number]] tables to that",
             );
         }
         all.push(config);
@@ -286,8 +287,9 @@ fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> R
             .streams
             .validate(check, allow_plain, media, explicit_timeout),
         room: None,
-        twiml: (draft.twiml).validate(check, (&draft.name.value, allow_plain), node),
+        twiml: None,
     };
+    config.twiml = draft.twiml.validate(check, &config, node);
     config.room = draft.room.validate(check, &config);
     if let Some(url) = draft.twiml.url() {
         adapt_to_twiml(check, url, &mut config);

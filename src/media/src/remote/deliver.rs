@@ -95,7 +95,7 @@ pub(super) async fn deliver_event(
         );
     }
     locked(&app.tally).record_outcome(&outcome);
-    log_exchange(call, &delivery, &outcome);
+    log_exchange(app, call, &delivery, &outcome);
     exchange.publish(app, call, &delivery, &outcome);
     let clock_ms = u64::try_from(wall().as_millis()).unwrap_or_default();
     Ok(postcard::to_stdvec(&DeliveryResult {
@@ -106,7 +106,12 @@ pub(super) async fn deliver_event(
 }
 
 /// Logs an event and its response, or only the event's kind once the call has secret digits.
-fn log_exchange(call: CallId, delivery: &EventDelivery, outcome: &DeliveryOutcome) {
+fn log_exchange(
+    app: &RemoteApp,
+    call: CallId,
+    delivery: &EventDelivery,
+    outcome: &DeliveryOutcome,
+) {
     let response = match outcome {
         DeliveryOutcome::Answered(text) => Some(&**text),
         DeliveryOutcome::Bug(_) => None,
@@ -117,7 +122,14 @@ fn log_exchange(call: CallId, delivery: &EventDelivery, outcome: &DeliveryOutcom
         false => (Some(&*delivery.body), response),
     };
     let event = &delivery.event;
-    tracing::trace!(target: EXCHANGE_TARGET, key = %call, event, body, response, "event delivered");
+    tracing::trace!(
+        target: EXCHANGE_TARGET,
+        key = %call,
+        event,
+        body = body.map(|json| app.shown(json)).as_deref(),
+        response = response.map(|json| app.shown(json)).as_deref(),
+        "event delivered"
+    );
 }
 
 /// Runs the task [`REFRESH_EVENT`](callring_apps::remote::task_payloads::REFRESH_EVENT).

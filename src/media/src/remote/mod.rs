@@ -22,6 +22,7 @@ pub(crate) mod watchers;
 mod webhook_client;
 pub mod worker;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::Ordering::Relaxed;
@@ -29,6 +30,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use async_trait::async_trait;
 use callring_apps::media_commands::DELIVER_RECORDING;
+use callring_apps::remote::hide_passwords;
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, REFRESH_EVENT, SEND_CALLBACK, SEND_SIGNAL,
 };
@@ -59,6 +61,7 @@ pub use self::signing::auth_token_warning;
 pub use self::stats::AppStats;
 pub use self::twiml::config::default_account_sid;
 pub use self::webhook_client::WebhookClient;
+pub(crate) use self::webhook_client::basic_authorization;
 
 /// The size limit for a response: state, commands and whitespace.
 const RESPONSE_BYTES_MAX: usize = 48 * 1024;
@@ -116,7 +119,7 @@ impl RemoteApp {
         let twiml = config
             .twiml
             .as_ref()
-            .map(|one| Twiml::new(one, &outlet.client));
+            .map(|one| Twiml::new(one, &outlet.client, tasks.errors()));
         Ok(Self {
             config: config.clone(),
             twiml: twiml.transpose()?,
@@ -138,6 +141,12 @@ impl RemoteApp {
         })
     }
 
+    /// Returns the node's record of the errors of outside services.
+    #[doc(hidden)]
+    pub const fn errors(&self) -> &ServiceErrors {
+        &self.errors
+    }
+
     /// Reports that a call's prompt cannot be loaded or played. `name` is its file or URL.
     pub fn prompt_failed(&self, call: CallId, name: &str, error: &dyn Display) {
         let service = Service::new(ServiceKind::Prompt, &name);
@@ -154,6 +163,14 @@ impl RemoteApp {
     pub fn recording_failed(&self, call: CallId, error: &dyn Display) {
         self.errors
             .report(&self.recording_service(), Some(call), error);
+    }
+
+    /// Returns an event or a response as it may be logged or shown.
+    fn shown<'a>(&self, json: &'a str) -> Cow<'a, str> {
+        match self.twiml {
+            Some(_) => hide_passwords(json),
+            None => Cow::Borrowed(json),
+        }
     }
 
     fn recording_service(&self) -> Service {

@@ -66,7 +66,8 @@ impl RemoteApps {
         if (!members.is_empty() || app.watchers.count() > 0)
             && let Some(data) = redacted_event(delivery, outcome)
         {
-            let text = format!("id: {call}/{}\ndata: {data}\n\n", delivery.n);
+            let data = data.to_string();
+            let text = format!("id: {call}/{}\ndata: {}\n\n", delivery.n, app.shown(&data));
             app.watchers.broadcast(&text.clone().into());
             let message = SyncMessage::Seen(delivery.app.clone(), text);
             for member in members {

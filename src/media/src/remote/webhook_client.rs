@@ -23,6 +23,11 @@ pub struct WebhookClient {
     own_urls: Vec<Url>,
 }
 
+/// Returns the Authorization header for `USER:PASSWORD`.
+pub(crate) fn basic_authorization(login: &str) -> String {
+    format!("Basic {}", BASE64.encode(login.as_bytes()))
+}
+
 impl WebhookClient {
     /// Creates the client and reads the configured CA and secret files.
     ///
@@ -93,10 +98,7 @@ impl WebhookClient {
                 "cookie",
                 Some(request.cookie.clone()).filter(|one| !one.is_empty()),
             ),
-            (
-                "authorization",
-                login.map(|login| format!("Basic {}", BASE64.encode(login.as_bytes()))),
-            ),
+            ("authorization", login.as_deref().map(basic_authorization)),
             ("i-twilio-idempotency-token", Some(token.to_owned())),
         ];
         let mut headers = Vec::from_iter(
@@ -130,8 +132,18 @@ impl WebhookClient {
     /// # Errors
     /// If no response was received. An HTTP error status is not an error here.
     pub async fn get(&self, url: &Url, max_bytes: usize) -> Result<Response<Bytes>, HttpError> {
+        self.get_with(url, &[], max_bytes).await
+    }
+
+    /// Like [`WebhookClient::get`], with these header fields.
+    pub(crate) async fn get_with(
+        &self,
+        url: &Url,
+        headers: &[(&str, &str)],
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, HttpError> {
         let (target, own) = ((Method::GET, url), Some(&*self.own_urls));
-        let content = &mut Content::default;
+        let content = &mut || Content::new(headers, Bytes::new());
         self.client.exchange(target, own, content, max_bytes).await
     }
 

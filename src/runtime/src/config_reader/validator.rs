@@ -127,7 +127,11 @@ pub fn allowed_url(
         },
         Err(reason) => format!("{reason}, e.g. http://127.0.0.1:9000/route"),
     };
-    let shown = given.value.escape_debug();
+    let shown = match (given.value.split_once("://"), given.value.rsplit_once('@')) {
+        (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://(secret)@{rest}"),
+        _ => given.value.clone(),
+    };
+    let shown = shown.escape_debug();
     problems.push(given.problem(format!("\"{shown}\" is not a usable URL: {reason}")));
     None
 }

@@ -4,11 +4,13 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
@@ -20,6 +22,8 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::body::read_body;
+#[cfg(feature = "server")]
+use super::chunks::{self, Chunks};
 use super::connect::connect;
 use super::error::{HttpError, broken, connect_error, tls_error};
 use super::proxy::Proxy;
@@ -39,6 +43,8 @@ const FRESH_FOR: Duration = Duration::from_millis(900);
 const MAX_AGE: Duration = Duration::from_secs(300);
 /// The size of a connection's buffer, which also limits a response's head.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+type RequestBody = Either<Full<Bytes>, UnsyncBoxBody<Bytes, io::Error>>;
 
 /// An HTTP client. Clones share its connection pool.
 #[derive(Clone)]
@@ -73,7 +79,7 @@ struct PooledConnection {
     tls: Option<Arc<ClientConfig>>,
     /// The proxy that receives its requests. A tunnel has none.
     proxy: Option<Proxy>,
-    sender: SendRequest<Full<Bytes>>,
+    sender: SendRequest<RequestBody>,
     opened_at: Instant,
     last_used: Instant,
 }
@@ -85,7 +91,7 @@ impl PooledConnection {
         (method, url): (&Method, &Url),
         authorization: Option<&str>,
         content: Content,
-    ) -> Result<Request<Full<Bytes>>, HttpError> {
+    ) -> Result<Request<RequestBody>, HttpError> {
         let agent = concat!("callring/", env!("CARGO_PKG_VERSION"));
         let mut request = Request::builder().method(method).uri(&url.path);
         request = request.header(HOST, &url.authority);
@@ -97,13 +103,15 @@ impl PooledConnection {
                 request = request.header(PROXY_AUTHORIZATION, authorization);
             }
         }
-        if let Some(authorization) = authorization {
+        let has_own = (content.headers.iter()).any(|(name, _)| name == AUTHORIZATION.as_str());
+        if let Some(authorization) = authorization.filter(|_| !has_own) {
             request = request.header(AUTHORIZATION, authorization);
         }
         for (name, value) in content.headers {
             request = request.header(name, value);
         }
-        request.body(Full::new(content.body)).map_err(connect_error)
+        let body = Either::Left(Full::new(content.body));
+        request.body(body).map_err(connect_error)
     }
 }
 
@@ -232,6 +240,28 @@ impl Client {
             true => Ok(response.map(|_| Bytes::new())),
             false => self.read_response(connection, response, max).await,
         }
+    }
+
+    /// Sends a request once, on a new connection and without the settings' Authorization. Neither
+    /// body is buffered or decoded. `upload` replaces that of `content`, which must have its length.
+    #[cfg(feature = "server")]
+    #[doc(hidden)]
+    pub async fn stream(
+        &self,
+        method: Method,
+        url: &Url,
+        content: Content,
+        upload: Option<Chunks>,
+    ) -> Result<Response<Chunks>, HttpError> {
+        let mut connection = Box::pin(self.open(url, &self.settings())).await?;
+        let mut request = connection.request((&method, url), None, content)?;
+        if let Some(upload) = upload {
+            *request.body_mut() = Either::Right(chunks::to_body(upload));
+        }
+
+        let response = connection.sender.send_request(request).await;
+        let response = response.map_err(|error| broken(&error))?;
+        Ok(response.map(|body| chunks::of_body(body, connection)))
     }
 
     /// Reads the body, and returns the connection to the pool.
@@ -370,7 +400,7 @@ impl Client {
     async fn handshake(
         &self,
         stream: Box<dyn Stream>,
-    ) -> Result<SendRequest<Full<Bytes>>, HttpError> {
+    ) -> Result<SendRequest<RequestBody>, HttpError> {
         let mut builder = Builder::new();
         builder.max_buf_size(BUFFER_BYTES_MAX);
         let result = builder.handshake(TokioIo::new(stream)).await;

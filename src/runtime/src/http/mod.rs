@@ -3,6 +3,8 @@
 #[cfg(feature = "server")]
 mod ack_timeout;
 mod body;
+#[cfg(feature = "server")]
+pub mod chunks;
 mod client;
 mod connect;
 mod error;

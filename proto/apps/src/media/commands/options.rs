@@ -45,7 +45,8 @@ impl<'a> Speech<'a> {
     }
 
     /// Adds a voice and a language to a spoken prompt.
-    pub(crate) fn append(prompt: &mut String, voice: &str, language: &str) {
+    #[doc(hidden)]
+    pub fn append(prompt: &mut String, voice: &str, language: &str) {
         for part in [voice, language] {
             prompt.push(SPEECH_SEPARATOR);
             prompt.push_str(part);

@@ -100,8 +100,15 @@ impl Rooms {
             return Err(ROOM_FULL);
         }
 
-        let key =
-            found.unwrap_or_else(|| self.create(name, if id == 0 { new_id } else { id }, now));
+        let key = found.unwrap_or_else(|| {
+            let ringing_id = Some(seat.participant.ringing_id).filter(|id| {
+                let is_over = |room: &Room| room.is_closed || room.is_deserted;
+                *id != 0
+                    && (self.find(name, |room| is_over(room) && room.ids.contains(id))).is_none()
+            });
+            let new_id = ringing_id.unwrap_or(new_id);
+            self.create(name, if id == 0 { new_id } else { id }, now)
+        });
         if let Some(replaced) = replaced {
             self.remove(replaced, false, now);
         }

@@ -379,7 +379,6 @@ impl AppFixture {
     }
 
     /// Returns the call as the API shows it, or null.
-    #[allow(dead_code, reason = "the random stories in cluster-tests use it")]
     pub(super) fn snapshot(&mut self) -> Value {
         let key = self.key();
         match self.shard.world.control(0, ControlRequest::Call(key)) {

@@ -1,4 +1,5 @@
-//! Caches converted prompts.
+//! Caches converted prompts. One that its server does not let be reused is loaded for each call, and
+//! is kept only until that call plays it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -6,13 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_apps::media_commands::SAY_PREFIX;
+use callring_proto::base::ids::CallId;
 use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use tokio::sync::{OnceCell, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::audio_file::AudioFile;
-use super::source::{RequestLimits, display_name, load, load_file};
+use super::source::{RequestLimits, Source, display_name, load, load_file};
 use crate::media::locked;
 use crate::remote::RemoteApp;
 use crate::util::spawn_blocking;
@@ -39,6 +41,9 @@ pub(super) struct Prompt {
     /// Identifies the file from which it was converted.
     digest: String,
     pub(super) audio: AudioFile,
+    etag: Option<String>,
+    /// For how long its server lets it be reused, if that has a limit.
+    max_age: Option<Duration>,
 }
 
 impl Prompt {
@@ -51,8 +56,41 @@ impl Prompt {
         let digest = HEXLOWER.encode(&digest(&SHA256, file).as_ref()[..16]);
         match previous {
             Some(previous) if previous.digest == digest => Ok(previous),
-            _ => AudioFile::convert(file, is_wanted).map(|audio| Self { digest, audio }),
+            _ => AudioFile::convert(file, is_wanted).map(|audio| Self::new(digest, audio)),
         }
+    }
+
+    const fn new(digest: String, audio: AudioFile) -> Self {
+        Self {
+            digest,
+            audio,
+            etag: None,
+            max_age: None,
+        }
+    }
+
+    /// Converts what has been loaded, unless that is the `previous` version.
+    async fn of(source: Source, previous: Option<Self>) -> Result<Self, String> {
+        let Source {
+            file,
+            etag,
+            max_age,
+        } = source;
+        match (file, previous) {
+            (None, Some(previous)) => Ok(Self {
+                max_age: max_age.or(previous.max_age),
+                ..previous
+            }),
+            (file, previous) => Ok(Self {
+                etag,
+                max_age,
+                ..convert_in_background(file.unwrap_or_default(), previous).await?
+            }),
+        }
+    }
+
+    fn is_reusable(&self) -> bool {
+        self.max_age != Some(Duration::ZERO)
     }
 }
 
@@ -76,6 +114,27 @@ async fn convert_in_background(file: Bytes, previous: Option<Prompt>) -> Result<
 /// The result of one load, which concurrent requests share.
 type Load = Arc<OnceCell<Result<Prompt, String>>>;
 
+/// Identifies an entry.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Key {
+    app: &'static str,
+    /// The application's name for the prompt.
+    name: String,
+    /// The only call that may play it, unless all may.
+    call: Option<CallId>,
+}
+
+impl Key {
+    fn new(app: &'static str, name: &str, call: Option<CallId>) -> Self {
+        let name = name.to_owned();
+        Self { app, name, call }
+    }
+
+    fn shared(&self) -> Self {
+        Self::new(self.app, &self.name, None)
+    }
+}
+
 struct Entry {
     load: Load,
     expires_at: Instant,
@@ -85,48 +144,159 @@ struct Entry {
 }
 
 impl Entry {
+    fn new(name: &str, now: Instant) -> Self {
+        let is_speech = name.starts_with(SAY_PREFIX);
+        Self {
+            load: Load::default(),
+            expires_at: now + if is_speech { SPEECH_TTL } else { FILE_TTL },
+            used_at: now,
+            is_played: false,
+        }
+    }
+
     fn prompt(&self) -> Option<&Prompt> {
         self.load.get()?.as_ref().ok()
+    }
+
+    fn with(prompt: &Prompt, expires_at: Instant) -> Self {
+        Self {
+            load: Arc::new(OnceCell::new_with(Some(Ok(prompt.clone())))),
+            expires_at,
+            used_at: Instant::now(),
+            is_played: false,
+        }
+    }
+}
+
+/// The shared entry of a prompt that is not reusable is never played. It is the previous version for
+/// the next load, which then needs no conversion.
+#[derive(Default)]
+struct Entries(HashMap<Key, Entry>);
+
+impl Entries {
+    /// Returns the key that a call uses: its `own` if the prompt is not reusable, or else the shared.
+    fn select(&self, own: &Key) -> Key {
+        let shared = own.shared();
+        let known = self.0.get(&shared).and_then(Entry::prompt);
+        match self.0.contains_key(own) || known.is_some_and(|prompt| !prompt.is_reusable()) {
+            true => own.clone(),
+            false => shared,
+        }
+    }
+
+    /// Returns the prompt's current load, and the previous version if that load is new.
+    fn load(&mut self, key: &Key, now: Instant) -> (Load, Option<Prompt>) {
+        let previous = self.0.get(&key.shared()).and_then(Entry::prompt).cloned();
+        let new = || Entry::new(&key.name, now);
+        let entry = self.0.entry(key.clone()).or_insert_with(new);
+        if (entry.load.get()).is_some_and(|result| result.is_err() || entry.expires_at <= now) {
+            *entry = new();
+        }
+        entry.used_at = now;
+        (entry.load.clone(), previous)
+    }
+
+    /// Notes that the load of the entry `key`, for the call with the key `own`, has finished.
+    fn on_loaded(&mut self, key: &Key, own: &Key, prompt: &Prompt) {
+        let Some(entry) = self.0.get_mut(key) else {
+            return;
+        };
+        // However long it took, the call that waits for it must find it.
+        let now = Instant::now();
+        entry.expires_at = entry.expires_at.max(now + FILE_TTL);
+        let expires_at = entry.expires_at;
+
+        match prompt.max_age.filter(|max_age| *max_age < FILE_TTL) {
+            _ if key == own && own.call.is_none() => {}
+            Some(max_age) if key == own => {
+                self.0
+                    .insert(key.shared(), Entry::with(prompt, now + max_age));
+            }
+            Some(max_age) => {
+                entry.expires_at = now + max_age;
+                self.0.insert(own.clone(), Entry::with(prompt, expires_at));
+            }
+            None if key == own => {
+                drop(self.0.insert(key.shared(), Entry::with(prompt, expires_at)))
+            }
+            None => {}
+        }
     }
 }
 
 #[derive(Default)]
 pub(in crate::media) struct PromptCache {
-    /// By application, and its name for the prompt.
-    entries: Mutex<HashMap<(&'static str, String), Entry>>,
+    entries: Mutex<Entries>,
     requests: RequestLimits,
 }
 
+fn own_key(app: &RemoteApp, call: CallId, name: &str) -> Key {
+    Key::new(app.config.settings.name, name, Some(call))
+}
+
 impl PromptCache {
-    /// Returns a prompt, and loads it if needed. The error is a human-readable message.
-    pub(super) async fn load(&self, app: &RemoteApp, name: &str) -> Result<Prompt, String> {
-        let file = async {
+    /// Returns a call's prompt, and loads it if needed. The error is a human-readable message.
+    pub(super) async fn load(
+        &self,
+        app: &RemoteApp,
+        call: CallId,
+        name: &str,
+    ) -> Result<Prompt, String> {
+        let source = |etag: Option<String>| async move {
             if let Some(twiml) = &app.twiml
                 && let Some(audio) = twiml.own_prompt(name).await
             {
-                return audio.map_err(|error| format!("a recording: {error}"));
+                return audio
+                    .map(Source::from)
+                    .map_err(|error| format!("a recording: {error}"));
             }
-            load(&app.config, (&app.outlet, &self.requests), name).await
-        };
-        let key = (app.config.settings.name, name);
-        self.get_or_load(key, &display_name(&app.config, name), file)
+            load(
+                &app.config,
+                (&app.outlet, &self.requests),
+                name,
+                etag.as_deref(),
+            )
             .await
+        };
+
+        let (own, shown) = (own_key(app, call, name), display_name(&app.config, name));
+        let key = locked(&self.entries).select(&own);
+        let prompt = self.get_or_load(&key, &own, &shown, &source).await?;
+        match key == own || prompt.is_reusable() {
+            true => Ok(prompt),
+            // The request may have been that of another call.
+            false => self.get_or_load(&own, &own, &shown, &source).await,
+        }
     }
 
-    /// Like `load`, and decodes the prompt.
+    /// Like `load`, for a prompt that is played at once.
+    pub(super) async fn take(
+        &self,
+        app: &RemoteApp,
+        call: CallId,
+        name: &str,
+    ) -> Result<AudioFile, String> {
+        let prompt = self.load(app, call, name).await?;
+        locked(&self.entries).0.remove(&own_key(app, call, name));
+        Ok(prompt.audio)
+    }
+
+    /// Like `take`, and decodes the prompt.
     pub(in crate::media) async fn samples(
         &self,
         app: &RemoteApp,
+        call: CallId,
         name: &str,
     ) -> Result<Vec<i16>, String> {
-        let audio = self.load(app, name).await?.audio;
+        let audio = self.take(app, call, name).await?;
         crate::util::blocking(move || Ok::<_, String>(audio.samples())).await
     }
 
     /// Returns a prompt if it is loaded and has not expired.
-    pub(super) fn get(&self, app: &RemoteApp, name: &str) -> Option<Prompt> {
+    pub(super) fn get(&self, app: &RemoteApp, call: CallId, name: &str) -> Option<Prompt> {
         let mut entries = locked(&self.entries);
-        let entry = entries.get_mut(&(app.config.settings.name, name.to_owned()))?;
+        let key = entries.select(&own_key(app, call, name));
+        let entry = entries.0.get_mut(&key)?;
         entry.used_at = Instant::now();
         entry
             .prompt()
@@ -134,88 +304,77 @@ impl PromptCache {
             .cloned()
     }
 
-    /// Creates the entry of a prompt that is about to be loaded.
-    pub(super) fn reserve(&self, app: &RemoteApp, name: &str) {
-        self.entry(app.config.settings.name, name, Instant::now());
+    /// Notes that a call plays a prompt now.
+    pub(super) fn on_playing(&self, app: &RemoteApp, call: CallId, name: &str) {
+        let (mut entries, own) = (locked(&self.entries), own_key(app, call, name));
+        entries.0.remove(&own);
+        (entries.0.entry(own.shared())).and_modify(|entry| entry.is_played = true);
     }
 
-    /// Keeps the `upcoming` prompts that have not been played until `name`, which lasts for
-    /// `duration`, has ended.
-    pub(super) fn on_playing(
-        &self,
-        (app, name): (&'static str, &str),
-        duration: Duration,
-        upcoming: &[String],
-    ) {
-        let (mut entries, until) = (locked(&self.entries), Instant::now() + duration + FILE_TTL);
-        (entries.entry((app, name.to_owned()))).and_modify(|entry| entry.is_played = true);
-        for name in upcoming {
-            if let Some(entry) = entries.get_mut(&(app, name.clone()))
-                && !entry.is_played
-            {
-                entry.expires_at = entry.expires_at.max(until);
-            }
+    /// Keeps a prompt that has not been played for a call that needs it after this `delay`. Creates
+    /// its entry if it is about to be loaded.
+    pub(super) fn reserve(&self, app: &RemoteApp, call: CallId, name: &str, delay: Duration) {
+        let (mut entries, now) = (locked(&self.entries), Instant::now());
+        let key = entries.select(&own_key(app, call, name));
+        entries.load(&key, now);
+
+        let is_limited = |prompt: &Prompt| {
+            key.call.is_none() && prompt.max_age.is_some_and(|age| age < FILE_TTL)
+        };
+        if let Some(entry) = entries.0.get_mut(&key)
+            && !entry.is_played
+            && !entry.prompt().is_some_and(is_limited)
+        {
+            entry.expires_at = entry.expires_at.max(now + delay + FILE_TTL);
         }
+    }
+
+    /// Drops what has been loaded ahead for one call alone, because its prompts have been stopped.
+    pub(in crate::media) fn on_stopped(&self, call: CallId) {
+        locked(&self.entries)
+            .0
+            .retain(|key, _| key.call != Some(call));
     }
 
     /// Loads a file that the configuration names.
     pub(in crate::media) async fn file(&self, path: &str) -> Result<AudioFile, String> {
-        let prompt = self.get_or_load(("", path), path, load_file(path)).await?;
-        Ok(prompt.audio)
+        let key = Key::new("", path, None);
+        let source = |_| async move { load_file(path).await.map(Source::from) };
+        Ok(self.get_or_load(&key, &key, path, &source).await?.audio)
     }
 
-    async fn get_or_load(
+    /// Returns the result of the entry `key`. If that needs a load, `source` gets the entity tag of
+    /// the previous version.
+    async fn get_or_load<F: Future<Output = Result<Source, String>>>(
         &self,
-        (app, name): (&'static str, &str),
+        key: &Key,
+        own: &Key,
         shown: &str,
-        file: impl Future<Output = Result<Bytes, String>>,
+        source: &impl Fn(Option<String>) -> F,
     ) -> Result<Prompt, String> {
-        let (current, previous) = self.entry(app, name, Instant::now());
+        let (current, previous) = locked(&self.entries).load(key, Instant::now());
         let init = || async move {
             let deadline = Instant::now() + TIME_LIMIT;
-            let converting = convert_in_background(file.await?, previous);
+            let etag = previous.as_ref().and_then(|prompt| prompt.etag.clone());
+            let converting = Prompt::of(Box::pin(source(etag)).await?, previous);
             let converted = timeout_at(deadline, converting).await.unwrap_or_else(|_| {
                 let limit_s = TIME_LIMIT.as_secs();
                 Err(format!(
                     "not converted within {limit_s} s; use a shorter file, or G.711 in WAV"
                 ))
             });
-            // However long it took, the call that waits for it must find it.
-            if let Some(entry) = locked(&self.entries).get_mut(&(app, name.to_owned())) {
-                entry.expires_at = entry.expires_at.max(Instant::now() + FILE_TTL);
-            }
-            converted.map_err(|error| format!("{shown}: {error}"))
+
+            let prompt = converted.map_err(|error| format!("{shown}: {error}"))?;
+            locked(&self.entries).on_loaded(key, own, &prompt);
+            Ok(prompt)
         };
         let prompt = current.get_or_init(init).await.clone();
         self.evict();
         prompt
     }
 
-    /// Returns the prompt's current load, and the expired version if that load is new.
-    fn entry(&self, app: &'static str, name: &str, now: Instant) -> (Load, Option<Prompt>) {
-        let is_speech = name.starts_with(SAY_PREFIX);
-        let new = || Entry {
-            load: Load::default(),
-            expires_at: now + if is_speech { SPEECH_TTL } else { FILE_TTL },
-            used_at: now,
-            is_played: false,
-        };
-        let mut entries = locked(&self.entries);
-        let entry = entries.entry((app, name.to_owned())).or_insert_with(new);
-        let mut previous = None;
-        if entry
-            .load
-            .get()
-            .is_some_and(|result| result.is_err() || entry.expires_at <= now)
-        {
-            previous = std::mem::replace(entry, new()).prompt().cloned();
-        }
-        entry.used_at = now;
-        (entry.load.clone(), previous)
-    }
-
     fn evict(&self) {
-        let mut entries = locked(&self.entries);
+        let entries = &mut locked(&self.entries).0;
         let size = |entry: &Entry| Some(entry.prompt()?.audio.bytes.len());
         while entries.len() > ENTRIES_MAX
             || entries.values().filter_map(size).sum::<usize>() > BYTES_MAX
@@ -232,19 +391,23 @@ mod tests {
     use super::*;
     use crate::media::pcm::wav;
 
+    fn entry(cache: &PromptCache, name: &str, now: Instant) -> (Load, Option<Prompt>) {
+        locked(&cache.entries).load(&Key::new("a", name, None), now)
+    }
+
     #[test]
     fn least_recently_used_prompts_are_evicted() {
         let (cache, start) = (PromptCache::default(), Instant::now());
         let (digest, audio) = (String::new(), AudioFile::silence(PROMPT_MAX as u32 / 8));
-        let prompt = Prompt { digest, audio };
+        let prompt = Prompt::new(digest, audio);
         for number in 0..20 {
             let now = start + Duration::from_millis(number);
-            let (load, _) = cache.entry("a", &number.to_string(), now);
+            let (load, _) = entry(&cache, &number.to_string(), now);
             load.set(Ok(prompt.clone())).unwrap();
-            assert!(cache.entry("a", "0", now).0.initialized());
+            assert!(entry(&cache, "0", now).0.initialized());
             cache.evict();
         }
-        assert_eq!(locked(&cache.entries).len(), BYTES_MAX / PROMPT_MAX);
+        assert_eq!(locked(&cache.entries).0.len(), BYTES_MAX / PROMPT_MAX);
     }
 
     #[test]
@@ -253,14 +416,10 @@ mod tests {
         let file = Bytes::from(wav(&[1; 80]));
         let first = Prompt::convert(&file, None, &|| true).unwrap();
         for name in ["a.wav", "say:a"] {
-            cache
-                .entry("a", name, start)
-                .0
-                .set(Ok(first.clone()))
-                .unwrap();
+            entry(&cache, name, start).0.set(Ok(first.clone())).unwrap();
         }
-        assert!(cache.entry("a", "say:a", start + FILE_TTL).0.initialized());
-        let (load, previous) = cache.entry("a", "a.wav", start + FILE_TTL);
+        assert!(entry(&cache, "say:a", start + FILE_TTL).0.initialized());
+        let (load, previous) = entry(&cache, "a.wav", start + FILE_TTL);
         assert!(!load.initialized());
         let same = Prompt::convert(&file, previous.clone(), &|| true).unwrap();
         assert_eq!(same.audio.bytes.as_ptr(), first.audio.bytes.as_ptr());

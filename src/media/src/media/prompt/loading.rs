@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use callring_apps::media_commands::{PromptLoad, StepOptions};
 use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::base::ids::CallId;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -20,12 +21,13 @@ const STEP_WAIT: Duration = Duration::from_millis(30);
 fn start<'a>(
     cache: &Arc<PromptCache>,
     app: &Arc<RemoteApp>,
+    call: CallId,
     names: impl Iterator<Item = &'a str>,
 ) -> mpsc::UnboundedReceiver<(usize, Result<Prompt, String>)> {
     let (sender, results) = mpsc::unbounded_channel();
     for (index, name) in names.map(str::to_owned).enumerate() {
         let (cache, app, sender) = (cache.clone(), app.clone(), sender.clone());
-        spawn(async move { drop(sender.send((index, cache.load(&app, &name).await))) });
+        spawn(async move { drop(sender.send((index, cache.load(&app, call, &name).await))) });
     }
     results
 }
@@ -34,42 +36,46 @@ fn start<'a>(
 pub(in crate::media) async fn audio(
     cache: Arc<PromptCache>,
     app: Arc<RemoteApp>,
+    call: CallId,
     name: String,
 ) -> Result<AudioFile, String> {
-    Ok(cache.load(&app, &name).await?.audio)
+    cache.take(&app, call, &name).await
 }
 
 /// Returns the prompt of a step, and loads those after it. Returns `None` if it is still loading.
 pub(in crate::media) async fn for_step(
     cache: &Arc<PromptCache>,
     app: &Arc<RemoteApp>,
+    call: CallId,
     name: &str,
     options: &StepOptions,
 ) -> Result<Option<AudioFile>, String> {
     let upcoming = options.upcoming.as_deref();
-    let prompt = match (cache.get(app, name), upcoming) {
+    let prompt = match (cache.get(app, call, name), upcoming) {
         (Some(prompt), _) => Some(prompt),
         // An earlier release has started the step, and expects it to wait.
-        (None, None) => Some(cache.load(app, name).await?),
+        (None, None) => Some(cache.load(app, call, name).await?),
         (None, Some(_)) => {
-            let mut results = start(cache, app, std::iter::once(name));
+            let mut results = start(cache, app, call, std::iter::once(name));
             let loaded = timeout(STEP_WAIT, results.recv()).await.ok().flatten();
             loaded.map(|(_, result)| result).transpose()?
         }
     };
-    let upcoming = upcoming.unwrap_or_default();
-    let missing = upcoming.iter().filter(|one| cache.get(app, one).is_none());
-    let Some(prompt) = prompt else {
-        start(cache, app, missing.map(String::as_str));
-        return Ok(None);
-    };
-    let duration = Duration::from_millis(prompt.audio.duration_ms().into());
-    for one in missing {
-        cache.reserve(app, one);
-        start(cache, app, std::iter::once(&**one));
+    let upcoming = upcoming.unwrap_or_default().iter().map(String::as_str);
+    if let Some(prompt) = &prompt {
+        cache.on_playing(app, call, name);
+        let duration = Duration::from_millis(prompt.audio.duration_ms().into());
+        upcoming
+            .clone()
+            .for_each(|next| cache.reserve(app, call, next, duration));
     }
-    cache.on_playing((app.config.settings.name, name), duration, upcoming);
-    Ok(Some(prompt.audio))
+    start(
+        cache,
+        app,
+        call,
+        upcoming.filter(|next| cache.get(app, call, next).is_none()),
+    );
+    Ok(prompt.map(|prompt| prompt.audio))
 }
 
 /// Runs the task [`LOAD_PROMPT`](callring_apps::media_commands::LOAD_PROMPT).
@@ -80,7 +86,7 @@ pub(in crate::media) async fn await_any(
 ) -> Result<Vec<u8>, BoxError> {
     let (app, names): PromptLoad = postcard::from_bytes(&run.task.payload)?;
     let app = apps.app(&app).ok_or("no such application on this node")?;
-    let mut results = start(&cache, app, names.iter().map(String::as_str));
+    let mut results = start(&cache, app, run.key, names.iter().map(String::as_str));
     let (index, result) = results.recv().await.ok_or("no prompt is loading")?;
     if let Err(reason) = &result {
         app.prompt_failed(run.key, &display_name(&app.config, &names[index]), reason);

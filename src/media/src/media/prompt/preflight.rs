@@ -54,7 +54,8 @@ pub async fn check(what: &str, app: &RemoteConfig, client: &WebhookClient) -> Ve
 }
 
 async fn convert(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Result<(), String> {
-    let file = load(app, (client, &RequestLimits::default()), name).await?;
+    let source = load(app, (client, &RequestLimits::default()), name, None).await?;
+    let file = source.file.unwrap_or_default();
     let converted = spawn_blocking(move || AudioFile::convert(&file, &|| true).map(drop)).await;
     let converted = converted.map_err(|error| error.to_string()).flatten();
     converted.map_err(|error| format!("{}: {error}", display_name(app, name)))

@@ -12,7 +12,7 @@ use callring_apps::media_commands::{BEEP, RINGING, SAY_PREFIX, Speech};
 use callring_proto::app::BoxError;
 use callring_twiml::Target;
 use hyper::Response;
-use hyper::header::LOCATION;
+use hyper::header::{CACHE_CONTROL, ETAG, LOCATION};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -20,8 +20,8 @@ use tokio::time::timeout;
 use crate::http::{Url, describe_response};
 use crate::media::locked;
 use crate::media::pcm::{RATE, tone, wav};
-use crate::remote::WebhookClient;
 use crate::remote::config::RemoteConfig;
+use crate::remote::{WebhookClient, basic_authorization};
 use crate::util::spawn_blocking;
 
 pub(super) const PROMPT_MAX: usize = 16 << 20;
@@ -30,6 +30,51 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUESTS_MAX: usize = 32;
 const REDIRECTS_MAX: usize = 10;
 const SILENCE_PREFIX: &str = "tone:silence:";
+
+/// The unconverted audio of a prompt.
+#[derive(Debug, Default)]
+pub(super) struct Source {
+    /// It is `None` if the server has confirmed the known entity tag.
+    pub(super) file: Option<Bytes>,
+    pub(super) etag: Option<String>,
+    /// For how long its server lets it be reused, if that has a limit.
+    pub(super) max_age: Option<Duration>,
+}
+
+impl From<Bytes> for Source {
+    fn from(file: Bytes) -> Self {
+        Self {
+            file: Some(file),
+            ..Self::default()
+        }
+    }
+}
+
+/// Returns for how long a shared cache may reuse a response (RFC 9111 5.2.2).
+fn max_age(response: &Response<Bytes>) -> Option<Duration> {
+    let values = response.headers().get_all(CACHE_CONTROL).iter();
+    let directives = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let limits = directives.filter_map(|directive| {
+        let directive = directive.trim().to_ascii_lowercase();
+        match directive.split_once('=').unwrap_or((&directive, "")) {
+            ("no-cache" | "no-store" | "private", _) => Some(0),
+            ("max-age" | "s-maxage", seconds) => {
+                Some(seconds.trim_matches('"').parse().unwrap_or(0))
+            }
+            _ => None,
+        }
+    });
+    limits.min().map(Duration::from_secs)
+}
+
+/// Separates the login from a URL, if the application is one of Twilio's, which may have one.
+fn parse_url(app: &RemoteConfig, name: &str) -> Result<(Url, Option<String>), &'static str> {
+    let target = app.twiml.as_ref().and(Target::resolve("", name, true).ok());
+    match target.map(|target| target.split_login()) {
+        Some((url, Some(login))) => Ok((url.parse()?, Some(login))),
+        _ => Ok((name.parse()?, None)),
+    }
+}
 
 /// Limits the concurrent requests separately for each application and server, so that a server that
 /// hangs delays only its own prompts.
@@ -55,20 +100,27 @@ pub(in crate::media) fn display_name(app: &RemoteConfig, name: &str) -> String {
     if name.starts_with(SAY_PREFIX) {
         return (app.tts_url.as_ref()).map_or_else(|| "say".to_owned(), Url::to_string);
     }
-    match name.parse::<Url>() {
-        Ok(url) => url.to_string(),
+    match parse_url(app, name) {
+        Ok((url, _)) => url.to_string(),
         Err(_) if name.contains("://") => "an invalid URL".to_owned(),
         Err(_) => name.to_owned(),
     }
 }
 
-/// Loads a prompt. The error begins with its [`display_name`].
+/// Loads a prompt, unless it still has the entity tag `etag`. The error begins with its [`display_name`].
 pub(super) async fn load(
     app: &RemoteConfig,
     client: (&WebhookClient, &RequestLimits),
     name: &str,
-) -> Result<Bytes, String> {
-    let error = match timeout(LOAD_TIMEOUT, fetch(app, client, name)).await {
+    etag: Option<&str>,
+) -> Result<Source, String> {
+    let fetched = async {
+        match name.contains("://") && Speech::parse(name).is_none() {
+            true => download(app, client.0, client.1, name, etag).await,
+            false => fetch(app, client.0, client.1, name).await.map(Source::from),
+        }
+    };
+    let error = match timeout(LOAD_TIMEOUT, fetched).await {
         Ok(Ok(file)) => return Ok(file),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("not loaded within {} s", LOAD_TIMEOUT.as_secs()),
@@ -87,9 +139,11 @@ pub(super) async fn load_file(path: &str) -> Result<Bytes, String> {
     read.await.map_err(|error| format!("{path}: {error}"))
 }
 
+/// Loads a prompt that is not a URL.
 async fn fetch(
     app: &RemoteConfig,
-    (client, limits): (&WebhookClient, &RequestLimits),
+    client: &WebhookClient,
+    limits: &RequestLimits,
     name: &str,
 ) -> Result<Bytes, BoxError> {
     if name == RINGING {
@@ -103,62 +157,79 @@ async fn fetch(
         let seconds: usize = seconds.ok_or("expected 1 to 60 seconds")?;
         return Ok(wav(&vec![0; seconds * RATE as usize]).into());
     }
-    let text = Speech::parse(name);
-    if text.is_none() && !name.contains("://") {
+    let Some(text) = Speech::parse(name) else {
         let dir = app.sounds.clone();
         let dir = dir.ok_or("the application has no `sounds` directory")?;
         let name = name.to_owned();
         return spawn_blocking(move || read(&dir, &name)).await?;
-    }
-    let server = match text {
-        Some(_) => SAY_PREFIX.to_owned(),
-        None => name.parse::<Url>()?.host_and_port(),
     };
-    let limit = limits.of(app.settings.name, server);
+
+    let limit = limits.of(app.settings.name, SAY_PREFIX.to_owned());
     let _permit = limit.acquire().await;
-    let (url, response) = if let Some(text) = text {
-        let url = app.tts_url.clone();
-        let url = url.ok_or("the application has no `tts_url`")?;
-        let headers = [
-            ("content-type", "application/json"),
-            ("accept", "audio/wav, audio/mpeg"),
-        ];
-        let body = json!(text).to_string().into();
-        let response = client.post(&url, &headers, body, PROMPT_MAX).await?;
-        (url, response)
-    } else {
-        // Only Twilio's applications expect that a redirect is followed.
-        get(
-            client,
-            name,
-            app.twiml.as_ref().map_or(0, |_| REDIRECTS_MAX),
-        )
-        .await?
-    };
+    let url = app
+        .tts_url
+        .as_ref()
+        .ok_or("the application has no `tts_url`")?;
+    let headers = [
+        ("content-type", "application/json"),
+        ("accept", "audio/wav, audio/mpeg"),
+    ];
+    let body = json!(text).to_string().into();
+    let response = client.post(url, &headers, body, PROMPT_MAX).await?;
     match response.status().as_u16() {
         200 => Ok(response.into_body()),
-        _ => Err(describe_response(&url, &response).into()),
+        _ => Err(describe_response(url, &response).into()),
     }
 }
 
-async fn get(
+async fn download(
+    app: &RemoteConfig,
     client: &WebhookClient,
+    limits: &RequestLimits,
     name: &str,
-    redirects: usize,
-) -> Result<(Url, Response<Bytes>), BoxError> {
-    let (mut name, mut left) = (name.to_owned(), redirects);
+    etag: Option<&str>,
+) -> Result<Source, BoxError> {
+    let limit = limits.of(app.settings.name, parse_url(app, name)?.0.host_and_port());
+    let _permit = limit.acquire().await;
+
+    // Only Twilio's applications expect that a redirect is followed.
+    let redirects_max = app.twiml.as_ref().map_or(0, |_| REDIRECTS_MAX);
+    let (mut name, mut redirects, mut shortest) = (name.to_owned(), 0, None);
     loop {
-        let url: Url = name.parse()?;
-        let response = client.get(&url, PROMPT_MAX).await?;
-        let location = response
-            .headers()
-            .get(LOCATION)
-            .and_then(|one| one.to_str().ok());
-        match location.filter(|_| left > 0 && response.status().is_redirection()) {
-            Some(location) => {
-                (name, left) = (Target::resolve(&name, location, true)?.url, left - 1);
+        let (url, login) = parse_url(app, &name)?;
+        let authorization = login.as_deref().map(basic_authorization);
+        // An entity tag belongs to one URL, and a redirect can lead to another each time.
+        let etag = etag.filter(|_| redirects == 0);
+        let headers = [
+            ("authorization", authorization.as_deref()),
+            ("if-none-match", etag),
+        ];
+        let headers = headers
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)));
+        let response = client
+            .get_with(&url, &Vec::from_iter(headers), PROMPT_MAX)
+            .await?;
+
+        shortest = shortest.into_iter().chain(max_age(&response)).min();
+        let header = |name| response.headers().get(name)?.to_str().ok();
+        let source = Source {
+            file: None,
+            etag: header(ETAG).filter(|_| redirects == 0).map(str::to_owned),
+            max_age: shortest,
+        };
+        match (response.status().as_u16(), header(LOCATION)) {
+            (200, _) => {
+                return Ok(Source {
+                    file: Some(response.into_body()),
+                    ..source
+                });
             }
-            None => return Ok((url, response)),
+            (304, _) if etag.is_some() => return Ok(source),
+            (300..400, Some(location)) if redirects < redirects_max => {
+                (name, redirects) = (Target::resolve(&name, location, true)?.url, redirects + 1);
+            }
+            _ => return Err(describe_response(&url, &response).into()),
         }
     }
 }

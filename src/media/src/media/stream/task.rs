@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::remote::default_account_sid;
 use callring_apps::media_commands::{Release, StreamPhase, Tracks};
+use callring_apps::remote::task_payloads::STREAM_SID_PARAMETER;
 use callring_stream::{FRAME_MS, Session, Start};
 use callring_twiml::{call_sid, leg_number};
 use tokio::net::UdpSocket;
@@ -214,8 +215,9 @@ impl StreamTask {
         let leg = twiml
             .and(parameters.get("callring_leg"))
             .map_or(0, |name| leg_number(name));
+        let stream_sid = parameters.remove(STREAM_SID_PARAMETER);
         let start = Start {
-            stream_sid: format!("MZ{:016x}{number:016x}", new.token),
+            stream_sid: stream_sid.unwrap_or_else(|| format!("MZ{:016x}{number:016x}", new.token)),
             call_sid: call_sid(&new.call.to_string(), leg),
             account_sid: twiml.map_or_else(
                 || default_account_sid(&new.app),

@@ -1,53 +1,57 @@
-//! Drives the TwiML interpreter: sends its requests and its callbacks, and keeps its recordings.
+//! Drives the TwiML interpreter: sends its requests, and keeps its recordings.
 //!
 //! A handler may charge a card, so a request is sent again only if it has never left this node, or
 //! if the call has a new owner.
 
-mod archive;
+pub mod announcements;
+pub mod archive;
+mod callbacks;
 pub(super) mod config;
-mod s3;
+mod numbers;
+pub mod preflight;
 mod storage;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_apps::media_commands::RecordingDelivery;
 use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
-use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::app::BoxError;
 use callring_proto::base::ids::CallId;
 use callring_twiml::{
-    API_VERSION, Effect, Interpreter, Queued, RecordingName, Reply, Request, call_sid,
-    conference_sid, recording_sid,
+    API_VERSION, Interpreter, RecordingName, Reply, Request, Target, Track, call_sid,
+    conference_sid, is_sid, recording_sid,
 };
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, LOCATION, SET_COOKIE};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::archive::is_sid;
 use self::archive::{Archive, Upload};
+pub(super) use self::callbacks::send_callback;
 use self::config::TwimlConfig;
 use self::storage::Storage;
+pub use self::storage::StorageError;
 use super::health::{AttemptOutcome, FailureKind};
 use super::{RemoteApp, RemoteApps, locked};
 use crate::http::{Client, HttpError, Url, describe_response};
-use crate::log;
-use crate::service_errors::{Service, ServiceKind};
+use crate::media::mixdown::Mixdown;
+use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::util::wall;
 
 /// For how long a document is requested from a server that accepts no connection.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
-/// For how many ms a callback is retried that has never been sent.
-const CALLBACK_TIME: u64 = 300_000;
-/// A recording that is not stored after this many ms is reported as absent.
-const UPLOAD_TIME: u64 = 60_000;
 
 /// What a node has for an application with `twiml_url`.
 pub struct Twiml {
     pub config: TwimlConfig,
-    pub storage: Option<Archive>,
+    pub storage: Option<Arc<Archive>>,
 }
+
+/// Computes the secret half of a recording's SID.
+type SidHasher<'a> = &'a (dyn Fn(&str) -> u64 + Sync);
 
 fn now() -> u64 {
     wall().as_millis() as u64
@@ -77,7 +81,7 @@ const fn is_unsent(error: &HttpError) -> bool {
 /// Makes one attempt, and reports its outcome to the metrics and the service errors.
 async fn send(
     app: &RemoteApp,
-    call: CallId,
+    call: Option<CallId>,
     request: &Request,
     token: &str,
 ) -> Result<Reply, HttpError> {
@@ -103,7 +107,7 @@ async fn send(
     // Paths may have IDs, so only the server is a service.
     let service = Service::new(ServiceKind::Application, &url.host_and_port());
     match &error {
-        Some(error) => app.errors.report(&service, Some(call), error),
+        Some(error) => app.errors.report(&service, call, error),
         None => app.errors.succeeded(&service, began),
     }
     let attempt = error.map_or(AttemptOutcome::Answered(String::new()), |error| {
@@ -113,30 +117,52 @@ async fn send(
     result.unwrap_or(Err(late)).map(reply_of)
 }
 
-/// Returns the function that computes the secret half of a recording's SID, alike on all members.
-/// Its key is the application's auth token, or else the cluster's key.
-async fn sid_hasher(apps: &RemoteApps, app: &RemoteApp) -> impl Fn(&str) -> u64 {
-    let node = apps.started_node().await;
-    move |text| {
-        app.outlet.keyed_hash(text).unwrap_or_else(|| {
-            // No Call-ID has a line break, so no caller can learn this hash from a call's key.
-            let text = format!("recording\n{}\n{text}", app.config.settings.name);
-            node.keyed_hash(text.as_bytes())
-        })
+impl RemoteApp {
+    /// Returns the function that computes the secret half of a recording's SID, alike on all
+    /// members. Its key is the application's auth token, or else the cluster's key.
+    #[doc(hidden)]
+    pub async fn sid_hasher(&self, apps: &RemoteApps) -> impl Fn(&str) -> u64 {
+        let node = apps.started_node().await;
+        move |text| {
+            self.outlet.keyed_hash(text).unwrap_or_else(|| {
+                // No Call-ID has a line break, so no caller can learn this hash from a call's key.
+                let text = format!("recording\n{}\n{text}", self.config.settings.name);
+                node.keyed_hash(text.as_bytes())
+            })
+        }
     }
 }
 
+/// Returns the SID of a recording of the room with this name and ID, after `index` earlier ones.
+pub fn room_recording_sid(hasher: SidHasher<'_>, room: &str, id: &str, index: u32) -> String {
+    let secret = match index {
+        0 => hasher(id),
+        _ => hasher(&format!("{id}-{index}")),
+    };
+    recording_sid(&conference_sid(room, id), secret)
+}
+
 impl Twiml {
-    pub(super) fn new(config: &TwimlConfig, client: &Client) -> Result<Self, String> {
-        let storage = config
-            .storage
-            .as_ref()
-            .map(|one| Storage::new(one, client.clone()));
+    pub(super) fn new(
+        config: &TwimlConfig,
+        client: &Client,
+        errors: &ServiceErrors,
+    ) -> Result<Self, String> {
+        let settings = &config.settings;
+        let open = |storage| {
+            let storage =
+                Storage::new(storage, client.clone()).map_err(|error| error.to_string())?;
+            let service = Service::new(ServiceKind::Recording, &settings.name);
+            Ok::<_, String>(Archive::new(
+                storage,
+                &settings.account_sid,
+                errors.clone(),
+                service,
+            ))
+        };
         Ok(Self {
             config: config.clone(),
-            storage: storage
-                .transpose()?
-                .map(|storage| Archive::new(storage, &config.settings.account_sid)),
+            storage: config.storage.as_ref().map(open).transpose()?,
         })
     }
 
@@ -155,7 +181,7 @@ impl Twiml {
         loop {
             let permit = tokio::time::timeout_at(end, app.events.lane.permits.acquire()).await;
             let permit = permit.map_err(|_| "max_asked requests are in progress")?;
-            match send(app, call, request, token).await {
+            match send(app, Some(call), request, token).await {
                 Err(error) if is_unsent(&error) && Instant::now() + CONNECT_INTERVAL < end => {
                     drop(permit);
                 }
@@ -177,7 +203,7 @@ impl Twiml {
             return DeliveryOutcome::Answered(r#"{"twiml":{"notes":[]}}"#.to_owned());
         }
         let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
-        let keyed_hash = sid_hasher(apps, app).await;
+        let keyed_hash = app.sid_hasher(apps).await;
         let mut interpreter = Interpreter::new(&self.config.settings, &keyed_hash, &event, now());
         if let Some(request) = interpreter.request() {
             interpreter.on_reply(self.fetch(app, call, &request, delivery).await, now());
@@ -187,70 +213,59 @@ impl Twiml {
             .map_or_else(DeliveryOutcome::Bug, DeliveryOutcome::Answered)
     }
 
-    fn storage(&self) -> Result<&Archive, String> {
+    fn storage(&self) -> Result<&Arc<Archive>, String> {
         self.storage
             .as_ref()
             .ok_or_else(|| "the application has no `storage`".to_owned())
     }
 
-    /// Stores a part of a call's recording with this name. `number` is its position, unless it is
-    /// the last.
+    /// Stores a part of a call's recording.
     pub(crate) async fn put_call_recording(
         &self,
-        apps: &RemoteApps,
-        app: &RemoteApp,
-        (call, name): (CallId, &str),
-        number: Option<u32>,
-        wav: Bytes,
-    ) -> Result<(), String> {
-        let keyed_hash = sid_hasher(apps, app).await;
+        hasher: SidHasher<'_>,
+        call: CallId,
+        part: &RecordingDelivery,
+        audio: &Mixdown,
+    ) -> Result<(), BoxError> {
+        let key = &call.to_string();
         // The `fallback` commands may record under any name.
-        let RecordingName { sid, leg, source } = RecordingName::parse(name).unwrap_or_else(|| {
+        let name = RecordingName::parse(&part.name).unwrap_or_else(|| RecordingName {
             // The audio needs no password, so its SID must not follow from the CallSid.
-            let secret = keyed_hash(&format!("{call} {name}"));
-            let sid = recording_sid(&call_sid(&call.to_string(), 0), secret);
-            RecordingName {
-                sid,
-                leg: 0,
-                source: "RecordVerb".to_owned(),
-            }
+            sid: recording_sid(&call_sid(key, 0), hasher(&format!("{call} {}", part.name))),
+            leg: 0,
+            source: "RecordVerb".to_owned(),
+            track: Track::Both,
         });
+
         let upload = Upload {
-            sid: &sid,
-            owner: &call_sid(&call.to_string(), leg),
-            source: &source,
-            number,
-            wav,
+            sid: &name.sid,
+            owner: &call_sid(key, name.leg),
+            source: &name.source,
+            track: name.track,
+            number: Some(part.number).filter(|_| !part.is_last),
+            audio,
         };
-        self.storage()?.put_recording(upload).await
+        Ok(self.storage()?.put_recording(upload).await?)
     }
 
     /// Stores a recording of the room with this name and ID, after `index` earlier ones.
     pub(crate) async fn put_room_recording(
         &self,
-        apps: &RemoteApps,
-        app: &RemoteApp,
+        hasher: SidHasher<'_>,
         room: &str,
         id: &str,
         index: u32,
-        wav: Bytes,
-    ) -> Result<(), String> {
-        let keyed_hash = sid_hasher(apps, app).await;
-        let secret = match index {
-            0 => keyed_hash(id),
-            _ => keyed_hash(&format!("{id}-{index}")),
-        };
-
-        let owner = &conference_sid(room, id);
-        let sid = &recording_sid(owner, secret);
+        audio: &Mixdown,
+    ) -> Result<(), BoxError> {
         let upload = Upload {
-            sid,
-            owner,
+            sid: &room_recording_sid(hasher, room, id, index),
+            owner: &conference_sid(room, id),
             source: "Conference",
+            track: Track::Both,
             number: None,
-            wav,
+            audio,
         };
-        self.storage()?.put_recording(upload).await
+        Ok(self.storage()?.put_recording(upload).await?)
     }
 
     /// Returns the audio of a prompt, if that is the URL of one of the application's recordings.
@@ -260,86 +275,15 @@ impl Twiml {
             "{}/{API_VERSION}/Accounts/{}/Recordings/",
             settings.api_url, settings.account_sid
         );
-        let sid = url
-            .strip_prefix(&start)?
+        let bare = Target::resolve("", url, true).ok()?.split_login().0;
+        let name = url.strip_prefix(&start).or(bare.strip_prefix(&start))?;
+        let sid = name
             .split(['.', '?'])
             .next()
             .filter(|sid| is_sid(sid, "RE"))?;
-        let audio = self.storage.as_ref()?.audio(sid).await;
+
+        let audio = self.storage.as_ref()?.wav(sid).await;
+        let audio = audio.map_err(|error| error.to_string());
         Some(audio.and_then(|audio| audio.ok_or_else(|| "there is no such recording".to_owned())))
     }
-
-    /// Returns the parameters that a recording has once it is stored.
-    async fn recording_params(
-        &self,
-        sid: &str,
-        queued_at: u64,
-    ) -> Result<Vec<(String, String)>, String> {
-        let recording = match self.storage()?.await_recording(sid).await? {
-            None if now() < queued_at + UPLOAD_TIME => {
-                return Err("the recording is not stored yet".to_owned());
-            }
-            None => return Ok(vec![("RecordingStatus".into(), "absent".into())]),
-            Some(recording) => recording,
-        };
-        let fields = [
-            ("Status", "status"),
-            ("Duration", "duration"),
-            ("Channels", "channels"),
-            ("StartTime", "start_time"),
-        ];
-        let text = |value: &Value| {
-            value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned)
-        };
-        Ok(fields
-            .map(|(name, field)| (format!("Recording{name}"), text(&recording[field])))
-            .into())
-    }
-}
-
-/// Runs the task [`SEND_CALLBACK`](callring_apps::remote::task_payloads::SEND_CALLBACK). An error
-/// makes the call repeat it, and delays its later callbacks.
-pub(super) async fn send_callback(
-    apps: Arc<RemoteApps>,
-    run: TaskRun,
-) -> Result<Vec<u8>, BoxError> {
-    let Queued {
-        app,
-        token,
-        at,
-        effect,
-    } = serde_json::from_slice(&run.task.payload)?;
-    let app = apps.app(&app).ok_or("no such application")?;
-    let twiml = app
-        .twiml
-        .as_ref()
-        .ok_or("the application has no `twiml_url`")?;
-    let request = match effect {
-        Effect::Callback(request) => Ok(Some(request)),
-        Effect::Archive(call) => twiml.storage()?.put_call(&call).await.map(|()| None),
-        Effect::RecordingCallback(sid, mut request) => {
-            twiml.recording_params(&sid, at).await.map(|more| {
-                request.params.extend(more);
-                Some(request)
-            })
-        }
-    };
-    let error = match request {
-        Ok(None) => return Ok(Vec::new()),
-        Ok(Some(request)) => match send(app, run.key, &request, &token).await {
-            Err(error) if is_unsent(&error) => error.to_string(),
-            _ => return Ok(Vec::new()),
-        },
-        Err(error) => {
-            app.recording_failed(run.key, &error);
-            error
-        }
-    };
-    if now() < at + CALLBACK_TIME {
-        return Err(error.into());
-    }
-    log::warn!(key = %run.key, error, "dropping a callback that has failed for five minutes");
-    Ok(Vec::new())
 }

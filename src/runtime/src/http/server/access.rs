@@ -10,7 +10,7 @@ use rustls::{ClientConfig, ServerConfig};
 use webpki::EndEntityCert;
 
 use super::tokens::Tokens;
-use crate::util::tls::{tls13_client, tls13_server};
+use crate::util::tls::{provider, tls13_client, tls13_server};
 use crate::util::{locked, pem};
 
 /// The TLS configuration, shared by all clones so that a reload reaches them. The accepted names
@@ -50,6 +50,23 @@ impl Access {
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         self.tls = Some((Arc::new(Mutex::new(Arc::new(config))), leaf));
         Ok(self)
+    }
+
+    /// Also accepts TLS 1.2, if TLS is enabled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_tls12(mut self) -> Self {
+        if let Some((shared, _)) = &mut self.tls {
+            let strict = locked(shared).clone();
+            let builder = ServerConfig::builder_with_provider(provider());
+            let builder = builder.with_safe_default_protocol_versions();
+            let mut config = (builder.expect("ring supports both versions"))
+                .with_no_client_auth()
+                .with_cert_resolver(strict.cert_resolver.clone());
+            config.alpn_protocols.clone_from(&strict.alpn_protocols);
+            *shared = Arc::new(Mutex::new(Arc::new(config)));
+        }
+        self
     }
 
     /// Whether TLS is enabled.

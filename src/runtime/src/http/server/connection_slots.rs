@@ -35,6 +35,8 @@ pub struct ConnectionPermit {
     source: Source,
     busy: AtomicBool,
     authenticated: AtomicBool,
+    /// Whether a download has advanced since this was last read.
+    progress: AtomicBool,
     evicted: Notify,
 }
 
@@ -50,6 +52,15 @@ impl ConnectionPermit {
 
     pub(crate) fn is_authenticated(&self) -> bool {
         self.authenticated.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the client has taken a part of a download, which the lifetime limit lets finish.
+    pub fn on_progress(&self) {
+        self.progress.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_progress(&self) -> bool {
+        self.progress.swap(false, Ordering::Relaxed)
     }
 
     /// Completes when the connection is evicted for a newer one.
@@ -99,6 +110,7 @@ impl ConnectionSlots {
             source,
             busy: AtomicBool::new(false),
             authenticated: AtomicBool::new(false),
+            progress: AtomicBool::new(false),
             evicted: Notify::new(),
         });
         self.0.push(Arc::downgrade(&permit));

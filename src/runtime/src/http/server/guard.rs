@@ -17,7 +17,7 @@ use super::error::{HttpError, forbidden};
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 /// The limit for handling a request. Shards and members that take more than six seconds are already
 /// left out.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The name logged for a client that needs no token.
 pub const ANONYMOUS: &str = "-";
 

@@ -38,6 +38,8 @@ const HEAD_BYTES_MAX: usize = 16 * 1024;
 const MAX_LIFETIME: Duration = Duration::from_secs(60);
 /// The time allowed for producing and sending that last response.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(20);
+/// A download may take longer, if it advances in this time. Socket buffers hide slow progress.
+const DOWNLOAD_STALL: Duration = Duration::from_secs(300);
 /// The delay after a failed `accept`, which avoids a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -143,7 +145,16 @@ pub async fn serve_http(
         // Any error is the client's: it disconnected, or sent invalid HTTP and got an error
         // response.
         _ = connection.as_mut() => return,
-        true = aged => {}
+        true = aged => {
+            connection.as_mut().graceful_shutdown();
+            while permit.is_some_and(ConnectionPermit::take_progress) {
+                tokio::select! {
+                    _ = connection.as_mut() => return,
+                    () = sleep(DOWNLOAD_STALL) => {}
+                    _ = ended.changed() => break,
+                }
+            }
+        }
         // Completes only when the sender is dropped.
         _ = ended.changed() => {}
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use callring_apps::conference::{
-    ParticipantAction, ParticipantSignal, RecordingChange, RecordingPhase, Room, RoomKey, Seat,
-    host_rank,
+    ID_RANDOM_BITS, ParticipantAction, ParticipantSignal, RecordingChange, RecordingPhase, Room,
+    RoomKey, Seat, host_rank,
 };
 use callring_apps::remote::check_commands;
 use callring_proto::app::{SignalError, SignalRejection};
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::client::ask_all;
-use super::host::{ID_RANDOM_BITS, RoomReply, RoomRequest};
+use super::host::{RoomReply, RoomRequest};
 use crate::http::server::{HttpError, bad_request, not_found};
 use crate::media::stream::Streams;
 use crate::media::stream::host::HostReply;
@@ -71,6 +71,9 @@ pub struct Conference {
     /// Whether that recording is paused.
     #[serde(default)]
     pub recording_paused: bool,
+    /// The number of its earlier recordings that have been stopped. Release 0.1.1 reports 0.
+    #[serde(default)]
+    pub recordings_stopped: u32,
     /// The number of its participants.
     pub size: usize,
     /// The participants, if the request has named the room.
@@ -96,12 +99,33 @@ pub struct ConferenceParticipant {
     pub coach: Option<Value>,
 }
 
+/// Selects the rooms of a list.
+#[derive(Clone, Debug, Default)]
+pub struct RoomQuery {
+    /// Their application, unless it may be any.
+    pub app: Option<String>,
+    /// With a name, their participants are listed too.
+    pub name: Option<String>,
+    /// Whether the legs that are ringing count as participants, except in `size`.
+    pub has_ringing: bool,
+}
+
+impl RoomQuery {
+    pub const fn new(app: Option<String>, name: Option<String>) -> Self {
+        Self {
+            app,
+            name,
+            has_ringing: false,
+        }
+    }
+}
+
 impl Conference {
     pub(super) fn new(
         key: &RoomKey,
         room: &Room,
         member: &str,
-        is_detailed: bool,
+        query: &RoomQuery,
         now: u64,
     ) -> Self {
         let (app, name, _) = key;
@@ -114,8 +138,10 @@ impl Conference {
             coach: (seat.participant.coaches.as_ref())
                 .map(|(call, leg)| json!({"call": call.to_string(), "leg": leg})),
         };
-        let mut participants =
-            Vec::from_iter(room.participants().filter(|_| is_detailed).map(describe));
+        let is_listed =
+            |seat: &Seat| query.name.is_some() && (query.has_ringing || seat.is_counted());
+        let seats = room.seats.iter().filter(|(_, seat)| is_listed(seat));
+        let mut participants = Vec::from_iter(seats.map(|(token, seat)| describe((*token, seat))));
         participants
             .dyn_sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
 
@@ -132,6 +158,7 @@ impl Conference {
             started: room.state.has_started,
             recorded: recording != RecordingPhase::Stopped,
             recording_paused: recording == RecordingPhase::Paused,
+            recordings_stopped: room.state.recording.finished,
             size: room.participants().count(),
             participants,
         }
@@ -139,13 +166,23 @@ impl Conference {
 }
 
 /// Queries each live member once for its rooms.
-async fn query_hosts(
-    streams: &Arc<Streams>,
-    app: Option<String>,
-    name: Option<String>,
-) -> ConferencesResponse {
+async fn query_hosts(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesResponse {
+    let request = |variant: fn(_, _) -> RoomRequest| variant(query.app.clone(), query.name.clone());
+    let mut replies = Vec::new();
+    if query.has_ringing {
+        replies = ask_all(streams, request(RoomRequest::ListRinging)).await;
+    }
+    // Release 0.1.1 refuses that request, and has no ringing legs.
+    let is_refused = |reply: &Option<HostReply>| matches!(reply, Some(HostReply::Refused(_)));
+    if !query.has_ringing || replies.iter().any(|(_, reply)| is_refused(reply)) {
+        replies.retain(|(_, reply)| !is_refused(reply));
+        let mut others = ask_all(streams, request(RoomRequest::List)).await;
+        others.retain(|(other, _)| replies.iter().all(|(member, _)| member != other));
+        replies.extend(others);
+    }
+
     let mut response = ConferencesResponse::default();
-    for (member, reply) in ask_all(streams, RoomRequest::List(app, name)).await {
+    for (member, reply) in replies {
         match reply {
             Some(HostReply::Room(RoomReply::Rooms(rooms))) => response.conferences.extend(rooms),
             Some(_) => {}
@@ -155,20 +192,16 @@ async fn query_hosts(
     response
 }
 
-/// Lists the rooms of one application or all. With a name, it lists their participants too.
-pub async fn list(
-    streams: &Arc<Streams>,
-    app: Option<String>,
-    name: Option<String>,
-) -> ConferencesResponse {
+/// Lists the rooms of the whole cluster.
+pub async fn list(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesResponse {
     let Some(node) = streams.apps.node() else {
         return ConferencesResponse::default();
     };
     let view = node.view();
 
     // One round misses a participant that moves between the replies of its two hosts.
-    let earlier = query_hosts(streams, app.clone(), name.clone()).await;
-    let mut response = query_hosts(streams, app, name).await;
+    let earlier = query_hosts(streams, query).await;
+    let mut response = query_hosts(streams, query).await;
     add_missed(&mut response.conferences, earlier.conferences);
     response
         .conferences
@@ -212,8 +245,7 @@ fn add_missed(rooms: &mut Vec<Conference>, earlier: Vec<Conference>) {
 /// Like [`list`], but waits until the rooms of a failed member have a new host, or fails with 503.
 pub async fn list_complete(
     streams: &Arc<Streams>,
-    app: Option<String>,
-    name: Option<String>,
+    query: &RoomQuery,
 ) -> Result<Vec<Conference>, HttpError> {
     let node = streams
         .apps
@@ -224,7 +256,7 @@ pub async fn list_complete(
     loop {
         let asked_at = Instant::now();
         let active = coverage::recently_active(node, REHOST_TIME);
-        let found = list(streams, app.clone(), name.clone()).await;
+        let found = list(streams, query).await;
         let missing = Vec::from_iter(found.unreachable.iter().map(|name| NodeId::of(name)));
         let is_unaffected = |room: &Conference| {
             let rank = |host| host_rank((&room.app, &room.name), host);
@@ -234,7 +266,9 @@ pub async fn list_complete(
                     .all(|host| rank(*host) > rank(NodeId::of(&room.member)))
         };
         if missing.is_empty()
-            || name.is_some() && missing.len() == 1 && found.conferences.iter().any(is_unaffected)
+            || query.name.is_some()
+                && missing.len() == 1
+                && found.conferences.iter().any(is_unaffected)
         {
             return Ok(found.conferences);
         }
@@ -289,7 +323,7 @@ pub async fn find(
     app: Option<String>,
     name: &str,
 ) -> Result<Vec<Conference>, HttpError> {
-    let found = list_complete(streams, app, Some(name.to_owned())).await?;
+    let found = list_complete(streams, &RoomQuery::new(app, Some(name.to_owned()))).await?;
     match &found[..] {
         [] => Err(not_found(format!("there is no room {name:?}"))),
         [first, .., last] if first.app != last.app => Err(bad_request(
@@ -373,13 +407,18 @@ impl Control {
         if let Some(change) = change {
             return change_recording(streams, room, &rooms, change).await;
         }
-        for id in rooms
-            .iter()
-            .flat_map(|one| u64::from_str_radix(&one.id, 16))
-        {
-            ask_all(streams, RoomRequest::End(room.clone(), id)).await;
+        for part in &rooms {
+            end(streams, part).await;
         }
         Ok(())
+    }
+}
+
+/// Ends this conference, and not a later one with its name.
+pub async fn end(streams: &Arc<Streams>, room: &Conference) {
+    if let Ok(id) = u64::from_str_radix(&room.id, 16) {
+        let name = (room.app.clone(), room.name.clone());
+        ask_all(streams, RoomRequest::End(name, id)).await;
     }
 }
 
@@ -388,7 +427,7 @@ fn recording_change(action: &str) -> Option<RecordingChange> {
 }
 
 /// Changes a room's recording at the hosts of its `parts`.
-async fn change_recording(
+pub async fn change_recording(
     streams: &Arc<Streams>,
     room: (String, String),
     parts: &[Conference],
@@ -476,11 +515,16 @@ async fn play(
     let list = prompts
         .as_array()
         .map_or(std::slice::from_ref(prompts), Vec::as_slice);
-    let prompts = list
-        .iter()
-        .filter_map(Value::as_str)
-        .map(str::to_owned)
-        .collect();
+    let prompts = list.iter().filter_map(Value::as_str).map(str::to_owned);
+    queue_prompts(streams, room, prompts.collect()).await
+}
+
+/// Plays valid prompts to the room with these names of an application and its own.
+pub async fn queue_prompts(
+    streams: &Arc<Streams>,
+    room: (String, String),
+    prompts: Vec<String>,
+) -> Result<(), HttpError> {
     let replies = ask_all(streams, RoomRequest::Play(room, prompts)).await;
     let mut replies = replies.iter();
     let is_queued =

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 
 use callring_apps::conference::{
-    Exit, Participant, ROOM_FULL, RecordingChange, Room, RoomKey, Rooms, Seat,
+    Exit, ID_RANDOM_BITS, Participant, ROOM_FULL, RecordingChange, Room, RoomKey, Rooms, Seat,
 };
 use callring_apps::media_commands::Release;
 use callring_proto::base::ids::CallId;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::control::Conference;
+use super::control::{Conference, RoomQuery};
 use super::member::Member;
 use super::task::RoomTask;
 use crate::media::stream::Streams;
@@ -23,9 +23,6 @@ use crate::media::stream::host::{HostReply, NewStream};
 use crate::media::stream::threads::Thread;
 use crate::node::Node;
 use crate::util::{HandleExt as _, locked, wall};
-
-/// The low bits of a room's ID are random. The others are the time of its creation in ms.
-pub(super) const ID_RANDOM_BITS: u32 = 20;
 
 /// Asks for a seat in a room.
 #[derive(Clone, Serialize, Deserialize)]
@@ -56,6 +53,8 @@ pub(in crate::media::stream) enum RoomRequest {
     Record((String, String), RecordingChange),
     /// Ends the conference with this ID if it has only ringing legs.
     EndRinging((String, String), u64),
+    /// Like `List`, with the legs that are ringing and the rooms that have no others.
+    ListRinging(Option<String>, Option<String>),
 }
 
 /// Whether a member has a room.
@@ -174,8 +173,13 @@ impl RoomHost {
             RoomRequest::Record((app, name), change) => self
                 .with_listed(app, name, |room| room.change_recording(*change))
                 .map_or(RoomReply::Located(Presence::Absent), RoomReply::Done),
-            RoomRequest::List(app, name) => {
-                RoomReply::Rooms(self.list(node, app.as_deref(), name.as_deref()))
+            RoomRequest::List(app, name) | RoomRequest::ListRinging(app, name) => {
+                let query = RoomQuery {
+                    app: app.clone(),
+                    name: name.clone(),
+                    has_ringing: matches!(request, RoomRequest::ListRinging(..)),
+                };
+                RoomReply::Rooms(self.list(node, &query))
             }
         })
     }
@@ -206,15 +210,18 @@ impl RoomHost {
         })
     }
 
-    fn list(&self, node: &Node, app: Option<&str>, name: Option<&str>) -> Vec<Conference> {
+    fn list(&self, node: &Node, query: &RoomQuery) -> Vec<Conference> {
+        let (app, name) = (query.app.as_deref(), query.name.as_deref());
         let is_wanted = |key: &RoomKey| {
             app.is_none_or(|app| app == key.0) && name.is_none_or(|name| name == key.1)
         };
         self.with(|rooms, now| {
             rooms
                 .open()
-                .filter(|(key, room)| is_wanted(key) && room.has_participants())
-                .map(|(key, room)| Conference::new(key, room, node.name(), name.is_some(), now))
+                .filter(|(key, room)| {
+                    is_wanted(key) && (query.has_ringing || room.has_participants())
+                })
+                .map(|(key, room)| Conference::new(key, room, node.name(), query, now))
                 .collect()
         })
     }

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +17,8 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::log;
+use crate::media::mixdown::{BLOCK, Blocks, Mixdown, SAMPLES_MAX};
 use crate::media::pcm::{RATE, from_ulaw};
-use crate::media::recording::SAMPLES_MAX;
 use crate::remote::RemoteApp;
 use crate::util::{spawn, spawn_blocking, wall};
 
@@ -222,41 +223,53 @@ impl RoomFiles {
         Ok(recordings)
     }
 
-    /// Returns the size of the files in MiB.
-    pub(in crate::media) fn size_mb(&self) -> u32 {
-        let sizes = self
-            .0
-            .iter()
-            .flat_map(|(_, path)| path.metadata())
-            .map(|one| one.len());
-        u32::try_from(sizes.sum::<u64>() >> 20).unwrap_or(u32::MAX)
-    }
-
-    pub(in crate::media) fn mix(&self) -> io::Result<Vec<i16>> {
-        let mut mixed = Vec::<i16>::new();
+    /// Opens the files that still exist, and measures their sum. This blocks.
+    pub(in crate::media) fn mix(&self) -> io::Result<Mixdown> {
+        let mut tracks = Vec::new();
         for (start, path) in &self.0 {
-            let audio = match fs::read(path) {
+            let file = match File::open(path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                audio => audio?,
+                opened => opened?,
             };
-            let offset = ((start - self.0[0].0) as usize)
-                .saturating_mul(SAMPLES_PER_MS)
-                .min(SAMPLES_MAX);
-            mixed.resize(mixed.len().max(offset + audio.len()).min(SAMPLES_MAX), 0);
-            for (sum, sample) in mixed[offset..].iter_mut().zip(audio) {
-                *sum = sum.saturating_add(from_ulaw(sample));
-            }
+            let offset = ((start - self.0[0].0) as usize).saturating_mul(SAMPLES_PER_MS);
+            let end = offset.saturating_add(file.metadata()?.len() as usize);
+            tracks.push((offset..end.min(SAMPLES_MAX), file));
         }
-        Ok(mixed)
+
+        let length = tracks.iter().map(|(range, _)| range.end).max().unwrap_or(0);
+        let tracks = Arc::new(tracks);
+        let blocks = move || -> Blocks {
+            let (starts, tracks) = ((0..length).step_by(BLOCK), tracks.clone());
+            Box::new(starts.map(move |at| mix_block(&tracks, at..length.min(at + BLOCK))))
+        };
+        Mixdown::new(1, Box::new(blocks))
     }
+}
+
+/// Returns the sum of the files in a range of positions. Each file has its own range.
+fn mix_block(tracks: &[(Range<usize>, File)], block: Range<usize>) -> io::Result<Vec<i16>> {
+    let mut mixed = vec![0_i16; block.len()];
+    for (range, file) in tracks {
+        let shared = range.start.max(block.start)..range.end.min(block.end);
+        if shared.is_empty() {
+            continue;
+        }
+
+        let mut audio = vec![SILENCE; shared.len()];
+        file.read_exact_at(&mut audio, (shared.start - range.start) as u64)?;
+        for (sum, sample) in mixed[shared.start - block.start..].iter_mut().zip(audio) {
+            *sum = sum.saturating_add(from_ulaw(sample));
+        }
+    }
+    Ok(mixed)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn files_of_several_hosts_are_placed_in_time() {
+    #[tokio::test]
+    async fn files_of_several_hosts_are_placed_in_time() {
         let dir = std::env::temp_dir().join(format!("callring-rooms-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let write = |id, position, end| {
@@ -276,7 +289,8 @@ mod tests {
         let mixed = RoomFiles::find(&dir, "a", &[1, 2], None).unwrap()[&0]
             .mix()
             .unwrap();
-        let levels = Vec::from_iter(mixed.into_iter().step_by(8));
+        let samples = crate::http::chunks::collect(mixed.samples(), usize::MAX).await;
+        let levels = Vec::from_iter(samples.unwrap().into_iter().step_by(16));
         assert_eq!(levels, [&[8, 16][..], &[0; 998], &[8]].concat());
         fs::remove_dir_all(dir).unwrap();
     }
@@ -292,7 +306,7 @@ mod tests {
 
         let lengths = |finished| {
             let found = RoomFiles::find(&dir, "a", &[1], finished).unwrap();
-            Vec::from_iter(found.values().map(|files| files.mix().unwrap().len()))
+            Vec::from_iter(found.values().map(|files| files.mix().unwrap().bytes / 2))
         };
         assert_eq!(lengths(None), [8, 40, 8]);
         assert_eq!(lengths(Some(2)), [8, 40]);

@@ -68,7 +68,7 @@ async fn load_prompts(
         } = lists.recv().await?;
         for prompt in prompts {
             let name = display_name(&app.config, &prompt);
-            match streams.prompts.samples(&app, &prompt).await {
+            match streams.prompts.samples(&app, call, &prompt).await {
                 Ok(content) => {
                     let samples = Queued {
                         call,

@@ -1,0 +1,274 @@
+//! A fixture that runs the call of a TwiML application with the product's interpreter. It plays the
+//! application's server, the REST API and the endpoints.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use callring_apps::b2bua::Plan;
+use callring_apps::media_commands::DELIVER_RECORDING;
+use callring_apps::remote::task_payloads::{DeliveryOutcome, SEND_CALLBACK};
+use callring_apps::remote::{Remote, Settings};
+use callring_proto::app::{Message, Method, Source};
+use callring_proto::base::time::Instant;
+use callring_proto::io::{ControlRequest, ControlResponse, Input};
+use callring_testkit::{ANSWER, CALLEE, CALLER, OFFER};
+use callring_twiml::{CallState, Effect, Form, Interpreter, Queued, Reply, Target, Update};
+use serde_json::{Value, json};
+
+use super::fixture::{AppFixture, settings};
+
+pub(super) const BASE: &str = "https://app.example";
+
+/// The path and the parameters of a request to the application.
+pub(super) type Received = (String, BTreeMap<String, String>);
+
+pub(super) struct TwimlCall {
+    pub(super) app: AppFixture,
+    /// The verbs by path. Any other path has none.
+    pub(super) pages: BTreeMap<String, String>,
+    /// While this is set, no request gets its response.
+    pub(super) is_slow: bool,
+    /// While this is set, no recording is uploaded.
+    pub(super) is_storage_down: bool,
+    pub(super) requests: Vec<Received>,
+    pub(super) callbacks: Vec<Received>,
+    pub(super) warnings: Vec<String>,
+    /// The INVITEs that the callee has not responded to with a final status.
+    pub(super) ringing: VecDeque<Message>,
+    last_token: String,
+    /// The number of SIP messages that the endpoints have handled.
+    handled: usize,
+    updates: u32,
+}
+
+pub(super) fn form(pairs: &[(&str, &str)]) -> Form {
+    let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+    Form(pairs.iter().map(owned).collect())
+}
+
+pub(super) fn twiml_settings() -> callring_twiml::Settings {
+    let target = |path| Target::resolve(BASE, path, false).unwrap();
+    callring_twiml::Settings {
+        voice: target("/voice"),
+        status: Some(target("/status")),
+        has_storage: true,
+        hold: Some("hold".into()),
+        ..callring_twiml::Settings::default()
+    }
+}
+
+fn received(request: callring_twiml::Request) -> Received {
+    let path = request.target.url.trim_start_matches(BASE).to_owned();
+    (path, request.params.into_iter().collect())
+}
+
+impl TwimlCall {
+    fn idle() -> Self {
+        let settings = Settings {
+            hold: Some("hold".into()),
+            fallback: Some(json!([{"hangup": {}}]).to_string()),
+            ..settings(true)
+        };
+        let route = |_: &Message, _: Source<'_>| Ok(Plan::to(&format!("sip:{CALLEE}")));
+        let remote = Remote::new(settings, Arc::new(route)).twiml(true);
+        Self {
+            app: AppFixture::running(remote.into()),
+            pages: BTreeMap::new(),
+            is_slow: false,
+            is_storage_down: false,
+            requests: Vec::new(),
+            callbacks: Vec::new(),
+            warnings: Vec::new(),
+            ringing: VecDeque::new(),
+            last_token: String::new(),
+            handled: 0,
+            updates: 0,
+        }
+    }
+
+    /// Starts an incoming call whose first document has these verbs.
+    pub(super) fn incoming(verbs: &str) -> Self {
+        let mut call = Self::idle();
+        call.pages.insert("/voice".into(), verbs.into());
+        call.app.shard.caller("INVITE", 1, "", OFFER);
+        call
+    }
+
+    /// Starts the call of an order from the REST API.
+    pub(super) fn outbound(order: &Value) -> Self {
+        let mut call = Self::idle();
+        let request = ControlRequest::Begin {
+            order: order.to_string().into(),
+        };
+        call.app.shard.input(Input::Ask { ask: 7, request });
+        call
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        (self.app.events.last()).is_some_and(|event| event["event"] == "over")
+    }
+
+    pub(super) fn state(&mut self) -> CallState {
+        let key = self.app.key().to_string();
+        CallState::new("", &key, &self.app.snapshot()["state"])
+    }
+
+    /// Sends an update as the REST API does. Returns whether the call has accepted it.
+    pub(super) fn signal(&mut self, update: &Update) -> bool {
+        self.updates += 1;
+        let id = self.updates.to_string();
+        let signal = json!({"app": "menu", "signal_id": id, "body": update.to_signal()});
+        self.app.signal(&signal.to_string());
+        let response = self.app.shard.world.answers.pop_back();
+        matches!(response, Some(ControlResponse::Signal(Ok(()))))
+    }
+
+    pub(super) fn update(&mut self, leg: &str, pairs: &[(&str, &str)]) -> bool {
+        let is_answered = self.app.snapshot()["legs"][leg] == "up";
+        let mut update = Update {
+            leg: leg.to_owned(),
+            form: form(pairs),
+            ..Update::default()
+        };
+        if update.form.interrupts(is_answered) {
+            update.interrupts = self.state().callees(leg);
+            update.interrupts.push(leg.to_owned());
+        }
+        self.signal(&update)
+    }
+
+    /// Responds to the event in flight. Returns false if there is none, or its request stays open.
+    fn interpret(&mut self) -> bool {
+        let event = self.app.event();
+        assert!(event["refused"].is_null(), "{event}");
+        if event.is_null() {
+            return false;
+        } else if event["event"] == "over" {
+            self.app.app_responds("{}");
+            return true;
+        }
+
+        let now = self.app.shard.world.now.since(Instant::START).as_millis() as u64;
+        let (settings, hash) = (twiml_settings(), |text: &str| {
+            text.bytes()
+                .map(u64::from)
+                .fold(0, |sum: u64, byte| sum.wrapping_mul(31) ^ byte)
+        });
+        let mut interpreter = Interpreter::new(&settings, &hash, &event, now);
+        if let Some((request, token)) = interpreter.request() {
+            let request = received(request);
+            let verbs = self.pages.get(&request.0).map_or("", |verbs| verbs);
+            let body = format!("<Response>{verbs}</Response>").into_bytes();
+            if std::mem::replace(&mut self.last_token, token.clone()) != token {
+                self.requests.push(request);
+            }
+            if self.is_slow {
+                return false;
+            }
+            let reply = Reply {
+                status: 200,
+                body,
+                ..Reply::default()
+            };
+            interpreter.on_reply(Ok(reply), now);
+        }
+
+        let outcome = interpreter.finish().inspect(|response| {
+            let warnings = response.parse::<Value>().unwrap()["twiml"]["warnings"].take();
+            self.warnings
+                .extend(serde_json::from_value::<Vec<String>>(warnings).unwrap());
+        });
+        let outcome = outcome.map_or_else(DeliveryOutcome::Bug, DeliveryOutcome::Answered);
+        self.app.complete_delivery(outcome);
+        true
+    }
+
+    fn run_task(&mut self) -> bool {
+        if let Some(run) = self.app.take(SEND_CALLBACK) {
+            let queued: Queued = serde_json::from_slice(&run.task.payload).unwrap();
+            if let Effect::Callback(request) | Effect::RecordingCallback(_, request) = queued.effect
+            {
+                self.callbacks.push(received(request));
+            }
+            self.app.finish(&run, &());
+        } else if !self.is_storage_down
+            && let Some(run) = self.app.take(DELIVER_RECORDING)
+        {
+            self.app.finish(&run, &0_u32);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Lets an endpoint handle the next message. It accepts everything but a new call, which rings.
+    fn run_endpoint(&mut self) -> bool {
+        let shard = &mut self.app.shard;
+        let Some(sent) = shard.world.sent.get(self.handled) else {
+            return false;
+        };
+        let (to, message) = (&sent.to.to_string(), sent.message.clone());
+        self.handled += 1;
+
+        let is_same = |other: &Message| other.call_id() == message.call_id();
+        match (message.method(), sent.label().as_str()) {
+            (_, "200 INVITE") if to == CALLER => drop(shard.caller("ACK", 1, "", "")),
+            (Method::Ack, _) => {}
+            _ if !message.is_request() => {}
+            (Method::Invite, _) if message.to_tag().is_none() => {
+                shard.respond(to, &message, 180, "");
+                self.ringing.push_back(message);
+            }
+            (Method::Invite, _) => drop(shard.respond(to, &message, 200, ANSWER)),
+            (Method::Refer, _) => drop(shard.respond(to, &message, 603, "")),
+            (method, _) => {
+                shard.respond(to, &message, 200, "");
+                let cancelled = self.ringing.iter().position(is_same);
+                let cancelled = cancelled.filter(|_| *method == Method::Cancel);
+                if let Some(invite) = cancelled.and_then(|at| self.ringing.remove(at)) {
+                    shard.respond(to, &invite, 487, "");
+                }
+            }
+        }
+        true
+    }
+
+    /// Lets the callee that has rung longest respond.
+    pub(super) fn callee_responds(&mut self, status: u16) {
+        if let Some(invite) = self.ringing.pop_front() {
+            let body = if status == 200 { ANSWER } else { "" };
+            self.app.shard.respond(CALLEE, &invite, status, body);
+        }
+    }
+
+    /// Takes one step that needs no time. Returns false if there is none.
+    pub(super) fn step(&mut self) -> bool {
+        self.run_endpoint() || self.run_task() || self.interpret()
+    }
+
+    pub(super) fn settle(&mut self) {
+        let steps = std::iter::from_fn(|| self.step().then_some(()));
+        assert!(steps.take(5_000).count() < 5_000, "the call loops");
+    }
+
+    pub(super) fn pass(&mut self, seconds: u32) {
+        self.settle();
+        for _ in 0..seconds * 4 {
+            self.app.pass_ms(250);
+            self.settle();
+        }
+    }
+
+    pub(super) fn paths(&self) -> Vec<&str> {
+        self.requests.iter().map(|(path, _)| &**path).collect()
+    }
+
+    /// Returns the value of a parameter in each callback to this path that has it.
+    pub(super) fn reported(&self, path: &str, name: &str) -> Vec<&str> {
+        let callbacks = self.callbacks.iter().filter(|(own, _)| own == path);
+        callbacks
+            .filter_map(|(_, params)| params.get(name))
+            .map(|value| &**value)
+            .collect()
+    }
+}

@@ -1,0 +1,198 @@
+//! The status callbacks of a conference. Its participants belong to different calls, so a shared
+//! record has the last `SequenceNumber`.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::interpreter::Interpreter;
+use crate::session::Room;
+use crate::sid::digest;
+use crate::webhook::{Effect, Params, Request, date, params};
+
+/// The name of the timer after a conflict, and the start of the shared record's name.
+pub(crate) const SEQUENCE: &str = "sequence";
+/// Further callbacks are sent with the next number that the call knows of.
+const WAITING_MAX: usize = 12;
+/// The same applies after this many failed operations.
+const ERRORS_MAX: u32 = 3;
+/// The longest wait after a conflict doubles from this many ms, as when a whole room leaves.
+const BACKOFF_MS: u64 = 10;
+const DOUBLINGS_MAX: u32 = 8;
+
+/// A call's callbacks that wait for their numbers, and what it knows of the shared record.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Sequencer {
+    /// Each with the ID of its conference.
+    waiting: VecDeque<(String, Request)>,
+    /// How many callbacks the call has sent. It tells the call's writes apart.
+    sent: u32,
+    /// The conference whose record was seen last, with its number and its version.
+    id: String,
+    number: u64,
+    version: Option<String>,
+    is_reading: bool,
+    conflicts: u32,
+    errors: u32,
+}
+
+/// A value of `statusCallbackEvent`, and the `StatusCallbackEvent` that it selects.
+#[derive(Clone, Copy)]
+pub(crate) struct RoomEvent<'a> {
+    pub(crate) kind: &'a str,
+    pub(crate) name: &'a str,
+}
+
+impl RoomEvent<'_> {
+    pub(crate) const START: Self = Self::new("start", "conference-start");
+    pub(crate) const END: Self = Self::new("end", "conference-end");
+    pub(crate) const JOIN: Self = Self::new("join", "participant-join");
+    pub(crate) const LEAVE: Self = Self::new("leave", "participant-leave");
+    pub(crate) const MODIFY: Self = Self::new("modify", "participant-modify");
+
+    const fn new(kind: &'static str, name: &'static str) -> Self {
+        Self { kind, name }
+    }
+}
+
+impl Interpreter<'_> {
+    /// Sends a callback about one participant, if the room's callback wants it.
+    pub(crate) fn report_participant(&mut self, room: &Room, leg: &str, event: RoomEvent<'_>) {
+        let Some(noun) = room.noun() else {
+            return;
+        };
+
+        let flag = |name, default| noun.flag(name, default).to_string();
+        let starts = flag("startConferenceOnEnter", true);
+        let mut more = params([
+            ("CallSid", &self.sid(leg)),
+            ("Muted", &flag("muted", false)),
+            ("Hold", &room.is_held.to_string()),
+            ("Coaching", &noun.get("coach").is_some().to_string()),
+            ("EndConferenceOnExit", &flag("endConferenceOnExit", false)),
+            ("StartConferenceOnEnter", &starts),
+        ]);
+        for (name, attribute) in [
+            ("ParticipantLabel", "participantLabel"),
+            ("CallSidToCoach", "coach"),
+        ] {
+            more.extend(noun.get(attribute).map(|value| (name.into(), value.into())));
+        }
+        if event.kind == RoomEvent::LEAVE.kind {
+            let status = match self.is_present(leg) {
+                true => "in-progress",
+                false => "completed",
+            };
+            more.extend(params([("ParticipantCallStatus", status)]));
+        }
+        self.report_room(room, event, more);
+    }
+
+    /// Sends a callback with these further parameters, if the room's callback wants it.
+    pub(crate) fn report_room(&mut self, room: &Room, event: RoomEvent<'_>, more: Params) {
+        let callback = room.callbacks.status.as_ref();
+        let Some(callback) = callback.filter(|callback| callback.wants(event.kind)) else {
+            return;
+        };
+
+        let mut all = params([
+            ("AccountSid", &self.settings.account_sid),
+            ("ConferenceSid", &room.sid()),
+            ("FriendlyName", room.name()),
+            ("StatusCallbackEvent", event.name),
+            ("Timestamp", &date(self.now)),
+        ]);
+        all.extend(more);
+        let request = Request {
+            target: callback.target.clone(),
+            params: all,
+            cookie: self.session.cookies.header(&callback.target.url, self.now),
+        };
+
+        let sequencer = &mut self.session.sequencer;
+        sequencer.waiting.push_back((room.id.clone(), request));
+        match sequencer.waiting.len() {
+            1 => self.write_number(),
+            // The operation in progress then concerns the next one, as a conflict would.
+            length if length > WAITING_MAX => self.send_numbered(self.session.sequencer.number + 1),
+            _ => {}
+        }
+    }
+
+    /// Identifies the call's write for its first waiting callback.
+    fn writer(&self) -> String {
+        format!("{} {}", self.text("call"), self.session.sequencer.sent)
+    }
+
+    /// Tries to take the next number for the first waiting callback.
+    fn write_number(&mut self) {
+        let writer = self.writer();
+        let sequencer = &mut self.session.sequencer;
+        let Some((id, _)) = sequencer.waiting.front() else {
+            return;
+        };
+        if sequencer.id != *id {
+            (sequencer.id, sequencer.number, sequencer.version) = (id.clone(), 0, None);
+        }
+
+        sequencer.is_reading = false;
+        let write = json!({
+            "name": format!("{SEQUENCE} {id}"),
+            "value": {"number": sequencer.number + 1, "writer": writer},
+            "if_version": sequencer.version,
+        });
+        self.command(json!({"shared": write}));
+    }
+
+    /// Reads the record after a wait, because its version has probably changed meanwhile.
+    pub(crate) fn read_number(&mut self) {
+        let sequencer = &mut self.session.sequencer;
+        sequencer.is_reading = true;
+        let name = format!("{SEQUENCE} {}", sequencer.id);
+        self.command(json!({"shared": {"name": name}}));
+    }
+
+    fn send_numbered(&mut self, number: u64) {
+        let sequencer = &mut self.session.sequencer;
+        let Some((_, mut request)) = sequencer.waiting.pop_front() else {
+            return;
+        };
+        (sequencer.sent, sequencer.number) = (sequencer.sent + 1, number);
+        (sequencer.conflicts, sequencer.errors) = (0, 0);
+
+        (request.params).extend(params([("SequenceNumber", &number.to_string())]));
+        self.effect(Effect::Callback(request));
+    }
+
+    /// Handles the result of an operation on the record.
+    pub(crate) fn on_number(&mut self) {
+        let (event, writer) = (self.event, self.writer());
+        let jitter = digest(self.text("id"));
+        let sequencer = &mut self.session.sequencer;
+        if event["error"].is_string() {
+            sequencer.errors += 1;
+            if sequencer.errors == ERRORS_MAX {
+                self.warn("cannot number a conference's callback; it may repeat a number".into());
+                self.send_numbered(self.session.sequencer.number + 1);
+            }
+            return self.write_number();
+        }
+
+        sequencer.number = event["value"]["number"].as_u64().unwrap_or(0);
+        sequencer.version = event["version"].as_str().map(str::to_owned);
+        // A successor repeats a write, and then finds its result.
+        if event["value"]["writer"] == writer {
+            self.send_numbered(self.session.sequencer.number);
+        } else if !sequencer.is_reading {
+            sequencer.conflicts += 1;
+            // The first attempt has only guessed the version.
+            if sequencer.conflicts > 1 {
+                let ms = jitter % (BACKOFF_MS << sequencer.conflicts.min(DOUBLINGS_MAX));
+                return self.command(json!({"timer": {SEQUENCE: Value::from(ms as f64 / 1e3)}}));
+            }
+        }
+        self.write_number();
+    }
+}

@@ -1,0 +1,156 @@
+//! The parameters of a request to the REST API.
+
+use serde::{Deserialize, Serialize};
+use url::form_urlencoded;
+
+use crate::dial::first_verbs;
+use crate::document::{Element, parse};
+use crate::session::Callback;
+use crate::webhook::{Params, Target};
+
+/// Twilio's error code and a message.
+pub type Invalid = (u32, String);
+
+/// The parameters of a request to the REST API.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Form(pub Params);
+
+impl Form {
+    /// Decodes a body or a query.
+    #[must_use]
+    pub fn parse(encoded: &[u8]) -> Self {
+        Self(form_urlencoded::parse(encoded).into_owned().collect())
+    }
+
+    /// Returns the first value of a parameter, unless it is empty.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .iter()
+            .find(|(own, value)| own == name && !value.is_empty())
+            .map(|(_, value)| &**value)
+    }
+
+    /// Returns a boolean parameter.
+    #[must_use]
+    pub fn flag(&self, name: &str) -> Option<bool> {
+        self.get(name)
+            .map(|value| value.eq_ignore_ascii_case("true"))
+    }
+
+    /// Returns all values of a parameter, separated by spaces.
+    pub(crate) fn joined(&self, name: &str) -> Option<String> {
+        let values = Vec::from_iter(
+            self.0
+                .iter()
+                .filter(|(own, _)| own == name)
+                .map(|(_, value)| &**value),
+        );
+        (!values.is_empty()).then(|| values.join(" "))
+    }
+
+    pub(crate) fn number(&self, name: &str, max: u64) -> Result<Option<u64>, Invalid> {
+        let parse = |text: &str| text.parse().ok().filter(|one| (1..=max).contains(one));
+        let invalid = || (20_001, format!("{name} must be a number from 1 to {max}"));
+        self.get(name)
+            .map(|text| parse(text).ok_or_else(invalid))
+            .transpose()
+    }
+
+    /// Returns a parameter that must have one of these values.
+    ///
+    /// # Errors
+    /// If it has another.
+    pub fn choice(&self, name: &str, choices: &[&str]) -> Result<Option<&str>, Invalid> {
+        match self.get(name) {
+            Some(value) if !choices.contains(&value) => {
+                Err((20_001, format!("{name} must be {}", choices.join(" or "))))
+            }
+            value => Ok(value),
+        }
+    }
+
+    /// Returns the URL in a parameter. `method` is the parameter with its method.
+    ///
+    /// # Errors
+    /// If it is not an HTTP URL.
+    pub fn target(&self, url: &str, method: &str) -> Result<Option<Target>, Invalid> {
+        let is_get = self
+            .get(method)
+            .is_some_and(|one| one.eq_ignore_ascii_case("GET"));
+        let target = self
+            .get(url)
+            .map(|one| Target::resolve("", one, is_get))
+            .transpose();
+        target.map_err(|reason| (21_205, format!("{url}: {reason}")))
+    }
+
+    pub(crate) fn callback(&self) -> Result<Option<Callback>, Invalid> {
+        let events = self
+            .joined("StatusCallbackEvent")
+            .unwrap_or("completed".into());
+        Ok(self
+            .target("StatusCallback", "StatusCallbackMethod")?
+            .map(|target| Callback { target, events }))
+    }
+
+    /// Returns the verbs that `Url` or `Twiml` gives, and adds their warnings.
+    pub(crate) fn verbs(
+        &self,
+        warnings: &mut Vec<String>,
+    ) -> Result<Option<Vec<Element>>, Invalid> {
+        if let Some(Target { url, is_get }) = self.target("Url", "Method")? {
+            return Ok(Some(first_verbs(None, Some(&url), is_get)));
+        }
+        let document = self
+            .get("Twiml")
+            .map(|text| parse(text.as_bytes()))
+            .transpose();
+        let document = document.map_err(|reason| (12_100, format!("Twiml: {reason}")))?;
+        Ok(document.map(|one| {
+            warnings.extend(one.warnings);
+            one.verbs
+        }))
+    }
+
+    pub(crate) fn ignored(&self, known: &str) -> Vec<String> {
+        let unknown = self
+            .0
+            .iter()
+            .filter(|(name, _)| known.split_whitespace().all(|one| one != name));
+        unknown
+            .take(8)
+            .map(|(name, _)| format!("the parameter {name:.64} is not supported, and is ignored"))
+            .collect()
+    }
+
+    /// Returns the attributes of a `Dial` that have the meaning of this form's recording and limit.
+    pub(crate) fn call_options(&self) -> Result<Element, Invalid> {
+        let mode = match self.choice("RecordingChannels", &["mono", "dual"])? {
+            Some("dual") => "record-from-answer-dual",
+            _ => "true",
+        };
+        let track = self.choice("RecordingTrack", &["inbound", "outbound", "both"])?;
+        let callback = self.target("RecordingStatusCallback", "RecordingStatusCallbackMethod")?;
+        let method = callback.as_ref().map(|target| target.method().to_owned());
+        let limit = self.number("TimeLimit", 86_400)?;
+        let is_recorded = self.flag("Record") == Some(true);
+
+        let events = self.joined("RecordingStatusCallbackEvent");
+        let attributes = [
+            ("timeLimit", limit.map(|seconds| seconds.to_string())),
+            ("record", is_recorded.then(|| mode.to_owned())),
+            ("recordingTrack", track.map(str::to_owned)),
+            ("recordingStatusCallback", callback.map(|target| target.url)),
+            ("recordingStatusCallbackMethod", method),
+            ("recordingStatusCallbackEvent", events),
+        ];
+        let attributes = attributes.into_iter();
+        Ok(Element {
+            attributes: attributes
+                .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+                .collect(),
+            ..Element::default()
+        })
+    }
+}

@@ -1,0 +1,164 @@
+//! The calls and the participants that the REST API creates.
+
+use quick_xml::escape::escape;
+use serde_json::{Value, json};
+
+use crate::dial::{Destination, caller_uri, first_verbs};
+use crate::form::{Form, Invalid};
+use crate::interpreter::{Interpreter, Settings};
+use crate::session::{Leg, Program, Session};
+use crate::sid::FIRST_LEG;
+use crate::vocabulary::{ROOM_BYTES_MAX, is_dtmf};
+
+/// The parameters of a new call that have an effect.
+const CREATE: &str = "To From Url Method Twiml ApplicationSid FallbackUrl FallbackMethod StatusCallback \
+                      StatusCallbackMethod StatusCallbackEvent Timeout TimeLimit SendDigits CallerId Record \
+                      RecordingChannels RecordingTrack RecordingStatusCallback \
+                      RecordingStatusCallbackMethod RecordingStatusCallbackEvent";
+/// The parameters of a new participant, each with the attribute of `Conference` that it sets.
+const PARTICIPANT: [(&str, &str); 16] = [
+    ("Muted", "muted"),
+    ("Beep", "beep"),
+    ("Label", "participantLabel"),
+    ("StartConferenceOnEnter", "startConferenceOnEnter"),
+    ("EndConferenceOnExit", "endConferenceOnExit"),
+    ("WaitUrl", "waitUrl"),
+    ("WaitMethod", "waitMethod"),
+    ("MaxParticipants", "maxParticipants"),
+    ("CallSidToCoach", "coach"),
+    ("ConferenceRecord", "record"),
+    ("ConferenceStatusCallback", "statusCallback"),
+    ("ConferenceStatusCallbackMethod", "statusCallbackMethod"),
+    ("ConferenceStatusCallbackEvent", "statusCallbackEvent"),
+    (
+        "ConferenceRecordingStatusCallback",
+        "recordingStatusCallback",
+    ),
+    (
+        "ConferenceRecordingStatusCallbackMethod",
+        "recordingStatusCallbackMethod",
+    ),
+    (
+        "ConferenceRecordingStatusCallbackEvent",
+        "recordingStatusCallbackEvent",
+    ),
+];
+
+/// Returns the body of `POST /v1/calls` that starts the call of this form at `now`.
+///
+/// # Errors
+/// Twilio's error code and a message.
+pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Invalid> {
+    let to = form
+        .get("To")
+        .ok_or((21_201, "No 'To' number is specified".to_owned()))?;
+    let from = form
+        .get("From")
+        .ok_or((21_213, "No 'From' number is specified".to_owned()))?;
+    let destination =
+        Destination::parse(settings, to).map_err(|reason| (21_211, format!("To: {reason}")))?;
+    let caller_id = caller_uri(settings, form.get("CallerId").unwrap_or(from));
+    let caller_id = caller_id.map_err(|reason| (21_212, format!("From: {reason}")))?;
+    let (mut warnings, voice) = (form.ignored(CREATE), &settings.voice);
+    let default = form
+        .get("ApplicationSid")
+        .map(|_| first_verbs(None, Some(&voice.url), voice.is_get));
+    let verbs = form
+        .verbs(&mut warnings)?
+        .or(default)
+        .ok_or((21_205, "Url or Twiml is required".to_owned()))?;
+    let digits = form.get("SendDigits");
+    if !is_dtmf(digits.unwrap_or_default()) {
+        return Err((
+            21_206,
+            "SendDigits may have only 0 to 9, *, #, A to D, w and W".to_owned(),
+        ));
+    }
+    if form.flag("Record") == Some(true) && !settings.has_storage {
+        return Err((20_001, "Record needs `storage` in [app.NAME]".to_owned()));
+    }
+    let leg = Leg {
+        from: settings.number(from).unwrap_or_else(|| from.to_owned()),
+        to: destination.name,
+        caller_id: caller_id.clone(),
+        direction: "outbound-api".to_owned(),
+        status: "queued".to_owned(),
+        details: Vec::from_iter(
+            form.get("MachineDetection")
+                .map(|_| ("AnsweredBy".into(), "unknown".into())),
+        ),
+        created_at: now,
+        program: Program {
+            url: String::new(),
+            verbs: first_verbs(digits, None, false)
+                .into_iter()
+                .chain(verbs)
+                .collect(),
+        },
+        fallback: form.target("FallbackUrl", "FallbackMethod")?,
+        callback: form.callback()?,
+        on_answer: Some(form.call_options()?),
+        ..Leg::default()
+    };
+    let session = Session {
+        legs: [(FIRST_LEG.to_owned(), leg)].into(),
+        warnings,
+        ..Session::default()
+    };
+    let ring_s = form.number("Timeout", 600)?.unwrap_or(60);
+    Ok(json!({
+        "to": destination.target, "as": FIRST_LEG, "from": caller_id, "headers": destination.headers,
+        "ring_s": ring_s, "state": session,
+    }))
+}
+
+/// Like [`new_call`], for the form of a new participant of the room with this name.
+///
+/// # Errors
+/// Twilio's error code and a message.
+pub fn new_participant(
+    settings: &Settings,
+    room: &str,
+    form: &Form,
+    now: u64,
+) -> Result<Value, Invalid> {
+    if room.len() > ROOM_BYTES_MAX || room.trim().is_empty() {
+        return Err((
+            20_001,
+            "a conference needs a name of at most 64 bytes".to_owned(),
+        ));
+    }
+
+    let mut attributes = String::new();
+    for (field, name) in PARTICIPANT {
+        if let Some(value) = form.joined(field) {
+            attributes += &format!(" {name}=\"{}\"", escape(value));
+        }
+    }
+    let room = escape(room);
+    let twiml =
+        format!("<Response><Dial><Conference{attributes}>{room}</Conference></Dial></Response>");
+
+    let mut call = form.clone();
+    call.0.retain(|(name, _)| {
+        PARTICIPANT.iter().all(|(field, _)| field != name)
+            && !["Coaching", "EarlyMedia", "SendDigits", "Url", "Twiml"].contains(&&**name)
+    });
+    call.0.push(("Twiml".to_owned(), twiml));
+
+    let mut order = new_call(settings, &call, now)?;
+    order["state"]["early_media"] = json!(form.flag("EarlyMedia") != Some(false));
+    Ok(order)
+}
+
+impl Interpreter<'_> {
+    /// Handles the first event of a call that the REST API has created. A participant waits in its
+    /// room while it rings.
+    pub(crate) fn on_created(&mut self) {
+        self.report(FIRST_LEG, "initiated", "initiated", Vec::new());
+        if let Some(has_early_media) = self.session.early_media.take() {
+            self.output.early_media = has_early_media.then(|| FIRST_LEG.to_owned());
+            self.run(FIRST_LEG);
+        }
+    }
+}

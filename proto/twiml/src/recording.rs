@@ -1,0 +1,336 @@
+//! `Record`, and the recordings of a leg that other verbs and the REST API start.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::document::Element;
+use crate::form::{Form, Invalid};
+use crate::interpreter::{Interpreter, Settings};
+use crate::resource::complete_resource;
+use crate::session::{Activity, Callback};
+use crate::sid::{RecordingName, Track, call_sid, is_sid, leg_number, recording_sid};
+use crate::update::{RecordingUpdate, Update};
+use crate::webhook::{API_VERSION, Effect, Params, Request, date, params};
+
+const KEYS: &str = "1234567890*#";
+/// The longest silence that the `record` command can wait for, in seconds.
+const SILENCE_MAX: u64 = 60;
+/// The longest recording, in seconds.
+const LENGTH_MAX: u64 = 14_400;
+/// The `RecordingSource` of a call that was created with `Record=true`.
+pub(crate) const OUTBOUND_API: &str = "OutboundAPI";
+/// That of a recording that the REST API has started.
+const REST_API: &str = "StartCallRecordingAPI";
+/// The parameters of such a recording that have an effect.
+const START: &str = "RecordingChannels RecordingTrack RecordingStatusCallback \
+                     RecordingStatusCallbackMethod RecordingStatusCallbackEvent";
+
+/// A recording that is running or paused.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RunningRecording {
+    /// Its [`RecordingName`].
+    pub(crate) name: String,
+    started_at: u64,
+    channels: u64,
+    is_paused: bool,
+}
+
+impl RunningRecording {
+    /// Returns its resource. It belongs to the call with this key.
+    pub(crate) fn resource(&self, account_sid: &str, key: &str) -> Value {
+        let Some(name) = RecordingName::parse(&self.name) else {
+            return Value::Null;
+        };
+        let own = json!({
+            "sid": name.sid,
+            "call_sid": call_sid(key, name.leg),
+            "status": if self.is_paused { "paused" } else { "in-progress" },
+            "source": name.source,
+            "channels": self.channels,
+            "track": name.track.name(),
+            "duration": "-1",
+            "start_time": date(self.started_at),
+            "date_created": date(self.started_at),
+        });
+        complete_resource(account_sid, own)
+    }
+}
+
+/// Returns the attributes of a `Dial` that would start the recording of this form.
+fn options_of(form: &Form) -> Result<Element, Invalid> {
+    let mut form = form.clone();
+    form.0.insert(0, ("Record".to_owned(), "true".to_owned()));
+    form.call_options()
+}
+
+/// Returns the name and the channels of the recording that the attributes of `verb` request.
+fn describe(sid: &str, leg: &str, verb: &Element, source: &str) -> (RecordingName, u64) {
+    let track = Track::of(verb.get("recordingTrack").unwrap_or_default());
+    let is_dual = verb
+        .get("record")
+        .is_some_and(|mode| mode.ends_with("dual"));
+    let name = RecordingName {
+        sid: sid.to_owned(),
+        leg: leg_number(leg),
+        source: source.to_owned(),
+        track,
+    };
+    (name, 1 + u64::from(is_dual && track == Track::Both))
+}
+
+/// Returns the resource of the recording that an update starts in the call with this key.
+///
+/// # Errors
+/// Twilio's error code and a message.
+pub fn new_recording(
+    settings: &Settings,
+    key: &str,
+    update: &Update,
+    now: u64,
+) -> Result<Value, Invalid> {
+    let (leg, update) = (&update.leg, update.recording.clone().unwrap_or_default());
+    if !settings.has_storage {
+        return Err((20_001, "recording needs `storage` in [app.NAME]".to_owned()));
+    }
+    if update.form.get("Status").is_some() {
+        return Err((20_001, "a new recording has no Status".to_owned()));
+    }
+
+    let (name, channels) = describe(&update.sid, leg, &options_of(&update.form)?, REST_API);
+    let running = RunningRecording {
+        name: name.to_string(),
+        started_at: now,
+        channels,
+        is_paused: false,
+    };
+    Ok(running.resource(&settings.account_sid, key))
+}
+
+/// Returns the recording that the attribute `record` of a `Dial` requests, if any.
+pub(crate) fn recording_mode(verb: &Element) -> Option<&str> {
+    verb.get("record")
+        .filter(|mode| !matches!(*mode, "do-not-record" | "false"))
+}
+
+/// Returns the `RecordingDuration` of a `recorded` event.
+fn recorded_seconds(event: &Value) -> String {
+    ((event["ms"].as_u64().unwrap_or(0) + 500) / 1_000).to_string()
+}
+
+impl Interpreter<'_> {
+    /// Returns the SID of a recording of a call or a conference. Nobody can guess it, because its
+    /// audio is served without authentication.
+    pub(crate) fn recording_sid(&self, owner: &str, id: &str) -> String {
+        recording_sid(owner, (self.keyed_hash)(id))
+    }
+
+    pub(crate) fn recording_params(&self, sid: &str) -> Params {
+        let (base, account) = (&self.settings.api_url, &self.settings.account_sid);
+        let url = format!("{base}/{API_VERSION}/Accounts/{account}/Recordings/{sid}");
+        params([("RecordingSid", sid), ("RecordingUrl", &url)])
+    }
+
+    /// Sends a recording's callback for the event `in-progress`, or else for its completion.
+    pub(crate) fn recording_callback(
+        &mut self,
+        callback: &Callback,
+        sid: &str,
+        mut more: Params,
+        is_start: bool,
+    ) {
+        more.extend(params([("AccountSid", &self.settings.account_sid)]));
+        more.extend(self.recording_params(sid));
+        if is_start {
+            more.extend(params([
+                ("RecordingStatus", "in-progress"),
+                ("RecordingStartTime", &date(self.now)),
+            ]));
+        }
+        let cookie = self.session.cookies.header(&callback.target.url, self.now);
+        let request = Request {
+            target: callback.target.clone(),
+            params: more,
+            cookie,
+        };
+        if is_start && callback.wants("in-progress") {
+            self.effect(Effect::Callback(request));
+        } else if !is_start && (callback.wants("completed") || callback.wants("absent")) {
+            let effect = Effect::RecordingCallback(sid.to_owned(), request);
+            self.effect_for(effect, Some(callback.events.clone()));
+        }
+    }
+
+    /// Checks that the verb's recording can be stored, and returns its callback.
+    pub(crate) fn check_recording(
+        &mut self,
+        name: &str,
+        verb: &Element,
+    ) -> Result<Option<Callback>, String> {
+        if !self.settings.has_storage {
+            return Err("recording needs `storage` in [app.NAME]".to_owned());
+        }
+        Ok(self.callback(name, verb, "recordingStatusCallback", "completed"))
+    }
+
+    /// Returns the SID of the recording from this source that the event starts for a leg.
+    fn new_recording_sid(&self, leg: &str, source: &str) -> String {
+        self.recording_sid(&self.sid(leg), &format!("{} {source}", self.text("id")))
+    }
+
+    /// Records a leg as the attributes of `verb` and the `arguments` request. Returns the
+    /// recording's name.
+    fn record(
+        &mut self,
+        leg: &str,
+        sid: &str,
+        verb: &Element,
+        source: &str,
+        mut arguments: Value,
+    ) -> Result<String, String> {
+        let callback = self.check_recording(leg, verb)?;
+        let (recording, channels) = describe(sid, leg, verb, source);
+        let name = recording.to_string();
+        (arguments["name"], arguments["scope"]) = (json!(name), json!("leg"));
+        arguments["channels"] = json!(channels);
+        if matches!(source, OUTBOUND_API | REST_API) {
+            arguments["prompts"] = json!(true);
+        }
+        self.command_for(leg, "record", arguments);
+
+        self.session.running.push(RunningRecording {
+            name: name.clone(),
+            started_at: self.now,
+            channels,
+            is_paused: false,
+        });
+        if let Some(callback) = callback {
+            let mut more = self.owner_params(&recording);
+            more.extend(params([("RecordingChannels", &channels.to_string())]));
+            self.recording_callback(&callback, sid, more, true);
+            self.session.recordings.insert(name.clone(), callback);
+        }
+        Ok(name)
+    }
+
+    /// Returns the parameters that each callback of a leg's recording has.
+    fn owner_params(&self, recording: &RecordingName) -> Params {
+        params([
+            ("CallSid", &call_sid(self.text("call"), recording.leg)),
+            ("RecordingSource", &recording.source),
+            ("RecordingTrack", recording.track.name()),
+        ])
+    }
+
+    /// Starts the recording that the attribute `record` of a `Dial` requests, if any.
+    pub(crate) fn record_call(
+        &mut self,
+        name: &str,
+        verb: &Element,
+        source: &str,
+    ) -> Result<Option<String>, String> {
+        if recording_mode(verb).is_none() || !self.is_present(name) {
+            return Ok(None);
+        }
+
+        let sid = self.new_recording_sid(name, source);
+        let recording = self.record(name, &sid, verb, source, json!({"max_s": LENGTH_MAX}));
+        recording.map(Some)
+    }
+
+    /// Starts, pauses, resumes or stops a recording for the REST API.
+    pub(crate) fn update_recording(&mut self, leg: &str, update: &RecordingUpdate) {
+        let RecordingUpdate { sid, form } = update;
+        let mut all = self.session.running.iter_mut();
+        let running = all.find(|running| running.name.starts_with(sid));
+        match (running, form.get("Status")) {
+            _ if !is_sid(sid, "RE") => self.warn("the SID of a recording is invalid".to_owned()),
+            (None, None) => {
+                let options = options_of(form).map_err(|(_, reason)| reason);
+                let arguments = json!({"max_s": LENGTH_MAX});
+                let started =
+                    options.and_then(|verb| self.record(leg, sid, &verb, REST_API, arguments));
+                for warning in form.ignored(START).into_iter().chain(started.err()) {
+                    self.warn(warning);
+                }
+            }
+            (None, Some(_)) => self.warn("a recording has ended before its update".to_owned()),
+            // The request has been repeated.
+            (Some(_), None) => {}
+            (Some(running), Some(status)) => {
+                let name = running.name.clone();
+                running.is_paused = status == "paused";
+                if running.is_paused && form.get("PauseBehavior") == Some("skip") {
+                    self.output.skipped_pause = Some(name.clone());
+                }
+                match status {
+                    "paused" => self.command_for(leg, "pause_recording", json!({"name": name})),
+                    "stopped" => {
+                        self.command_for(leg, "stop", json!({"what": "record", "name": name}))
+                    }
+                    _ => self.command_for(leg, "resume_recording", json!({"name": name})),
+                }
+            }
+        }
+    }
+
+    /// Handles `recorded`, whichever verb has started the recording.
+    pub(crate) fn report_recording(&mut self) {
+        let ended = self.text("name");
+        self.session.running.retain(|running| running.name != ended);
+        let callback = self.session.recordings.remove(ended);
+        let Some(name) = RecordingName::parse(self.text("name")) else {
+            return;
+        };
+
+        let leg = self.text("leg");
+        if name.source == OUTBOUND_API && self.text("why") != "failed" {
+            let mut recording = self.recording_params(&name.sid);
+            let seconds = recorded_seconds(self.event);
+            recording.extend(params([("RecordingDuration", &seconds)]));
+            self.leg(leg).recording = recording;
+        }
+        if let Some(callback) = callback {
+            self.recording_callback(&callback, &name.sid, self.owner_params(&name), false);
+        }
+    }
+
+    pub(crate) fn start_record(&mut self, name: &str, verb: Element) -> Result<(), String> {
+        self.target(name, &verb, ["action", "method"])?;
+        self.check_recording(name, &verb)?;
+        if verb.flag("playBeep", true) {
+            self.command_for(name, "play", json!("tone:beep"));
+        }
+        let silence =
+            Some(verb.number("timeout").unwrap_or(5).min(SILENCE_MAX)).filter(|one| *one > 0);
+        let end = verb
+            .get("finishOnKey")
+            .unwrap_or(KEYS)
+            .replace(|one| !KEYS.contains(one), "");
+        let arguments = json!({"max_s": verb.number("maxLength").unwrap_or(3_600), "silence_s": silence, "end": end});
+        let sid = self.new_recording_sid(name, "RecordVerb");
+        let recording = self.record(name, &sid, &verb, "RecordVerb", arguments)?;
+        self.on_answer(name);
+        let leg = self.leg(name);
+        (leg.activity, leg.requests) = (Activity::Record(verb, recording), 0);
+        Ok(())
+    }
+
+    pub(crate) fn on_recorded(&mut self, name: &str, verb: &Element) {
+        let why = self.text("why");
+        let Some(recording) = RecordingName::parse(self.text("name")).filter(|_| why != "failed")
+        else {
+            return self.fail_verb(name, verb, "the recording has failed");
+        };
+        let mut more = self.recording_params(&recording.sid);
+        let digits = if why == "left" {
+            "hangup"
+        } else {
+            self.text("digit")
+        };
+        more.extend(params([
+            ("RecordingDuration", &recorded_seconds(self.event)),
+            ("Digits", digits),
+        ]));
+        self.finish_verb(name, verb, more, true);
+    }
+}

@@ -1,0 +1,180 @@
+//! The updates that the REST API sends to a call as signals, and their effect on a leg.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::document::Element;
+use crate::form::{Form, Invalid};
+use crate::interpreter::Interpreter;
+use crate::session::Activity;
+
+/// The parameters that update a call, and those that update a participant.
+const UPDATE_CALL: &str = "Url Method Twiml Status FallbackUrl FallbackMethod StatusCallback \
+                           StatusCallbackMethod TimeLimit";
+const UPDATE_PARTICIPANT: &str = "Muted Hold HoldUrl HoldMethod AnnounceUrl AnnounceMethod \
+                                  Coaching CallSidToCoach EndConferenceOnExit";
+
+/// An update of one leg. A signal has it in the field `twilio`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Update {
+    /// The leg's name.
+    #[serde(default)]
+    pub leg: String,
+    /// The parameters for the call or the participant.
+    pub form: Form,
+    /// The legs whose open requests it ends, which the call itself reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub interrupts: Vec<String>,
+    /// Its parameters are separate, because release 0.1.1 would take their `Status` for a hang-up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recording: Option<RecordingUpdate>,
+}
+
+/// Starts a recording, or with `Status` changes it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RecordingUpdate {
+    /// Its SID.
+    pub sid: String,
+    /// The parameters.
+    pub form: Form,
+}
+
+impl Update {
+    /// Returns the update in the body of a signal, if it has one.
+    #[must_use]
+    pub fn of_signal(body: &Value) -> Option<Self> {
+        Self::deserialize(&body["twilio"]).ok()
+    }
+
+    /// Returns the body of its signal.
+    #[must_use]
+    pub fn to_signal(&self) -> Value {
+        json!({"twilio": self})
+    }
+
+    /// Returns whether it changes more than a participant, which needs the right to place calls.
+    #[must_use]
+    pub fn changes_call(&self) -> bool {
+        self.form.updates_call() || self.recording.is_some() || !self.interrupts.is_empty()
+    }
+}
+
+impl Form {
+    /// Returns whether this update changes more than a participant. It can then give the call a
+    /// document, which can dial.
+    #[must_use]
+    pub fn updates_call(&self) -> bool {
+        let mut names = UPDATE_CALL.split_whitespace();
+        names.any(|name| self.get(name).is_some())
+    }
+
+    /// Returns whether this update ends the leg's verb.
+    #[must_use]
+    pub fn interrupts(&self, is_answered: bool) -> bool {
+        match self.get("Status") {
+            Some(status) => status == "completed" || !is_answered,
+            None => self.get("Url").or(self.get("Twiml")).is_some(),
+        }
+    }
+}
+
+/// Checks the form of an update of a call or a participant.
+///
+/// # Errors
+/// Twilio's error code and a message.
+pub fn check_update(form: &Form) -> Result<(), Invalid> {
+    form.verbs(&mut Vec::new())?;
+    form.callback()?;
+    form.number("TimeLimit", 86_400)?;
+    for name in ["FallbackUrl", "HoldUrl", "AnnounceUrl"] {
+        form.target(name, "")?;
+    }
+    form.choice("Status", &["completed", "canceled"]).map(drop)
+}
+
+impl Interpreter<'_> {
+    /// Applies an update from the REST API.
+    pub(crate) fn on_signal(&mut self, body: &Value) {
+        let exists = |leg: &str| self.is_present(leg) && self.session.legs.contains_key(leg);
+        let Some(update) = Update::of_signal(body).filter(|update| exists(&update.leg)) else {
+            let warning = "a signal is not an update of a leg that exists, and is ignored";
+            return self.warn(warning.to_owned());
+        };
+        let (name, form) = (&*update.leg, &update.form);
+        self.note(name, "updated through the REST API");
+        if let Some(recording) = &update.recording {
+            return self.update_recording(name, recording);
+        }
+
+        let mut warnings = form.ignored(&format!("{UPDATE_CALL} {UPDATE_PARTICIPANT}"));
+        let verbs = form.verbs(&mut warnings).unwrap_or_default();
+        warnings.into_iter().for_each(|warning| self.warn(warning));
+        if let Ok(Some(seconds)) = form.number("TimeLimit", 86_400) {
+            self.limit_time(name, seconds);
+        }
+
+        let leg = self.leg(name);
+        let fallback = form.target("FallbackUrl", "FallbackMethod");
+        leg.fallback = fallback.unwrap_or_default().or(leg.fallback.take());
+        leg.callback = form.callback().unwrap_or_default().or(leg.callback.take());
+
+        let is_answered = leg.answered_at.is_some();
+        let is_between_verbs = matches!(leg.activity, Activity::Next | Activity::Fetch(_));
+        match (form.get("Status"), verbs) {
+            (Some("canceled"), _) if is_answered => {}
+            // The leg's verb still reports its end.
+            (Some(_), _) if is_answered && !is_between_verbs => {
+                self.command_for(name, "hangup", json!({}));
+            }
+            (Some(_), _) => self.hang_up(name),
+            (None, Some(verbs)) => self.replace_verbs(name, verbs),
+            (None, None) => _ = self.update_participant(name, form),
+        }
+    }
+
+    /// Ends a leg this many seconds after its answer.
+    fn limit_time(&mut self, name: &str, seconds: u64) {
+        let (now, leg) = (self.now, self.leg(name));
+        if let Some(options) = &mut leg.on_answer {
+            (options.attributes).insert("timeLimit".to_owned(), seconds.to_string());
+        } else {
+            let left = seconds.saturating_sub(leg.duration(now));
+            self.set_timer(&format!("end {name}"), Some(left));
+        }
+    }
+
+    /// Interrupts a leg's verb, whose action is not requested, and runs these instead.
+    pub(crate) fn replace_verbs(&mut self, name: &str, verbs: Vec<Element>) {
+        // The leg's answer may be queued behind this update, and then starts the verbs.
+        let leg = self.leg(name);
+        let is_dialled = leg.direction != "inbound" && leg.answered_at.is_none();
+        if leg.is_callee && !is_dialled {
+            // This ends the bridge, so that the caller's `Dial` can end without the callee.
+            self.command_for(name, "hold", json!({}));
+            self.on_callee_ended(name);
+        }
+        self.stop_dial(name);
+        if let Some(room) = self.leg(name).room.take() {
+            self.leave_room(name, room);
+            self.command_for(name, "stop", json!({"what": "conference"}));
+        }
+        match self.leg(name).activity.clone() {
+            Activity::Record(_, recording) => {
+                self.command_for(name, "stop", json!({"what": "record", "name": recording}));
+            }
+            Activity::Await(verb) if verb.name == "Connect" => {
+                self.command_for(name, "stop", json!({"what": "stream"}));
+            }
+            _ => {}
+        }
+
+        let leg = self.leg(name);
+        (leg.program.verbs, leg.requests) = (verbs.into(), 0);
+        leg.is_redirected = is_dialled;
+        if !is_dialled {
+            self.command_for(name, "stop", json!({"what": "collect"}));
+            self.command_for(name, "stop", json!({"what": "play"}));
+            self.defer(name, Activity::Next);
+        }
+    }
+}

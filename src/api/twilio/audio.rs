@@ -1,0 +1,113 @@
+//! Serves the audio of a recording. As at Twilio, its SID is the only credential.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::header::{
+    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, IF_RANGE, RANGE,
+};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::IntoResponse as _;
+use callring_twiml::is_sid;
+use futures_util::TryStreamExt as _;
+
+use super::{Outcome, not_found};
+use crate::http::server::connection_slots::ConnectionPermit;
+use crate::remote::twiml::Twiml;
+use crate::remote::twiml::archive::Format;
+
+/// Returns the bytes that a Range header selects, which are none if it is unsatisfiable. Returns
+/// `None` for one that is invalid or has several ranges, which is ignored (RFC 9110 14.2).
+fn parse_range(header: &str, length: u64) -> Option<Range<u64>> {
+    let (first, last) = header.strip_prefix("bytes=")?.trim().split_once('-')?;
+    Some(match (first, last) {
+        ("", count) => length.saturating_sub(count.parse().ok()?)..length,
+        (first, "") => first.parse().ok()?..length,
+        (first, last) => {
+            let first = first.parse().ok()?;
+            let last = last.parse().ok().filter(|last: &u64| *last >= first)?;
+            first..last.saturating_add(1).min(length)
+        }
+    })
+}
+
+/// Serves `SID`, `SID.wav` or `SID.mp3`.
+pub(super) async fn serve(
+    twiml: &Twiml,
+    name: &str,
+    request: &Parts,
+    permit: Arc<ConnectionPermit>,
+) -> Outcome {
+    let missing = || not_found(&request.uri);
+    let (sid, format) = match name.split_once('.').unwrap_or((name, "wav")) {
+        (sid, "wav") if is_sid(sid, "RE") => (sid, Format::Wav),
+        (sid, "mp3") if is_sid(sid, "RE") => (sid, Format::Mp3),
+        _ => return Err(missing()),
+    };
+    let archive = twiml.storage.as_ref().ok_or_else(missing)?;
+    let audio = archive.audio(sid, format).await?.ok_or_else(missing)?;
+
+    // A stored file never changes, but another member may have served the other format.
+    let (length, etag) = (audio.length, format!("\"{:x}\"", audio.length));
+    let header = |name| request.headers.get(name)?.to_str().ok();
+    let is_same = header(IF_RANGE).is_none_or(|known| known == etag);
+    let range = header(RANGE).filter(|_| is_same && request.method == Method::GET);
+    let (status, range, described) = match range.and_then(|range| parse_range(range, length)) {
+        None => (StatusCode::OK, 0..length, None),
+        Some(range) if range.is_empty() => {
+            (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into()))
+        }
+        Some(range) => {
+            let described = format!("{}-{}", range.start, range.end - 1);
+            (StatusCode::PARTIAL_CONTENT, range, Some(described))
+        }
+    };
+
+    let kind = match audio.format {
+        Format::Wav => "audio/x-wav",
+        Format::Mp3 => "audio/mpeg",
+    };
+    let fields = [
+        (CONTENT_TYPE, kind.to_owned()),
+        (CONTENT_LENGTH, (range.end - range.start).to_string()),
+        (ACCEPT_RANGES, "bytes".to_owned()),
+        (ETAG, etag),
+    ];
+    let described =
+        described.map(|part: String| [(CONTENT_RANGE, format!("bytes {part}/{length}"))]);
+    let body = match request.method {
+        Method::HEAD => Body::empty(),
+        _ => {
+            let chunks = archive.download(&audio, range).await?;
+            let chunks = chunks.inspect_ok(move |_| permit.on_progress());
+            Body::from_stream(chunks.inspect_err(|error| {
+                tracing::warn!(%error, "the download of a recording has failed");
+            }))
+        }
+    };
+    Ok((status, fields, described, body).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_is_limited_to_the_file_or_ignored() {
+        for (header, expected) in [
+            ("bytes=0-1", Some(0..2)),
+            ("bytes=4-", Some(4..10)),
+            ("bytes=4-99", Some(4..10)),
+            ("bytes=-3", Some(7..10)),
+            ("bytes=-99", Some(0..10)),
+            ("bytes=10-", Some(10..10)),
+            ("bytes=5-4", None),
+            ("bytes=0-1,4-5", None),
+            ("seconds=0-1", None),
+        ] {
+            assert_eq!(parse_range(header, 10), expected, "{header}");
+        }
+    }
+}

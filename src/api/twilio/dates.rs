@@ -1,0 +1,114 @@
+//! The filters of a list by date, such as `StartTime>`.
+
+use std::ops::RangeInclusive;
+
+use callring_twiml::{Form, Invalid, parse_date};
+use serde_json::Value;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+const DAY: u64 = 86_400;
+
+/// The Unix times that a request allows for one field.
+#[derive(Debug)]
+pub(super) struct DateFilter(Option<RangeInclusive<u64>>);
+
+/// Reads a date, which stands for its midnight, or a time. Both are in UTC unless they have a zone.
+fn parse_time(text: &str) -> Option<u64> {
+    // A `+` that the client has not escaped arrives as a space.
+    let (day, rest) = text.split_at_checked(10)?;
+    let clock = rest.get(1..).unwrap_or("00:00:00").replace(' ', "+");
+    let parse = |zone| OffsetDateTime::parse(&format!("{day}T{clock}{zone}"), &Rfc3339).ok();
+    let time = parse("").or_else(|| parse("Z"))?;
+    Some(time.unix_timestamp().max(0) as u64)
+}
+
+impl DateFilter {
+    /// Reads `NAME`, `NAME>` and `NAME<`. The last two include their time.
+    pub(super) fn read(form: &Form, name: &str) -> Result<Self, Invalid> {
+        let mut allowed = None::<RangeInclusive<u64>>;
+        for (parameter, value) in form.0.iter().filter(|(_, value)| !value.is_empty()) {
+            let Some(operator) = parameter.strip_prefix(name) else {
+                continue;
+            };
+            let invalid = || {
+                (
+                    20_001,
+                    format!("{parameter} must be YYYY-MM-DD or a time in ISO 8601"),
+                )
+            };
+            let time = parse_time(value).ok_or_else(invalid)?;
+            let range = match operator {
+                "" => time / DAY * DAY..=time / DAY * DAY + DAY - 1,
+                ">" | ">=" => time..=u64::MAX,
+                "<" | "<=" => 0..=time,
+                _ => return Err(unsupported(parameter)),
+            };
+
+            let known = allowed.unwrap_or(0..=u64::MAX);
+            allowed = Some(*known.start().max(range.start())..=*known.end().min(range.end()));
+        }
+        Ok(Self(allowed))
+    }
+
+    pub(super) fn earliest(&self) -> u64 {
+        self.0.as_ref().map_or(0, |range| *range.start())
+    }
+
+    pub(super) fn latest(&self) -> u64 {
+        self.0.as_ref().map_or(u64::MAX, |range| *range.end())
+    }
+
+    /// Returns whether a resource's date passes. One that is null passes only without a filter.
+    pub(super) fn allows(&self, date: &Value) -> bool {
+        let time = date.as_str().and_then(parse_date);
+        (self.0.as_ref()).is_none_or(|range| time.is_some_and(|time| range.contains(&time)))
+    }
+}
+
+fn unsupported(parameter: &str) -> Invalid {
+    (
+        20_001,
+        format!("this list cannot be filtered by {parameter:.64}"),
+    )
+}
+
+/// Rejects the filters by date other than these, because a program may delete what a list returns.
+pub(super) fn reject_others(form: &Form, known: &[&str]) -> Result<(), Invalid> {
+    let is_date = |name: &str| name.contains("Date") || name.contains("Time");
+    let is_known = |name: &str| known.iter().any(|known| name.starts_with(known));
+    match form
+        .0
+        .iter()
+        .find(|(name, _)| is_date(name) && !is_known(name))
+    {
+        Some((name, _)) => Err(unsupported(name)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_and_times_select_their_ranges() {
+        let read = |query: &str| DateFilter::read(&Form::parse(query.as_bytes()), "EndTime");
+        for (query, expected) in [
+            ("EndTime=1970-01-02", DAY..=2 * DAY - 1),
+            ("EndTime=1970-01-02T10:00:00Z", DAY..=2 * DAY - 1),
+            ("EndTime>=1970-01-02&EndTime<=1970-01-03", DAY..=2 * DAY),
+            ("EndTime%3E=1970-01-01T01:00:05.250+01:00", 5..=u64::MAX),
+            ("EndTime<=1970-01-01 00:01:00", 0..=60),
+        ] {
+            assert_eq!(read(query).unwrap().0, Some(expected), "{query}");
+        }
+        for query in [
+            "EndTime=yesterday",
+            "EndTime=1970-02-30",
+            "EndTimeBefore=1970-01-01",
+        ] {
+            assert!(read(query).is_err(), "{query}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The pages of a list. Each continues after the last resource of the one before, which its
+//! `PageToken` names, so resources that come or go shift no other.
+
+use axum::Json;
+use axum::response::IntoResponse as _;
+use callring_proto::base::sort::DynSort as _;
+use serde_json::{Value, json};
+
+use super::{Account, Failure, Outcome};
+use crate::remote::twiml::archive::{Kind, Listing, Position, Query};
+
+const PAGE_SIZE: usize = 50;
+const PAGE_SIZE_MAX: usize = 1_000;
+/// The most resources that a `Page` without a `PageToken` skips.
+const SKIPPED_MAX: usize = 20_000;
+const TOKEN_PREFIX: &str = "PA";
+
+/// The page that a request wants.
+pub(super) struct Page {
+    number: usize,
+    size: usize,
+    /// The last place of the page before.
+    after: Option<Position>,
+}
+
+/// The range of the creation times of the resources that can match, and the filter for them.
+pub(super) struct Selection<'a> {
+    pub(super) earliest: u64,
+    pub(super) latest: u64,
+    pub(super) selects: &'a (dyn Fn(&Value) -> bool + Sync),
+}
+
+impl Page {
+    fn skipped(&self) -> usize {
+        self.after.as_ref().map_or(self.number * self.size, |_| 0)
+    }
+}
+
+impl Account<'_> {
+    /// Returns whether a resource has the values of these parameters in these fields.
+    pub(super) fn selects(&self, resource: &Value, filters: &[(&str, &str)]) -> bool {
+        let matches = |(name, field): &(&str, &str)| {
+            self.form.get(name).is_none_or(|wanted| {
+                let number = self.settings().number(wanted);
+                resource[field] == wanted || number.is_some_and(|number| resource[field] == number)
+            })
+        };
+        filters.iter().all(matches)
+    }
+
+    fn page(&self) -> Result<Page, Failure> {
+        let number = |name| {
+            self.form
+                .get(name)
+                .and_then(|text| text.parse::<u32>().ok())
+        };
+        let parse = |token: &str| token.strip_prefix(TOKEN_PREFIX).and_then(Position::parse);
+        let invalid = || {
+            (
+                20_001,
+                "PageToken is not that of a `next_page_uri`".to_owned(),
+            )
+        };
+        let after = self
+            .form
+            .get("PageToken")
+            .map(|token| parse(token).ok_or_else(invalid));
+
+        let page = Page {
+            number: number("Page").unwrap_or(0) as usize,
+            size: number("PageSize")
+                .map_or(PAGE_SIZE, |size| (size as usize).clamp(1, PAGE_SIZE_MAX)),
+            after: after.transpose()?,
+        };
+        if page.skipped() > SKIPPED_MAX {
+            return Err((
+                20_001,
+                "such a Page needs the PageToken of `next_page_uri`".to_owned(),
+            )
+                .into());
+        }
+        Ok(page)
+    }
+
+    /// Returns enough of the stored resources of this kind for the requested page.
+    pub(super) async fn stored(
+        &self,
+        kind: Kind,
+        selection: &Selection<'_>,
+    ) -> Result<Listing, Failure> {
+        let (Some(archive), page) = (self.archive(), self.page()?) else {
+            return Ok(Listing::default());
+        };
+        if !archive.await_index().await {
+            let reason = "the storage is unavailable, or its index is still being built";
+            return Err(reason.to_owned().into());
+        }
+
+        let start = Position::before(selection.latest);
+        let query = Query {
+            kind,
+            // One more shows whether there is a next page.
+            count: page.skipped() + page.size + 1,
+            after: page.after.map_or(start.clone(), |after| after.max(start)),
+            oldest: selection.earliest,
+            selects: selection.selects,
+        };
+        Ok(archive.list(&query).await?)
+    }
+
+    /// Responds with the requested page of a list that is complete in memory.
+    pub(super) fn respond_page(&self, name: &str, all: Vec<Value>) -> Outcome {
+        self.respond_merged(name, all, Listing::default())
+    }
+
+    /// Responds with the requested page of the resources that are `running` and those in `stored`.
+    /// The former must have been read first, so that one that ends meanwhile is among either.
+    pub(super) fn respond_merged(
+        &self,
+        name: &str,
+        running: Vec<Value>,
+        stored: Listing,
+    ) -> Outcome {
+        let page = self.page()?;
+        let all = stored.resources.into_iter().chain(running);
+        let mut all = Vec::from_iter(all.map(|resource| (Position::of(&resource), resource)));
+        all.retain(|(position, _)| {
+            page.after.as_ref().is_none_or(|after| position > after)
+                && stored.until.as_ref().is_none_or(|until| position <= until)
+        });
+        all.dyn_sort_by(|(left, _), (right, _)| left.cmp(right));
+        all.dedup_by(|(left, _), (right, _)| left == right);
+
+        let end = page.skipped() + page.size;
+        let last = match all.len() > end {
+            true => Some(all[end - 1].0.clone()),
+            false => stored.until,
+        };
+        let resources = all.into_iter().take(end).skip(page.skipped());
+        let resources = Vec::from_iter(resources.map(|(_, resource)| self.present(resource)));
+
+        let query = self.uri.query().unwrap_or_default().split('&');
+        let kept = query.filter(|pair| !pair.is_empty() && !pair.starts_with("Page"));
+        let kept = String::from_iter(kept.flat_map(|pair| [pair, "&"]));
+        let uri = |number: usize, after: Option<Position>| {
+            let token = after.map(|after| format!("&PageToken={TOKEN_PREFIX}{after}"));
+            let (path, size, token) = (self.uri.path(), page.size, token.unwrap_or_default());
+            format!("{path}?{kept}PageSize={size}&Page={number}{token}")
+        };
+        let start = page.number * page.size;
+        let body = json!({
+            "page": page.number,
+            "page_size": page.size,
+            "start": start,
+            "end": (start + resources.len()).saturating_sub(1),
+            name: resources,
+            "uri": uri(page.number, page.after.clone()),
+            "first_page_uri": uri(0, None),
+            "previous_page_uri": page.number.checked_sub(1).map(|number| uri(number, None)),
+            "next_page_uri": last.map(|last| uri(page.number + 1, Some(last))),
+        });
+        Ok(Json(body).into_response())
+    }
+}

@@ -1,0 +1,163 @@
+//! The resource `Participants`: the legs in a conference, and those that are dialled into it.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::IntoResponse as _;
+use callring_apps::conference::ID_RANDOM_BITS;
+use callring_twiml::{CallState, call_sid, is_sid, leg_name, leg_number, new_participant};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use super::calls::{POLL_INTERVAL, now};
+use super::{Account, Failure, Outcome, dates, optional};
+use crate::media::stream::conference::control::{Conference, Control};
+
+/// The parameters of an update, and the fields that they set.
+const FLAGS: [(&str, &str); 4] = [
+    ("Muted", "muted"),
+    ("Hold", "hold"),
+    ("Coaching", "coaching"),
+    ("EndConferenceOnExit", "end_conference_on_exit"),
+];
+/// For how long a new participant may take to get its place in the room.
+const SEATING_TIME: Duration = Duration::from_secs(5);
+
+struct Participant<'a> {
+    state: &'a CallState,
+    leg: &'a str,
+    resource: Value,
+}
+
+/// Returns the participants of a room that belong to these calls.
+fn participants<'a>(
+    room: &'a Conference,
+    calls: &'a [CallState],
+) -> impl Iterator<Item = Participant<'a>> {
+    room.participants.iter().filter_map(|seat| {
+        let state = calls.iter().find(|state| state.key() == seat.call)?;
+        Some(Participant {
+            resource: state.participant(&seat.leg, &room.name, &room.id)?,
+            leg: &seat.leg,
+            state,
+        })
+    })
+}
+
+impl Account<'_> {
+    /// Returns the calls of a room's participants, or only that of the `wanted` one if that is a SID.
+    async fn calls_in(&self, room: &Conference, wanted: &str) -> Result<Vec<CallState>, Failure> {
+        let seats = room.participants.iter().filter(|seat| {
+            !is_sid(wanted, "CA") || call_sid(&seat.call, leg_number(&seat.leg)) == wanted
+        });
+        let mut keys = Vec::from_iter(seats.map(|seat| seat.call.clone()));
+        keys.dedup();
+        self.states(keys).await
+    }
+
+    pub(super) async fn list_participants(&self, given: &str) -> Outcome {
+        dates::reject_others(&self.form, &[])?;
+        let Some(room) = optional(self.find_room(given).await)? else {
+            self.find_ended(given).await?;
+            return self.respond_page("participants", Vec::new());
+        };
+
+        let selects = |resource: &Value| {
+            let matches = |(name, field)| {
+                self.form
+                    .flag(name)
+                    .is_none_or(|wanted| resource[field] == wanted)
+            };
+            FLAGS.into_iter().all(matches)
+        };
+        let calls = self.calls_in(&room, "").await?;
+        let all = participants(&room, &calls).map(|participant| participant.resource);
+        self.respond_page("participants", all.filter(selects).collect())
+    }
+
+    /// Returns the ID of the room with this name once the new call with this key has its place in
+    /// it, or has ended.
+    async fn await_seat(&self, name: &str, key: &str) -> Option<String> {
+        let (deadline, mut id) = (Instant::now() + SEATING_TIME, None);
+        while Instant::now() < deadline {
+            if let Ok(room) = self.find_room(name).await {
+                id = Some(room.id);
+                if room.participants.iter().any(|seat| seat.call == key) {
+                    break;
+                }
+            }
+            let calls = self
+                .snapshot(key)
+                .await
+                .ok()
+                .flatten()
+                .map(|call| call.state.calls());
+            if calls.is_none_or(|calls| calls.iter().all(|call| !call["end_time"].is_null())) {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        id
+    }
+
+    pub(super) async fn add_participant(&self, given: &str) -> Outcome {
+        let name = match is_sid(given, "CF") {
+            true => self.find_room(given).await?.name,
+            false => given.to_owned(),
+        };
+        let order = new_participant(self.settings(), &name, &self.form, now())?;
+        let state = self.originate(order).await?;
+
+        // A call that has failed at once leaves the SID of a conference that never began.
+        let id = self.await_seat(&name, state.key()).await;
+        let id = id.unwrap_or_else(|| format!("{:016x}", now() << ID_RANDOM_BITS));
+        let resource = state.participant(&leg_name(0), &name, &id);
+        Ok(self.created(resource.ok_or_else(|| self.not_found())?))
+    }
+
+    /// Handles a request for the participant with this `CallSid` or label.
+    pub(super) async fn participant(&self, method: &str, given: &str, wanted: &str) -> Outcome {
+        let room = self.find_room(given).await?;
+        let calls = self.calls_in(&room, wanted).await?;
+        let found = participants(&room, &calls).find(|Participant { resource, .. }| {
+            resource["call_sid"] == wanted || resource["label"] == wanted
+        });
+        let Participant {
+            state,
+            leg,
+            mut resource,
+        } = found.ok_or_else(|| self.not_found())?;
+
+        if method == "DELETE" {
+            let control = Control {
+                action: "remove".to_owned(),
+                call: Some(state.key().to_owned()),
+                leg: Some(leg.to_owned()),
+                prompts: None,
+            };
+            let (app, name) = (Some(room.app.clone()), room.name.clone());
+            control.apply(&self.api.streams, app, name).await?;
+            self.settled(state.key()).await;
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+
+        if method == "POST" {
+            if !self
+                .update(state, leg, resource["status"] == "connected")
+                .await?
+            {
+                return Err(self.not_found());
+            }
+            for (name, field) in FLAGS {
+                resource[field] = self
+                    .form
+                    .flag(name)
+                    .map_or(resource[field].take(), Value::from);
+            }
+            let settled = self.settled(state.key()).await;
+            let applied = settled.and_then(|state| state.participant(leg, &room.name, &room.id));
+            resource = applied.unwrap_or(resource);
+        }
+        Ok(self.respond(resource))
+    }
+}

@@ -1,0 +1,114 @@
+//! Passes the requests for the resources that callring lacks, such as `Messages`, on to Twilio.
+
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::http::header::VIA;
+use axum::http::request::Parts;
+use axum::http::{HeaderName, StatusCode};
+use axum::response::Response;
+use tokio::time::{Instant, timeout};
+
+use super::{Outcome, not_found};
+use crate::http::server::HttpError;
+use crate::http::{self, Content, Url};
+use crate::remote::RemoteApp;
+use crate::remote::twiml::Twiml;
+use crate::service_errors::{Service, ServiceKind};
+
+const BODY_MAX: usize = 1 << 20;
+/// The time for the request's body, and for the head of the response.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Marks a request that has been passed on (RFC 9110 7.6.3).
+const OWN_VIA: &str = "1.1 callring";
+/// The header fields of one connection (RFC 9110 7.6.1), and those that the client sets itself.
+const NOT_PASSED: &str = "connection content-length expect host keep-alive proxy-authenticate \
+                          proxy-authorization te trailer transfer-encoding upgrade user-agent";
+
+/// Returns whether callring lacks the resource with this path below the account.
+pub(super) fn lacks(twiml: &Twiml, path: &[&str]) -> bool {
+    let kind = path.first().and_then(|first| first.split('.').next());
+    match kind.unwrap_or_default().to_ascii_lowercase().as_str() {
+        "calls" | "conferences" | "recordings" => false,
+        "incomingphonenumbers" => twiml.config.settings.numbers.is_empty(),
+        _ => true,
+    }
+}
+
+/// Returns whether a header field passes. `cors_origins` alone decides what a page may read.
+fn passes(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    !name.starts_with("access-control-") && NOT_PASSED.split_whitespace().all(|own| own != name)
+}
+
+/// Sends a request to the server at `origin` once, and returns its response.
+pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: Body) -> Outcome {
+    let mut vias = head.headers.get_all(VIA).iter();
+    if vias.any(|via| via.to_str().is_ok_and(|via| via.contains(OWN_VIA))) {
+        let message = "`upstream_url` leads to callring itself; check the node's hosts file";
+        return Err(HttpError(StatusCode::LOOP_DETECTED, message.to_owned()).into());
+    }
+    // The server would resolve such a path to a resource that callring has.
+    let path = head.uri.path().to_ascii_lowercase().replace("%2e", ".");
+    if path.contains("/.") || path.contains("//") {
+        return Err(not_found(&head.uri));
+    }
+
+    let target = head
+        .uri
+        .path_and_query()
+        .map_or("", |target| target.as_str());
+    let url: Url = format!("{origin}{target}")
+        .parse()
+        .map_err(|_| not_found(&head.uri))?;
+    let body = timeout(TIMEOUT, to_bytes(body, BODY_MAX))
+        .await
+        .ok()
+        .and_then(Result::ok);
+    let incomplete = "the request is incomplete, or larger than 1 MiB".to_owned();
+    let body = body.ok_or(HttpError(StatusCode::PAYLOAD_TOO_LARGE, incomplete))?;
+
+    let fields = head.headers.iter().filter(|(name, _)| passes(name));
+    let fields = fields.filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
+    let mut fields = Vec::from_iter(fields.chain([(VIA.as_str(), OWN_VIA)]));
+    fields.extend((body.is_empty() && head.method == "POST").then_some(("content-length", "0")));
+    let content = Content::new(&fields, body);
+
+    let (service, began) = (
+        Service::new(ServiceKind::Application, &origin),
+        Instant::now(),
+    );
+    let sent = (app.outlet.client).stream(head.method.clone(), &url, content, None);
+    let (status, reason) = match timeout(TIMEOUT, sent).await {
+        Ok(Ok(response)) => {
+            app.errors().succeeded(&service, began);
+            return Ok(relay(response.map(Body::from_stream)));
+        }
+        Ok(Err(error @ (http::HttpError::Refused | http::HttpError::Unreached(_)))) => (
+            StatusCode::BAD_GATEWAY,
+            format!("the request has not been sent: {error}"),
+        ),
+        Ok(Err(error)) => (
+            StatusCode::BAD_GATEWAY,
+            format!("the outcome is unknown: {error}"),
+        ),
+        Err(_) => (
+            StatusCode::GATEWAY_TIMEOUT,
+            "the outcome is unknown: no response within 30 s".to_owned(),
+        ),
+    };
+    app.errors().report(&service, None, &reason);
+    Err(HttpError(status, format!("`upstream_url`: {reason}")).into())
+}
+
+fn relay(response: Response) -> Response {
+    let (head, body) = response.into_parts();
+    let mut relayed = Response::new(body);
+    *relayed.status_mut() = head.status;
+    for (name, value) in &head.headers {
+        if passes(name) || name == "content-length" {
+            relayed.headers_mut().append(name, value.clone());
+        }
+    }
+    relayed
+}

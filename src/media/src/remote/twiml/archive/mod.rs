@@ -1,0 +1,118 @@
+//! The recordings, the ended calls and the ended conferences in an application's storage.
+//!
+//! `calls/SID.json` and `conferences/SID.json` are resources. `recordings/PREFIX/SID.json` is a
+//! recording's, and is written after its `.wav`. All recordings of one call or conference have the
+//! same prefix. `index` describes the keys below `index/`.
+//!
+//! Accounts can share a storage. The keys of resources do not name the account, but each resource
+//! does.
+
+mod backlog;
+mod index;
+mod migration;
+mod mp3;
+mod recordings;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use callring_twiml::complete_resource;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::Value;
+use tokio::sync::watch;
+
+use self::backlog::Backlog;
+pub use self::index::{Kind, Listing, Position, Query};
+use self::mp3::Encoders;
+pub(super) use self::mp3::check_encoder;
+pub(super) use self::recordings::Upload;
+pub use self::recordings::{Audio, Format};
+use super::storage::{Result, Storage, StorageError};
+use crate::log;
+use crate::service_errors::{Service, ServiceErrors};
+
+/// The length of the part of a recording's SID that names its call or conference.
+const PREFIX_LENGTH: usize = 18;
+const CONCURRENT_REQUESTS: usize = 32;
+
+/// What one account has in a storage.
+pub struct Archive {
+    storage: Storage,
+    account_sid: String,
+    errors: ServiceErrors,
+    /// The name under which `errors` gets the failures of work in the background.
+    service: Service,
+    backlog: Backlog,
+    /// Whether the index has what earlier releases have stored.
+    is_indexed: watch::Sender<bool>,
+    encoders: Encoders,
+}
+
+/// Returns the key of a resource, or of a recording's audio.
+fn key_of(sid: &str, extension: &str) -> String {
+    match Kind::of(sid) {
+        Kind::Recording => {
+            let prefix = sid.get(..PREFIX_LENGTH).unwrap_or_default();
+            format!("recordings/{prefix}/{sid}.{extension}")
+        }
+        kind => format!("{}/{sid}.{extension}", kind.directory()),
+    }
+}
+
+impl Archive {
+    pub(super) fn new(
+        storage: Storage,
+        account_sid: &str,
+        errors: ServiceErrors,
+        service: Service,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            storage,
+            account_sid: account_sid.to_owned(),
+            errors,
+            service,
+            backlog: Backlog::default(),
+            is_indexed: watch::Sender::new(false),
+            encoders: Encoders::default(),
+        })
+    }
+
+    fn report(&self, error: &StorageError) {
+        self.errors.report(&self.service, None, error);
+    }
+
+    /// Reads a resource, if it belongs to this account. A damaged one belongs to none.
+    async fn read(&self, key: &str) -> Result<Option<Value>> {
+        let Some(bytes) = self.storage.get(key).await? else {
+            return Ok(None);
+        };
+        let resource = serde_json::from_slice::<Value>(&bytes).inspect_err(
+            |error| log::warn!(file = key, %error, "ignoring a damaged file in `storage`"),
+        );
+
+        let is_own = |resource: &Value| resource["account_sid"] == self.account_sid;
+        let own = resource.ok().filter(is_own);
+        Ok(own.map(|resource| complete_resource(&self.account_sid, resource)))
+    }
+
+    /// Reads the resources among these keys concurrently, and returns those of this account.
+    async fn read_all(&self, mut keys: Vec<String>) -> Result<Vec<Value>> {
+        keys.retain(|key| key.ends_with(".json"));
+        let reads = stream::iter(keys).map(|key| async move { self.read(&key).await });
+        let found: Vec<_> = reads.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+
+    /// Returns the stored resource with this valid SID.
+    pub async fn resource(&self, sid: &str) -> Result<Option<Value>> {
+        self.read(&key_of(sid, "json")).await
+    }
+
+    /// Stores a resource, and adds it to the index.
+    async fn put(&self, resource: &Value) -> Result<()> {
+        let key = key_of(resource["sid"].as_str().unwrap_or_default(), "json");
+        self.storage.put(&key, resource.to_string().into()).await?;
+        self.add_to_index(resource).await
+    }
+}

@@ -1,0 +1,99 @@
+//! Sends a call's queued callbacks, and stores its ended legs and conferences.
+
+use std::sync::Arc;
+
+use callring_proto::app::{BoxError, TaskRun};
+use callring_twiml::{Effect, Queued, Request, parse_date};
+use serde_json::Value;
+
+use super::{Twiml, is_unsent, now, send};
+use crate::log;
+use crate::remote::RemoteApps;
+
+/// For how many ms a callback is retried that has never been sent.
+const CALLBACK_TIME: u64 = 300_000;
+/// For how many ms a callback of release 0.1.1 waits for its recording.
+const UPLOAD_TIME: u64 = 60_000;
+
+/// The parameters that a recording has once it is stored, each with its field.
+const RECORDING_PARAMS: [(&str, &str); 4] = [
+    ("RecordingStatus", "status"),
+    ("RecordingDuration", "duration"),
+    ("RecordingChannels", "channels"),
+    ("RecordingStartTime", "start_time"),
+];
+
+impl Twiml {
+    /// Completes the callback of a recording. Returns `None` if its status is not wanted.
+    async fn recording_callback(
+        &self,
+        queued: &mut Queued,
+        sid: &str,
+        mut request: Request,
+    ) -> Result<Option<Request>, BoxError> {
+        let recording = self.storage()?.await_recording(sid).await?;
+        if recording.is_none() && !queued.after_uploads && now() < queued.at + UPLOAD_TIME {
+            return Err("the recording is not stored yet".into());
+        }
+
+        let status = recording.as_ref().map_or("absent", |_| "completed");
+        let is_wanted = queued.statuses.iter().all(|wanted| wanted.contains(status));
+        let Some(recording) = recording else {
+            request
+                .params
+                .push(("RecordingStatus".into(), status.into()));
+            return Ok(is_wanted.then_some(request));
+        };
+
+        // The upload may have waited for a long outage.
+        let stored_at = recording["date_created"].as_str().and_then(parse_date);
+        queued.at = queued.at.max(stored_at.unwrap_or(0) * 1_000);
+        for (name, field) in RECORDING_PARAMS {
+            let value = match &recording[field] {
+                Value::String(text) => text.clone(),
+                other => other.to_string(),
+            };
+            request.params.push((name.to_owned(), value));
+        }
+        Ok(is_wanted.then_some(request))
+    }
+}
+
+/// Runs the task [`SEND_CALLBACK`](callring_apps::remote::task_payloads::SEND_CALLBACK). An error
+/// makes the call repeat it, and delays its later callbacks.
+pub(in crate::remote) async fn send_callback(
+    apps: Arc<RemoteApps>,
+    run: TaskRun,
+) -> Result<Vec<u8>, BoxError> {
+    let mut queued: Queued = serde_json::from_slice(&run.task.payload)?;
+    let app = apps.app(&queued.app).ok_or("no such application")?;
+    let twiml = app.twiml.as_ref();
+    let twiml = twiml.ok_or("the application has no `twiml_url`")?;
+
+    let request = match queued.effect.clone() {
+        Effect::Callback(request) => Some(request),
+        Effect::Archive(resource) => {
+            if let Some(archive) = &twiml.storage {
+                archive.put_ended(&resource).await;
+            }
+            None
+        }
+        Effect::RecordingCallback(sid, request) => {
+            let completed = twiml.recording_callback(&mut queued, &sid, request).await;
+            completed.inspect_err(|error| app.recording_failed(run.key, error))?
+        }
+    };
+    let Some(request) = request else {
+        return Ok(Vec::new());
+    };
+
+    match send(app, Some(run.key), &request, &queued.token).await {
+        Err(error) if is_unsent(&error) && now() < queued.at + CALLBACK_TIME => Err(error.into()),
+        Err(error) if is_unsent(&error) => {
+            let message = "dropping a callback that has failed for five minutes";
+            log::warn!(key = %run.key, %error, "{message}");
+            Ok(Vec::new())
+        }
+        _ => Ok(Vec::new()),
+    }
+}

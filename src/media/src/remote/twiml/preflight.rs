@@ -1,0 +1,26 @@
+//! Checks that a TwiML application's storage works, and that MP3 can be encoded.
+
+use super::archive::check_encoder;
+use super::config::TwimlConfig;
+use super::storage::Storage;
+use crate::http::Client;
+use crate::util::Finding;
+
+/// Writes, lists, reads and deletes one object. `what` is the subject of the findings.
+pub async fn check(what: &str, config: &TwimlConfig, client: &Client) -> Vec<Finding> {
+    let Some(storage) = &config.storage else {
+        return Vec::new();
+    };
+
+    let checked = async { Storage::new(storage, client.clone())?.check().await };
+    let mut findings = vec![match Box::pin(checked).await {
+        Ok(()) => Finding::ok(what, "storage: an object was written, listed and deleted"),
+        Err(error) => Finding::fail(what, error.to_string()),
+    }];
+    findings.extend(
+        check_encoder()
+            .err()
+            .map(|reason| Finding::warn(what, reason)),
+    );
+    findings
+}

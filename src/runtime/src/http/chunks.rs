@@ -1,0 +1,114 @@
+//! Bodies that are too large for memory, as streams of chunks.
+
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame, Incoming};
+use tokio::time::timeout;
+
+use crate::util::spawn_blocking;
+
+/// The size of a chunk that is read from a file or a pipe.
+const CHUNK_BYTES: usize = 64 * 1024;
+/// A response fails if its server sends nothing for this long.
+const STALL_TIME: Duration = Duration::from_secs(60);
+
+/// A stream of bytes, which ends at its first error.
+pub type Chunks = BoxStream<'static, io::Result<Bytes>>;
+
+/// Returns the stream of one chunk.
+pub fn of(bytes: impl Into<Bytes>) -> Chunks {
+    stream::iter([Ok(bytes.into())]).boxed()
+}
+
+/// Advances an iterator that may block on another thread, whenever a chunk is needed.
+pub fn of_blocking(source: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -> Chunks {
+    let next = |mut source: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>| async move {
+        let (chunk, source) = spawn_blocking(move || (source.next(), source)).await?;
+        Ok(chunk.transpose()?.map(|chunk| (chunk, source)))
+    };
+    stream::try_unfold(source, next).boxed()
+}
+
+/// Reads a file or a pipe.
+pub fn of_reader(mut reader: Box<dyn Read + Send>) -> Chunks {
+    of_blocking(Box::new(std::iter::from_fn(move || {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = (&mut reader)
+            .take(CHUNK_BYTES as u64)
+            .read_to_end(&mut chunk);
+        read.map(|length| (length > 0).then(|| chunk.into()))
+            .transpose()
+    })))
+}
+
+/// Writes all chunks to a file or a pipe, and returns that.
+pub async fn write<W: Write + Send + 'static>(mut chunks: Chunks, mut to: W) -> io::Result<W> {
+    while let Some(chunk) = chunks.try_next().await? {
+        to = spawn_blocking(move || to.write_all(&chunk).map(|()| to)).await??;
+    }
+    Ok(to)
+}
+
+/// Returns exactly `length` bytes after the first `skipped`. It fails if there are fewer.
+pub fn section(chunks: Chunks, skipped: u64, length: u64) -> Chunks {
+    let next = move |(mut chunks, at): (Chunks, u64)| async move {
+        if at >= skipped + length {
+            return Ok(None);
+        }
+        let chunk = chunks.try_next().await?;
+        let chunk = chunk.ok_or(io::ErrorKind::UnexpectedEof)?;
+
+        let size = chunk.len() as u64;
+        let offset = |position: u64| position.saturating_sub(at).min(size) as usize;
+        let part = chunk.slice(offset(skipped)..offset(skipped + length));
+        Ok(Some((part, (chunks, at + size))))
+    };
+    stream::try_unfold((chunks, 0), next).boxed()
+}
+
+/// Reads up to `max` bytes into memory.
+pub async fn collect(mut chunks: Chunks, max: usize) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    while bytes.len() < max
+        && let Some(chunk) = chunks.try_next().await?
+    {
+        bytes.extend_from_slice(&chunk[..chunk.len().min(max - bytes.len())]);
+    }
+    Ok(bytes.into())
+}
+
+pub(super) fn to_body(chunks: Chunks) -> UnsyncBoxBody<Bytes, io::Error> {
+    StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync()
+}
+
+/// Reads the body of a response, and keeps its `connection` until the end.
+pub(super) fn of_body<C: Send + 'static>(body: Incoming, connection: C) -> Chunks {
+    let next = |(mut body, connection): (Incoming, C)| async move {
+        let frame = timeout(STALL_TIME, body.frame()).await?;
+        let frame = frame.transpose().map_err(io::Error::other)?;
+        Ok(frame.map(|frame| (frame.into_data().unwrap_or_default(), (body, connection))))
+    };
+    stream::try_unfold((body, connection), next).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn section_is_exact_across_chunks_or_fails() {
+        let cut = |skipped, length| {
+            let chunks = of("abc").chain(of("")).chain(of("defg")).boxed();
+            collect(section(chunks, skipped, length), usize::MAX)
+        };
+        assert_eq!(cut(2, 3).await.unwrap(), "cde");
+        assert_eq!(cut(4, 3).await.unwrap(), "efg");
+        assert!(cut(4, 4).await.is_err());
+    }
+}
