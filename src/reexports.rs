@@ -97,8 +97,8 @@ pub mod media {
     };
 
     pub mod pcm {
-        pub(crate) use callring_media::media::pcm::tone;
-        pub use callring_media::media::pcm::{RATE, from_alaw, from_ulaw, wav};
+        pub(crate) use callring_media::audio::pcm::tone;
+        pub use callring_media::audio::pcm::{RATE, from_alaw, from_ulaw, wav};
     }
 }
 

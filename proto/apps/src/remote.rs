@@ -174,8 +174,14 @@ impl App for Remote {
             _ => {
                 let inbox = &state.events.inbox;
                 let extra = self.is_twiml.then(|| twiml::interrupted_field(inbox));
-                let extra = extra.unwrap_or_default();
-                let payload = state.events.payload(self.settings.name, key, state, &extra);
+                let call = delivery::EventCall {
+                    key,
+                    n: state.cdr.events,
+                    parties: &state.parties,
+                    state: &state.app,
+                    extra: extra.as_deref().unwrap_or_default(),
+                };
+                let payload = state.events.payload(self.settings.name, &call);
                 payload.unwrap_or_default()
             }
         }

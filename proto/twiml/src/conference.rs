@@ -173,7 +173,7 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Replaces the document that the participant gets with the one at `target`, which may be audio.
+    /// Replaces the participant's document with the one at `target`, which may be audio.
     fn play_document(&mut self, name: &str, room: &mut Room, target: Option<Target>) {
         self.resume(name, room);
         let leg = self.leg(name);

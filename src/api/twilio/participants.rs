@@ -45,7 +45,7 @@ fn participants<'a>(
 }
 
 impl Account<'_> {
-    /// Returns the calls of a room's participants, or only that of the `wanted` one if that is a SID.
+    /// Returns the calls of a room's participants, or only the `wanted` one if that is a SID.
     async fn calls_in(&self, room: &Conference, wanted: &str) -> Result<Vec<CallState>, Failure> {
         let seats = room.participants.iter().filter(|seat| {
             !is_sid(wanted, "CA") || call_sid(&seat.call, leg_number(&seat.leg)) == wanted

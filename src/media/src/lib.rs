@@ -9,6 +9,7 @@
     reason = "no item of this crate is in the documented API"
 )]
 
+pub mod audio;
 pub mod http_client_config;
 pub mod media;
 pub mod remote;

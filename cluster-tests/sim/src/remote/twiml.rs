@@ -34,7 +34,7 @@ pub(crate) struct TwimlServer {
     /// By call and `CallSid`: the last `SequenceNumber`, and whether that was the leg's end.
     callbacks: BTreeMap<(CallId, String), (u32, bool)>,
     menu_calls: BTreeMap<CallId, MenuCall>,
-    /// The call and the series of each update whose outcome is unknown, by the number of its request.
+    /// The call and the series of each update whose outcome is unknown, by its request's number.
     updates: BTreeMap<u64, (CallId, u32)>,
 }
 

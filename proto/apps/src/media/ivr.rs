@@ -302,8 +302,8 @@ impl Recording {
         }
     }
 
-    /// Leaves out the pause that is about to begin. It continues in the part with the number `take`,
-    /// and parts are joined without a gap.
+    /// Leaves out the pause that is about to begin. It continues in the part with the number
+    /// `take`, and parts are joined without a gap.
     pub(crate) fn skip_pause(&mut self, take: u32) {
         if !self.ext.is_paused {
             self.ext.skips_pause = true;

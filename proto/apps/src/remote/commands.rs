@@ -19,7 +19,6 @@ use super::arguments::{
 use super::conference_command::ConferenceCommand;
 use super::display_name::display_name;
 use super::shared::SharedCommand;
-use super::twiml::TwimlOutput;
 use crate::common::{Headers, Ms, is_among};
 use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, Speech};
 
@@ -492,6 +491,22 @@ impl AppState {
             version: version.map(|name| name.0),
         })
     }
+}
+
+/// What the interpreter of TwiML returns beside the state and the commands.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TwimlOutput {
+    /// The payloads of [`SEND_CALLBACK`](super::task_payloads::SEND_CALLBACK).
+    pub(super) callbacks: Vec<String>,
+    pub(super) notes: Vec<String>,
+    pub(super) warnings: Vec<String>,
+    /// The `StreamSid` of the response's `stream` command.
+    pub(super) stream_sid: Option<String>,
+    /// A leg that is being dialled, whose room gets its ringback and early media.
+    pub(super) early_media: Option<String>,
+    /// A recording that the response pauses, and that leaves this pause out.
+    pub(super) skipped_pause: Option<String>,
 }
 
 /// An application's response to an event.

@@ -9,12 +9,12 @@ use callring_base::escape::Escaped;
 use callring_base::ids::CallId;
 use serde::{Deserialize, Serialize};
 
+use super::commands::AppState;
 use super::events::{Cdr, StoredEvent};
 use super::inbox::Inbox;
 use super::outbox::backoff;
 use super::party::Parties;
 use super::settings::Settings;
-use super::state::State;
 use super::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EVENT_TASK, EventDelivery,
 };
@@ -101,6 +101,17 @@ impl InFlightEvent {
     }
 }
 
+/// What an event says about its call.
+pub(super) struct EventCall<'a> {
+    pub(super) key: CallId,
+    /// The event's number.
+    pub(super) n: u32,
+    pub(super) parties: &'a Parties,
+    pub(super) state: &'a AppState,
+    /// Further JSON fields, each after a comma.
+    pub(super) extra: &'a str,
+}
+
 /// The events that the application has not accepted yet.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct EventQueue {
@@ -150,16 +161,15 @@ impl EventQueue {
         self.in_flight.iter().any(|one| one.pause.is_none())
     }
 
-    /// Builds the delivery task's payload, at the start of each run. The event gets the JSON fields
-    /// in `extra`, each after a comma.
-    pub(super) fn payload(
-        &self,
-        app: &str,
-        key: CallId,
-        call: &State,
-        extra: &str,
-    ) -> Option<Bytes> {
-        let (n, parties, state) = (call.cdr.events, &call.parties, &call.app);
+    /// Builds the delivery task's payload, at the start of each run.
+    pub(super) fn payload(&self, app: &str, call: &EventCall<'_>) -> Option<Bytes> {
+        let EventCall {
+            key,
+            n,
+            parties,
+            state,
+            extra,
+        } = *call;
         let in_flight = self.in_flight.as_ref()?;
         let (id, fields) = (in_flight.id(), &in_flight.event.fields);
         let legs = serde_json::to_string(&parties.stages()).ok()?;

@@ -7,7 +7,7 @@ use callring_app::{Callee, Command as CoreCommand, Source};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::commands::{Command, Verb};
+use super::commands::{Command, TwimlOutput, Verb};
 use super::context::EventContext;
 use super::delivery::start_delivery;
 use super::inbox::Inbox;
@@ -18,22 +18,6 @@ use crate::dialler::internal::is_internal_leg;
 
 /// The bytes of the callbacks that may wait in a call's record.
 const CALLBACK_BYTES_MAX: usize = 24 * 1024;
-
-/// What the interpreter returns beside the state and the commands.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct TwimlOutput {
-    /// The payloads of [`SEND_CALLBACK`](super::task_payloads::SEND_CALLBACK).
-    callbacks: Vec<String>,
-    notes: Vec<String>,
-    warnings: Vec<String>,
-    /// The `StreamSid` of the response's `stream` command.
-    stream_sid: Option<String>,
-    /// A leg that is being dialled, whose room gets its ringback and early media.
-    early_media: Option<String>,
-    /// A recording that the response pauses, and that leaves this pause out.
-    skipped_pause: Option<String>,
-}
 
 /// The one field of a callback's payload that the call reads.
 #[derive(Deserialize)]

@@ -12,8 +12,8 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep_until};
 
 use super::ng;
-use super::pcm::RATE;
 use super::sdp::Law;
+use crate::audio::pcm::RATE;
 use crate::util::wall;
 
 /// The digits in the order of their event codes (RFC 4733 3.2).

@@ -23,11 +23,11 @@ use tokio::time::timeout;
 
 use super::line_table::LineTable;
 use super::lines::Lines;
-use super::mixdown::Mixdown;
-use super::pcap::Selection;
-use super::pcm::{self, WAV_HEADER};
 use super::stream::conference::recording::RoomFiles;
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
+use crate::audio::mixdown::Mixdown;
+use crate::audio::pcap::Selection;
+use crate::audio::pcm::{self, WAV_HEADER};
 use crate::http::describe_response;
 use crate::log;
 use crate::remote::{RemoteApp, RemoteApps};

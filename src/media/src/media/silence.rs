@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::locked;
-use super::pcap::{PcapReader, Selection};
-use super::pcm::RATE;
+use crate::audio::pcap::{PcapReader, Selection};
+use crate::audio::pcm::RATE;
 
 /// A packet is sound if its mean amplitude is above this, which is about -42 dBFS.
 const THRESHOLD: usize = 256;
@@ -80,8 +80,8 @@ impl SilenceDetector {
 
 #[cfg(test)]
 mod tests {
-    use super::super::pcap::test_record;
     use super::*;
+    use crate::audio::pcap::test_record;
 
     #[test]
     fn silence_counts_from_the_last_sound_also_without_packets() {

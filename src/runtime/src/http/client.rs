@@ -243,7 +243,8 @@ impl Client {
     }
 
     /// Sends a request once, on a new connection and without the settings' Authorization. Neither
-    /// body is buffered or decoded. `upload` replaces that of `content`, which must have its length.
+    /// body is buffered or decoded. `upload` replaces that of `content`, which must have its
+    /// length.
     #[cfg(feature = "server")]
     #[doc(hidden)]
     pub async fn stream(

@@ -346,7 +346,7 @@ impl AppFixture {
             media_stream: (id, token),
             has_changed: true,
         };
-        self.shard.signal(&serde_json::to_string(&signal).unwrap()) + &self.run_engine()
+        self.signal(&serde_json::to_string(&signal).unwrap())
     }
 
     /// Sends a signal, and responds to its event with these commands.

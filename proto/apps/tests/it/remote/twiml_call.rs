@@ -62,6 +62,21 @@ fn received(request: callring_twiml::Request) -> Received {
     (path, request.params.into_iter().collect())
 }
 
+/// A test that fails shows the documents and the events.
+impl Drop for TwimlCall {
+    #[expect(clippy::print_stderr, reason = "it is the output of a test that fails")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{:#?}", self.pages);
+            for mut event in std::mem::take(&mut self.app.events) {
+                event["state"].take();
+                eprintln!("{event}");
+            }
+            eprintln!("{:?}\n{:#?}", self.paths(), self.warnings);
+        }
+    }
+}
+
 impl TwimlCall {
     fn idle() -> Self {
         let settings = Settings {
@@ -97,10 +112,13 @@ impl TwimlCall {
     /// Starts the call of an order from the REST API.
     pub(super) fn outbound(order: &Value) -> Self {
         let mut call = Self::idle();
-        let request = ControlRequest::Begin {
+        let request = ControlRequest::BeginOnce {
+            key: "1".repeat(32).parse().unwrap(),
+            app: "menu".to_owned(),
             order: order.to_string().into(),
         };
         call.app.shard.input(Input::Ask { ask: 7, request });
+        call.app.pass_ms(1);
         call
     }
 

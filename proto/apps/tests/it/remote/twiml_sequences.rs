@@ -60,6 +60,7 @@ fn document(rng: &mut Chance, page: usize) -> String {
     String::from_iter(verbs)
         .replace("SIP", sip)
         .replace("CALLEE", CALLEE)
+        .replace("='/", &format!("='{BASE}/"))
 }
 
 fn start(rng: &mut Chance) -> TwimlCall {

@@ -15,7 +15,7 @@ use symphonia::default::formats::MpaReader;
 
 use super::pcmu_encoder::PcmuEncoder;
 use super::wav::{self, Wav};
-use crate::media::pcm::{self, RATE};
+use crate::audio::pcm::{self, RATE};
 
 const RATES: RangeInclusive<u32> = 4_000..=384_000;
 /// Two hours.
@@ -160,7 +160,7 @@ mod tests {
     use std::f64::consts::TAU;
 
     use super::*;
-    use crate::media::pcm::{self, from_ulaw};
+    use crate::audio::pcm::{self, from_ulaw};
 
     /// Returns one second of a tone at half scale.
     fn tone_wav(hz: u32, (rate, channels, width): (u32, u16, usize)) -> Vec<u8> {

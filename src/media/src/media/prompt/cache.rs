@@ -1,5 +1,5 @@
-//! Caches converted prompts. One that its server does not let be reused is loaded for each call, and
-//! is kept only until that call plays it.
+//! Caches converted prompts. One that its server does not let be reused is loaded for each call,
+//! and is kept only until that call plays it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -168,13 +168,13 @@ impl Entry {
     }
 }
 
-/// The shared entry of a prompt that is not reusable is never played. It is the previous version for
-/// the next load, which then needs no conversion.
+/// The shared entry of a prompt that is not reusable is never played. It is the previous version
+/// for the next load, which then needs no conversion.
 #[derive(Default)]
 struct Entries(HashMap<Key, Entry>);
 
 impl Entries {
-    /// Returns the key that a call uses: its `own` if the prompt is not reusable, or else the shared.
+    /// Returns a call's `own` key if the prompt is not reusable, or else the shared key.
     fn select(&self, own: &Key) -> Key {
         let shared = own.shared();
         let known = self.0.get(&shared).and_then(Entry::prompt);
@@ -389,7 +389,7 @@ impl PromptCache {
 mod tests {
     use super::super::source::PROMPT_MAX;
     use super::*;
-    use crate::media::pcm::wav;
+    use crate::audio::pcm::wav;
 
     fn entry(cache: &PromptCache, name: &str, now: Instant) -> (Load, Option<Prompt>) {
         locked(&cache.entries).load(&Key::new("a", name, None), now)

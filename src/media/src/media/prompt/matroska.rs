@@ -1,7 +1,7 @@
 //! Writes G.711 as a Matroska file (RFC 9559). In this container the writer sets the size and the
 //! duration of each block, and thereby the time at which an engine sends each packet.
 
-use crate::media::pcm::RATE;
+use crate::audio::pcm::RATE;
 
 const EBML: u32 = 0x1a45_dfa3;
 const DOC_TYPE: u32 = 0x4282;

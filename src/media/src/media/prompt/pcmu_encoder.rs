@@ -2,7 +2,7 @@
 
 use std::f64::consts::PI;
 
-use crate::media::pcm::{RATE, to_ulaw};
+use crate::audio::pcm::{RATE, to_ulaw};
 
 /// The cutoff of the anti-aliasing filter, as a share of the lower sample rate: 3,650 Hz at 8 kHz.
 const CUTOFF: f64 = 0.456_25;

@@ -17,9 +17,9 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::audio::pcm::{RATE, tone, wav};
 use crate::http::{Url, describe_response};
 use crate::media::locked;
-use crate::media::pcm::{RATE, tone, wav};
 use crate::remote::config::RemoteConfig;
 use crate::remote::{WebhookClient, basic_authorization};
 use crate::util::spawn_blocking;
@@ -107,7 +107,8 @@ pub(in crate::media) fn display_name(app: &RemoteConfig, name: &str) -> String {
     }
 }
 
-/// Loads a prompt, unless it still has the entity tag `etag`. The error begins with its [`display_name`].
+/// Loads a prompt, unless it still has the entity tag `etag`. The error begins with its
+/// [`display_name`].
 pub(super) async fn load(
     app: &RemoteConfig,
     client: (&WebhookClient, &RequestLimits),

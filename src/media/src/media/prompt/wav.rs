@@ -1,7 +1,7 @@
 //! Reads the format and the samples of a WAV file. It accepts the wrong chunk lengths of files that
 //! were written to a stream, such as synthesised speech.
 
-use crate::media::pcm::{from_alaw, from_ulaw};
+use crate::audio::pcm::{from_alaw, from_ulaw};
 
 pub(super) const PCM: u16 = 1;
 const FLOAT: u16 = 3;

@@ -119,12 +119,6 @@ impl RawTwiml {
     fn upstream(&self, check: &mut Validator, app: &RemoteConfig) -> Option<String> {
         let given = self.upstream_url.as_ref()?;
         allowed_url(given, app.allow_plain, &mut check.problems)?;
-        if app.secret_file.is_none() {
-            check.error(
-                given,
-                "this setting needs the account's auth token in `secret_file`",
-            );
-        }
 
         let origin = origin_of(&given.value);
         if origin.is_none() {
@@ -133,6 +127,13 @@ impl RawTwiml {
                 "expected a URL without a path, such as https://api.twilio.com",
             );
         }
+        if app.secret_file.is_none() {
+            check.error(
+                given,
+                "this setting needs the account's auth token in `secret_file`",
+            );
+        }
+
         origin
     }
 

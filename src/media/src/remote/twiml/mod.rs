@@ -35,8 +35,8 @@ use self::storage::Storage;
 pub use self::storage::StorageError;
 use super::health::{AttemptOutcome, FailureKind};
 use super::{RemoteApp, RemoteApps, locked};
+use crate::audio::mixdown::Mixdown;
 use crate::http::{Client, HttpError, Url, describe_response};
-use crate::media::mixdown::Mixdown;
 use crate::service_errors::{Service, ServiceErrors, ServiceKind};
 use crate::util::wall;
 

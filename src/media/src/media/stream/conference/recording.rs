@@ -16,9 +16,9 @@ use callring_proto::base::sort::DynSort as _;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::audio::mixdown::{BLOCK, Blocks, Mixdown, SAMPLES_MAX};
+use crate::audio::pcm::{RATE, from_ulaw};
 use crate::log;
-use crate::media::mixdown::{BLOCK, Blocks, Mixdown, SAMPLES_MAX};
-use crate::media::pcm::{RATE, from_ulaw};
 use crate::remote::RemoteApp;
 use crate::util::{spawn, spawn_blocking, wall};
 

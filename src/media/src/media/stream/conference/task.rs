@@ -18,7 +18,7 @@ use super::client::rebalance;
 use super::member::Member;
 use super::recording::RoomRecorder;
 use super::roster::{Roster, bot_channel_id, mixer_audience};
-use crate::media::pcm::{RATE, tone};
+use crate::audio::pcm::{RATE, tone};
 use crate::media::prompt::display_name;
 use crate::media::stream::Streams;
 use crate::remote::RemoteApp;

@@ -13,8 +13,8 @@ use tokio::sync::Semaphore;
 
 use super::super::storage::{Result, StorageError};
 use super::{Archive, Audio, Format, key_of};
+use crate::audio::pcm::{self, RATE, WAV_HEADER};
 use crate::http::chunks;
-use crate::media::pcm::{self, RATE, WAV_HEADER};
 use crate::util::{locked, spawn, spawn_blocking};
 
 const PROGRAM: &str = "lame";

@@ -11,9 +11,9 @@ use tokio::time::sleep;
 
 use super::super::storage::{KEYS_MAX, Result, StorageError};
 use super::{Archive, key_of};
+use crate::audio::mixdown::Mixdown;
+use crate::audio::pcm::{self, WAV_HEADER};
 use crate::http::chunks::{self, Chunks};
-use crate::media::mixdown::Mixdown;
-use crate::media::pcm::{self, WAV_HEADER};
 use crate::util::wall;
 
 /// The pauses between the reads of a recording that is about to be stored. An application gets its

@@ -8,9 +8,9 @@ use serde_json::json;
 
 use super::super::storage::config::StorageConfig;
 use super::*;
+use crate::audio::mixdown::Mixdown;
+use crate::audio::pcm::wav;
 use crate::http::Client;
-use crate::media::mixdown::Mixdown;
-use crate::media::pcm::wav;
 use crate::service_errors::ServiceKind;
 use crate::tasks::Tasks;
 

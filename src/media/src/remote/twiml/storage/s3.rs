@@ -66,6 +66,14 @@ fn parse_listing(body: &[u8]) -> Option<ListObjectsV2Response> {
     ListObjectsV2::parse_response(&format!(r#"{LIST_ROOT} xmlns="{NAMESPACE}">{content}"#)).ok()
 }
 
+fn parse_credentials(text: &str) -> Option<Credentials> {
+    match Vec::from_iter(text.split_whitespace())[..] {
+        [id, secret] => Some(Credentials::new(id, secret)),
+        [id, secret, token] => Some(Credentials::new_with_token(id, secret, token)),
+        _ => None,
+    }
+}
+
 impl S3 {
     pub(super) fn new(config: &BucketConfig, client: Client) -> Result<Self> {
         let this = Self {
@@ -80,14 +88,12 @@ impl S3 {
     fn credentials(&self) -> Result<Credentials> {
         let path = &self.config.key_file;
         let text = pki::secret(path).map_err(|error| StorageError(error.to_string()))?;
-        match Vec::from_iter(text.split_whitespace())[..] {
-            [id, secret] => Ok(Credentials::new(id, secret)),
-            [id, secret, token] => Ok(Credentials::new_with_token(id, secret, token)),
-            _ => Err(StorageError(format!(
+        parse_credentials(&text).ok_or_else(|| {
+            StorageError(format!(
                 "{}: expected ACCESS_KEY_ID SECRET_ACCESS_KEY, and optionally SESSION_TOKEN",
                 path.display()
-            ))),
-        }
+            ))
+        })
     }
 
     /// Returns the signed URL of a request for an object, which is the same at each location.
@@ -252,6 +258,14 @@ impl S3 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn key_file_may_have_a_session_token() {
+        let token = |text| parse_credentials(text).map(|key| key.token().map(str::to_owned));
+        assert_eq!(token("id secret\n"), Some(None));
+        assert_eq!(token("id\r\nsecret\r\na/b=\r\n"), Some(Some("a/b=".into())));
+        assert_eq!((token("id"), token("a b c d")), (None, None));
+    }
 
     #[test]
     fn listing_is_read_in_any_namespace_and_nothing_else_is() {

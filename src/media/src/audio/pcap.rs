@@ -12,20 +12,20 @@ const RECORD_HEADER: usize = 16;
 
 /// The packets that belong to a recording.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     /// Those from these addresses.
-    pub(super) sources: Vec<SocketAddr>,
+    pub(crate) sources: Vec<SocketAddr>,
     /// Those to the inner end with this address.
-    pub(super) line: Option<SocketAddr>,
+    pub(crate) line: Option<SocketAddr>,
     /// Those from these addresses, which are the copies of prompts.
-    pub(super) prompts: Vec<SocketAddr>,
+    pub(crate) prompts: Vec<SocketAddr>,
     /// None of those to these addresses.
-    pub(super) ignored: Vec<SocketAddr>,
+    pub(crate) ignored: Vec<SocketAddr>,
 }
 
 /// Why a packet belongs to a recording.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PacketKind {
+pub(crate) enum PacketKind {
     FromSource,
     ToLine,
     Prompt,
@@ -33,7 +33,7 @@ pub(super) enum PacketKind {
 
 impl Selection {
     /// Selects the packets from these addresses.
-    pub(super) fn of_sources(sources: Vec<SocketAddr>) -> Self {
+    pub(crate) fn of_sources(sources: Vec<SocketAddr>) -> Self {
         Self {
             sources,
             ..Self::default()
@@ -41,7 +41,7 @@ impl Selection {
     }
 
     /// Selects the packets from and to the inner end with this address.
-    pub(super) fn of_line(inner: SocketAddr) -> Self {
+    pub(crate) fn of_line(inner: SocketAddr) -> Self {
         Self {
             line: Some(inner),
             ..Self::of_sources(vec![inner])
@@ -49,7 +49,7 @@ impl Selection {
     }
 
     /// Keeps only one direction, unless both are wanted.
-    pub(super) fn of_track(mut self, track: Track) -> Self {
+    pub(crate) fn of_track(mut self, track: Track) -> Self {
         match track {
             Track::Both => {}
             Track::Inbound => (self.line, self.prompts) = (None, Vec::new()),
@@ -72,26 +72,26 @@ impl Selection {
 }
 
 /// One RTP packet with G.711.
-pub(super) struct AudioPacket {
-    pub(super) source: SocketAddr,
-    pub(super) kind: PacketKind,
+pub(crate) struct AudioPacket {
+    pub(crate) source: SocketAddr,
+    pub(crate) kind: PacketKind,
     /// When the engine received it, in samples since 1970.
-    pub(super) time: i64,
-    pub(super) timestamp: u32,
-    pub(super) samples: Vec<i16>,
+    pub(crate) time: i64,
+    pub(crate) timestamp: u32,
+    pub(crate) samples: Vec<i16>,
 }
 
-pub(super) struct PcapReader<R> {
-    pub(super) file: R,
+pub(crate) struct PcapReader<R> {
+    pub(crate) file: R,
     /// The length of the link layer's header.
     link: usize,
     /// The offset of the first record that has not been read completely.
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
     record: Vec<u8>,
 }
 
 impl<R: Read> PcapReader<R> {
-    pub(super) fn new(mut file: R) -> io::Result<Self> {
+    pub(crate) fn new(mut file: R) -> io::Result<Self> {
         let mut header = [0; FILE_HEADER];
         fill(&mut file, &mut header)?;
         Ok(Self {
@@ -103,7 +103,7 @@ impl<R: Read> PcapReader<R> {
     }
 
     /// Returns the next packet that is selected, or `None` at the end.
-    pub(super) fn next_from(&mut self, selection: &Selection) -> io::Result<Option<AudioPacket>> {
+    pub(crate) fn next_from(&mut self, selection: &Selection) -> io::Result<Option<AudioPacket>> {
         let mut head = [0; RECORD_HEADER];
         while fill(&mut self.file, &mut head)? && word(&head, 8) <= u16::MAX.into() {
             self.record.resize(word(&head, 8) as usize, 0);
@@ -178,7 +178,7 @@ fn decode_packet(ip: &[u8]) -> Option<([SocketAddr; 2], u32, impl Iterator<Item 
 
 /// Returns a record with one sample, from this port of 0.0.0.0 to the next.
 #[cfg(test)]
-pub(super) fn test_record(micros: u32, port: u8, timestamp: u32, kind: u8, sample: u8) -> Vec<u8> {
+pub(crate) fn test_record(micros: u32, port: u8, timestamp: u32, kind: u8, sample: u8) -> Vec<u8> {
     let mut ip = [0; 41];
     (ip[0], ip[21], ip[29], ip[40]) = (0x45, port, kind, sample);
     ip[23] = port + 1;

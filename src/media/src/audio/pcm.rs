@@ -2,7 +2,7 @@
 
 use std::f64::consts::TAU;
 
-pub(super) use callring_stream::g711::to_ulaw;
+pub(crate) use callring_stream::g711::to_ulaw;
 pub use callring_stream::g711::{from_alaw, from_ulaw};
 
 /// The sample rate in Hz.

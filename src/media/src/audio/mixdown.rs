@@ -14,7 +14,7 @@ use super::pcm::{self, RATE};
 use crate::http::chunks::{self, Chunks};
 
 /// Four hours. Later audio is dropped.
-pub(super) const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
+pub(crate) const SAMPLES_MAX: usize = 4 * 3_600 * RATE as usize;
 /// A stream whose RTP timestamps deviate this far from the arrival times is resynchronised.
 const DRIFT_MAX: u64 = RATE as u64;
 /// The same for prompts, whose timestamps need not advance between one and the next.
@@ -22,10 +22,10 @@ const PROMPT_DRIFT_MAX: u64 = RATE as u64 / 10;
 /// No later packet has samples this far before those of an earlier one.
 const REORDERING_MAX: usize = 3 * DRIFT_MAX as usize;
 /// The samples of each channel in one block.
-pub(super) const BLOCK: usize = 2 * RATE as usize;
+pub(crate) const BLOCK: usize = 2 * RATE as usize;
 
 /// The consecutive parts of some audio. The samples of two channels alternate.
-pub(super) type Blocks = Box<dyn Iterator<Item = io::Result<Vec<i16>>> + Send>;
+pub(crate) type Blocks = Box<dyn Iterator<Item = io::Result<Vec<i16>>> + Send>;
 
 /// The audio of a recording. It is mixed once to measure it, and again when it is read.
 pub(crate) struct Mixdown {
@@ -43,7 +43,7 @@ fn silence(count: usize) -> impl Iterator<Item = io::Result<Vec<i16>>> {
 
 impl Mixdown {
     /// Measures the audio that each call of `blocks` returns from its start. This blocks.
-    pub(super) fn new(
+    pub(crate) fn new(
         channels: u8,
         blocks: Box<dyn Fn() -> Blocks + Send + Sync>,
     ) -> io::Result<Self> {
@@ -57,9 +57,9 @@ impl Mixdown {
         })
     }
 
-    /// Mixes the selected audio of an engine's consecutive files, with silence for the pauses before
-    /// and after it. With two channels, the second has the audio that goes to the selected line.
-    pub(super) fn of_pcaps(
+    /// Mixes the selected audio of an engine's consecutive files, with silence for the pauses
+    /// before and after it. With two channels, the second has what goes to the selected line.
+    pub(crate) fn of_pcaps(
         files: Vec<(Arc<File>, Selection)>,
         channels: u8,
         pauses_ms: [u64; 2],
@@ -101,7 +101,7 @@ impl Mixdown {
     }
 
     /// Returns the whole WAV file.
-    pub(super) async fn wav(&self) -> io::Result<Bytes> {
+    pub(crate) async fn wav(&self) -> io::Result<Bytes> {
         let header = chunks::of(pcm::wav_header(self.bytes, self.channels));
         chunks::collect(header.chain(self.samples()).boxed(), usize::MAX).await
     }
