@@ -299,6 +299,23 @@ impl<'a> Interpreter<'a> {
         }
     }
 
+    /// Returns whether the event is the last of the `fallback` commands, which have ended once no
+    /// more than their own leg is left.
+    fn has_fallback_ended(&self) -> bool {
+        let kind = self.text("event");
+        let mut legs = self.session.legs.values();
+        let has_failed = legs.any(|leg| matches!(leg.activity, Activity::Failed(_)));
+        let is_last = match kind {
+            "played" | "digits" | "recorded" | "done" | "failed" | "left" => true,
+            // A listener has a name.
+            "streamed" => !self.event["name"].is_string(),
+            _ => false,
+        };
+
+        let present = self.event["legs"].as_object();
+        has_failed && is_last && present.is_some_and(|legs| legs.len() == 1)
+    }
+
     fn on_event(&mut self) {
         let (kind, name) = (self.text("event"), self.text("leg"));
         if self
@@ -321,24 +338,7 @@ impl<'a> Interpreter<'a> {
             "recorded" => self.report_recording(),
             _ => {}
         }
-        // The `fallback` commands have ended once no more than their own leg is left.
-        let has_failed = self
-            .session
-            .legs
-            .values()
-            .any(|leg| matches!(leg.activity, Activity::Failed(_)));
-        let is_last = [
-            "played", "digits", "recorded", "streamed", "done", "failed", "left",
-        ]
-        .contains(&kind);
-        let is_listener = kind == "streamed" && self.event["name"].is_string();
-        if has_failed
-            && is_last
-            && !is_listener
-            && self.event["legs"]
-                .as_object()
-                .is_some_and(|legs| legs.len() == 1)
-        {
+        if self.has_fallback_ended() {
             self.command(json!({"hangup": {}}));
         }
         let Some(activity) = self.session.legs.get(name).map(|leg| leg.activity.clone()) else {

@@ -265,7 +265,7 @@ impl Interpreter<'_> {
                 match status {
                     "paused" => self.command_for(leg, "pause_recording", json!({"name": name})),
                     "stopped" => {
-                        self.command_for(leg, "stop", json!({"what": "record", "name": name}))
+                        self.command_for(leg, "stop", json!({"what": "record", "name": name}));
                     }
                     _ => self.command_for(leg, "resume_recording", json!({"name": name})),
                 }

@@ -27,6 +27,18 @@ fn invalid_settings_are_reported() {
         ("[app.a]\nconference = 'sales'", "expected a table"),
         ("[app.a]\nconference = {}", "add a [[media]]"),
         ("[app.a]\npin = '1'", "needs `conference`"),
+        ("[app.a]\nmax_asked = 0", "out of range"),
+        ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
+        ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),
+    ] {
+        let error = load(text).expect_err(text);
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn invalid_twiml_settings_are_reported() {
+    for (text, expected) in [
         ("[app.a]\nstorage = '/tmp'", "needs `twiml_url`"),
         ("[app.a]\ntwiml_url = 'http://a/'", "allow_plain"),
         (
@@ -79,9 +91,6 @@ fn invalid_settings_are_reported() {
             "[app.a]\ntwiml_url = 'https://a/'\ncors_origins = 'b.example'",
             "expected an origin",
         ),
-        ("[app.a]\nmax_asked = 0", "out of range"),
-        ("[app.menu]\n[[route]]\napp = 'meno'", "mean \"menu\""),
-        ("[api]\nlisten = '10.0.0.1:8443'", "[api] needs tls"),
     ] {
         let error = load(text).expect_err(text);
         assert!(error.contains(expected), "{error}");

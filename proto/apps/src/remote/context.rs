@@ -201,24 +201,26 @@ impl EventContext<'_> {
             }
             Event::Timer(_) => self.on_timer(),
             Event::Signal(body) => self.on_signal(&body),
-            // The request was validated before the call was created.
-            Event::Ordered(order) => {
-                if let Ok(request) = OriginateRequest::parse(&order) {
-                    self.state.app.apply(request.update);
-                    // The interpreter reports the call before anybody responds to it.
-                    if self.is_twiml {
-                        self.state.note_password();
-                        self.state
-                            .events
-                            .inbox
-                            .push(InboxEntry::Timer("start".to_owned()));
-                    }
-                    self.dial(request.dial);
-                }
-            }
+            Event::Ordered(order) => self.on_ordered(&order),
             Event::Adopted => self.on_adopted(),
             _ => {}
         }
+    }
+
+    fn on_ordered(&mut self, order: &[u8]) {
+        // The request was validated before the call was created.
+        let Ok(request) = OriginateRequest::parse(order) else {
+            return;
+        };
+        self.state.app.apply(request.update);
+
+        // The interpreter reports the call before anybody responds to it.
+        if self.is_twiml {
+            self.state.note_password();
+            let start = InboxEntry::Timer("start".to_owned());
+            self.state.events.inbox.push(start);
+        }
+        self.dial(request.dial);
     }
 
     fn on_task(&mut self, id: TaskId, outcome: TaskOutcome) {

@@ -151,8 +151,11 @@ fn update(call: &mut TwimlCall, rng: &mut Chance) {
         ..Update::default()
     };
 
-    match rng.random_range(0..12) {
-        0..3 => return redirect(call, leg, rng),
+    let kind = rng.random_range(0..12);
+    if kind < 3 {
+        return redirect(call, leg, rng);
+    }
+    match kind {
         3 => call.update(leg, &[("Twiml", twiml)]),
         4 => call.update(
             leg,

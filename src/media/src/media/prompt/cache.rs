@@ -217,7 +217,7 @@ impl Entries {
                 self.0.insert(own.clone(), Entry::with(prompt, expires_at));
             }
             None if key == own => {
-                drop(self.0.insert(key.shared(), Entry::with(prompt, expires_at)))
+                self.0.insert(key.shared(), Entry::with(prompt, expires_at));
             }
             None => {}
         }
