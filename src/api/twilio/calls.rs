@@ -79,12 +79,8 @@ impl Account<'_> {
 
         let call: Value = serde_json::from_str(&found.app_state).unwrap_or_default();
         // A call that has ended stays for a while without its legs and its state.
-        let has_legs = call["legs"]
-            .as_object()
-            .is_some_and(|legs| !legs.is_empty());
-        let state = call
-            .get("state")
-            .filter(|state| has_legs || !state.is_null());
+        let has_ended = call["legs"] == json!({}) && call["state"] == json!({});
+        let state = call.get("state").filter(|_| !has_ended);
         Ok(state.map(|state| Snapshot {
             state: CallState::new(&self.settings().account_sid, key, state),
             is_settled: call["queued"] == 0 && call["pending"]["event"] != "signal",
