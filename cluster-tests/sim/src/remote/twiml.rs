@@ -27,6 +27,13 @@ struct MenuCall {
     outdated: u32,
 }
 
+/// What the application has found wrong with a request.
+pub(super) enum Violation {
+    /// The update with this series has had no effect. It is a change that a heal may discard.
+    LostUpdate(u32),
+    Other(String),
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct TwimlServer {
     /// By call and URL. Each URL has the number of its document.
@@ -74,13 +81,13 @@ fn document(request: &Request) -> String {
 }
 
 impl TwimlServer {
-    /// Responds to an event at `now` ms. An error describes a violation.
+    /// Responds to an event at `now` ms.
     pub(super) fn respond(
         &mut self,
         key: CallId,
         event: &Value,
         now: u64,
-    ) -> (DeliveryOutcome, Result<(), String>) {
+    ) -> (DeliveryOutcome, Result<(), Violation>) {
         let target = |path| Target {
             url: format!("{BASE}/{path}"),
             is_get: false,
@@ -100,10 +107,10 @@ impl TwimlServer {
                 .or_insert(token.clone())
                 != token
             {
-                verdict = Err(format!(
+                verdict = Err(Violation::Other(format!(
                     "{} is requested with a second token",
                     request.target.url
-                ));
+                )));
             }
             let body = document(&request).into_bytes();
             interpreter.on_reply(
@@ -117,13 +124,16 @@ impl TwimlServer {
         }
         match interpreter.finish() {
             Ok(response) => (DeliveryOutcome::Answered(response), verdict),
-            Err(reason) => (DeliveryOutcome::Bug(reason.clone()), Err(reason)),
+            Err(reason) => (
+                DeliveryOutcome::Bug(reason.clone()),
+                Err(Violation::Other(reason)),
+            ),
         }
     }
 
     /// Checks that a call does not continue with the documents that an update has replaced. One
     /// request may have been on its way.
-    fn check_series(&mut self, key: CallId, request: &Request) -> Result<(), String> {
+    fn check_series(&mut self, key: CallId, request: &Request) -> Result<(), Violation> {
         let (number, index) = numbers(request);
         let is_new = !self.tokens.contains_key(&(key, request.target.url.clone()));
         if is_bridged(index) || !is_new || number == 0 {
@@ -134,7 +144,7 @@ impl TwimlServer {
         call.outdated += u32::from(number / SERIES < call.accepted);
         match call.outdated {
             0 | 1 => Ok(()),
-            _ => Err(format!("the update {} is lost", call.accepted)),
+            _ => Err(Violation::LostUpdate(call.accepted)),
         }
     }
 

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::application::{EventLog, ReceivedEvent};
 use super::customer::APP;
-use super::twiml::TwimlServer;
+use super::twiml::{TwimlServer, Violation};
 use crate::cluster::env::Env;
 use crate::invariants::Invariant;
 use crate::media::process::Process;
@@ -201,9 +201,15 @@ impl Webhook {
             });
             let (outcome, verdict) =
                 twiml.respond(key, body, env.now.since(Instant::START).as_millis() as u64);
-            verdict.unwrap_or_else(|what| {
-                env.report(Invariant::EventsInOrder, format!("{key:?}: {what}"));
-            });
+            match verdict {
+                Ok(()) => {}
+                Err(Violation::LostUpdate(series)) => {
+                    report_fault(env, key, &format!("the update {series} is lost"));
+                }
+                Err(Violation::Other(what)) => {
+                    env.report(Invariant::EventsInOrder, format!("{key:?}: {what}"));
+                }
+            }
             env.exercise.questions += 1;
             return Some(outcome);
         }
