@@ -30,6 +30,8 @@ async def ringing_participants(app):
         return (await rest(participants("551").fetch)).status == status
 
     await until("it rings", lambda: has_status("ringing"))
+    twin = await rest(participants.create, to="+1553", from_="+4940", label="551")
+    assert twin == (400, 16025)
     assert await rest(participants(added[0].call_sid).delete) is True
     await first.hears("CANCEL")
 
@@ -41,6 +43,67 @@ async def ringing_participants(app):
     assert listed.sid == sid
     await rest(conferences(sid).update, status="completed")
     await second.hears("BYE")
+    assert (await rest(conferences(sid).fetch)).status == "completed"
+
+
+async def unanswered(app):
+    app.trunk.answers = False
+    create = app.client.conferences("empty").participants.create
+    added = await app.rest(create, to="+1554", from_="+4940")
+    callee = await app.trunk.call_for("554")
+    await app.rest(app.client.calls(added.call_sid).update, status="canceled")
+    await callee.hears("CANCEL")
+    app.trunk.answers = True
+
+    async def has_ended():
+        room = await app.rest(app.client.conferences(added.conference_sid).fetch)
+        return room.status == "completed"
+
+    await until("the conference has ended", has_ended)
+
+
+async def endings(app):
+    """The reason comes from another call than the last participant's, or from none."""
+    for name, reason in [
+        ("host", "participant-with-end-conference-on-exit-left"),
+        ("api", "conference-ended-via-api"),
+    ]:
+        room = ROOM.replace("desk", name).replace("/room", "/end")
+        guest = await app.call(room)
+        host = await app.call(room.replace("beep", 'endConferenceOnExit="true" beep'), hz=500)
+        await all_receive(each_other(guest, host))
+        sid = app.sent("/voice")[-1].form["CallSid"]
+        joined = await app.gets("/end", CallSid=sid)
+        conference = app.client.conferences(joined["ConferenceSid"])
+
+        await (host.end() if name == "host" else app.rest(conference.update, status="completed"))
+        end = await app.gets("/end", FriendlyName=name, StatusCallbackEvent="conference-end")
+        stored = await app.rest(conference.fetch)
+        expected = reason, sid if name == "host" else None
+        assert (end["ReasonConferenceEnded"], end.get("CallSidEndingConference")) == expected
+        assert (stored.reason_conference_ended, stored.call_sid_ending_conference) == expected
+        await app.gets("/end", 2, FriendlyName=name, ParticipantCallStatus="completed")
+
+
+async def coached_callee(app):
+    """An agent that `Dial` has called is moved into a conference with the caller, and coached."""
+    room = '<Dial><Conference beep="false"{}>help</Conference></Dial>'
+    app.pages["/help"] = room.format("")
+    caller = await app.call('<Dial action="/help">+1555</Dial>')
+    agent = await app.trunk.call_for("555")
+    await caller.gets(600)
+    parent = app.sent("/voice")[-1].form["CallSid"]
+    (leg,) = await app.rest(app.client.calls.list, parent_call_sid=parent)
+    await app.rest(app.client.calls(leg.sid).update, url=f"{BASE}/help")
+
+    async def has_both():
+        listed = await app.rest(app.client.conferences("help").participants.list)
+        return isinstance(listed, list) and len(listed) == 2
+
+    await until("both have entered", has_both)
+    coach = await app.call(room.format(f' coach="{leg.sid}"'), hz=500)
+    await all_receive({agent: [400, 500], caller: [600], coach: [400, 600]})
+    await asyncio.gather(caller.end(), agent.end(), coach.end())
 
 
 async def first_meeting(app):
@@ -74,6 +137,9 @@ async def first_meeting(app):
 async def lives(site):
     app = await Application(site).open()
     await ringing_participants(app)
+    await unanswered(app)
+    await endings(app)
+    await coached_callee(app)
     old = await first_meeting(app)
 
     callers = [await app.call(ROOM), await app.call(hz=500)]

@@ -1,4 +1,4 @@
-"""Recordings and ended calls in a bucket of SeaweedFS (docs/twiml-storage.md)."""
+"""Recordings and ended calls in a bucket of SeaweedFS, and across an upgrade."""
 
 import asyncio
 import json
@@ -6,11 +6,13 @@ import signal
 import subprocess
 import wave
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
+from conferences import all_receive, each_other
 from hosts import HERE, secret, spawn, until, written
 from studio import share
-from twilio_app import ACCOUNT, BASE, ROOT, Application, basic, request, say
+from twilio_app import ACCOUNT, BASE, PASSWORD, ROOT, Application, basic, request, say
 from twiml import LONG_PAUSE, download
 
 KEY_ID, SECRET_KEY = "KEYOFTHETEST", "secret-of-the-test"
@@ -152,6 +154,8 @@ async def lists(site, app, parents):
 
     assert await app.rest(delete_all) == [ACCOUNT] * 3
     assert await app.rest(app.client.recordings.list) == []
+    assert await app.rest(calls(parents[0]).delete) is True
+    assert parents[0] not in [call.sid for call in await app.rest(calls.list)]
 
 
 async def bucket(site):
@@ -172,4 +176,57 @@ async def bucket(site):
     await lists(site, app, [first, second])
 
 
-SCENES = {"twiml-bucket": bucket}
+async def voicemail(app):
+    """Records a message, and returns the URL of its audio."""
+    count = len(app.sent("/stored"))
+    caller = await app.call('<Record maxLength="1" action="/x" recordingStatusCallback="/stored"/>')
+    await caller.hears("BYE")
+    return (await app.gets("/stored", count + 1))["RecordingUrl"]
+
+
+async def upgrade(site):
+    """Calls and the REST API work while each node of release 0.1.1 is replaced. What that release
+    has stored is listed afterwards."""
+    site.binary, current = site.released("2c442610"), site.binary
+    app = await Application(site).open()
+    urls = [await voicemail(app)]
+    room = '<Dial><Conference beep="false" statusCallback="/room" statusCallbackEvent="mute">'
+    speakers = [await app.call(f"{room}a</Conference></Dial>", hz) for hz in (400, 500)]
+    await all_receive(each_other(*speakers))
+    speaker = app.sent("/voice")[-1].form["CallSid"]
+    (conference,) = await app.rest(app.client.conferences.list)
+    waiting = await app.call(f'<Gather numDigits="1">{say(800, 5)}</Gather>{LONG_PAUSE}')
+    sid = app.sent("/voice")[-1].form["CallSid"]
+
+    site.binary = current
+    for number, node in enumerate(site.nodes):
+        await until("all calls have replicas", partial(node.command, "safe-to-stop"))
+        app.studio.kill(node)
+        await all_receive(each_other(*speakers))
+        node.start()
+        await site.meet()
+
+        site.move_to(node)
+        client, hz = app.connect(ACCOUNT, PASSWORD), (700, 900, 600)[number]
+        app.pages["/moved"] = say(hz, 5) + LONG_PAUSE
+        await app.rest(client.calls(sid).update, url=f"{BASE}/moved")
+        await waiting.gets(hz)
+        participant = client.conferences(conference.sid).participants(speaker)
+        for muted in True, False:
+            await app.rest(participant.update, muted=muted)
+        await app.gets("/room", number + 1, StatusCallbackEvent="participant-unmute")
+        urls.append(await voicemail(app))
+
+    async def lists_all():
+        recordings, calls = [await app.rest(kind.list) for kind in (client.recordings, client.calls)]
+        return len(recordings) == len(urls) and len(calls) == len(urls) + 3
+
+    await until("the index has all resources", lists_all, 120, every=1)
+    for url in urls:
+        (samples,) = await download(url)
+        assert share(samples, 400) > 0.5
+    await asyncio.gather(*(call.end() for call in (*speakers, waiting)))
+    await app.gets("/status", CallSid=sid, CallStatus="completed")
+
+
+SCENES = {"twiml-bucket": bucket, "twiml-upgrade-2c442610": upgrade}

@@ -3,15 +3,16 @@
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use crate::coaching::COACHED;
 use crate::conference_callbacks::{RoomEvent, SEQUENCE};
+use crate::conference_end::ENDING;
 use crate::document::Element;
 use crate::form::Form;
 use crate::interpreter::{Interpreter, Settings};
 use crate::recording::recording_mode;
-use crate::resource::complete_resource;
 use crate::session::{Activity, Fetch, Room, RoomCallbacks};
-use crate::sid::{FIRST_LEG, conference_sid};
-use crate::webhook::{Effect, Params, Target, date, params};
+use crate::sid::conference_sid;
+use crate::webhook::{Params, Target, params};
 
 impl Room {
     pub(crate) fn noun(&self) -> Option<&Element> {
@@ -26,11 +27,11 @@ impl Room {
         conference_sid(self.name(), &self.id)
     }
 
-    fn flag(&self, name: &str) -> bool {
+    pub(crate) fn flag(&self, name: &str) -> bool {
         self.noun().is_some_and(|noun| noun.flag(name, false))
     }
 
-    fn coach(&self) -> Option<&str> {
+    pub(crate) fn coach(&self) -> Option<&str> {
         self.noun()?.get("coach")
     }
 
@@ -55,19 +56,13 @@ impl Room {
     }
 
     /// Returns the options of the `conference` command that can change.
-    fn options(&self, settings: &Settings) -> Value {
-        let coach = self.coach().map(|sid| {
-            let key = sid.strip_prefix("CA").filter(|key| key.len() == 32);
-            // The coach of an invalid SID must stay inaudible too.
-            let key = key.and_then(|key| u128::from_str_radix(key, 16).ok());
-            json!({"call": format!("{:032x}", key.unwrap_or(0)), "leg": FIRST_LEG})
-        });
+    pub(crate) fn options(&self, settings: &Settings) -> Value {
         json!({
             "name": self.name(),
             "muted": self.flag("muted"),
             "hold": self.is_held,
             "end_on_exit": self.flag("endConferenceOnExit"),
-            "coach": coach,
+            "coach": self.coached(),
             "music": self.music(settings),
         })
     }
@@ -223,6 +218,8 @@ impl Interpreter<'_> {
                     (shared["value"], shared["if_version"]) = (json!(room.callbacks), Value::Null);
                 }
                 self.command(json!({"shared": shared}));
+                self.publish_leg(name);
+                self.find_coached(&room);
                 self.leg(name).requests = 0;
             }
             "conference_started" => {
@@ -240,9 +237,14 @@ impl Interpreter<'_> {
     /// Handles the result of a `shared` command.
     pub(crate) fn on_shared(&mut self) -> Option<()> {
         let (kind, id) = self.text("name").split_once(' ')?;
-        if kind == SEQUENCE {
-            self.on_number();
-            return Some(());
+        match kind {
+            SEQUENCE => {
+                self.on_number();
+                return Some(());
+            }
+            ENDING => return self.on_ending_read(id),
+            COACHED => return self.on_coached_read(id),
+            _ => {}
         }
 
         let is_waiting = |room: &Room| room.id == id && (kind == "start" || !room.is_reported);
@@ -276,7 +278,7 @@ impl Interpreter<'_> {
     pub(crate) fn leave_room(&mut self, name: &str, mut room: Room) -> Room {
         self.resume(name, &mut room);
         self.unwatch_dial(name, &room.verb);
-        if recording_mode(&room.verb).is_some() {
+        if recording_mode(&room.verb).is_some() && self.is_present(name) {
             let recording = room.recording.take();
             self.command_for(name, "stop", json!({"what": "record", "name": recording}));
         }
@@ -289,21 +291,7 @@ impl Interpreter<'_> {
         }
         self.report_participant(&room, name, RoomEvent::LEAVE);
 
-        // Of a room that has ended, the call cannot tell whether a participant or the API did that.
-        let reason = match self.text("why") {
-            "ended" => None,
-            _ if room.flag("endConferenceOnExit") => {
-                Some("participant-with-end-conference-on-exit-left")
-            }
-            "removed" => Some("last-participant-kicked"),
-            _ => Some("last-participant-left"),
-        };
-        if let Some(reason) = reason {
-            room.ending = params([
-                ("ReasonConferenceEnded", reason),
-                ("CallSidEndingConference", &self.sid(name)),
-            ]);
-        }
+        self.note_exit(name, &mut room);
         self.session.last_room = Some(room.clone());
         room
     }
@@ -327,34 +315,12 @@ impl Interpreter<'_> {
     }
 
     /// Sends the callback for the start or the completion of the recording of the room with `id`.
-    fn report_room_recording(&mut self, room: &Room, id: &str, is_start: bool) {
+    pub(crate) fn report_room_recording(&mut self, room: &Room, id: &str, is_start: bool) {
         if let Some(callback) = &room.callbacks.recording {
             let owner = conference_sid(room.name(), id);
             let sid = self.recording_sid(&owner, id);
             let more = params([("ConferenceSid", &owner), ("RecordingSource", "Conference")]);
             self.recording_callback(callback, &sid, more, is_start);
-        }
-    }
-
-    pub(crate) fn on_conference_ended(&mut self) {
-        let (name, id) = (self.text("room"), self.text("conference_id"));
-        let room = self.session.last_room.take();
-        let room = room.filter(|room| room.name() == name).unwrap_or_default();
-        self.report_room(&room, RoomEvent::END, room.ending.clone());
-        self.report_room_recording(&room, id, false);
-
-        if self.settings.has_storage {
-            let ending = |at: usize| room.ending.get(at).map(|(_, value)| value);
-            let own = json!({
-                "sid": conference_sid(name, id),
-                "friendly_name": name,
-                "status": "completed",
-                "date_updated": date(self.now),
-                "reason_conference_ended": ending(0),
-                "call_sid_ending_conference": ending(1),
-            });
-            let resource = complete_resource(&self.settings.account_sid, own);
-            self.effect(Effect::Archive(resource));
         }
     }
 
@@ -382,6 +348,9 @@ impl Interpreter<'_> {
             None => {}
         }
 
+        if room.coach() != before.coach() {
+            self.find_coached(&room);
+        }
         if room.is_reported {
             self.report_changes(name, &before, &room);
         }

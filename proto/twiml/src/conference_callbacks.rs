@@ -81,13 +81,33 @@ impl Interpreter<'_> {
             more.extend(noun.get(attribute).map(|value| (name.into(), value.into())));
         }
         if event.kind == RoomEvent::LEAVE.kind {
-            let status = match self.is_present(leg) {
-                true => "in-progress",
-                false => "completed",
-            };
-            more.extend(params([("ParticipantCallStatus", status)]));
+            more.extend(self.exit_params(room, leg));
         }
         self.report_room(room, event, more);
+    }
+
+    /// Returns the parameters that only `participant-leave` has.
+    fn exit_params(&self, room: &Room, leg: &str) -> Params {
+        // An update, which replaces the verbs, has no `why`.
+        let (why, own) = (self.text("why"), self.session.legs.get(leg));
+        let has_verbs = own.is_some_and(|own| !own.program.verbs.is_empty());
+        let continues = why.is_empty() || has_verbs || room.verb.get("action").is_some();
+        let status = match self.is_present(leg) && continues {
+            true => "in-progress",
+            false => "completed",
+        };
+
+        let mut all = params([("ParticipantCallStatus", status)]);
+        let reason = match why {
+            // The call cannot tell whether a participant or the API has ended the conference.
+            "ended" => return all,
+            "removed" => "participant_updated_via_api",
+            _ if self.text("event") == "signal" => "participant_updated_via_api",
+            "left" => "participant_hung_up",
+            _ => return all,
+        };
+        all.extend(params([("ReasonParticipantLeft", reason)]));
+        all
     }
 
     /// Sends a callback with these further parameters, if the room's callback wants it.

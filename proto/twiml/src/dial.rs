@@ -487,7 +487,9 @@ impl Interpreter<'_> {
         if dialling.is_screened {
             self.command_for(name, "stop", json!({"what": "play"}));
         }
-        if let Some(recording) = &dialling.recording {
+        if let Some(recording) = &dialling.recording
+            && self.is_present(name)
+        {
             self.command_for(name, "stop", json!({"what": "record", "name": recording}));
         }
         Some(dialling)

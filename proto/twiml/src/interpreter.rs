@@ -5,6 +5,7 @@ use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
 
 use crate::conference_callbacks::SEQUENCE;
+use crate::conference_end::ENDING;
 use crate::dial::Destination;
 use crate::document::Element;
 use crate::numbers::{NumberingPlan, PhoneNumber};
@@ -385,6 +386,9 @@ impl<'a> Interpreter<'a> {
         }
         if name == SEQUENCE {
             return self.read_number();
+        }
+        if name.starts_with(ENDING) {
+            return self.read_ending(name);
         }
         match self.session.legs.get(name).map(|leg| leg.activity.clone()) {
             Some(Activity::Failed(_)) if self.is_interrupted(name) => self.set_timer(name, Some(0)),

@@ -6,8 +6,10 @@
 //! has the result of each request before the next is sent.
 
 mod announcement;
+mod coaching;
 mod conference;
 mod conference_callbacks;
+mod conference_end;
 mod cookies;
 mod dial;
 mod document;

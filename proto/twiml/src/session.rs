@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use serde::{Deserialize, Serialize};
 
 use crate::conference_callbacks::Sequencer;
+use crate::conference_end::EndedRoom;
 use crate::cookies::Cookies;
 use crate::document::Element;
 use crate::recording::RunningRecording;
@@ -37,6 +38,8 @@ pub(crate) struct Session {
     /// The room that a leg has left last, for the callbacks at its end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_room: Option<Room>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ended_rooms: Vec<EndedRoom>,
     /// What the request that has created the call had that is ignored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
@@ -167,6 +170,9 @@ pub(crate) struct Room {
     /// After the leg's exit: the reason and the `CallSid`, in case the conference has ended by it.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) ending: Params,
+    /// The SID of a leg that it coaches and that is not its call's first, with its call and name.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) coached: Option<(String, serde_json::Value)>,
     /// The name of the `Dial`'s own recording. A state of 0.1.1 lacks it.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) recording: Option<String>,
@@ -210,7 +216,7 @@ pub(crate) struct Leg {
     /// The number of its callbacks so far.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) sequence: u32,
-    /// The number of its requests for documents so far.
+    /// Counts its requests for documents, for their tokens. An update sets it from its own ID.
     pub(crate) fetches: u32,
     /// The number of its requests since it last waited for anything else.
     #[serde(skip_serializing_if = "is_default")]

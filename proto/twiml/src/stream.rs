@@ -21,6 +21,9 @@ impl Interpreter<'_> {
             ("StreamEvent", event),
             ("Timestamp", &date(self.now)),
         ]);
+        if !self.is_present(name) {
+            more.extend(params([("CallStatus", "completed")]));
+        }
         more.extend(error.map(|error| ("StreamError".to_owned(), error.to_owned())));
         self.effect(Effect::Callback(self.request_of(name, target, more)));
     }

@@ -7,6 +7,7 @@ use crate::document::Element;
 use crate::form::{Form, Invalid};
 use crate::interpreter::Interpreter;
 use crate::session::Activity;
+use crate::sid::digest;
 
 /// The parameters that update a call, and those that update a participant.
 const UPDATE_CALL: &str = "Url Method Twiml Status FallbackUrl FallbackMethod StatusCallback \
@@ -127,7 +128,13 @@ impl Interpreter<'_> {
                 self.command_for(name, "hangup", json!({}));
             }
             (Some(_), _) => self.hang_up(name),
-            (None, Some(verbs)) => self.replace_verbs(name, verbs),
+            (None, Some(verbs)) => {
+                // The sides of a partition can apply this update after different documents.
+                if let Some(id) = self.event["signal_id"].as_str() {
+                    self.leg(name).fetches = (digest(id) >> 33) as u32;
+                }
+                self.replace_verbs(name, verbs);
+            }
             (None, None) => _ = self.update_participant(name, form),
         }
     }

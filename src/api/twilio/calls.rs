@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use axum::http::StatusCode;
+use axum::response::IntoResponse as _;
 use callring_apps::remote::task_payloads::RemoteSignal;
 use callring_proto::app::{OriginateError, SignalError, SignalRejection};
 use callring_twiml::{
@@ -298,6 +300,21 @@ impl Account<'_> {
             update.interrupts.push(leg.to_owned());
         }
         self.signal(state.key(), &update).await
+    }
+
+    /// Deletes a call that has ended. Its recordings stay.
+    pub(super) async fn delete_call(&self, sid: &str) -> Outcome {
+        let archive = self.archive().filter(|_| is_sid(sid, "CA"));
+        if let Some(archive) = archive
+            && let Some(stored) = archive.resource(sid).await?
+        {
+            archive.delete(&stored).await?;
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+
+        self.find_call(sid).await?;
+        let reason = "a call can be deleted only once it has ended and is stored";
+        Err((20_009, reason.to_owned()).into())
     }
 
     pub(super) async fn update_call(&self, sid: &str) -> Outcome {

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use callring_proto::base::sort::DynSort as _;
 use callring_twiml::{Target, complete_resource, conference_sid, is_sid};
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::calls::DURATION_MAX;
 use super::dates::{self, DateFilter};
@@ -21,6 +21,8 @@ use crate::util::spawn;
 /// For how long a request waits for the document of an announcement. Its server may be unable to
 /// respond before this request has ended.
 const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(1);
+/// The pauses before the reads of a conference that has ended. Its last call stores it within 1 s.
+const STORING_PAUSES_MS: [u64; 4] = [0, 200, 500, 800];
 
 /// Returns whether a SID names this room. A room whose parts have merged has the lowest of their
 /// IDs, and an earlier conference with its name has a lower one than that.
@@ -30,14 +32,17 @@ fn has_sid(room: &Conference, sid: &str) -> bool {
 }
 
 impl Account<'_> {
-    /// Returns the parts of all rooms, or with their participants those with this name.
-    pub(super) async fn rooms(&self, name: Option<&str>) -> Result<Vec<Conference>, Failure> {
-        let query = RoomQuery {
+    fn query(&self, name: Option<&str>) -> RoomQuery {
+        RoomQuery {
             app: Some(self.app.config.settings.name.to_owned()),
             name: name.map(str::to_owned),
             has_ringing: true,
-        };
-        let mut rooms = control::list_complete(&self.api.streams, &query).await?;
+        }
+    }
+
+    /// Returns the parts of all rooms, or with their participants those with this name.
+    pub(super) async fn rooms(&self, name: Option<&str>) -> Result<Vec<Conference>, Failure> {
+        let mut rooms = control::list_complete(&self.api.streams, &self.query(name)).await?;
         rooms.dyn_sort_by(|left, right| (&left.name, &left.id).cmp(&(&right.name, &right.id)));
         Ok(rooms)
     }
@@ -51,14 +56,24 @@ impl Account<'_> {
         complete_resource(&self.settings().account_sid, own)
     }
 
+    /// Returns the name of the running conference with this SID. Only a list that lacks it must be
+    /// complete, which takes seconds after a member has failed.
+    async fn name_of(&self, sid: &str) -> Result<String, Failure> {
+        let find = |rooms: Vec<Conference>| rooms.into_iter().find(|room| has_sid(room, sid));
+        let listed = control::list(&self.api.streams, &self.query(None)).await;
+        let found = match find(listed.conferences) {
+            None => find(self.rooms(None).await?),
+            found => found,
+        };
+        Ok(found.ok_or_else(|| self.not_found())?.name)
+    }
+
     /// Finds the conference that a path names by its SID or its name, with its participants.
     pub(super) async fn find_room(&self, given: &str) -> Result<Conference, Failure> {
         let is_by_sid = is_sid(given, "CF");
         let mut name = given.to_owned();
         if is_by_sid {
-            let mut all = self.rooms(None).await?.into_iter();
-            let found = all.find(|room| has_sid(room, given));
-            name = found.ok_or_else(|| self.not_found())?.name;
+            name = self.name_of(given).await?;
         }
 
         let room = control::merge(self.rooms(Some(&name)).await?);
@@ -69,11 +84,25 @@ impl Account<'_> {
     /// Returns the resource of a conference that has ended.
     pub(super) async fn find_ended(&self, sid: &str) -> Result<Value, Failure> {
         let archive = self.archive().filter(|_| is_sid(sid, "CF"));
-        let stored = archive
-            .ok_or_else(|| self.not_found())?
-            .resource(sid)
-            .await?;
-        stored.ok_or_else(|| self.not_found())
+        let archive = archive.ok_or_else(|| self.not_found())?;
+        for pause in STORING_PAUSES_MS {
+            sleep(Duration::from_millis(pause)).await;
+            if let Some(stored) = archive.resource(sid).await? {
+                return Ok(stored);
+            }
+        }
+        Err(self.not_found())
+    }
+
+    /// Stores how a conference ends if nobody answers, because no call would report that. It is not
+    /// listed, and its real end replaces it.
+    pub(super) fn store_unanswered(&self, name: &str, id: &str) {
+        let own =
+            json!({"sid": conference_sid(name, id), "friendly_name": name, "status": "completed"});
+        let resource = complete_resource(&self.settings().account_sid, own);
+        if let Some(archive) = self.twiml.storage.clone() {
+            spawn(async move { archive.put_unlisted(&resource).await });
+        }
     }
 
     pub(super) async fn list_conferences(&self) -> Outcome {

@@ -162,6 +162,7 @@ impl Account<'_> {
             ("GET", ["Calls"]) => self.list_calls().await,
             ("GET", ["Calls", sid]) => Ok(self.respond(self.find_call(sid).await?.resource)),
             ("POST", ["Calls", sid]) => self.update_call(sid).await,
+            ("DELETE", ["Calls", sid]) => self.delete_call(sid).await,
 
             ("GET", ["Recordings"]) => {
                 let owner = self.form.get("CallSid").or(self.form.get("ConferenceSid"));

@@ -100,17 +100,39 @@ impl Account<'_> {
         id
     }
 
-    pub(super) async fn add_participant(&self, given: &str) -> Outcome {
-        let name = match is_sid(given, "CF") {
-            true => self.find_room(given).await?.name,
-            false => given.to_owned(),
+    /// Rejects a `Label` that the room has. A request with an `Idempotency-Key` may be a repetition.
+    async fn check_label(&self, room: &Conference) -> Result<(), Failure> {
+        let label = self.form.get("Label");
+        let Some(label) = label.filter(|_| !self.headers.contains_key("idempotency-key")) else {
+            return Ok(());
         };
+
+        let calls = self.calls_in(room, "").await?;
+        match participants(room, &calls).any(|other| other.resource["label"] == label) {
+            true => Err((16_025, "another participant has this Label".to_owned()).into()),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) async fn add_participant(&self, given: &str) -> Outcome {
+        let room = optional(self.find_room(given).await)?;
+        let name = match &room {
+            Some(room) => room.name.clone(),
+            None if is_sid(given, "CF") => return Err(self.not_found()),
+            None => given.to_owned(),
+        };
+        if let Some(room) = &room {
+            self.check_label(room).await?;
+        }
         let order = new_participant(self.settings(), &name, &self.form, now())?;
         let state = self.originate(order).await?;
 
         // A call that has failed at once leaves the SID of a conference that never began.
         let id = self.await_seat(&name, state.key()).await;
         let id = id.unwrap_or_else(|| format!("{:016x}", now() << ID_RANDOM_BITS));
+        if room.is_none() {
+            self.store_unanswered(&name, &id);
+        }
         let resource = state.participant(&leg_name(0), &name, &id);
         Ok(self.created(resource.ok_or_else(|| self.not_found())?))
     }

@@ -35,7 +35,7 @@ pub(super) struct TwimlCall {
     pub(super) warnings: Vec<String>,
     /// The INVITEs that the callee has not responded to with a final status.
     pub(super) ringing: VecDeque<Message>,
-    last_token: String,
+    pub(super) last_token: String,
     /// The number of SIP messages that the endpoints have handled.
     handled: usize,
     updates: u32,

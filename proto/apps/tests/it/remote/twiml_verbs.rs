@@ -20,6 +20,21 @@ fn running(verbs: &str) -> TwimlCall {
 }
 
 #[test]
+fn token_after_an_update_does_not_depend_on_the_documents_before() {
+    let token = |digits: &str| {
+        let gather = "<Gather numDigits='1' action='/voice'/>";
+        let mut call = running(gather);
+        call.app.press(digits);
+        call.pass(1);
+        assert!(call.update("caller", &[("Url", &format!("{BASE}/moved"))]));
+        call.pass(1);
+        assert_eq!(call.paths().len(), 2 + digits.len());
+        call.last_token.clone()
+    };
+    assert_eq!(token(""), token("1"));
+}
+
+#[test]
 fn update_ends_an_open_request_whose_response_would_hang_up() {
     for (name, value, is_dialled) in [("Url", "/moved", true), ("Status", "completed", false)] {
         let mut call = running("<Gather numDigits='1' action='/choice'/>");

@@ -109,10 +109,28 @@ impl Archive {
         self.read(&key_of(sid, "json")).await
     }
 
+    /// Stores a resource that can only be fetched.
+    pub async fn put_unlisted(&self, resource: &Value) {
+        if let Err(error) = self.write(resource).await {
+            self.report(&error);
+        }
+    }
+
+    async fn write(&self, resource: &Value) -> Result<()> {
+        let key = key_of(resource["sid"].as_str().unwrap_or_default(), "json");
+        self.storage.put(&key, resource.to_string().into()).await
+    }
+
+    /// Deletes a resource. Its own key goes last, so that a failed deletion can be repeated.
+    pub async fn delete(&self, resource: &Value) -> Result<()> {
+        self.storage.delete(&self.index_key(resource)).await?;
+        let sid = resource["sid"].as_str().unwrap_or_default();
+        self.storage.delete(&key_of(sid, "json")).await
+    }
+
     /// Stores a resource, and adds it to the index.
     async fn put(&self, resource: &Value) -> Result<()> {
-        let key = key_of(resource["sid"].as_str().unwrap_or_default(), "json");
-        self.storage.put(&key, resource.to_string().into()).await?;
+        self.write(resource).await?;
         self.add_to_index(resource).await
     }
 }

@@ -19,6 +19,7 @@ use crate::util::wall;
 /// The pauses between the reads of a recording that is about to be stored. An application gets its
 /// URL before that.
 const POLL_MS: [u64; 7] = [100, 200, 400, 800, 1_000, 1_500, 2_000];
+const START: &str = ".start";
 
 /// One part of a recording.
 pub(crate) struct Upload<'a> {
@@ -30,6 +31,19 @@ pub(crate) struct Upload<'a> {
     /// Its position among the parts, unless it is the last.
     pub(crate) number: Option<u32>,
     pub(crate) audio: &'a Mixdown,
+}
+
+impl Upload<'_> {
+    /// Returns its start in ms since the Unix epoch, if it has just ended.
+    fn started_at(&self) -> u64 {
+        let ms = pcm::duration_ms(self.audio.bytes, self.audio.channels);
+        (wall().as_millis() as u64).saturating_sub(ms)
+    }
+}
+
+/// Returns the time in the key of a part's start.
+fn start_in(key: &str) -> Option<u64> {
+    key.strip_suffix(START)?.rsplit('/').next()?.parse().ok()
 }
 
 /// The format of a download.
@@ -52,6 +66,9 @@ impl Archive {
     pub(crate) async fn put_recording(self: &Arc<Self>, upload: Upload<'_>) -> Result<()> {
         let (audio, directory) = (upload.audio, format!("parts/{}", upload.sid));
         if let Some(number) = upload.number {
+            // The time between the parts is lost, so an empty object has this one's start.
+            let start = format!("{directory}/{}{START}", upload.started_at());
+            self.storage.put(&start, bytes::Bytes::new()).await?;
             let key = format!("{directory}/{number:010}.wav");
             return (self.upload_wav(&key, audio.channels, audio.bytes, audio.samples())).await;
         }
@@ -104,6 +121,8 @@ impl Archive {
         self.upload_wav(&key, channels, bytes, samples).await?;
 
         let (now, ms) = (wall().as_millis() as u64, pcm::duration_ms(bytes, channels));
+        let starts = parts.iter().filter_map(|key| start_in(key));
+        let start = starts.fold(now.saturating_sub(ms), u64::min);
         let owner = |kind| Some(last.owner).filter(|owner| is_sid(owner, kind));
         let own = json!({
             "sid": last.sid,
@@ -114,7 +133,7 @@ impl Archive {
             "channels": channels,
             "track": last.track.name(),
             "duration": ((ms + 500) / 1_000).to_string(),
-            "start_time": date(now.saturating_sub(ms)),
+            "start_time": date(start),
             "date_created": date(now),
         });
         self.put(&complete_resource(&self.account_sid, own)).await
@@ -181,12 +200,10 @@ impl Archive {
             return Ok(false);
         };
 
-        // The resource goes last, so that a request that has failed can be repeated.
         for extension in ["wav", "mp3"] {
             self.storage.delete(&key_of(sid, extension)).await?;
         }
-        self.storage.delete(&self.index_key(&resource)).await?;
-        self.storage.delete(&key_of(sid, "json")).await?;
+        self.delete(&resource).await?;
         Ok(true)
     }
 }

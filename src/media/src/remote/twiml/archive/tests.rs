@@ -102,6 +102,23 @@ async fn accounts_in_one_storage_stay_apart() {
 }
 
 #[tokio::test]
+async fn recording_has_the_start_of_its_first_part() {
+    let directory = SharedDirectory::new("start");
+    let (archive, sid) = (directory.archive("AC1"), &recording_sid(CALL, 7));
+    put_part(&archive, sid, Some(1), &[1]).await;
+
+    // That part is given an earlier start, as if a long pause had followed it.
+    let parts = directory.0.join("parts").join(sid);
+    let mut files = parts.read_dir().unwrap().map(|file| file.unwrap().path());
+    let start = files.find(|file| file.extension().unwrap() == "start");
+    std::fs::rename(start.unwrap(), parts.join("5000.start")).unwrap();
+
+    put_part(&archive, sid, None, &[2]).await;
+    let stored = archive.resource(sid).await.unwrap().unwrap();
+    assert_eq!(stored["start_time"], "Thu, 01 Jan 1970 00:00:05 +0000");
+}
+
+#[tokio::test]
 async fn parts_become_one_file_that_is_listed_as_it_is_stored() {
     let directory = SharedDirectory::new("parts");
     let (archive, sid) = (directory.archive("AC1"), &recording_sid(CALL, 7));

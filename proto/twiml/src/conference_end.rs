@@ -1,0 +1,108 @@
+//! The end of a conference, which the call of its last participant reports. A participant that ends
+//! it for the others belongs to another call, so it leaves the reason in a shared record.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::conference_callbacks::RoomEvent;
+use crate::interpreter::Interpreter;
+use crate::resource::complete_resource;
+use crate::session::Room;
+use crate::sid::conference_sid;
+use crate::webhook::{Effect, Params, date, params};
+
+/// The start of the name of that record, and of the timer before it is read.
+pub(crate) const ENDING: &str = "ending";
+/// For how many seconds the others can write that record and number their own last callbacks.
+const WAIT_S: f64 = 0.5;
+const REASON: &str = "ReasonConferenceEnded";
+
+/// A conference whose end has not been reported yet.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct EndedRoom {
+    name: String,
+    id: String,
+    /// That of its last participant.
+    room: Room,
+}
+
+impl Interpreter<'_> {
+    /// Notes why the conference has ended, in case this leg's exit ends it.
+    pub(crate) fn note_exit(&mut self, leg: &str, room: &mut Room) {
+        let ends = room.flag("endConferenceOnExit");
+        let reason = match self.text("why") {
+            "ended" => return,
+            "removed" if ends => "participant-with-end-conference-on-exit-kicked",
+            _ if ends => "participant-with-end-conference-on-exit-left",
+            "removed" => "last-participant-kicked",
+            _ => "last-participant-left",
+        };
+        room.ending = params([
+            (REASON, reason),
+            ("CallSidEndingConference", &self.sid(leg)),
+        ]);
+
+        if ends {
+            let name = format!("{ENDING} {}", room.id);
+            let write = json!({"name": name, "value": room.ending, "if_version": null});
+            self.command(json!({"shared": write}));
+        }
+    }
+
+    pub(crate) fn on_conference_ended(&mut self) {
+        let (name, id) = (self.text("room"), self.text("conference_id"));
+        let room = self.session.last_room.take();
+        let ended = EndedRoom {
+            name: name.to_owned(),
+            id: id.to_owned(),
+            room: room.filter(|room| room.name() == name).unwrap_or_default(),
+        };
+
+        let own_id = &ended.room.id;
+        if own_id.is_empty() || !ended.room.ending.is_empty() {
+            return self.report_end(&ended);
+        }
+        self.command(json!({"timer": {format!("{ENDING} {own_id}"): WAIT_S}}));
+        self.session.ended_rooms.push(ended);
+    }
+
+    /// Reads the record whose name the timer has.
+    pub(crate) fn read_ending(&mut self, name: &str) {
+        self.command(json!({"shared": {"name": name}}));
+    }
+
+    /// Handles the record of the room with this ID.
+    pub(crate) fn on_ending_read(&mut self, id: &str) -> Option<()> {
+        let mut waiting = self.session.ended_rooms.iter();
+        let at = waiting.position(|ended| ended.room.id == id)?;
+        let mut ended = self.session.ended_rooms.remove(at);
+
+        // After an error, the reason is unknown.
+        if self.event["error"].is_null() {
+            let by_api = |_| params([(REASON, "conference-ended-via-api")]);
+            ended.room.ending = Params::deserialize(&self.event["value"]).unwrap_or_else(by_api);
+        }
+        self.report_end(&ended);
+        Some(())
+    }
+
+    fn report_end(&mut self, ended: &EndedRoom) {
+        let EndedRoom { name, id, room } = ended;
+        if self.settings.has_storage {
+            let ending = |at: usize| room.ending.get(at).map(|(_, value)| Value::from(&**value));
+            let own = json!({
+                "sid": conference_sid(name, id),
+                "friendly_name": name,
+                "status": "completed",
+                "date_updated": date(self.now),
+                "reason_conference_ended": ending(0),
+                "call_sid_ending_conference": ending(1),
+            });
+            let resource = complete_resource(&self.settings.account_sid, own);
+            self.effect(Effect::Archive(resource));
+        }
+
+        self.report_room(room, RoomEvent::END, room.ending.clone());
+        self.report_room_recording(room, id, false);
+    }
+}
