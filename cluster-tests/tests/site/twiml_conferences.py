@@ -10,6 +10,7 @@ from twiml import distinct
 EVENTS = "start end join leave hold"
 ROOM = f'<Dial><Conference beep="false" statusCallback="/room" statusCallbackEvent="{EVENTS}">'
 ROOM += "desk</Conference></Dial>"
+LONG_NAME = "Büro " * 25 + "128"
 
 
 async def ringing_participants(app):
@@ -66,7 +67,7 @@ async def endings(app):
     """The reason comes from another call than the last participant's, or from none."""
     for name, reason in [
         ("host", "participant-with-end-conference-on-exit-left"),
-        ("api", "conference-ended-via-api"),
+        (LONG_NAME, "conference-ended-via-api"),
     ]:
         room = ROOM.replace("desk", name).replace("/room", "/end")
         guest = await app.call(room)
@@ -75,10 +76,14 @@ async def endings(app):
         sid = app.sent("/voice")[-1].form["CallSid"]
         joined = await app.gets("/end", CallSid=sid)
         conference = app.client.conferences(joined["ConferenceSid"])
+        (listed,) = await app.rest(app.client.conferences.list, friendly_name=name)
+        assert (listed.sid, listed.friendly_name) == (joined["ConferenceSid"], name)
+        assert len(await app.rest(app.client.conferences(name).participants.list)) == 2
 
         await (host.end() if name == "host" else app.rest(conference.update, status="completed"))
         end = await app.gets("/end", FriendlyName=name, StatusCallbackEvent="conference-end")
         stored = await app.rest(conference.fetch)
+        assert stored.friendly_name == name
         expected = reason, sid if name == "host" else None
         assert (end["ReasonConferenceEnded"], end.get("CallSidEndingConference")) == expected
         assert (stored.reason_conference_ended, stored.call_sid_ending_conference) == expected

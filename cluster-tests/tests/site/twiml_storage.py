@@ -218,7 +218,9 @@ async def upgrade(site):
         urls.append(await voicemail(app))
 
     async def lists_all():
-        recordings, calls = [await app.rest(kind.list) for kind in (client.recordings, client.calls)]
+        recordings, calls = [
+            await app.rest(kind.list) for kind in (client.recordings, client.calls)
+        ]
         return len(recordings) == len(urls) and len(calls) == len(urls) + 3
 
     await until("the index has all resources", lists_all, 120, every=1)

@@ -11,7 +11,7 @@ use crate::form::Form;
 use crate::interpreter::{Interpreter, Settings};
 use crate::recording::recording_mode;
 use crate::session::{Activity, Fetch, Room, RoomCallbacks};
-use crate::sid::conference_sid;
+use crate::sid::{conference_sid, room_name};
 use crate::webhook::{Params, Target, params};
 
 impl Room {
@@ -58,7 +58,7 @@ impl Room {
     /// Returns the options of the `conference` command that can change.
     pub(crate) fn options(&self, settings: &Settings) -> Value {
         json!({
-            "name": self.name(),
+            "name": room_name(self.name()),
             "muted": self.flag("muted"),
             "hold": self.is_held,
             "end_on_exit": self.flag("endConferenceOnExit"),

@@ -8,7 +8,7 @@ use crate::conference_callbacks::RoomEvent;
 use crate::interpreter::Interpreter;
 use crate::resource::complete_resource;
 use crate::session::Room;
-use crate::sid::conference_sid;
+use crate::sid::{conference_sid, room_name};
 use crate::webhook::{Effect, Params, date, params};
 
 /// The start of the name of that record, and of the timer before it is read.
@@ -52,10 +52,11 @@ impl Interpreter<'_> {
     pub(crate) fn on_conference_ended(&mut self) {
         let (name, id) = (self.text("room"), self.text("conference_id"));
         let room = self.session.last_room.take();
+        let room = room.filter(|room| room_name(room.name()) == name);
         let ended = EndedRoom {
-            name: name.to_owned(),
+            name: room.as_ref().map_or(name, Room::name).to_owned(),
             id: id.to_owned(),
-            room: room.filter(|room| room.name() == name).unwrap_or_default(),
+            room: room.unwrap_or_default(),
         };
 
         let own_id = &ended.room.id;

@@ -10,7 +10,7 @@ use crate::dial::Destination;
 use crate::document::Element;
 use crate::numbers::{NumberingPlan, PhoneNumber};
 use crate::session::{Activity, Callback, Fetch, Leg, Program, Session};
-use crate::sid::{FIRST_LEG, call_sid, leg_number};
+use crate::sid::{FIRST_LEG, call_sid, leg_number, room_name};
 use crate::webhook::{Effect, Params, Queued, Request, Target, date, params};
 
 /// The size limit of a call's state, which leaves room for its legs and callbacks in the record.
@@ -462,7 +462,7 @@ impl<'a> Interpreter<'a> {
 
     fn check_noun(&mut self, name: &str, verb: &str, noun: &Element) -> Result<(), String> {
         let command = match &*noun.name {
-            "Conference" => json!({"conference": {"name": noun.text}}),
+            "Conference" => json!({"conference": {"name": room_name(&noun.text)}}),
             "Stream" => {
                 json!({"stream": {"url": noun.get("url"), "parameters": noun.parameters()}})
             }

@@ -8,7 +8,7 @@ use crate::form::{Form, Invalid};
 use crate::interpreter::{Interpreter, Settings};
 use crate::session::{Leg, Program, Session};
 use crate::sid::FIRST_LEG;
-use crate::vocabulary::{ROOM_BYTES_MAX, is_dtmf};
+use crate::vocabulary::{ROOM_CHARS_MAX, is_dtmf};
 
 /// The parameters of a new call that have an effect.
 const CREATE: &str = "To From Url Method Twiml ApplicationSid FallbackUrl FallbackMethod StatusCallback \
@@ -122,10 +122,10 @@ pub fn new_participant(
     form: &Form,
     now: u64,
 ) -> Result<Value, Invalid> {
-    if room.len() > ROOM_BYTES_MAX || room.trim().is_empty() {
+    if room.chars().count() > ROOM_CHARS_MAX || room.trim().is_empty() {
         return Err((
             20_001,
-            "a conference needs a name of at most 64 bytes".to_owned(),
+            "a conference needs a name of at most 128 characters".to_owned(),
         ));
     }
 

@@ -5,8 +5,9 @@ use callring_apps::conference::ID_RANDOM_BITS;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
+use crate::document::Element;
 use crate::session::{Leg, Room, Session};
-use crate::sid::{RecordingName, call_sid, conference_sid, leg_number};
+use crate::sid::{RecordingName, call_sid, conference_sid, leg_number, room_name};
 use crate::webhook::{API_VERSION, date};
 
 /// Adds the fields that follow from a resource's own. Its SID selects its kind.
@@ -148,14 +149,26 @@ impl CallState {
         running.collect()
     }
 
+    /// Returns the `Conference` in which a leg is or will be, if that has this room.
+    fn conference_of(&self, name: &str, room: &str) -> Option<&Element> {
+        let leg = self.session.legs.get(name)?;
+        let next_noun = || leg.program.verbs.front()?.children.first();
+        let noun = leg.room.as_ref().and_then(Room::noun).or_else(next_noun);
+        noun.filter(|noun| noun.name == "Conference" && room_name(&noun.text) == room_name(room))
+    }
+
+    /// Returns the name that the application has given to this room of a leg.
+    #[must_use]
+    pub fn friendly_name(&self, leg: &str, room: &str) -> Option<&str> {
+        Some(&self.conference_of(leg, room)?.text)
+    }
+
     /// Returns the resource of a leg as a participant of the conference with this name and ID,
     /// unless it is in another or in none.
     #[must_use]
     pub fn participant(&self, name: &str, room: &str, id: &str) -> Option<Value> {
         let leg = self.session.legs.get(name)?;
-        let next_noun = || leg.program.verbs.front()?.children.first();
-        let noun = leg.room.as_ref().and_then(Room::noun).or_else(next_noun);
-        let noun = noun.filter(|noun| noun.name == "Conference" && noun.text == room)?;
+        let noun = self.conference_of(name, room)?;
 
         let status = match &*leg.status {
             "queued" | "ringing" => &leg.status,

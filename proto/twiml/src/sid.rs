@@ -11,6 +11,8 @@ pub(crate) const FIRST_LEG: &str = "caller";
 
 /// The number of a dialled leg is at most this, and then starts again at 1.
 pub const LEGS_MAX: u16 = 63;
+/// The longest name in the `conference` command.
+const ROOM_BYTES_MAX: usize = 64;
 
 pub(crate) fn digest(text: &str) -> u64 {
     let mut hash = SipHasher24::new();
@@ -49,10 +51,27 @@ pub fn call_sid(key: &str, leg: u16) -> String {
     )
 }
 
+/// Returns the name of the room of a conference. A name that is too long for that ends with a hash.
+#[must_use]
+pub fn room_name(friendly_name: &str) -> String {
+    if friendly_name.len() <= ROOM_BYTES_MAX {
+        return friendly_name.to_owned();
+    }
+    let suffix = format!("~{:016x}", digest(friendly_name));
+    let kept = friendly_name.floor_char_boundary(ROOM_BYTES_MAX - suffix.len());
+    format!("{}{suffix}", &friendly_name[..kept])
+}
+
+/// Returns whether [`room_name`] may have shortened this name.
+#[must_use]
+pub fn is_shortened(room: &str) -> bool {
+    room.len() > ROOM_BYTES_MAX - size_of::<char>() && room.contains('~')
+}
+
 /// Returns the `ConferenceSid` of a room with this `conference_id`.
 #[must_use]
 pub fn conference_sid(room: &str, id: &str) -> String {
-    format!("CF{id}{:016x}", digest(room))
+    format!("CF{id}{:016x}", digest(&room_name(room)))
 }
 
 /// Returns how the SIDs of the recordings of a call or a conference begin.

@@ -84,7 +84,7 @@ const WITH_TEXT: &str = "Say Play Dial Number Sip Client Identity Conference Red
 /// The most targets of one `Dial`.
 const NOUNS_MAX: usize = 10;
 /// The longest name of a conference.
-pub(crate) const ROOM_BYTES_MAX: usize = 64;
+pub(crate) const ROOM_CHARS_MAX: usize = 128;
 
 fn is_among(list: &str, name: &str) -> bool {
     list.split(' ').any(|one| one == name)
@@ -147,7 +147,9 @@ fn fault(element: &Element) -> Option<&'static str> {
         "Sip" if !element.text.starts_with("sip:") && !element.text.starts_with("sips:") => {
             "needs a SIP URI"
         }
-        "Conference" if element.text.len() > ROOM_BYTES_MAX => "needs a name of at most 64 bytes",
+        "Conference" if element.text.chars().count() > ROOM_CHARS_MAX => {
+            "needs a name of at most 128 characters"
+        }
         "Refer" if element.children.is_empty() => "needs a <Sip>",
         "Connect" | "Start" | "Stop" if element.children.is_empty() => "needs a <Stream>",
         "Parameter" if element.get("name").is_none() => "needs a `name`",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use callring_proto::base::sort::DynSort as _;
-use callring_twiml::{Target, complete_resource, conference_sid, is_sid};
+use callring_twiml::{Target, complete_resource, conference_sid, is_shortened, is_sid, room_name};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -47,13 +47,30 @@ impl Account<'_> {
         Ok(rooms)
     }
 
-    fn describe(&self, room: &Conference) -> Value {
+    /// Returns the name that the application has given. Only its participants have a long one.
+    pub(super) async fn friendly_name(&self, room: &Conference) -> Result<String, Failure> {
+        if is_shortened(&room.name) {
+            let parts = self.rooms(Some(&room.name)).await?;
+            for seat in parts.into_iter().flat_map(|part| part.participants) {
+                let call = self.snapshot(&seat.call).await?;
+                let state = call.as_ref().map(|call| &call.state);
+                if let Some(name) =
+                    state.and_then(|state| state.friendly_name(&seat.leg, &room.name))
+                {
+                    return Ok(name.to_owned());
+                }
+            }
+        }
+        Ok(room.name.clone())
+    }
+
+    async fn describe(&self, room: &Conference) -> Result<Value, Failure> {
         let own = json!({
             "sid": conference_sid(&room.name, &room.id),
-            "friendly_name": room.name,
+            "friendly_name": self.friendly_name(room).await?,
             "status": if room.size > 0 { "in-progress" } else { "init" },
         });
-        complete_resource(&self.settings().account_sid, own)
+        Ok(complete_resource(&self.settings().account_sid, own))
     }
 
     /// Returns the name of the running conference with this SID. Only a list that lacks it must be
@@ -71,7 +88,7 @@ impl Account<'_> {
     /// Finds the conference that a path names by its SID or its name, with its participants.
     pub(super) async fn find_room(&self, given: &str) -> Result<Conference, Failure> {
         let is_by_sid = is_sid(given, "CF");
-        let mut name = given.to_owned();
+        let mut name = room_name(given);
         if is_by_sid {
             name = self.name_of(given).await?;
         }
@@ -123,11 +140,13 @@ impl Account<'_> {
             first.size += if is_same { later.size } else { 0 };
             is_same
         });
-        let running = rooms
-            .iter()
-            .map(|room| self.describe(room))
-            .filter(selects)
-            .collect();
+        if let Some(wanted) = self.form.get("FriendlyName").map(room_name) {
+            rooms.retain(|room| room.name == wanted);
+        }
+        let mut running = Vec::new();
+        for room in &rooms {
+            running.extend(Some(self.describe(room).await?).filter(selects));
+        }
 
         // A program that asks only for a name expects the conference that is running.
         let has_date = self.form.0.iter().any(|(name, _)| name.starts_with("Date"));
@@ -159,7 +178,7 @@ impl Account<'_> {
             };
         };
 
-        let mut resource = self.describe(&room);
+        let mut resource = self.describe(&room).await?;
         match announcement {
             _ if method == "GET" => {}
             _ if ends => {
@@ -182,7 +201,7 @@ impl Account<'_> {
         let params = [
             ("AccountSid", self.settings().account_sid.clone()),
             ("ConferenceSid", conference_sid(&room.name, &room.id)),
-            ("FriendlyName", room.name.clone()),
+            ("FriendlyName", self.friendly_name(&room).await?),
         ];
         let params = params.map(|(name, value)| (name.to_owned(), value)).into();
         let (app, streams) = (self.app.clone(), self.api.streams.clone());

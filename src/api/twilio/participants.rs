@@ -117,7 +117,7 @@ impl Account<'_> {
     pub(super) async fn add_participant(&self, given: &str) -> Outcome {
         let room = optional(self.find_room(given).await)?;
         let name = match &room {
-            Some(room) => room.name.clone(),
+            Some(room) => self.friendly_name(room).await?,
             None if is_sid(given, "CF") => return Err(self.not_found()),
             None => given.to_owned(),
         };
