@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import random
 import signal
 import subprocess
 import wave
@@ -19,6 +20,9 @@ KEY_ID, SECRET_KEY = "KEYOFTHETEST", "secret-of-the-test"
 # The bucket is named in the host, as AWS shows it.
 HOST = "calls.s3.example.com"
 CURRENT = "Twilio.CURRENT"
+# The parts of SeaweedFS meet at sockets in /tmp that are named after their ports, so servers with
+# the same ports mix even in different network namespaces.
+PORT = random.randrange(20_000, 22_700, 4)
 
 
 async def start_server(site):
@@ -31,6 +35,8 @@ async def start_server(site):
 
     options = f"-ip={HERE} -dir=objects -s3 -s3.config=s3.json -s3.domainName=s3.example.com"
     options += " -master.telemetry=false -master.volumeSizeLimitMB=64 -volume.max=30"
+    for offset, part in enumerate(["s3", "master", "volume", "filer"]):
+        options += f" -{part}.port={PORT + offset}"
     weed = str(site.libraries / "seaweedfs/bin/weed")
     server = spawn("weed", weed, "server", *options.split(), "-volume.minFreeSpace=1MiB")
     await until("SeaweedFS listens", lambda: "Start Seaweed S3 API" in written("weed"), 120)
@@ -160,7 +166,7 @@ async def lists(site, app, parents):
 
 async def bucket(site):
     server = await start_server(site)
-    storage = f"http://{HOST}:8333/shop"
+    storage = f"http://{HOST}:{PORT}/shop"
     app = await Application(site).open(', storage_key_file = "s3.key"', storage)
 
     async def works():

@@ -100,7 +100,7 @@ impl Account<'_> {
         id
     }
 
-    /// Rejects a `Label` that the room has. A request with an `Idempotency-Key` may be a repetition.
+    /// Rejects a `Label` that is in use. A request with an `Idempotency-Key` may be a repetition.
     async fn check_label(&self, room: &Conference) -> Result<(), Failure> {
         let label = self.form.get("Label");
         let Some(label) = label.filter(|_| !self.headers.contains_key("idempotency-key")) else {

@@ -1,11 +1,13 @@
 //! Adds what release 0.1.1 has stored to the index, which that release does not write.
 //!
-//! `index/ACCOUNT/progress` has the last key that has been added, and finally `complete`. It is
-//! removed while such a member is in the cluster, and the work is repeated when that has left.
+//! The names in `index/ACCOUNT/progress/` mark the keys up to which that is done. The objects are
+//! empty, so that a write that fails or crosses another member's cannot make them unreadable.
+//! They are removed while such a member is in the cluster, and the work is repeated after that.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{sleep, timeout};
 
@@ -16,7 +18,8 @@ use crate::node::Node;
 
 /// The last release without the index. No earlier one has a storage.
 const UNINDEXED_RELEASE: &str = "0.1.1";
-const COMPLETE: &str = "complete";
+/// The last mark. It follows the key of each resource in a listing.
+const COMPLETE: &str = "whole";
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// For how long a list waits for the index.
 const WAIT: Duration = Duration::from_secs(8);
@@ -28,18 +31,31 @@ fn is_unindexed(version: &str) -> bool {
 }
 
 impl Archive {
-    fn progress_key(&self) -> String {
+    fn progress_directory(&self) -> String {
         format!("index/{}/progress", self.account_sid)
+    }
+
+    /// Returns the furthest mark of any member, which is empty if there is none.
+    async fn read_progress(&self) -> Result<String> {
+        let keys = self.keys_below(&self.progress_directory()).await?;
+        let mark = keys.last().and_then(|key| key.rsplit('/').next());
+        Ok(mark.unwrap_or_default().replace('-', "/"))
+    }
+
+    async fn mark_progress(&self, mark: &str) -> Result<()> {
+        let key = format!("{}/{}", self.progress_directory(), mark.replace('/', "-"));
+        self.storage.put(&key, Bytes::new()).await
     }
 
     /// Adds all resources to the index. If `is_final`, it continues where any member has stopped.
     pub(super) async fn migrate(&self, is_final: bool) -> Result<()> {
-        let key = &self.progress_key();
         let mut after = String::new();
-        if !is_final {
-            self.storage.delete(key).await?;
-        } else if let Some(progress) = self.storage.get(key).await? {
-            after = String::from_utf8_lossy(&progress).into_owned();
+        if is_final {
+            after = self.read_progress().await?;
+        } else {
+            for key in self.keys_below(&self.progress_directory()).await? {
+                self.storage.delete(&key).await?;
+            }
         }
         if after == COMPLETE {
             return Ok(());
@@ -68,7 +84,7 @@ impl Archive {
                 if !listed.has_more {
                     break;
                 } else if is_final {
-                    self.storage.put(key, after.clone().into()).await?;
+                    self.mark_progress(&after).await?;
                 }
             }
         }
@@ -77,7 +93,7 @@ impl Archive {
             log::info!(count, "added stored calls and recordings to the index");
         }
         match is_final {
-            true => self.storage.put(key, COMPLETE.into()).await,
+            true => self.mark_progress(COMPLETE).await,
             false => Ok(()),
         }
     }

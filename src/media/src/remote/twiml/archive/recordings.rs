@@ -84,7 +84,7 @@ impl Archive {
         Ok(())
     }
 
-    async fn keys_below(&self, directory: &str) -> Result<Vec<String>> {
+    pub(super) async fn keys_below(&self, directory: &str) -> Result<Vec<String>> {
         let mut keys = Vec::new();
         loop {
             let after = keys.last().map_or("", String::as_str);

@@ -111,7 +111,7 @@ async fn recording_has_the_start_of_its_first_part() {
     let parts = directory.0.join("parts").join(sid);
     let mut files = parts.read_dir().unwrap().map(|file| file.unwrap().path());
     let start = files.find(|file| file.extension().unwrap() == "start");
-    std::fs::rename(start.unwrap(), parts.join("5000.start")).unwrap();
+    fs::rename(start.unwrap(), parts.join("5000.start")).unwrap();
 
     put_part(&archive, sid, None, &[2]).await;
     let stored = archive.resource(sid).await.unwrap().unwrap();
@@ -179,6 +179,15 @@ async fn resources_without_an_index_are_added_among_those_of_other_accounts() {
     store("AC1", 5);
     archive.migrate(true).await.unwrap();
     assert_eq!(all(&archive, Kind::Call).await.len(), 8);
+
+    // A member continues after the first 1,000 keys, where another has stopped.
+    let last_mark = directory.0.join("index/AC1/progress/whole");
+    assert_eq!(last_mark.metadata().unwrap().len(), 0);
+    fs::remove_file(last_mark).unwrap();
+    store("AC1", 6);
+    store("AC1", 2_000);
+    archive.migrate(true).await.unwrap();
+    assert_eq!(all(&archive, Kind::Call).await.len(), 9);
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use hyper::header::CONTENT_LENGTH;
 use hyper::{Method, Response, StatusCode};
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::config::{BucketConfig, Location};
 use super::{Keys, Result, StorageError};
@@ -212,9 +212,12 @@ impl S3 {
     /// Lists at the location that has responded before, or else at the first that does.
     pub(super) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Keys> {
         let known = self.listed_at.get().copied();
-        let mut index = known.unwrap_or(0);
+        let (mut index, began) = (known.unwrap_or(0), Instant::now());
         let mut listed = self.list_at(index, directory, after, limit).await;
-        if listed.is_err() && known.is_none() && self.config.locations.len() > 1 {
+
+        // Both are at one host, so the second would not respond either.
+        let is_refused = listed.is_err() && began.elapsed() < TIMEOUT;
+        if is_refused && known.is_none() && self.config.locations.len() > 1 {
             index = 1;
             let other = self.list_at(index, directory, after, limit).await;
             listed = other.or(listed);
