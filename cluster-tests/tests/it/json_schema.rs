@@ -48,6 +48,9 @@ fn schema_and_parser_accept_the_same_input() {
         {"stop": {"what": "record", "name": "a"}}, {"shared": {"name": "a"}},
         {"shared": {"name": "a", "value": null, "if_version": "0f", "ttl_s": 5}},
         {"conference": {"name": "a", "coach": null, "bot": {}, "music": "", "play": ["a"], "max": 2}},
+        {"collect": {"speech": true, "digits": false, "language": "de-AT", "hints": []}},
+        {"collect": {"speech": true, "pause_s": 0.2, "barge_in": false, "hints": ["a", "b c"]}},
+        {"collect": {"speech": false}}, {"record": {"transcribe": true, "language": "en_US"}},
     ]);
     let bad = json!([
         "answer", {}, {"answer": {}, "ring": {}}, {"answer": true}, {"reject": {"status": 200}},
@@ -65,6 +68,11 @@ fn schema_and_parser_accept_the_same_input() {
         {"shared": {"name": "a", "value": 1, "if_version": 1}},
         {"conference": {}}, {"conference": {"name": "a", "max": 1}},
         {"conference": {"name": "a", "bot": {"listen": "both"}}},
+        {"collect": {"digits": true}}, {"collect": {"language": "de"}}, {"collect": {"hints": []}},
+        {"collect": {"pause_s": 1}}, {"collect": {"speech": false, "barge_in": true}},
+        {"collect": {"speech": true, "pause_s": 0.1}}, {"collect": {"speech": true, "pause_s": 61}},
+        {"collect": {"speech": true, "language": "d"}}, {"collect": {"speech": true, "hints": "a"}},
+        {"collect": {"speech": true, "hints": ["a".repeat(2_049)]}}, {"record": {"language": "de"}},
     ]);
     for (commands, is_good) in [(good, true), (bad, false)] {
         let commands = commands.as_array().unwrap();
