@@ -26,9 +26,11 @@ export interface Events {
   answered: { leg: string, status: number, to: string }
   redialled: { leg: string, number: number, to: string }
   failed: { leg: string, status: number }
-  digits: { leg: string, digits: string, why: 'full' | 'end' | 'time', prompt_failed?: PromptFailure }
+  digits: { leg: string, digits: string, why: 'full' | 'end' | 'time' | 'failed', error?: string, prompt_failed?: PromptFailure }
+  speech: { leg: string, text: string, confidence?: number, prompt_failed?: PromptFailure }
   played: { leg: string, name: string, ms: number, why: 'end' | 'stopped' | 'failed', prompt_failed?: PromptFailure }
   recorded: { leg: string, name: string, ms: number, digit?: string, why: 'key' | 'time' | 'silence' | 'stopped' | 'left' | 'failed', prompt_failed?: PromptFailure }
+  transcribed: { name: string, text: string, last: boolean, error?: string }
   streamed: { leg: string, name?: string, ms: number, why: 'closed' | 'failed' | 'stopped' | 'joined' | 'left', error?: string }
   conference_joined: { leg: string, room: string, conference_id: string, participants: number }
   conference_started: { leg: string, room: string, conference_id: string }
@@ -66,10 +68,10 @@ export interface Commands {
   say(texts: string | string[], options?: OfLeg & { voice?: string, language?: string }): this
   /** Like `play`, with DTMF digits. `w` is a pause of half a second. */
   dtmf(digits: string, options?: OfLeg): this
-  /** Takes keys. Leads to `digits`. */
-  collect(max?: number, options?: OfLeg & { end?: string, first_s?: number, next_s?: number, secret?: boolean }): this
-  /** Records the call, or one leg. Leads to `recorded`. */
-  record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string, scope?: 'call' | 'leg', channels?: 1 | 2, prompts?: boolean }): this
+  /** Takes keys, or with `speech` also one utterance. Leads to `digits` or `speech`. */
+  collect(max?: number, options?: OfLeg & { end?: string, first_s?: number, next_s?: number, secret?: boolean, speech?: boolean, digits?: boolean, language?: string, hints?: string[], pause_s?: number, barge_in?: boolean }): this
+  /** Records the call, or one leg. Leads to `recorded`, and with `transcribe` to `transcribed`. */
+  record(name?: string, options?: OfLeg & { max_s?: number, silence_s?: number, end?: string, scope?: 'call' | 'leg', channels?: 1 | 2, prompts?: boolean, transcribe?: boolean, language?: string }): this
   /** Pauses the recording or the room with this name, or the call's and the leg's room's. */
   pauseRecording(name?: string | null, options?: OfLeg): this
   /** Continues what `pauseRecording` has paused. */

@@ -8,7 +8,7 @@ const { work } = require('./worker.js')
 
 const EVENTS = ['incoming', 'ringing', 'answered', 'redialled', 'failed', 'digits', 'played', 'recorded',
   'streamed', 'request', 'done', 'timer', 'signal', 'shared', 'left', 'over',
-  'conference_joined', 'conference_started', 'conference_left', 'conference_ended']
+  'conference_joined', 'conference_started', 'conference_left', 'conference_ended', 'speech', 'transcribed']
 const QUESTION_MAX = 1 << 17
 const SIGNATURE_AGE_S = 300
 

@@ -7,11 +7,11 @@ const OPTIONS = {
   answer: 'leg',
   reject: 'status headers leg',
   dial: 'to as from from_name ring_s join keep early_media cut_prompt on_lost headers media',
-  collect: 'max end first_s next_s secret leg',
+  collect: 'max end first_s next_s secret speech digits language hints pause_s barge_in leg',
   play: 'voice language leg',
   say: 'voice language leg',
   dtmf: 'leg',
-  record: 'name max_s silence_s end scope channels prompts leg',
+  record: 'name max_s silence_s end scope channels prompts transcribe language leg',
   pause_recording: 'name leg',
   resume_recording: 'name leg',
   stream: 'url name listen parameters connect_first leg',
@@ -26,6 +26,15 @@ const OPTIONS = {
   hangup: 'leg',
 }
 
+/**
+ * A switch of a command, and then the options that require it.
+ * @type {Record<string, string[]>}
+ */
+const SWITCHES = {
+  collect: ['speech', 'digits', 'language', 'hints', 'pause_s', 'barge_in'],
+  record: ['transcribe', 'language'],
+}
+
 /** @param {Record<string, unknown>} command */
 function checkOptions(command) {
   const verb = Object.keys(command).find(name => Object.hasOwn(OPTIONS, name))
@@ -35,6 +44,11 @@ function checkOptions(command) {
   const known = OPTIONS[verb].split(' ')
   const unknown = Object.keys({ ...inner, ...outer }).find(name => !known.includes(name))
   if (unknown) throw new TypeError(`${verb} has no option '${unknown}'; it has ${known.join(', ')}`)
+
+  const [required, ...dependents] = SWITCHES[verb] ?? []
+  const given = new Map(Object.entries({ ...inner }))
+  const dependent = dependents.find(name => given.has(name))
+  if (dependent && !given.get(required)) throw new TypeError(`${verb}: ${dependent} requires "${required}": true`)
 }
 
 /** @param {Record<string, any>[]} commands */

@@ -53,6 +53,16 @@ export class FakeCall<S = any> {
   /** The leg is removed from its room through the API. */
   removeFromConference(leg?: string): Promise<void>
   press(keys: string, leg?: string): Promise<void>
+  /** The leg speaks, and the recogniser returns `text`. An empty text stands for a cough. */
+  speak(text: string, leg?: string, options?: { confidence?: number }): Promise<void>
+  /** The leg speaks, and the recogniser fails. */
+  failSpeech(leg?: string, error?: string): Promise<void>
+  /** The recordings that have ended and await their text. `over` waits for them. */
+  readonly transcribing: string[]
+  /** The recogniser returns a part of a recording in `transcribing`, by default of the first. */
+  transcribe(text: string, name?: string, options?: { last?: boolean }): Promise<void>
+  /** That transcription is given up. */
+  failTranscription(name?: string, error?: string): Promise<void>
   /** The phone that is dialled answers. */
   pickUp(leg?: string): Promise<void>
   /** It says no; the next target is dialled. */

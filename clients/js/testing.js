@@ -10,6 +10,7 @@ const { Rooms, isSameBot } = require('./rooms.js')
 const carried = value => JSON.parse(JSON.stringify(value))
 
 const hasBot = leg => leg.stream && !leg.stream.options.listen
+const acceptsSpeech = ({ collect, play }) => collect?.speech && !collect.digits && (!play || collect.barge_in !== false)
 const isDtmf = prompt => prompt.startsWith('dtmf:')
 const eventName = prompt => isDtmf(prompt) ? 'dtmf' : prompt
 const milliseconds = prompt => isDtmf(prompt)
@@ -20,6 +21,7 @@ class FakeCall {
   heard = {}
   passedDigits = {}
   dialled = []
+  transcribing = []
   events = []
   commands = []
   state = {}
@@ -153,7 +155,7 @@ class FakeCall {
       if (leg.records.some(ends)) {
         this.#drop(leg, 'play')
         this.#recorded(leg, 'key', ends, { digit: key })
-      } else if (leg.collect) {
+      } else if (leg.collect?.acceptsDigits) {
         const { max = 64, end = max === 1 ? '' : '#' } = leg.collect
         this.#drop(leg, 'play')
         this.#clocks.delete(`collect ${name}`)
@@ -162,6 +164,41 @@ class FakeCall {
       }
       await this.#run()
     }
+  }
+
+  async speak(text, name = 'caller', { confidence } = {}) {
+    const leg = this.#in('up', name)
+    if (!acceptsSpeech(leg)) return
+    const stopped = this.#drop(leg, 'play')
+    this.#clocks.delete(`collect ${name}`)
+
+    if (text.trim()) {
+      this.#drop(leg, 'collect')
+      this.#tell('speech', leg, { text: text.trim(), confidence })
+    } else if (++leg.collect.blankUtterances === 3) {
+      this.#collected(leg, 'time')
+    } else if (stopped) {
+      leg.collect.barge_in = false
+      this.#prompt('play', stopped, leg)
+    }
+    await this.#run()
+  }
+
+  async failSpeech(name = 'caller', error = 'the recogniser is unreachable') {
+    const leg = this.#in('up', name)
+    assert(acceptsSpeech(leg), `${name} accepts no speech now`)
+    this.#drop(leg, 'play')
+    this.#collected(leg, 'failed', error)
+    await this.#run()
+  }
+
+  transcribe(text, name, { last = true } = {}) { return this.#transcribed({ text, last }, name) }
+  failTranscription(name, error = 'the recogniser is unreachable') { return this.#transcribed({ text: '', last: true, error }, name) }
+
+  async #transcribed(fields, name = this.transcribing[0]) {
+    assert(this.transcribing.includes(name), `no such recording awaits its text; these do: ${JSON.stringify(this.transcribing)}`)
+    if (fields.last) this.transcribing.splice(this.transcribing.indexOf(name), 1)
+    await this.send('transcribed', { name, ...fields })
   }
 
   async pickUp(name = 'callee') {
@@ -230,7 +267,7 @@ class FakeCall {
   }
 
   #tell(event, leg, fields) {
-    const failure = leg && ['played', 'digits', 'recorded', 'left'].includes(event) ? this.#drop(leg, 'failure') : undefined
+    const failure = leg && ['played', 'digits', 'speech', 'recorded', 'left'].includes(event) ? this.#drop(leg, 'failure') : undefined
     this.#waiting.push({ event, leg: leg?.name, prompt_failed: failure, ...fields })
   }
 
@@ -255,7 +292,7 @@ class FakeCall {
       for (const leg of this.#legs) if (leg.stage === 'up') this.#settle(leg)
       this.#rooms.settle()
       if (this.#operations.length && this.#waiting.every(one => one.event !== 'shared')) this.#share(this.#operations.shift())
-      if (!this.#waiting.length && !this.#legs.length && !this.#clocks.size) {
+      if (!this.#waiting.length && !this.#legs.length && !this.#clocks.size && !this.transcribing.length) {
         this.over = true
         const recordings = [...new Set(this.events.filter(one => one.event === 'recorded').map(one => one.name))]
         const counts = { events: this.events.length + 1, fallbacks: 0, digits_dropped: 0, legs_omitted: 0 }
@@ -380,7 +417,7 @@ class FakeCall {
     if (verb === 'hold') return this.#hold(leg)
     if (verb === 'record') return this.#record(leg, { name: 'call', ...value })
     this.#drop(leg, verb)
-    leg[verb] = verb === 'play' ? [value].flat() : { ...value, digits: '' }
+    leg[verb] = verb === 'play' ? [value].flat() : { ...value, acceptsDigits: value.digits !== false, digits: '', blankUtterances: 0 }
     if (verb !== 'play') return
     const missing = leg.play.findIndex(one => this.#missing.includes(one))
     if (missing >= 0) leg.play.length = missing + 1
@@ -494,7 +531,7 @@ class FakeCall {
     if (!leads) this.#tell('played', leg, { name, ms: this.#length(sounds), why })
   }
 
-  #collected(leg, why) { this.#tell('digits', leg, { digits: this.#drop(leg, 'collect').digits, why }) }
+  #collected(leg, why, error) { this.#tell('digits', leg, { digits: this.#drop(leg, 'collect').digits, why, error }) }
 
   #recorded(leg, why, matches = () => true, more = {}) {
     for (const record of leg.records.filter(matches)) {
@@ -502,6 +539,7 @@ class FakeCall {
       leg.records = leg.records.filter(one => one !== record)
       for (const kind of ['record', 'silence']) this.#clocks.delete(`${kind} ${name}`)
       this.#tell('recorded', leg, { name, ms: this.#now - began, why, ...more })
+      if (record.transcribe && 'began' in record) this.transcribing.push(name)
     }
   }
 

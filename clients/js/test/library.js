@@ -126,6 +126,19 @@ test('a room gets ringback, passes digits, and cancels a ringing leg at its end'
   await assert.rejects(FakeCall.incoming(alone), /early_media requires join/)
 })
 
+test('a cough repeats the prompt without barge-in', async () => {
+  const call = await FakeCall.incoming(new App().on('incoming', call => call.play('menu').collect(1, { speech: true })))
+  await call.speak('')
+  await call.speak('early')
+  await call.wait(1)
+  await call.speak('late', 'caller', { confidence: 0.5 })
+  assert.deepEqual(call.heard.caller, ['menu', 'menu'])
+  assert.deepEqual(call.events.slice(1).map(event => [event.text, event.confidence]), [['late', 0.5]])
+
+  const wrong = new App().on('incoming', call => call.collect(1, { hints: ['sales'] }))
+  await assert.rejects(FakeCall.incoming(wrong), /hints requires/)
+})
+
 test('a fifth listener fails, and a paused recording outlasts silence', async () => {
   const app = new App().on('incoming', call => {
     for (const name of 'abcde') call.stream(null, { name, listen: 'inbound' })

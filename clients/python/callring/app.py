@@ -17,7 +17,8 @@ from .filters import check_filter
 
 Event = Literal["incoming", "ringing", "answered", "failed", "digits", "played", "recorded",
                 "request", "done", "timer", "signal", "redialled", "streamed", "shared", "left", "over",
-                "conference_joined", "conference_started", "conference_left", "conference_ended"]
+                "conference_joined", "conference_started", "conference_left", "conference_ended",
+                "speech", "transcribed"]
 Handler = Callable[[Call], None]
 
 QUESTION_MAX = 1 << 17

@@ -36,6 +36,9 @@ class Call:
     status: int | Literal["unknown"]
     digits: str
     digit: str
+    text: str
+    confidence: float | None = None
+    last: bool
     why: str
     name: str
     ms: int
@@ -109,17 +112,23 @@ class Call:
 
     def collect(self, max: int | None = None, *, end: str | None = None,
                 first_s: float | None = None, next_s: float | None = None,
-                secret: bool | None = None, leg: str | None = None) -> None:
-        """Takes keys. Leads to `digits`."""
-        self._do("collect", leg, max=max, end=end, first_s=first_s, next_s=next_s, secret=secret)
+                secret: bool | None = None, leg: str | None = None, speech: bool | None = None,
+                digits: bool | None = None, language: str | None = None,
+                hints: Sequence[str] | None = None, pause_s: float | None = None,
+                barge_in: bool | None = None) -> None:
+        """Takes keys, or with `speech` also one utterance. Leads to `digits` or `speech`."""
+        self._do("collect", leg, max=max, end=end, first_s=first_s, next_s=next_s, secret=secret,
+                 speech=speech, digits=digits, language=language, pause_s=pause_s, barge_in=barge_in,
+                 hints=[hints] if isinstance(hints, str) else hints)
 
     def record(self, name: str | None = None, *, max_s: float | None = None,
                end: str | None = None, silence_s: float | None = None,
                scope: Literal["call", "leg"] | None = None, channels: Literal[1, 2] | None = None,
-               prompts: bool | None = None, leg: str | None = None) -> None:
-        """Records the call, or one leg. Leads to `recorded`."""
+               prompts: bool | None = None, leg: str | None = None,
+               transcribe: bool | None = None, language: str | None = None) -> None:
+        """Records the call, or one leg. Leads to `recorded`, and with `transcribe` to `transcribed`."""
         self._do("record", leg, name=name, max_s=max_s, end=end, silence_s=silence_s, scope=scope,
-                 channels=channels, prompts=prompts)
+                 channels=channels, prompts=prompts, transcribe=transcribe, language=language)
 
     def pause_recording(self, name: str | None = None, *, leg: str | None = None) -> None:
         """Pauses the recording or the room with this name, or the call's and the leg's room's."""

@@ -73,7 +73,13 @@ FIELDS: dict[str, dict[str, _Values]] = {
     "answered": {"leg": _TEXT, "status": _NUMBER, "to": _TEXT},
     "redialled": {"leg": _TEXT, "number": _NUMBER, "to": _TEXT},
     "failed": {"leg": _TEXT, "status": _NUMBER},
-    "digits": {**_AFTER_PROMPT, "digits": _DIGITS, "why": _one_of("full", "end", "time")},
+    "digits": {
+        **_AFTER_PROMPT,
+        "digits": _DIGITS,
+        "why": _one_of("full", "end", "time", "failed"),
+        "error": _optional(_TEXT),
+    },
+    "speech": {**_AFTER_PROMPT, "text": _TEXT, "confidence": _optional(_NUMBER)},
     "played": {
         **_AFTER_PROMPT,
         "name": _TEXT,
@@ -93,6 +99,12 @@ FIELDS: dict[str, dict[str, _Values]] = {
         "name": _TEXT,
         "ms": _NUMBER,
         "why": _one_of("key", "time", "silence", "stopped", "left", "failed"),
+    },
+    "transcribed": {
+        "name": _TEXT,
+        "text": _TEXT,
+        "last": _one_of(True, False),
+        "error": _optional(_TEXT),
     },
     "conference_joined": {**_ROOM, "leg": _TEXT, "participants": _NUMBER},
     "conference_started": {**_ROOM, "leg": _TEXT},

@@ -22,6 +22,7 @@ class _Leg:
     ring_s: float = 60
     collect: dict[str, Any] | None = None
     digits: str = ""
+    blank_utterances: int = 0
     playing: list[str] | None = None
     records: list[dict[str, Any]] = field(default_factory=list)
     stream: dict[str, Any] | None = None
@@ -56,6 +57,11 @@ def _check_early_media(commands: list[dict[str, Any]]) -> None:
             assert dial.get("as") and dial["as"] in seated, "dial: early_media requires join, or a later conference for the leg"
 
 
+def _check_requires(verb: str, arguments: dict[str, Any], switch: str, *dependents: str) -> None:
+    for name in dependents:
+        assert name not in arguments or arguments.get(switch), f'{verb}: {name} requires "{switch}": true'
+
+
 class FakeCall:
     """Somebody calls `app`: an App, or a function from an event to its answer.
 
@@ -79,6 +85,7 @@ class FakeCall:
         self.heard: dict[str, list[str]] = defaultdict(list)
         self.passed_digits: dict[str, str] = defaultdict(str)
         self.dialled: list[str] = []
+        self.transcribing: list[str] = []
         self.events: list[dict[str, Any]] = []
         self.commands: list[dict[str, Any]] = []
         self.state: Any = (order or {}).get("state", {})
@@ -219,7 +226,7 @@ class FakeCall:
                 own.playing = None
                 self._stop_clocks(leg, "play")
                 self._recorded(leg, "key", ended, digit=key)
-            elif own.collect is not None:
+            elif own.collect is not None and own.collect.get("digits", True):
                 own.playing = None
                 self._stop_clocks(leg, "play", "collect")
                 if key in own.collect.get("end", "" if own.collect.get("max") == 1 else "#"):
@@ -229,6 +236,54 @@ class FakeCall:
                     if len(own.digits) >= own.collect.get("max", 64):
                         self._collected(leg, "full")
             self._run()
+
+    def speak(self, text: str, leg: str = "caller", *, confidence: float | None = None) -> None:
+        """The leg speaks, and the recogniser returns `text`. An empty text stands for a cough."""
+        own = self._in("up", leg)
+        if not self._accepts_speech(own):
+            return
+        self._stop_clocks(leg, "play", "collect")
+
+        if text.strip():
+            self._tell("speech", leg, text=text.strip(), **({} if confidence is None else {"confidence": confidence}))
+            own.playing = own.collect = None
+        else:
+            own.blank_utterances += 1
+            if own.blank_utterances == 3:
+                own.playing = None
+                self._collected(leg, "time")
+            elif own.playing:
+                own.collect = {**(own.collect or {}), "barge_in": False}
+                self.heard[leg] += [prompt for prompt in own.playing if prompt not in self._missing]
+        self._run()
+
+    def fail_speech(self, leg: str = "caller", error: str = "the recogniser is unreachable") -> None:
+        """The leg speaks, and the recogniser fails."""
+        own = self._in("up", leg)
+        assert self._accepts_speech(own), f"{leg} accepts no speech now"
+        own.playing = None
+        self._stop_clocks(leg, "play", "collect")
+        self._collected(leg, "failed", error=error)
+        self._run()
+
+    def _accepts_speech(self, leg: _Leg) -> bool:
+        collect = leg.collect or {}
+        return bool(collect.get("speech") and not leg.digits and (not leg.playing or collect.get("barge_in", True)))
+
+    def transcribe(self, text: str, name: str | None = None, *, last: bool = True) -> None:
+        """The recogniser returns a part of a recording in `transcribing`, by default of the first."""
+        self._transcribed(name, last, text=text)
+
+    def fail_transcription(self, name: str | None = None, error: str = "the recogniser is unreachable") -> None:
+        """That transcription is given up."""
+        self._transcribed(name, True, text="", error=error)
+
+    def _transcribed(self, name: str | None, last: bool, **fields: str) -> None:
+        name = name or next(iter(self.transcribing), "")
+        assert name in self.transcribing, f"no such recording awaits its text; these do: {self.transcribing}"
+        if last:
+            self.transcribing.remove(name)
+        self.send("transcribed", name=name, last=last, **fields)
 
     def pick_up(self, leg: str = "callee") -> None:
         """The phone that is dialled answers."""
@@ -293,7 +348,7 @@ class FakeCall:
 
     def _tell(self, event: str, leg: str | None = None, /, **fields: Any) -> None:
         own = self._legs.get(leg or "")
-        if own and own.failure and event in ("played", "digits", "recorded"):
+        if own and own.failure and event in ("played", "digits", "speech", "recorded"):
             fields["prompt_failed"], own.failure = own.failure, None
         self._waiting.append({"event": event, **({"leg": leg} if leg else {}), **fields})
 
@@ -312,7 +367,7 @@ class FakeCall:
             self._rooms.settle(self._now)
             if self._operations and all(one["event"] != "shared" for one in self._waiting):
                 self._share(self._operations.popleft())
-            if not (self._waiting or self._legs or self._clocks):
+            if not (self._waiting or self._legs or self._clocks or self.transcribing):
                 self.over = True
                 recordings = [*{one["name"]: 0 for one in self.events if one["event"] == "recorded"}]
                 self._tell("over", cdr={
@@ -478,9 +533,11 @@ class FakeCall:
             self.heard[name] += prompts[:playable]
             self._stop_clocks(name, "play", "collect")
         elif verb == "collect":
-            leg.collect, leg.digits = value, ""
+            _check_requires(verb, value, "speech", "digits", "language", "hints", "pause_s", "barge_in")
+            leg.collect, leg.digits, leg.blank_utterances = value, "", 0
             self._stop_clocks(name, "collect")
         elif verb == "record":
+            _check_requires(verb, value, "transcribe", "language")
             new = {"name": "call", **value}
             assert new.get("channels", 1) == 1 or new.get("scope") == "leg", 'record: channels: 2 requires "scope": "leg"'
             self._stop_records(lambda one: one["name"] == new["name"] or "leg" not in (one.get("scope"), new.get("scope")))
@@ -590,9 +647,9 @@ class FakeCall:
         leg.playing = None
         self._stop_clocks(name, "play")
 
-    def _collected(self, name: str, why: str) -> None:
+    def _collected(self, name: str, why: str, **more: str) -> None:
         leg = self._legs[name]
-        self._tell("digits", name, digits=leg.digits, why=why)
+        self._tell("digits", name, digits=leg.digits, why=why, **more)
         leg.collect, leg.digits = None, ""
 
     def _stop_records(self, matches: Callable[[dict[str, Any]], bool]) -> None:
@@ -607,6 +664,8 @@ class FakeCall:
             self._stop_clocks(name, f"record {record['name']}", f"silence {record['name']}")
             ms = self._now - record.get("began", self._now)
             self._tell("recorded", name, name=record["name"], ms=ms, why=why, **more)
+            if record.get("transcribe") and "began" in record:
+                self.transcribing.append(record["name"])
 
     def _add(self, name: str, stage: str, from_: str, to: str) -> _Leg:
         assert name not in self._legs, f"dial: the call has a leg {name!r} already"

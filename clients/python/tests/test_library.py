@@ -181,6 +181,45 @@ class Library(unittest.TestCase):
         call.hang_up("agent")
         self.assertTrue(call.over)
 
+    def test_cough_repeats_the_prompt_without_barge_in(self):
+        app, wrong = App(), App()
+        app.on("incoming")(lambda call: (call.play("menu"), call.collect(speech=True)))
+        call = FakeCall(app)
+        call.speak("")
+        call.speak("early")
+        call.wait(1)
+        call.speak("late", confidence=0.5)
+        self.assertEqual(call.heard["caller"], ["menu", "menu"])
+        self.assertEqual([(event["text"], event["confidence"]) for event in call.events[1:]], [("late", 0.5)])
+
+        wrong.on("incoming")(lambda call: call.collect(hints=["sales"]))
+        self.assertRaisesRegex(AssertionError, "hints requires", FakeCall, wrong)
+
+    def test_example_menu_takes_speech_falls_back_to_keys_and_prints_a_message(self):
+        app = runpy.run_path(str(HERE / "../../examples/voice_menu.py"))["app"]
+        call = FakeCall(app)
+        call.speak("Your opening Hours, please.")
+        self.assertIn("nine to five", call.heard["caller"][-1])
+
+        call = FakeCall(app)
+        call.speak("Yours?")
+        call.wait(60)
+        self.assertEqual([command["collect"].get("speech") for command in call.commands if "collect" in command], [True, True, None])
+        self.assertTrue(call.over)
+
+        call = FakeCall(app)
+        call.fail_speech()
+        call.speak("hours")
+        call.press("2")
+        call.wait(5)
+        call.hang_up()
+        with mock.patch("builtins.print") as printed:
+            call.transcribe("Call me", last=False)
+            self.assertFalse(call.over)
+            call.transcribe("back.")
+        self.assertEqual([line.args[-1] for line in printed.mock_calls], ["Call me", "back."])
+        self.assertTrue(call.over)
+
     def test_forged_old_and_unreadable(self):
         app, now = App(secret="s", version="2", reads=["1"]), int(time.time())
         for secret, at, version, status in [(b"s", now, "1", 200), (b"x", now, "1", 401),
