@@ -27,7 +27,7 @@ fetch() {
 packaged=
 for name in "$@"; do
     case $name in
-    asterisk | fuzzer | pipecat | seaweedfs | rtpengine-* | released/* | namespaces | root) ;;
+    asterisk | fuzzer | pipecat | seaweedfs | whisper | rtpengine-* | released/* | namespaces | root) ;;
     *) packaged="$packaged $name" ;;
     esac
 done
@@ -36,7 +36,7 @@ done
 
 for name in "$@"; do
     case $name in
-    asterisk | pipecat | seaweedfs) fetch "$name" "fetch-$name.sh" ;;
+    asterisk | pipecat | seaweedfs | whisper) fetch "$name" "fetch-$name.sh" ;;
     rtpengine-*) fetch "$name" fetch-rtpengine.sh "${name#*-}" ;;
     released/*)
         cluster-tests/build-release.sh "${name#*/}" "$target" >&2

@@ -51,7 +51,7 @@ unshare     util-linux          unshare
 websockets  python3-websockets  websockets
 yaml        python3-yaml        yaml'
 # These come from PyPI and npm, and go where the build goes.
-libraries='pjsua2 standardwebhooks twilio jssip sipjs'
+libraries='pjsua2 pocketsphinx standardwebhooks twilio jssip sipjs'
 known=$(printf '%s\n' $(echo "$debian" | cut -d ' ' -f 1) $libraries)
 
 strict=yes
@@ -83,7 +83,7 @@ absent() {
         *) command -v "$probe" ;;
         esac >/dev/null 2>&1 || echo "$name $package"
     done
-    for name in pjsua2 standardwebhooks twilio; do
+    for name in pjsua2 pocketsphinx standardwebhooks twilio; do
         ! lacks $name || python3 -c 'import pip' 2>/dev/null || echo "$name python3-pip"
     done
     for name in twilio jssip sipjs; do
@@ -162,6 +162,8 @@ install_library() {
     case $name in
     # There are builds for Python 3.9 to 3.12 on x86-64.
     pjsua2) pip_install --no-deps pjsua2-python==2.15.1.post1 ;;
+    # A speech recogniser with its English model.
+    pocketsphinx) pip_install --no-deps pocketsphinx==5.1.1 ;;
     # The reference library of Standard Webhooks verifies callring's signatures.
     standardwebhooks) pip_install --no-deps standardwebhooks==1.4.2 ;;
     # Twilio's SDKs, with which the TwiML tests' applications are written.

@@ -76,6 +76,7 @@ mod redial;
 mod registrations;
 mod reload;
 mod softphones;
+mod speech;
 mod stores;
 mod transports;
 mod trunks;
@@ -112,6 +113,7 @@ fn every_scenario_has_a_test() {
         registrations::scenarios(),
         reload::scenarios(),
         softphones::scenarios(),
+        speech::scenarios(),
         stores::scenarios(),
         transports::scenarios(),
         trunks::scenarios(),

@@ -57,15 +57,16 @@ class Deployment:
     async def start(self, heading):
         return await self.run(programs(heading)[0])
 
-    async def run(self, program, *arguments):
+    async def run(self, program, *arguments, more=""):
         Path("application.py").write_text(program)
         self.arguments = arguments
         self.site.has("10.0.0.20", "10.0.0.21")
         self.site.api = 'listen = "127.0.0.1:8443"'
         await asyncio.start_server(partial(serve_speech, self.speech), HERE, 9100)
         settings = f"""url = ["http://127.0.0.1:9000/"], tts_url = "http://{HERE}:9100/", \
-            recordings = "{self.archive}", allow_plain = true, \
-            hold = "hold.wav", patience_s = 120"""
+            allow_plain = true, hold = "hold.wav", patience_s = 120{more}"""
+        if self.archive:
+            settings += f', recordings = "{self.archive}"'
         self.studio = await Studio(self.site).open(settings, self.speech)
         sound("sounds/hold.wav", HOLD, 10)
         await self.start_application()

@@ -59,6 +59,7 @@ import redials
 import reloads
 import screens
 import sounds
+import speech
 import srtp
 import stream_ends
 import streams
@@ -83,6 +84,7 @@ SCENES.update({**call_queue.SCENES, **consultation.SCENES, **development.SCENES,
 SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
+SCENES.update(speech.SCENES)
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)
 SCENES.update(screens.SCENES)

@@ -8,7 +8,7 @@ use std::process::Command;
 use cluster_tests::prerequisite::require;
 use cluster_tests::util::lock_machine;
 
-/// A bridge after a prompt, recordings, moves, streams, a relayed call and the preflight check.
+/// A bridge after a prompt, recordings, moves, streams, speech, a relayed call and preflight.
 const COMPACT: &[&str] = &[
     "site::media::baresip::phones_get_prompts_and_bridged_audio",
     "site::media::long_prompt_continues_after_its_host_vanishes",
@@ -16,6 +16,7 @@ const COMPACT: &[&str] = &[
     "site::media::recorded_call_survives_engine_drain_and_failure",
     "site::media::consultation_call_has_speech_music_and_recordings",
     "site::audio_streams::bot_transfers_the_caller_and_another_listens",
+    "site::speech::baresip::spoken_menu_survives_failures_in_an_utterance",
     "media_relay::negotiation::relay_keeps_payload_types_that_the_answer_renumbers",
     "media_relay::preflight::test_call_succeeds_and_is_deleted",
 ];
@@ -24,6 +25,8 @@ const ALL: &[&str] = &[
     "site::browsers::chromium::relay",
     "site::media",
     "site::audio_streams",
+    "site::speech::baresip",
+    "site::speech::collect",
 ];
 
 /// Returns the test with this path, or the tests in the module with it, except those of this file.
