@@ -323,8 +323,8 @@ async def conference(app):
     await app.gets("/room", 3, StatusCallbackEvent="participant-leave")
     events = [one.form["StatusCallbackEvent"].split("-")[1] for one in app.sent("/room")]
     assert sorted(events) == ["end", *["join"] * 3, *["leave"] * 3, "mute", "start"]
-    stored = await app.gets("/stored", ConferenceSid=room.sid, RecordingStatus="completed")
     (recording,) = await rest(client.recordings.list, conference_sid=room.sid)
+    stored = await app.gets("/stored", ConferenceSid=room.sid, RecordingStatus="completed")
     assert recording.sid == stored["RecordingSid"] and int(recording.duration) > 0
     assert share((await download(recording.media_url))[0], 400) > 0.2
     assert await rest(client.recordings.list, date_created_before="2020-01-01") == []

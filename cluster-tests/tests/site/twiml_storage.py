@@ -85,6 +85,7 @@ async def recorded_by_rest(app):
     (samples,) = await download(stored["RecordingUrl"])
     assert share(samples, 400) > 0.8 and share(samples, 800) + share(samples, 600) < 0.02
     await caller.end()
+    assert {listed.sid for listed in await app.rest(recordings.list)} == {own.sid, both.sid}
     stored = await app.gets("/stored", RecordingSid=both.sid, RecordingChannels="2")
     return sid, f"{ROOT}/Recordings/{both.sid}"
 

@@ -42,6 +42,8 @@ pub(super) struct Snapshot {
     pub(super) state: CallState,
     /// Whether it has handled every update that it has accepted.
     is_settled: bool,
+    /// Whether it has a recording that has ended and is not stored yet.
+    pub(super) is_uploading: bool,
 }
 
 /// The leg that a `CallSid` names.
@@ -86,6 +88,7 @@ impl Account<'_> {
         Ok(state.map(|state| Snapshot {
             state: CallState::new(&self.settings().account_sid, key, state),
             is_settled: call["queued"] == 0 && call["pending"]["event"] != "signal",
+            is_uploading: call["uploading"] == true,
         }))
     }
 
@@ -103,33 +106,40 @@ impl Account<'_> {
         Ok(found.calls.into_iter().map(|call| call.key).collect())
     }
 
-    /// Finds a leg in the cluster. Its SID does not tell its number, so the lowest are tried first.
-    pub(super) async fn find_running(&self, sid: &str) -> Result<Option<Found>, Failure> {
+    /// Returns the call of a leg, and the leg's number. Its SID does not tell that, so the lowest
+    /// are tried first.
+    pub(super) async fn call_of(&self, sid: &str) -> Result<Option<(Snapshot, u16)>, Failure> {
         if !is_sid(sid, "CA") {
             return Ok(None);
         }
         for number in 0..=LEGS_MAX {
-            let key = &call_sid(&sid[2..], number)[2..];
-            let Some(Snapshot { state, .. }) = self.snapshot(key).await? else {
-                continue;
-            };
-
-            // Release 0.1.1 gives a call its leg only when the first document has arrived.
-            let calls = state.calls();
-            let first = || {
-                let own = json!({"sid": sid, "status": "ringing", "direction": "inbound", "date_created": date(now())});
-                complete_resource(&self.settings().account_sid, own)
-            };
-            let first = (calls.is_empty() && number == 0).then(first);
-            let resource = calls.into_iter().find(|call| call["sid"] == sid).or(first);
-            return Ok(resource.map(|resource| Found {
-                leg: resource["end_time"]
-                    .is_null()
-                    .then(|| (state, leg_name(number))),
-                resource,
-            }));
+            if let Some(call) = self.snapshot(&call_sid(&sid[2..], number)[2..]).await? {
+                return Ok(Some((call, number)));
+            }
         }
         Ok(None)
+    }
+
+    /// Finds a leg in the cluster.
+    pub(super) async fn find_running(&self, sid: &str) -> Result<Option<Found>, Failure> {
+        let Some((Snapshot { state, .. }, number)) = self.call_of(sid).await? else {
+            return Ok(None);
+        };
+
+        // Release 0.1.1 gives a call its leg only when the first document has arrived.
+        let calls = state.calls();
+        let first = || {
+            let own = json!({"sid": sid, "status": "ringing", "direction": "inbound", "date_created": date(now())});
+            complete_resource(&self.settings().account_sid, own)
+        };
+        let first = (calls.is_empty() && number == 0).then(first);
+        let resource = calls.into_iter().find(|call| call["sid"] == sid).or(first);
+        Ok(resource.map(|resource| Found {
+            leg: resource["end_time"]
+                .is_null()
+                .then(|| (state, leg_name(number))),
+            resource,
+        }))
     }
 
     /// Finds a leg in the cluster or in the storage. It waits for neither if the other has it.

@@ -1,13 +1,16 @@
 //! The resource `Recordings`. A call or a room has one while it runs, and the storage afterwards.
 
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use callring_apps::conference::RecordingChange;
 use callring_twiml::{
     LEGS_MAX, RecordingUpdate, Update, call_sid, complete_resource, conference_sid, is_sid,
-    new_recording, recording_prefix, recording_sid,
+    leg_name, new_recording, parse_date, recording_prefix, recording_sid,
 };
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use super::calls::now;
 use super::dates::{self, DateFilter};
@@ -21,6 +24,10 @@ use crate::remote::twiml::room_recording_sid;
 
 /// Stands for the SID of the recording that was started last.
 const CURRENT: &str = "Twilio.CURRENT";
+/// The pauses before the attempts to list recordings of which one is being uploaded.
+const UPLOAD_PAUSES_MS: [u64; 6] = [0, 100, 300, 600, 1_000, 2_000];
+/// The seconds after a conference's end in which its recording is expected.
+const ROOM_UPLOAD_S: u64 = 4;
 
 fn not_eligible() -> Failure {
     (
@@ -83,6 +90,34 @@ impl Account<'_> {
             .find(is_owner))
     }
 
+    /// Returns the recordings of a call or a conference, and false if another may have ended that
+    /// is not stored yet.
+    async fn recordings_of(&self, owner: &str) -> Result<(Vec<Value>, bool), Failure> {
+        let Some(archive) = self.archive() else {
+            return Ok((Vec::new(), true));
+        };
+
+        let (mut all, mut expected) = (Vec::new(), 0);
+        if is_sid(owner, "CA") {
+            if let Some((call, leg)) = self.call_of(owner).await? {
+                all = call.state.recordings(&leg_name(leg));
+                expected = if call.is_uploading { usize::MAX } else { 0 };
+            }
+        } else if let Some(room) = optional(self.find_room(owner).await)? {
+            all.extend(self.room_recording(&room).await);
+            expected = room.recordings_stopped as usize;
+        } else if let Some(ended) = optional(self.find_ended(owner).await)? {
+            let ended_at = ended["date_updated"].as_str().and_then(parse_date);
+            expected = usize::from(ended_at.is_some_and(|at| now() / 1_000 <= at + ROOM_UPLOAD_S));
+        }
+
+        let stored = archive.recordings_of(owner).await?;
+        let is_complete = stored.len() >= expected;
+        all.retain(|running| stored.iter().all(|other| other["sid"] != running["sid"]));
+        all.extend(stored);
+        Ok((all, is_complete))
+    }
+
     pub(super) async fn list_recordings(&self, owner: Option<&str>) -> Outcome {
         dates::reject_others(&self.form, &["DateCreated"])?;
         let created = DateFilter::read(&self.form, "DateCreated")?;
@@ -97,11 +132,14 @@ impl Account<'_> {
             return self.respond_merged("recordings", Vec::new(), stored);
         };
 
-        let mut all = self.running_recordings(owner).await?;
-        if let Some(archive) = self.archive() {
-            let stored = archive.recordings_of(owner).await?;
-            all.retain(|running| stored.iter().all(|other| other["sid"] != running["sid"]));
-            all.extend(stored);
+        let mut all = Vec::new();
+        for pause in UPLOAD_PAUSES_MS {
+            sleep(Duration::from_millis(pause)).await;
+            let is_complete;
+            (all, is_complete) = self.recordings_of(owner).await?;
+            if is_complete {
+                break;
+            }
         }
         all.retain(selects);
         self.respond_page("recordings", all)
