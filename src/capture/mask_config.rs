@@ -21,8 +21,9 @@ const DROPPED_KEYS: &str = "ca conference disk events_url origins pin pin_prompt
                             redis redis_ca redis_password_file redis_sentinels seeds \
                             store_wait_s stream stream_parameters tts_url public_url storage \
                             storage_key_file storage_region status_callback twiml_fallback_url \
-                            cors_origins number upstream_url";
-const URLS: &str = "cdr hangup_url push_url recordings twiml_url url";
+                            cors_origins number upstream_url stt_key_file stt_model tts_key_file \
+                            tts_model tts_voices";
+const URLS: &str = "cdr hangup_url push_url recordings stt_url twiml_url url";
 const PATHS: &str = "cert certificates clients key pki secret_file sounds";
 /// The arrays of tables.
 const REPEATED: &str = "media peer route sip.listener";

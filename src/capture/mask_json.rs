@@ -3,8 +3,9 @@
 //! contacts no application.
 
 use callring_apps::b2bua::media_relay;
-use callring_apps::media_commands::{self, MediaResponse, StepResult, StreamPhase};
+use callring_apps::media_commands::{self, MediaResponse, StepResult, StreamPhase, StreamReport};
 use callring_apps::remote::task_payloads::{self, DeliveryOutcome, DeliveryResult};
+use callring_apps::speech::SpeechStage;
 use callring_proto::app::TaskError;
 use callring_proto::base::ids::CallId;
 use serde::Serialize;
@@ -20,11 +21,13 @@ const KEYS: &str = "answer app as body call collect dial do dtmf early_media end
     from_name hangup hangup_after_s has_changed headers hold id join keep leg listen max max_s \
     media media_key media_lost media_stream method n name next_s on_lost parameters play reason \
     record refuse reinvite reject request ring ring_s ring_timeout_s say secret signal_id \
-    silence_s state status stop stream tell timer to transfer type url version what";
+    silence_s state status stop stream tell timer to transfer type url version what barge_in \
+    channels digits error hints language next_offset pause_s prompts scope speech text transcribe \
+    voice";
 /// Keys whose string values are protocol keywords or come from the configuration.
-const KEYWORD_KEYS: &str = "app end listen media method on_lost type what";
+const KEYWORD_KEYS: &str = "app end language listen media method on_lost scope type what";
 /// Keys whose numbers are not personal data, in addition to the `_s` durations.
-const NUMBER_KEYS: &str = "max media_key media_stream n refuse status timer";
+const NUMBER_KEYS: &str = "channels max media_key media_stream n refuse status timer";
 
 /// Masks the result of a task that ran `function`.
 pub(super) fn outcome(mask: &mut Mask, function: &str, outcome: &mut Result<Text, TaskError>) {
@@ -33,7 +36,7 @@ pub(super) fn outcome(mask: &mut Mask, function: &str, outcome: &mut Result<Text
             recode(payload, |one| application(mask, one));
         }
         Ok(payload) if function == media_commands::MEDIA_STEP || function == media_relay::TASK => {
-            recode(payload, media_response);
+            media_result(payload);
         }
         Ok(payload) => text(mask, payload),
         Err(TaskError::Failed(reason)) => "masked".clone_into(reason),
@@ -59,6 +62,20 @@ fn application(mask: &mut Mask, delivery: &mut DeliveryResult) {
         DeliveryOutcome::Bug(reason) => "masked".clone_into(reason),
         DeliveryOutcome::Later(_) | DeliveryOutcome::Overloaded => {}
     }
+}
+
+/// Masks the result of a media step. Of a stream's report, only the progress of speech is kept.
+fn media_result(payload: &mut Text) {
+    let masked = MediaResponse::decode(&payload.bytes()).map(|(mut response, report)| {
+        media_response(&mut response);
+        let mut kept = StreamReport::default();
+        kept.speech = report.speech;
+        if let Some(SpeechStage::Done(transcript)) = &mut kept.speech {
+            edit(&mut transcript.text, blank);
+        }
+        response.encode(kept)
+    });
+    *payload = Text::of(&masked.unwrap_or_default());
 }
 
 fn media_response(MediaResponse { memo, done }: &mut MediaResponse) {
@@ -118,7 +135,7 @@ pub(super) fn value(mask: &mut Mask, key: &str, json: &mut Value) {
     let is = |list: &str| is_among(list, key.as_bytes());
     match json {
         Value::Null | Value::Bool(_) => {}
-        Value::String(text) if is("body from_name say") => edit(text, blank),
+        Value::String(text) if is("body error from_name hints say text") => edit(text, blank),
         _ if is("parameters") => *json = serde_json::json!({}),
         Value::String(text) if is("url") => "wss://masked.invalid/".clone_into(text),
         Value::String(text) if is("dtmf") => *text = text.replace(|key| key != 'w', "0"),

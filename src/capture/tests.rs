@@ -319,3 +319,24 @@ fn clocks_are_aligned_and_silent_members_marked() {
     assert_eq!(actual.collect::<Vec<_>>(), expected);
     assert!(Capture::read("{}").unwrap_err().contains("not a file"));
 }
+
+#[test]
+fn transcripts_are_masked_and_the_progress_of_speech_is_kept() {
+    let report =
+        |text| serde_json::from_value(json!({"speech": {"Done": {"text": text}}})).unwrap();
+    let response = MediaResponse {
+        memo: Vec::new(),
+        done: StepResult::Nothing,
+    };
+    let all = [
+        (
+            media_commands::MEDIA_STEP,
+            &response.encode(report("my name"))[..],
+        ),
+        (callring_apps::speech::TRANSCRIBE, br#"{"text":"my name"}"#),
+    ];
+
+    let (_, texts) = masked(all.map(task).into());
+    assert_eq!(texts[0].bytes()[..], response.encode(report("xx xxxx")));
+    assert_eq!(&texts[1].bytes()[..], br#"{"text":"xx xxxx"}"#);
+}

@@ -43,6 +43,9 @@ pub struct DevArgs {
     /// The directory in which recordings are saved
     #[arg(long, value_name = "DIR", default_value = "recordings")]
     recordings: PathBuf,
+    /// The URL of a speech recogniser with OpenAI's format
+    #[arg(long, value_name = "URL")]
+    stt_url: Option<String>,
     /// A setting of [app.NAME] in TOML, such as 'hold = "music.wav"'; may be repeated
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
@@ -113,12 +116,14 @@ impl DevArgs {
             ("sounds", json!(self.sounds()?.to_string_lossy())),
             ("tts_url", json!(format!("http://{services}/speech"))),
             ("allow_plain", json!(true)),
+            ("log_transcripts", json!(true)),
+            ("stt_url", json!(self.stt_url)),
             ("connect_first", json!(self.is_agent()?)),
         ];
         let defaults = kind
             .iter()
             .chain(&defaults)
-            .filter(|(key, _)| !keys.contains(key));
+            .filter(|(key, value)| !keys.contains(key) && !value.is_null());
         let defaults = defaults.map(|(key, value)| format!("{key} = {value}"));
         Ok(defaults.chain(self.settings.iter().cloned()).collect())
     }

@@ -5,7 +5,7 @@ use tokio::time::timeout;
 
 use crate::media::{prompt, stream};
 use crate::remote::config::RemoteConfig;
-use crate::remote::{WebhookClient, twiml};
+use crate::remote::{WebhookClient, speech, twiml};
 use crate::util::Finding;
 
 /// Checks each application. `is_open` is true if any host on the network can call them.
@@ -17,6 +17,7 @@ pub(super) async fn check(apps: &[RemoteConfig], is_open: bool) -> Vec<Finding> 
             Ok(webhook) => {
                 findings.extend(urls(&what, app, &webhook).await);
                 findings.extend(prompt::preflight::check(&what, app, &webhook).await);
+                findings.extend(speech::preflight(&what, &app.speech, &webhook).await);
                 if let Some(config) = &app.twiml {
                     findings.extend(twiml::preflight::check(&what, config, &webhook.client).await);
                 }

@@ -84,6 +84,7 @@ impl World {
                 kind @ (WorkloadKind::Media
                 | WorkloadKind::Streams
                 | WorkloadKind::Rooms
+                | WorkloadKind::Speech
                 | WorkloadKind::Twiml),
             ) => Box::new(MediaCalls::new(kind)),
             Some(WorkloadKind::Redial) => Box::new(Farm::new()),

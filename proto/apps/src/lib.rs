@@ -14,3 +14,5 @@ pub use b2bua::B2bua;
 pub use media::commands as media_commands;
 #[doc(hidden)]
 pub use media::conference;
+#[doc(hidden)]
+pub use media::speech;

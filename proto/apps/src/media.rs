@@ -13,4 +13,5 @@ pub(crate) mod payload_types;
 pub(crate) mod profile;
 pub(crate) mod relay_session;
 pub(crate) mod sdp;
+pub mod speech;
 mod stream_reporter;

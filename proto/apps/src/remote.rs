@@ -32,6 +32,7 @@ mod party;
 mod party_stream;
 mod passwords;
 mod prompt_loads;
+mod recognition;
 mod recording_pause;
 mod redial;
 mod referral;
@@ -41,10 +42,12 @@ mod settings;
 mod setup;
 mod shared;
 mod signal_ids;
+mod speech_input;
 mod state;
 mod stream_end;
 mod streams;
 pub mod task_payloads;
+mod transcriptions;
 mod twiml;
 mod uploads;
 
@@ -59,7 +62,7 @@ use context::EventContext;
 pub use passwords::hide_passwords;
 pub use settings::Settings;
 pub use state::{CallSnapshot, State};
-use task_payloads::{CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK};
+use task_payloads::{CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK, TRANSCRIPTION_TASK};
 
 use crate::b2bua::Router;
 use crate::common::ms;
@@ -71,6 +74,7 @@ pub struct Remote {
     cuts_prompts: bool,
     connects_first: bool,
     is_twiml: bool,
+    has_recogniser: bool,
     refer_from: Vec<String>,
     router: Arc<dyn Router>,
 }
@@ -90,6 +94,7 @@ impl Remote {
             cuts_prompts: false,
             connects_first: false,
             is_twiml: false,
+            has_recogniser: false,
             refer_from: Vec::new(),
             router,
         }
@@ -120,6 +125,16 @@ impl Remote {
         Self { is_twiml, ..self }
     }
 
+    /// Sets whether the nodes can recognise speech.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn recogniser(self, has_recogniser: bool) -> Self {
+        Self {
+            has_recogniser,
+            ..self
+        }
+    }
+
     /// Sets the peers whose parties may transfer a TwiML call. `*` stands for every party.
     #[doc(hidden)]
     #[must_use]
@@ -135,6 +150,7 @@ impl App for Remote {
 
     fn on_reconciled(&self, state: &mut State) {
         state.engine.skip_steps();
+        state.restart_speech(true);
     }
 
     fn name(&self) -> &'static str {
@@ -169,6 +185,7 @@ impl App for Remote {
         match id {
             SIGNAL_TASK => state.signals.first(),
             CALLBACK_TASK => state.callbacks.first(),
+            TRANSCRIPTION_TASK => state.transcriptions.first(),
             EXIT_TASK => state.exits.first(),
             RECORDING_TASK => state.uploads.first(),
             _ => {
@@ -196,6 +213,7 @@ impl App for Remote {
             cuts_prompts: self.cuts_prompts,
             connects_first: self.connects_first,
             is_twiml: self.is_twiml,
+            has_recogniser: self.has_recogniser,
             refer_from: &self.refer_from,
             router: &*self.router,
             call: call.with_state(stateless),

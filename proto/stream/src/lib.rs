@@ -1,6 +1,7 @@
 //! Converts between a call's RTP and the messages of Twilio's Media Streams protocol, which a bot
 //! sends and receives over a WebSocket. It does no IO and has no clock: see [`Session`].
-//! [`Mixer`] mixes the RTP of a conference room in the same way.
+//! [`Mixer`] mixes the RTP of a conference room in the same way, and [`Endpointer`] finds the
+//! utterances of a caller.
 
 mod audience;
 mod catch_up;
@@ -8,6 +9,7 @@ mod channel;
 mod concealer;
 mod digit_queue;
 mod encoder;
+mod endpointer;
 pub mod g711;
 mod jitter_buffer;
 mod limiter;
@@ -21,12 +23,16 @@ mod ringback;
 mod rtp;
 mod session;
 mod timeline;
+mod upsampler;
+mod voice_detector;
 
 pub use audience::Audience;
 pub use encoder::Start;
+pub use endpointer::{Endpointer, Turn};
 pub use mixer::Mixer;
 pub use rtp::Datagram;
 pub use session::{Route, Session};
+pub use upsampler::Upsampler;
 
 /// The duration of one frame of audio, in ms.
 pub const FRAME_MS: u64 = 20;

@@ -38,6 +38,8 @@ pub struct Settings {
     pub domain: Option<String>,
     /// Whether recordings and ended calls can be stored.
     pub has_storage: bool,
+    /// Whether speech can be recognised.
+    pub has_recogniser: bool,
     /// The numbers that have URLs of their own, or that the REST API lists.
     pub numbers: Vec<PhoneNumber>,
     /// The plan by which numbers are converted to E.164, if they are.
@@ -307,7 +309,7 @@ impl<'a> Interpreter<'a> {
         let mut legs = self.session.legs.values();
         let has_failed = legs.any(|leg| matches!(leg.activity, Activity::Failed(_)));
         let is_last = match kind {
-            "played" | "digits" | "recorded" | "done" | "failed" | "left" => true,
+            "played" | "digits" | "speech" | "recorded" | "done" | "failed" | "left" => true,
             // A listener has a name.
             "streamed" => !self.event["name"].is_string(),
             _ => false,
@@ -336,6 +338,7 @@ impl<'a> Interpreter<'a> {
                 return;
             }
             "conference_ended" => return self.on_conference_ended(),
+            "transcribed" => return self.on_transcribed(),
             "recorded" => self.report_recording(),
             _ => {}
         }
@@ -358,7 +361,7 @@ impl<'a> Interpreter<'a> {
             ("played", Activity::Prompts(verb, at)) if verb.name != "Gather" => {
                 self.play(name, verb, at);
             }
-            ("digits", Activity::Prompts(verb, at)) if verb.name == "Gather" => {
+            ("digits" | "speech", Activity::Prompts(verb, at)) if verb.name == "Gather" => {
                 self.on_gathered(name, verb, at);
             }
             // With `hangupOnStar`, this event ends a participant's prompts in place of `played`.

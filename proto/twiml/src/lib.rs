@@ -14,6 +14,7 @@ mod cookies;
 mod dial;
 mod document;
 mod form;
+mod gather;
 mod interpreter;
 mod numbers;
 mod outbound;
@@ -24,6 +25,7 @@ mod resource;
 mod session;
 mod sid;
 mod stream;
+mod transcription;
 mod update;
 mod vocabulary;
 mod webhook;
@@ -38,7 +40,7 @@ pub use recording::new_recording;
 pub use resource::{CallState, complete_resource};
 pub use sid::{
     LEGS_MAX, RecordingName, Track, call_sid, conference_sid, is_shortened, is_sid, leg_name,
-    leg_number, recording_prefix, recording_sid, room_name,
+    leg_number, recording_prefix, recording_sid, room_name, transcription_sid,
 };
 pub use update::{RecordingUpdate, Update, check_update};
 pub use webhook::{API_VERSION, Effect, Params, Queued, Reply, Request, Target, date, parse_date};

@@ -3,9 +3,10 @@
 use serde_json::json;
 
 use crate::document::Element;
+use crate::gather;
 use crate::interpreter::Interpreter;
 use crate::session::Activity;
-use crate::webhook::{Target, params};
+use crate::webhook::Target;
 
 /// The limits of a prompt and of a list, which the `play` command sets.
 const TEXT_MAX: usize = 1_000;
@@ -121,6 +122,7 @@ impl Interpreter<'_> {
         }
 
         self.target(name, &verb, ["action", "method"])?;
+        self.check_speech(&mut verb)?;
         self.play(name, verb, 0);
         Ok(())
     }
@@ -152,15 +154,8 @@ impl Interpreter<'_> {
                 json!({"play": prompts, "voice": voice, "language": language, "leg": name}),
             );
         }
-        let timeout = verb.number("timeout").unwrap_or(5);
         if is_gather {
-            let end = verb
-                .get("finishOnKey")
-                .unwrap_or("#")
-                .replace(|one| !"0123456789*#".contains(one), "");
-            let first_s = if has_more { 0 } else { timeout };
-            let collect = json!({"max": verb.number("numDigits"), "end": end, "first_s": first_s, "next_s": timeout});
-            self.command_for(name, "collect", collect);
+            self.command_for(name, "collect", gather::collect_arguments(&verb, has_more));
         }
         let room = self.leg(name).room.as_ref();
         if room.is_some_and(|room| room.verb.flag("hangupOnStar", false)) {
@@ -168,7 +163,7 @@ impl Interpreter<'_> {
         }
         self.on_answer(name);
         let leg = self.leg(name);
-        leg.requests *= u8::from(has_failed || count == 0 && timeout == 0);
+        leg.requests *= u8::from(has_failed || count == 0 && gather::timeout(&verb) == 0);
         leg.activity = Activity::Prompts(
             verb,
             if is_gather && !has_more {
@@ -177,24 +172,5 @@ impl Interpreter<'_> {
                 at + count
             },
         );
-    }
-
-    /// Handles `digits` during a `Gather`, whose prompts continue at the index `at`.
-    pub(crate) fn on_gathered(&mut self, name: &str, verb: Element, at: usize) {
-        let (digits, why) = (self.text("digits"), self.text("why"));
-        if digits.is_empty() && why == "time" && at != usize::MAX {
-            self.play(name, verb, at);
-        } else if digits.is_empty() && !verb.flag("actionOnEmptyResult", false) {
-            self.run(name);
-        } else {
-            let key = verb.get("finishOnKey").unwrap_or("#");
-            let key = if why == "end" { key } else { "" };
-            self.finish_verb(
-                name,
-                &verb,
-                params([("Digits", digits), ("FinishedOnKey", key)]),
-                true,
-            );
-        }
     }
 }

@@ -9,6 +9,7 @@ use crate::interpreter::{Interpreter, Settings};
 use crate::resource::complete_resource;
 use crate::session::{Activity, Callback};
 use crate::sid::{RecordingName, Track, call_sid, is_sid, leg_number, recording_sid};
+use crate::transcription;
 use crate::update::{RecordingUpdate, Update};
 use crate::webhook::{API_VERSION, Effect, Params, Request, date, params};
 
@@ -278,6 +279,9 @@ impl Interpreter<'_> {
         let ended = self.text("name");
         self.session.running.retain(|running| running.name != ended);
         let callback = self.session.recordings.remove(ended);
+        if let Some(transcription) = self.session.transcriptions.get_mut(ended) {
+            transcription.duration = recorded_seconds(self.event);
+        }
         let Some(name) = RecordingName::parse(self.text("name")) else {
             return;
         };
@@ -306,9 +310,19 @@ impl Interpreter<'_> {
             .get("finishOnKey")
             .unwrap_or(KEYS)
             .replace(|one| !KEYS.contains(one), "");
-        let arguments = json!({"max_s": verb.number("maxLength").unwrap_or(3_600), "silence_s": silence, "end": end});
+        let is_transcribed = transcription::is_requested(&verb);
+        let max_s = verb
+            .number("maxLength")
+            .unwrap_or(if is_transcribed { 120 } else { 3_600 });
+        let mut arguments = json!({"max_s": max_s, "silence_s": silence, "end": end});
+        if is_transcribed {
+            arguments["transcribe"] = json!(true);
+        }
         let sid = self.new_recording_sid(name, "RecordVerb");
         let recording = self.record(name, &sid, &verb, "RecordVerb", arguments)?;
+        if is_transcribed {
+            self.await_transcription(name, &verb, &recording);
+        }
         self.on_answer(name);
         let leg = self.leg(name);
         (leg.activity, leg.requests) = (Activity::Record(verb, recording), 0);

@@ -48,12 +48,19 @@ pub fn complete_resource(account_sid: &str, mut own: Value) -> Value {
                 },
             })
         }
+        Some("TR") => json!({
+            "date_updated": own["date_created"],
+            "price": null, "price_unit": "USD", "type": "fast",
+            "uri": format!("{}.json", path("Transcriptions")),
+        }),
         _ => json!({
             "call_sid": null, "conference_sid": null, "track": "both",
             "date_updated": own["date_created"],
             "price": null, "price_unit": "USD", "error_code": null, "encryption_details": null,
             "uri": format!("{}.json", path("Recordings")),
-            "subresource_uris": {},
+            "subresource_uris": {
+                "transcriptions": format!("{}/Transcriptions.json", path("Recordings")),
+            },
         }),
     };
 

@@ -10,6 +10,7 @@ use crate::cookies::Cookies;
 use crate::document::Element;
 use crate::recording::RunningRecording;
 use crate::sid::{call_sid, leg_number};
+use crate::transcription::Transcription;
 use crate::webhook::{API_VERSION, Params, Target, params};
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -30,6 +31,9 @@ pub(crate) struct Session {
     /// The recordings that are running or paused, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) running: Vec<RunningRecording>,
+    /// By the name of their recording.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) transcriptions: BTreeMap<String, Transcription>,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) sequencer: Sequencer,
     /// Set until the first event of a new participant: whether its room gets its early media.

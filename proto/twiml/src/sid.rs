@@ -157,3 +157,9 @@ impl fmt::Display for RecordingName {
 pub fn recording_sid(owner_sid: &str, number: u64) -> String {
     format!("{}{number:016x}", recording_prefix(owner_sid))
 }
+
+/// Returns the `TranscriptionSid` of a recording, which has at most one transcription.
+#[must_use]
+pub fn transcription_sid(recording_sid: &str) -> String {
+    recording_sid.replacen("RE", "TR", 1)
+}

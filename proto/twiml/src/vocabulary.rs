@@ -21,13 +21,14 @@ const ELEMENTS: &[(&str, &str, &str)] = &[
     (
         "Gather",
         "Say Play Pause",
-        "action method=GET|POST timeout=0..3600 finishOnKey numDigits=1..64 input actionOnEmptyResult?",
+        "action method=GET|POST timeout=0..3600 finishOnKey numDigits=1..64 input actionOnEmptyResult? \
+         speechTimeout language hints bargeIn? speechModel enhanced? profanityFilter=false",
     ),
     (
         "Record",
         "",
         "action method=GET|POST timeout=0..3600 finishOnKey maxLength=1..14400 playBeep? trim=do-not-trim \
-         transcribe=false recordingStatusCallback recordingStatusCallbackMethod=GET|POST recordingStatusCallbackEvent",
+         transcribe? transcribeCallback recordingStatusCallback recordingStatusCallbackMethod=GET|POST recordingStatusCallbackEvent",
     ),
     (
         "Dial",
@@ -219,17 +220,6 @@ pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result
         }
         checked.is_ok()
     });
-
-    match element
-        .get("input")
-        .filter(|input| input.contains("speech"))
-    {
-        Some(input) if !input.contains("dtmf") => {
-            return Err(element.fault("it needs dtmf in `input`: there is no speech recognition"));
-        }
-        Some(_) => warnings.push(element.fault("it collects only digits, and no speech")),
-        None => {}
-    }
 
     let is_space = |letter: char| letter.is_whitespace() || letter.is_control();
     let words = element.text.split(is_space).filter(|word| !word.is_empty());

@@ -11,6 +11,7 @@ mod numbers;
 mod pages;
 mod participants;
 mod recordings;
+mod transcriptions;
 mod upstream;
 
 use std::net::SocketAddr;
@@ -180,6 +181,17 @@ impl Account<'_> {
                 self.recording(method, Some(owner), sid).await
             }
 
+            ("GET", ["Transcriptions"]) => self.list_transcriptions(None).await,
+            ("GET", ["Recordings", recording, "Transcriptions"]) => {
+                self.list_transcriptions(Some(recording)).await
+            }
+            ("GET" | "DELETE", ["Transcriptions", name]) => {
+                self.transcription(method, None, name).await
+            }
+            ("GET" | "DELETE", ["Recordings", recording, "Transcriptions", name]) => {
+                self.transcription(method, Some(recording), name).await
+            }
+
             ("GET", ["Conferences"]) => self.list_conferences().await,
             ("GET" | "POST", ["Conferences", room]) => self.conference(method, room).await,
             ("GET", ["Conferences", room, "Participants"]) => self.list_participants(room).await,
@@ -225,6 +237,10 @@ fn refuse(remote: SocketAddr, right: &str) -> Failure {
         right,
         "API request refused: wrong account SID or password, or a token without the right"
     );
+    challenge()
+}
+
+fn challenge() -> Failure {
     Failure(StatusCode::UNAUTHORIZED, 20_003, "Authenticate".to_owned())
 }
 
@@ -261,9 +277,12 @@ impl Visit<'_> {
             None if access.tokens.is_empty() => check_origin(&access, headers).is_ok(),
             is_secret => is_secret == Some(true) || has_right,
         };
-        is_allowed
-            .then_some(())
-            .ok_or_else(|| refuse(self.remote, right.as_str()))
+        match is_allowed {
+            true => Ok(()),
+            // Some clients send their password only after a challenge.
+            false if !headers.contains_key(AUTHORIZATION) => Err(challenge()),
+            false => Err(refuse(self.remote, right.as_str())),
+        }
     }
 
     fn audit(&self, method: &Method, uri: &Uri) {

@@ -29,7 +29,7 @@ const NOT_PASSED: &str = "connection content-length expect host keep-alive proxy
 pub(super) fn lacks(twiml: &Twiml, path: &[&str]) -> bool {
     let kind = path.first().and_then(|first| first.split('.').next());
     match kind.unwrap_or_default().to_ascii_lowercase().as_str() {
-        "calls" | "conferences" | "recordings" => false,
+        "calls" | "conferences" | "recordings" | "transcriptions" => false,
         "incomingphonenumbers" => twiml.config.settings.numbers.is_empty(),
         _ => true,
     }

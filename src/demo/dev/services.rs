@@ -13,6 +13,7 @@ use axum::{Json, Router};
 use serde::Deserialize;
 
 use crate::demo::output::Printer;
+use crate::remote::speech::is_twilio_voice;
 use crate::util::spawn_blocking;
 
 pub(super) const ESPEAK_MISSING: &str =
@@ -34,17 +35,10 @@ fn is_plain(name: &str, others: &str) -> bool {
 
 /// Returns a WAV file.
 fn synthesise(speech: &Speech) -> io::Result<Vec<u8>> {
-    // espeak-ng has none of the voices that TwiML names.
-    let is_twilios = |name: &&String| {
-        matches!(
-            name.split('.').next(),
-            Some("man" | "woman" | "alice" | "Polly" | "Google")
-        )
-    };
     let voice = speech
         .voice
         .as_ref()
-        .filter(|name| !is_twilios(name))
+        .filter(|name| !is_twilio_voice(name))
         .or(speech.language.as_ref());
     let voice = voice.map_or("en", String::as_str);
     // espeak-ng would open any other name as a path.

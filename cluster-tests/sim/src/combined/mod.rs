@@ -94,6 +94,8 @@ pub enum WorkloadKind {
     Rooms,
     /// Calls to a TwiML application with menus, dialled legs and status callbacks.
     Twiml,
+    /// Calls to a webhook application that collects speech and transcribes a recording.
+    Speech,
 }
 
 impl Dimension for WorkloadKind {
@@ -108,6 +110,8 @@ impl Dimension for WorkloadKind {
         (Self::Pbx, "pbx", 0),
         (Self::Rooms, "rooms", 0),
         (Self::Twiml, "twiml", 0),
+        // It has no seeds of its own, so that the others keep theirs.
+        (Self::Speech, "speech", 0),
     ];
 }
 
@@ -370,6 +374,7 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
         | WorkloadKind::Redial
         | WorkloadKind::Pbx
         | WorkloadKind::Rooms
+        | WorkloadKind::Speech
         | WorkloadKind::Twiml => {}
     }
     let needs_stores = matches!(combination.fault, FaultKind::Store | FaultKind::PowerCut);

@@ -54,6 +54,8 @@ pub enum Invariant {
     MediaKept,
     /// The bot has one stream of each call, which gets the caller's audio. None is left at the end.
     OneStream,
+    /// The application gets whole sentences, also after the faults, and the text of each recording.
+    WholeSpeech,
     /// The caller of a farm stays connected to exactly one server.
     OneServer,
     /// The run has exercised its workload.

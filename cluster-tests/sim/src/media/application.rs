@@ -47,6 +47,21 @@ pub(super) fn agent(delivery: &Delivery<'_>) -> Value {
     }
 }
 
+/// Collects speech in a loop, and transcribes the call's first seconds. Some calls have a listener.
+pub(super) fn voice_menu(delivery: &Delivery<'_>) -> Value {
+    let prompt = json!({"play": "prompt"});
+    let collect = json!({"collect": {"speech": true, "digits": false, "first_s": 10}});
+    let record = json!({"record": {"transcribe": true, "max_s": 2 + delivery.nonce % 40}});
+    match delivery.body["event"].as_str().unwrap_or_default() {
+        "incoming" if delivery.nonce.is_multiple_of(3) => {
+            json!([{"stream": {"name": "copy", "listen": "both"}}, prompt, collect, record])
+        }
+        "incoming" => json!([prompt, collect, record]),
+        "speech" | "digits" => json!([prompt, collect]),
+        _ => json!([]),
+    }
+}
+
 /// Whether the call with this number is muted in its room, and whether it coaches there.
 pub(super) const fn room_options(call: usize) -> (bool, bool) {
     (call.is_multiple_of(3), call % 4 == 3)

@@ -1,5 +1,5 @@
 //! The workloads of webhook applications with a media engine: menus and bridges, audio streams
-//! to a bot (SIP.md S12), or conference rooms (S15).
+//! to a bot (SIP.md S12), speech (S12.1), or conference rooms (S15).
 //!
 //! The applications' state machines are the product's. The runtime's side, which is the media task,
 //! the engine monitor and the stream hosts, is modelled here, and the engine in `callring-testkit`.
@@ -10,6 +10,7 @@ mod engine_monitor;
 pub(crate) mod process;
 mod rooms;
 pub(crate) mod sessions;
+mod speech;
 mod stream_host;
 pub(crate) mod streams;
 pub(crate) mod tasks;
@@ -17,6 +18,7 @@ pub(crate) mod tasks;
 use std::net::SocketAddr;
 
 use callring_apps::conference::LEAVE_ROOM;
+use callring_apps::speech::TRANSCRIBE;
 use callring_observer::{Settings, by_to_user};
 use callring_proto::app::{Apps, TaskRun};
 use callring_proto::base::ids::{CallId, MemberId};
@@ -31,6 +33,7 @@ use self::application::RoomRole;
 pub(crate) use self::application::is_bridged;
 use self::rooms::RoomHosts;
 use self::sessions::{SessionChecks, media_address, open_dialogs, path};
+use self::speech::SpeechChecks;
 use self::stream_host::Leg;
 use self::streams::Streams;
 use self::tasks::{MediaTasks, TASK_TIMER};
@@ -53,6 +56,7 @@ pub(crate) struct MediaCalls {
     tasks: MediaTasks,
     streams: Streams,
     checks: SessionChecks,
+    speech: SpeechChecks,
 }
 
 impl MediaCalls {
@@ -60,10 +64,11 @@ impl MediaCalls {
         Self {
             kind,
             phones: Phones::new(kind),
-            webhook: Webhook::new(kind == WorkloadKind::Twiml),
+            webhook: Webhook::new(kind),
             tasks: MediaTasks::default(),
             streams: Streams::default(),
             checks: SessionChecks::default(),
+            speech: SpeechChecks::default(),
         }
     }
 
@@ -102,6 +107,7 @@ impl MediaCalls {
             };
             match self.kind {
                 WorkloadKind::Streams => check_stream(&actual, &self.streams.bot.streams_of(key)),
+                WorkloadKind::Speech => self.speech.check_progress(key, env.now),
                 WorkloadKind::Rooms => {
                     let audio = line_audio(engines, key, dialog)
                         .cloned()
@@ -264,10 +270,18 @@ impl Workload for MediaCalls {
     }
 
     fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
+        if self.kind == WorkloadKind::Speech {
+            self.speech.observe(env, node, run);
+        }
         match (MediaEngines::executes(run), self.kind) {
             (true, _) => self.tasks.on_task(env, node, run),
             _ if self.tasks.on_side_task(env, node, run) => {}
             _ if run.task.name == LEAVE_ROOM => self.streams.rooms.on_exit(env, node, run),
+            _ if run.task.name == TRANSCRIBE => self.speech.transcribe(env, node, run),
+            (_, WorkloadKind::Speech) => {
+                self.webhook
+                    .on_task(env, node, run, application::voice_menu);
+            }
             (_, WorkloadKind::Rooms) => {
                 self.webhook
                     .on_task(env, node, run, application::conference);
@@ -289,6 +303,7 @@ impl Workload for MediaCalls {
     fn on_audit(&mut self, env: &mut Env) {
         let invariant = match self.kind {
             WorkloadKind::Media | WorkloadKind::Twiml => Invariant::MediaKept,
+            WorkloadKind::Speech => Invariant::WholeSpeech,
             _ => Invariant::OneStream,
         };
         self.checks

@@ -2,6 +2,7 @@
 //! [`StreamReporter`] decides when it signals its call and when it is dropped.
 
 use callring_apps::media_commands::{LineId, Release, StreamPhase, StreamReporter, StreamStatus};
+use callring_apps::speech::SpeechStage;
 use callring_proto::app::SignalError;
 use callring_proto::base::ids::CallId;
 use callring_proto::base::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use rand::RngExt as _;
 
 use super::bot::{Bot, Connection};
 use super::process::Process;
+use super::speech::Listener;
 use crate::cluster::env::Env;
 use crate::node::name;
 use crate::plan::CALLS_START;
@@ -26,6 +28,8 @@ pub(super) struct HostedStream {
     pub(super) status: StreamStatus,
     /// Whether it goes to a room.
     pub(super) is_seat: bool,
+    /// Set if it recognises speech, with the stage that it has last reported.
+    pub(super) listener: Option<(Listener, SpeechStage)>,
     /// Whether a step has attached it to its line.
     pub(super) is_started: bool,
     /// The number of its connection at the bot.
@@ -55,6 +59,7 @@ impl HostedStream {
                 ..StreamStatus::default()
             },
             is_seat: false,
+            listener: None,
             is_started: false,
             connection: None,
             opened_at: now,
@@ -78,8 +83,26 @@ impl HostedStream {
         self.status.phase = phase;
     }
 
-    /// Runs a seat in a room, which needs no bot.
-    pub(super) fn on_seat_tick(&mut self, env: &mut Env, has_rtp: bool, has_changed: bool) {
+    /// Runs the stream if it recognises speech. `sentence` is what remains of the caller's.
+    pub(super) fn on_speech_tick(&mut self, env: &mut Env, has_rtp: bool, sentence: &mut u32) {
+        let Some((listener, reported)) = &mut self.listener else {
+            return;
+        };
+        if !self.host.is_running(env) {
+            return listener.on_stall();
+        }
+
+        listener.on_tick((has_rtp && env.reaches_endpoints(self.host.node)).then_some(sentence));
+        let has_changed = std::mem::replace(reported, listener.stage.clone()) != *reported;
+        self.status.phase = match reported {
+            SpeechStage::Done(_) => StreamPhase::Closed,
+            _ => StreamPhase::Connected,
+        };
+        self.on_tick_without_bot(env, has_rtp, has_changed);
+    }
+
+    /// Runs a stream that needs no bot.
+    pub(super) fn on_tick_without_bot(&mut self, env: &mut Env, has_rtp: bool, has_changed: bool) {
         let age = self.age(env.now);
         if has_rtp && env.reaches_endpoints(self.host.node) {
             self.reporter.on_rtp(age);

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use callring_apps::conference::{RoomReport, Seat};
+use callring_apps::conference::Seat;
 use callring_apps::media_commands::{
-    LineId, Release, StreamSignal, StreamSpec, StreamStatus, signal_body,
+    LineId, Release, StreamReport, StreamSignal, StreamSpec, StreamStatus, signal_body,
 };
 use callring_proto::app::{SignalError, SignalRejection};
 use callring_proto::base::ids::CallId;
@@ -15,6 +15,7 @@ use callring_testkit::StreamHosts;
 use super::bot::Bot;
 use super::process::Process;
 use super::rooms::RoomHosts;
+use super::speech::Listener;
 use super::stream_host::{HostedStream, Leg};
 use crate::cluster::env::Env;
 
@@ -48,8 +49,10 @@ pub(crate) struct Streams {
     replied_at: BTreeMap<(usize, usize), Instant>,
     pub(super) bot: Bot,
     pub(super) rooms: RoomHosts,
-    /// What a room's host has reported in the current step.
-    pub(super) report: Option<RoomReport>,
+    /// What a host has reported in the current step.
+    pub(super) report: StreamReport,
+    /// The ticks that remain of each caller's sentence.
+    sentences: BTreeMap<CallId, u32>,
 }
 
 /// Whether the node `host` replies to a request now, directly or through a third node. A closed
@@ -108,12 +111,19 @@ impl Streams {
         let signalled = self.rooms.on_tick(env);
         self.hosted
             .retain(|token, one| !one.is_seat || self.rooms.status(one.host, *token).is_some());
+        for remaining in self.sentences.values_mut() {
+            *remaining = remaining.saturating_sub(1);
+        }
         for (token, stream) in &mut self.hosted {
             let leg = leg(stream.call, *token);
             match stream.is_seat {
+                _ if stream.listener.is_some() => {
+                    let sentence = self.sentences.entry(stream.call).or_default();
+                    stream.on_speech_tick(env, leg.has_rtp, sentence);
+                }
                 _ if !stream.host.is_running(env) => {}
                 true => {
-                    stream.on_seat_tick(env, leg.has_rtp, signalled.contains(token));
+                    stream.on_tick_without_bot(env, leg.has_rtp, signalled.contains(token));
                     self.rooms
                         .on_use(env, stream.host, *token, stream.unused_for(env.now));
                 }
@@ -209,6 +219,17 @@ impl StreamHosts for Client<'_> {
         token
     }
 
+    fn recognise(&mut self, token: u64, is_replacement: bool) {
+        let listener = Listener::new(is_replacement);
+        let stage = listener.stage.clone();
+        self.env.exercise.listeners_replaced += u64::from(is_replacement);
+        self.streams
+            .hosted
+            .get_mut(&token)
+            .expect("a new stream")
+            .listener = Some((listener, stage));
+    }
+
     fn has(&self, token: u64) -> bool {
         self.streams.is_located(self.env, self.owner, token)
     }
@@ -219,9 +240,10 @@ impl StreamHosts for Client<'_> {
             .insert((self.owner, token), Watch::Checking);
         let stream = self.streams.hosted.get_mut(&token)?;
         stream.is_started = true;
+        self.streams.report.speech = stream.listener.as_ref().map(|(_, stage)| stage.clone());
         if stream.is_seat {
             let (phase, report) = self.streams.rooms.status(stream.host, token)?;
-            (stream.status.phase, self.streams.report) = (phase, Some(report));
+            (stream.status.phase, self.streams.report.room) = (phase, Some(report));
         }
         Some(stream.status.clone())
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use callring_apps::b2bua::media_relay::RelayRequest;
 use callring_apps::media_commands::{
     CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, MEDIA_STEP, MediaRequest, MediaResponse,
-    PromptLoad, StepResult, StreamReport,
+    PromptLoad, StepResult,
 };
 use callring_proto::app::TaskRun;
 use callring_proto::base::ids::CallId;
@@ -168,9 +168,7 @@ impl MediaTasks {
         env.exercise.media_steps += 1;
         env.exercise.media_moves += u64::from(matches!(response.done, StepResult::Moved(_)));
         env.log(|| format!("{} runs {}", name(process.node), describe(&run, &response)));
-        let mut report = StreamReport::default();
-        report.room = streams.report.take();
-        let outcome = response.encode(report);
+        let outcome = response.encode(std::mem::take(&mut streams.report));
         let at = env.after_us(100..4_000);
         process.finish_task(env, at, &run, Ok(outcome.into()));
     }

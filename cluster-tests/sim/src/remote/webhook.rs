@@ -22,6 +22,7 @@ use super::application::{EventLog, ReceivedEvent};
 use super::customer::APP;
 use super::twiml::{TwimlServer, Violation};
 use crate::cluster::env::Env;
+use crate::combined::WorkloadKind;
 use crate::invariants::Invariant;
 use crate::media::process::Process;
 use crate::node::name;
@@ -61,6 +62,7 @@ pub(crate) struct Webhook {
     pub(super) over: Vec<CallId>,
     /// Responds in place of a script.
     pub(crate) twiml: Option<TwimlServer>,
+    has_recogniser: bool,
 }
 
 /// Returns the time from which each call must have a single history. A paused or unplugged member
@@ -85,9 +87,10 @@ fn report_fault(env: &mut Env, key: CallId, what: &str) {
 }
 
 impl Webhook {
-    pub(crate) fn new(is_twiml: bool) -> Self {
+    pub(crate) fn new(kind: WorkloadKind) -> Self {
         Self {
-            twiml: is_twiml.then(TwimlServer::default),
+            twiml: (kind == WorkloadKind::Twiml).then(TwimlServer::default),
+            has_recogniser: kind == WorkloadKind::Speech,
             ..Self::default()
         }
     }
@@ -140,6 +143,7 @@ impl Webhook {
         let router = |_: &Message, _: Source<'_>| Err::<Route, _>(Reply::new(404));
         Remote::new(settings, Arc::new(router))
             .twiml(self.twiml.is_some())
+            .recogniser(self.has_recogniser)
             .into()
     }
 

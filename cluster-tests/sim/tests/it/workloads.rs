@@ -65,6 +65,13 @@ fn twiml_application_gets_each_request_with_one_token_and_loses_no_update() {
 }
 
 #[test]
+fn application_gets_whole_sentences_and_each_transcript() {
+    let total = run_clean(WorkloadKind::Speech, &[(FaultKind::Unplug, 0..6)]);
+    let has_results = total.utterances > 500 && total.transcripts > 50;
+    assert!(has_results && total.listeners_replaced > 20, "{total}");
+}
+
+#[test]
 fn caller_of_a_farm_stays_connected_to_one_server() {
     let total = run_clean(WorkloadKind::Redial, &[]);
     assert!(total.redials > 20 && total.media_steps > 100, "{total}");

@@ -30,6 +30,7 @@ const SANS_IO_CRATES: &[&str] = &[
     "bytestring",
     "cookie",
     "data-encoding",
+    "earshot",
     "foca",
     "hashbrown",
     "httpdate",

@@ -234,6 +234,14 @@ pub(crate) struct RecordingExtension {
     /// Whether it includes prompts, and therefore waits for none.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) has_prompts: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) transcription: Option<TranscriptionOptions>,
+}
+
+/// How a recording is transcribed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TranscriptionOptions {
+    pub(crate) language: Option<String>,
 }
 
 /// Ends a recording that has been silent for too long. The silence is measured only when it could

@@ -11,6 +11,7 @@ use serde_json::Value;
 use crate::common::Ms;
 use crate::media::commands::{DTMF_PREFIX, SAY_PREFIX, SAY_TEXT_MAX, Tracks};
 use crate::media::ivr::DIGIT_PAUSE;
+use crate::media::speech::is_language;
 
 pub(super) const ROUTE_PREFIX: &str = "route:";
 
@@ -39,6 +40,21 @@ impl TryFrom<String> for Name {
             false => Err(format!(
                 "expected a name of 1 to {NAME_MAX} bytes, without control characters"
             )),
+        }
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Language(pub(super) String);
+
+impl TryFrom<String> for Language {
+    type Error = &'static str;
+
+    fn try_from(tag: String) -> Result<Self, Self::Error> {
+        match is_language(&tag) {
+            true => Ok(Self(tag)),
+            false => Err(r#"expected a language tag, such as "de" or "en-US""#),
         }
     }
 }

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::arguments::{
-    BODY_MAX, DIGITS_MAX, DTMF_DIGITS, Name, ROUTE_PREFIX, Seconds, Stream, StringList,
+    BODY_MAX, DIGITS_MAX, DTMF_DIGITS, Language, Name, ROUTE_PREFIX, Seconds, Stream, StringList,
     check_prompt, ensure, is_uri, key,
 };
 use super::conference_command::ConferenceCommand;
@@ -21,6 +21,7 @@ use super::display_name::display_name;
 use super::shared::SharedCommand;
 use crate::common::{Headers, Ms, is_among};
 use crate::media::commands::{DTMF_PREFIX, MediaProfile, SAY_PREFIX, Speech};
+use crate::media::speech::HINTS_MAX;
 
 /// The size limit for an application's state, and for the commands of one response.
 const BYTES_MAX: usize = 16 * 1024;
@@ -29,6 +30,8 @@ const COMMANDS_MAX: usize = 64;
 const DISPLAY_NAME_MAX: usize = 256;
 /// The range of a recording's silence limit.
 const SILENCE_RANGE: RangeInclusive<Ms> = 1_000..=60_000;
+/// The range of the pause that ends an utterance.
+const PAUSE_RANGE: RangeInclusive<Ms> = 200..=60_000;
 const EXPECTED_FROM: &str = r#"from: expected sip:USER@HOST or "NAME" <sip:USER@HOST>"#;
 
 #[derive(Debug, Default, Deserialize)]
@@ -71,6 +74,43 @@ pub(super) struct Collect {
     pub(super) next_s: Option<Seconds>,
     #[serde(default)]
     pub(super) secret: bool,
+    #[serde(default)]
+    pub(super) speech: bool,
+    pub(super) digits: Option<bool>,
+    pub(super) language: Option<Language>,
+    hints: Option<Vec<String>>,
+    pub(super) pause_s: Option<Seconds>,
+    pub(super) barge_in: Option<bool>,
+}
+
+impl Collect {
+    /// Returns the hints as a recogniser gets them.
+    pub(super) fn hints(&self) -> String {
+        let joined = self.hints.as_deref().unwrap_or_default().join(", ");
+        joined.replace(char::is_control, " ")
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let fits = self.max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
+        ensure(fits, "max: expected 1 to 64")?;
+        let fits = self
+            .pause_s
+            .is_none_or(|pause| PAUSE_RANGE.contains(&pause.0));
+        ensure(fits, "pause_s: expected 0.2 to 60")?;
+        ensure(self.hints().len() <= HINTS_MAX, "hints: more than 2 KiB")?;
+
+        let of_speech = [
+            ("digits", self.digits.is_some()),
+            ("language", self.language.is_some()),
+            ("hints", self.hints.is_some()),
+            ("pause_s", self.pause_s.is_some()),
+            ("barge_in", self.barge_in.is_some()),
+        ];
+        match of_speech.iter().find(|(_, is_given)| *is_given) {
+            Some((name, _)) if !self.speech => Err(format!(r#"{name} requires "speech": true"#)),
+            _ => Ok(()),
+        }
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -84,6 +124,9 @@ pub(super) struct Record {
     pub(super) channels: Option<u8>,
     #[serde(default)]
     pub(super) prompts: bool,
+    #[serde(default)]
+    pub(super) transcribe: bool,
+    pub(super) language: Option<Language>,
 }
 
 /// Whose audio a recording has.
@@ -106,6 +149,8 @@ impl Record {
     fn check(&self) -> Result<(), String> {
         let fits = (self.silence_s).is_none_or(|limit| SILENCE_RANGE.contains(&limit.0));
         ensure(fits, "silence_s: expected 1 to 60")?;
+        let message = r#"language requires "transcribe": true"#;
+        ensure(self.transcribe || self.language.is_none(), message)?;
         match self.channels {
             None | Some(1) => Ok(()),
             Some(2) => ensure(self.is_of_leg(), r#"channels: 2 requires "scope": "leg""#),
@@ -331,10 +376,7 @@ impl Verb {
             Self::Dial(dial) => dial.check(),
             Self::Stream(stream) => stream.check(),
             Self::Conference(conference) => conference.check(),
-            Self::Collect(Collect { max, end, .. }) => {
-                let fits = max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
-                ensure(fits, "max: expected 1 to 64").and(keys(end))
-            }
+            Self::Collect(collect) => collect.check().and(keys(&collect.end)),
             Self::Play(prompts) => prompts.0.iter().try_for_each(|one| check_prompt(one)),
             Self::Record(record) => record.check().and(keys(&record.end)),
             Self::Stop { what, name } => {

@@ -30,10 +30,10 @@ use super::state::State;
 use super::task_payloads::{
     CALLBACK_TASK, CONNECT_TASK, DeliveryOutcome, EVENT_TASK, EXIT_TASK, LOAD_TASK, MEDIA_TASK,
     RECORDING_TASK, REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_CALLBACK, SEND_SIGNAL,
-    SIGNAL_TASK, push_task,
+    SIGNAL_TASK, TRANSCRIPTION_TASK, push_task,
 };
 use super::uploads::Uploads;
-use super::{conference, prompt_loads, redial, replacement, streams};
+use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
 use crate::b2bua::Router;
 use crate::common::{Ms, is_due, ms, unavailable};
 use crate::dialler::forking::log_push_failure;
@@ -65,6 +65,7 @@ pub(super) struct EventContext<'a> {
     pub(super) cuts_prompts: bool,
     pub(super) connects_first: bool,
     pub(super) is_twiml: bool,
+    pub(super) has_recogniser: bool,
     pub(super) refer_from: &'a [String],
     pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
@@ -94,6 +95,7 @@ impl EventContext<'_> {
         };
         let uploads = Uploads {
             outbox: &mut state.uploads,
+            transcriptions: &mut state.transcriptions,
             open: &mut state.open_recordings,
         };
         (setup, uploads, &mut state.streams)
@@ -234,6 +236,7 @@ impl EventContext<'_> {
             SIGNAL_TASK => self.state.signals.on_outcome(&outcome, self.now),
             RECORDING_TASK => self.state.uploads.on_outcome(&outcome, self.now),
             CALLBACK_TASK => self.state.callbacks.on_outcome(&outcome, self.now),
+            TRANSCRIPTION_TASK => transcriptions::on_outcome(&mut self.state, &outcome, self.now),
             LOAD_TASK => {
                 let loads = std::mem::take(&mut self.state.loads);
                 prompt_loads::on_outcome(&mut self.legs(), &loads, outcome);
@@ -270,6 +273,7 @@ impl EventContext<'_> {
         }
         self.state.parties.on_legs_sent();
         self.state.streams.invalidate();
+        self.state.restart_speech(false);
         self.state.engine.is_unattended = !self.state.engine.is_idle();
     }
 
@@ -402,6 +406,7 @@ impl EventContext<'_> {
         is_due(&mut state.uploads.pause, now);
         is_due(&mut state.exits.pause, now);
         is_due(&mut state.callbacks.pause, now);
+        is_due(&mut state.transcriptions.pause, now);
         let mut legs = self.legs();
         for at in legs.parties.indexes() {
             is_due(&mut legs.parties[at].sdp.pause, now);
@@ -438,7 +443,7 @@ impl EventContext<'_> {
     /// Discards the state and cancels all tasks, so that the call ends.
     fn discard(&mut self) {
         self.state = State::default();
-        for task in EVENT_TASK..=CALLBACK_TASK {
+        for task in EVENT_TASK..=TRANSCRIPTION_TASK {
             self.call.cancel_task(task);
         }
     }
@@ -454,8 +459,11 @@ impl EventContext<'_> {
             self.call
                 .run_task(EXIT_TASK, Task::of_state(LEAVE_ROOM).timeout(EXIT_TIMEOUT));
         }
-        let has_tasks =
-            !state.engine.is_idle() || !state.shared.is_empty() || state.exits.len() > 0;
+        transcriptions::start_next(state, &mut self.call);
+        let has_tasks = !state.engine.is_idle()
+            || !state.shared.is_empty()
+            || state.exits.len() > 0
+            || state.transcriptions.len() > 0;
         let is_busy = state.events.in_flight.is_some() || has_tasks;
         let is_empty = state.parties.indexes().is_empty() && state.timers.is_empty();
         if !is_busy && is_empty && !state.life.is_over {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Number, Value};
 
 use crate::common::Ms;
 
@@ -40,6 +40,20 @@ pub(super) enum AppEvent<'a> {
     Digits {
         digits: &'a str,
         why: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'a str>,
+    },
+    Speech {
+        text: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        confidence: Option<&'a Number>,
+    },
+    Transcribed {
+        name: &'a str,
+        text: &'a str,
+        last: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'a str>,
     },
     Played {
         name: &'a str,

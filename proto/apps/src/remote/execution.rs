@@ -6,13 +6,14 @@ use callring_base::ids::CallId;
 use serde_json::Value;
 
 use super::arguments::{Name, ROUTE_PREFIX};
-use super::commands::{Activity, Command, Dial, Record, Verb, parse_commands};
+use super::commands::{Activity, Collect, Command, Dial, Record, Verb, parse_commands};
 use super::context::{APP_FAILED, EventContext};
 use super::delivery::InFlightEvent;
 use super::inbox::InboxEntry;
 use super::party::{Parties, Party};
+use super::speech_input::Question;
 use super::task_payloads::{CallToCallSignal, RemoteSignal};
-use super::{conference, recording_pause, routed, streams};
+use super::{conference, recognition, recording_pause, routed, streams};
 use crate::common::unavailable;
 
 /// The most recordings that run at once.
@@ -270,15 +271,10 @@ impl EventContext<'_> {
             // Digits of an ended leg may still be queued.
             (Verb::Collect(collect), _) => {
                 if let Some(at) = target {
-                    legs.answer_call(at);
-                    legs.events.has_secret |= collect.secret;
-                    legs.ivr().collect(at, collect);
+                    self.collect(at, &collect);
                 }
             }
-            (Verb::Play(prompts), Some(at)) => {
-                legs.answer_call(at);
-                legs.ivr().play(at, prompts.0);
-            }
+            (Verb::Play(prompts), Some(at)) => self.play(at, prompts.0),
             (Verb::Record(record), Some(at)) => self.record(at, record),
             (Verb::PauseRecording { name }, _) => self.pause_recording(present, name, true),
             (Verb::ResumeRecording { name }, _) => self.pause_recording(present, name, false),
@@ -299,6 +295,26 @@ impl EventContext<'_> {
             }
             (Verb::Hangup {} | Verb::Say(_) | Verb::Dtmf(_), _) | (_, None) => {}
         }
+    }
+
+    fn collect(&mut self, at: usize, command: &Collect) {
+        let has_recogniser = self.has_recogniser;
+        let mut setup = self.setup();
+        setup.legs.answer_call(at);
+        setup.legs.events.has_secret |= command.secret;
+        setup.legs.ivr().collect(at, command);
+        if command.speech {
+            recognition::start(&mut setup, at, command, has_recogniser);
+        }
+    }
+
+    fn play(&mut self, at: usize, prompts: Vec<String>) {
+        if self.has_recogniser {
+            self.state.parties[at].ext.question = Question::of(&prompts);
+        }
+        let mut legs = self.legs();
+        legs.answer_call(at);
+        legs.ivr().play(at, prompts);
     }
 
     /// Executes a `stop` command. The name of a recording is unique within the call.
@@ -325,10 +341,13 @@ impl EventContext<'_> {
     fn record(&mut self, at: usize, record: Record) {
         self.legs().answer_call(at);
         let name = record.name().to_owned();
+        let has_use = self.settings.recordings || record.transcribe && self.has_recogniser;
+        let has_backlog = self.state.uploads.is_full()
+            || record.transcribe && self.state.transcriptions.is_full();
         self.legs().ivr().record(at, record);
-        let reason = match self.settings.media && self.settings.recordings {
+        let reason = match self.settings.media && has_use {
             true if self.state.recordings.len() > RECORDINGS_MAX => "8 recordings are running",
-            true if !self.state.uploads.is_full() => return,
+            true if !has_backlog => return,
             true => "too many recordings of this call are still undelivered",
             false => "recording requires [[media]], and `recordings` in [app.NAME]",
         };

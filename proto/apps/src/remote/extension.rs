@@ -60,6 +60,8 @@ struct StateExtension {
     partings: Vec<Parting>,
     #[serde(skip_serializing_if = "is_default")]
     has_password: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    transcriptions: Outbox<String>,
 }
 
 /// Returns the recording of the whole call, which is the only one in the original layout.
@@ -93,6 +95,7 @@ impl StateExtension {
             exits: state.exits.clone(),
             partings: state.partings.clone(),
             callbacks: state.callbacks.clone(),
+            transcriptions: state.transcriptions.clone(),
             has_password: state.has_password,
             signal_ids: state.events.inbox.older_ids.clone(),
             streams: state.streams.clone(),
@@ -138,6 +141,7 @@ impl StateExtension {
         state.open_recordings.files = self.recorded_files;
         (state.loads, state.shared) = (self.loads, self.shared);
         state.events.inbox.older_ids = self.signal_ids;
+        state.transcriptions = self.transcriptions;
         (state.partings, state.has_password) = (self.partings, self.has_password);
         (state.streams, state.exits, state.callbacks) = (self.streams, self.exits, self.callbacks);
     }

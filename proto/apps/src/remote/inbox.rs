@@ -31,7 +31,7 @@ pub(super) enum InboxEntry {
     Event(StoredEvent),
     /// A DTMF digit, with the event to deliver if no `collect` consumes it.
     Digit(u32, char, Option<StoredEvent>),
-    /// The digit timeout has expired.
+    /// The timeout of a `collect` has expired, or its speech has a result.
     Late(u32),
     Timer(String),
     Gone(u32),

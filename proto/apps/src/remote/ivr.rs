@@ -6,9 +6,12 @@ use super::commands::{Activity, Collect, Record};
 use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
 use super::party::{Counter, Parties, Party};
+use super::speech_input::{Progress, SpeechInput};
 use crate::common::{Ms, is_due};
 use crate::media::commands::LegAudio;
-use crate::media::ivr::{DigitCollector, Playback, Recording, RecordingExtension, SilenceLimit};
+use crate::media::ivr::{
+    DigitCollector, Playback, Recording, RecordingExtension, SilenceLimit, TranscriptionOptions,
+};
 
 const FIRST_DIGIT_TIMEOUT: Ms = 10_000;
 const INTER_DIGIT_TIMEOUT: Ms = 5_000;
@@ -53,6 +56,9 @@ impl Ivr<'_> {
         };
         let leads = party.collecting.is_some() || self.recordings.iter().any(follows);
         let playing = party.playing.take().filter(Playback::is_prompt);
+        if let Some(question) = party.ext.question.as_mut().filter(|_| playing.is_some()) {
+            question.ended_at = Some(self.now);
+        }
         if let Some(mut playing) = playing.filter(|_| !leads && !party.is_leaving) {
             let (name, ms) = playing.interrupt(self.now);
             let event = party.closing_event(&AppEvent::Played { name, ms, why });
@@ -99,12 +105,13 @@ impl Ivr<'_> {
         self.end_playing(at, "failed");
     }
 
-    pub(super) fn collect(&mut self, at: usize, collect: Collect) {
+    pub(super) fn collect(&mut self, at: usize, collect: &Collect) {
+        self.parties[at].ext.speech = None;
         // When a single digit is collected, # is an ordinary choice.
         let end = if collect.max == Some(1) { "" } else { "#" };
         self.parties[at].collecting = Some(DigitCollector {
             max: collect.max.unwrap_or(DIGITS_MAX),
-            end: collect.end.unwrap_or_else(|| end.to_owned()),
+            end: collect.end.as_deref().unwrap_or(end).to_owned(),
             first: collect.first_s.map_or(FIRST_DIGIT_TIMEOUT, |span| span.0),
             next: collect.next_s.map_or(INTER_DIGIT_TIMEOUT, |span| span.0),
             is_secret: collect.secret,
@@ -123,7 +130,7 @@ impl Ivr<'_> {
             self.end_recordings_by(at, ("key", Some(digit)), ends);
             return true;
         }
-        if party.collecting.is_some() {
+        if party.collects(digit) {
             party.playing.take_if(|one| one.is_prompt());
         }
         self.inbox.try_push(InboxEntry::Digit(number, digit, event))
@@ -136,17 +143,19 @@ impl Ivr<'_> {
             InboxEntry::Digit(number, digit, event) => {
                 let at = self.parties.numbered(number)?;
                 let party = &mut self.parties[at];
-                let Some(collector) = &mut party.collecting else {
-                    return event;
-                };
+                if !party.collects(digit) {
+                    return event.filter(|_| party.collecting.is_none());
+                }
                 party.playing.take_if(|one| one.is_prompt());
-                let why = collector.push(digit)?;
+                let why = party.collecting.as_mut()?.push(digit)?;
                 self.finish_collect(at, why)
             }
             InboxEntry::Late(number) => {
                 let at = self.parties.numbered(number)?;
-                let is_late = self.parties[at].collecting.as_ref()?.is_late;
-                is_late.then(|| self.finish_collect(at, "time"))?
+                let party = &self.parties[at];
+                let has_result = party.speech().is_some_and(SpeechInput::is_finished);
+                let has_ended = has_result || party.collecting.as_ref()?.is_late;
+                has_ended.then(|| self.finish_collect(at, "time"))?
             }
             InboxEntry::Timer(name) => Some(AppEvent::Timer { name: &name }.to_stored(None)),
             InboxEntry::Gone(number) => self.parties.remove(number),
@@ -157,8 +166,31 @@ impl Ivr<'_> {
         let party = &mut self.parties[at];
         let collector = party.collecting.take()?;
         party.hidden_until = collector.is_secret.then_some(self.now + HIDDEN_AFTER);
+        party.ext.question = None;
+
         let digits = &collector.digits;
-        Some(party.closing_event(&AppEvent::Digits { digits, why }))
+        let speech = party
+            .ext
+            .speech
+            .take()
+            .filter(|_| digits.is_empty() && why == "time");
+        let event = match speech.as_ref().map(|input| &input.progress) {
+            Some(Progress::Recognised(result)) if !result.text.is_empty() => AppEvent::Speech {
+                text: &result.text,
+                confidence: result.confidence.as_ref(),
+            },
+            Some(Progress::Failed(error) | Progress::Unavailable(error)) => AppEvent::Digits {
+                digits,
+                why: "failed",
+                error: Some(error),
+            },
+            _ => AppEvent::Digits {
+                digits,
+                why,
+                error: None,
+            },
+        };
+        Some(party.closing_event(&event))
     }
 
     /// Adds a recording, in place of one with the same name. There is only one of the whole call.
@@ -185,6 +217,9 @@ impl Ivr<'_> {
                     silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
                     leg,
                     has_prompts: record.prompts,
+                    transcription: record.transcribe.then(|| TranscriptionOptions {
+                        language: record.language.map(|tag| tag.0),
+                    }),
                     ..RecordingExtension::default()
                 },
             },
@@ -239,13 +274,14 @@ impl Ivr<'_> {
         }
         if stops(Activity::Collect) {
             self.parties[at].collecting = None;
+            self.parties[at].ext.speech = None;
         }
         if stops(Activity::Record) {
             self.end_recordings(at, "stopped", |_| true);
         }
     }
 
-    /// Restarts prompts, digit timers and recordings after a move to another engine.
+    /// Restarts prompts, digit timers, speech input and recordings after a move to another engine.
     pub(super) fn restart(&mut self) {
         for party in self.parties.iter_mut() {
             for playing in party.playing.iter_mut().chain(&mut party.ext.music) {
@@ -253,6 +289,9 @@ impl Ivr<'_> {
             }
             if let Some(collector) = &mut party.collecting {
                 collector.stop_timer();
+            }
+            if let Some(input) = &mut party.ext.speech {
+                input.renew(self.numbers.next());
             }
         }
         for recording in self.recordings.iter_mut() {
@@ -294,6 +333,7 @@ impl Ivr<'_> {
             });
         }
         if party.is_media_ready()
+            && !party.speech().is_some_and(SpeechInput::suspends_timeout)
             && let Some(collector) = &mut party.collecting
         {
             collector.start_timer(self.now);

@@ -12,6 +12,7 @@ use super::legs::Legs;
 use super::outbox::Outbox;
 use super::party::{Parties, Party};
 use super::party_stream::Slot;
+use super::recognition;
 use super::streams::number_of;
 use crate::common::{Ms, is_default};
 use crate::media::commands::{
@@ -72,7 +73,7 @@ fn attachment(party: &Party, slot: Slot, lines: &BTreeSet<LineId>) -> Option<Att
         _ if !has_line || !party.is_up() => return None,
         Slot::Main => StreamRole::Main,
         Slot::RoomBot => StreamRole::RoomBot,
-        Slot::Listener(_) => StreamRole::Listener,
+        Slot::Listener(_) | Slot::Speech => StreamRole::Listener,
     };
 
     let mut attachment = Attachment::new(party.line, role);
@@ -87,6 +88,13 @@ impl OpenStreams {
             open.is_current = false;
             open.reclaims |= self.running.is_some_and(|(other, _)| other == *id);
         }
+    }
+
+    /// Returns whether a step has returned the token of the stream with this number.
+    pub(super) fn has_token(&self, number: u32) -> bool {
+        self.open
+            .values()
+            .any(|open| open.number == number && open.token != 0)
     }
 
     /// Handles a signal. Returns false if the call does not use that stream.
@@ -162,12 +170,15 @@ impl OpenStreams {
         now: Ms,
     ) -> NextStep {
         let is_source = slot == Slot::Main && party.two_way_stream().is_some();
-        let is_paused = is_source && (party.playing.is_some() || party.is_held);
+        let is_paused = match slot {
+            Slot::Speech => !party.is_listening(),
+            _ => is_source && (party.playing.is_some() || party.is_held),
+        };
         let ringing = (slot == Slot::Ringing).then(|| party.ringing());
         // A participant enters its room also if it is on hold.
         let waits = match party.room() {
             Some(_) if is_source => party.is_prompted(),
-            _ => is_paused,
+            _ => is_paused && is_source,
         };
         let (may_begin, is_held) = (party.is_media_ready() && !waits, party.is_held);
 
@@ -219,7 +230,13 @@ impl OpenStreams {
         }
 
         let (at, slot) = find(parties, id, open.number)?;
+        let speech = parties[at]
+            .ext
+            .speech
+            .as_ref()
+            .filter(|_| slot == Slot::Speech);
         Some(StepOptions {
+            speech: speech.map(|input| input.options.clone()),
             has_ended: parties[at].stream(slot)?.has_ended,
             participant: conference::participant(&parties[at], slot),
             attachment: open.attachment,
@@ -250,7 +267,11 @@ impl OpenStreams {
                 if let Some(report) = report.room {
                     conference::on_report(legs, uploads, at, slot, report);
                 }
-                open.on_status(legs, at, slot, status);
+                open.token = status.token;
+                match slot {
+                    Slot::Speech => recognition::on_status(legs, at, &status.phase, report.speech),
+                    _ => open.on_status(legs, at, slot, status),
+                };
             }
             StepResult::Refused(reason) => {
                 let (at, slot) = found?;
@@ -293,7 +314,6 @@ impl OpenStream {
         slot: Slot,
         status: &StreamStatus,
     ) -> Option<()> {
-        self.token = status.token;
         if let Some(text) = self.describe_connection(&legs.parties[at], slot, status) {
             legs.call.push_command(Command::StreamChanged(text));
         }

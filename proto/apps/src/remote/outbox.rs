@@ -48,6 +48,11 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
         self.waiting.push_back(payload.into());
     }
 
+    /// Queues a payload before all others. No task may be running.
+    pub(super) fn push_front(&mut self, payload: T) {
+        self.waiting.push_front(payload);
+    }
+
     pub(super) fn first(&self) -> Bytes {
         self.waiting.front().cloned().unwrap_or_default().into()
     }

@@ -8,11 +8,12 @@ use callring_app::{LegId, Method, RequestId};
 use serde::{Deserialize, Serialize};
 
 use super::dialing::{Dialing, Fork, PartyRedial};
-use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent};
+use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent, truncate};
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use super::party_stream::{Membership, Slot, Stream};
 use super::settings::Settings;
+use super::speech_input::{Progress, Question, SpeechInput};
 use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Body, Fields, Ms, is_default};
 use crate::dialler::internal::InternalTarget;
@@ -151,6 +152,12 @@ pub(super) struct PartyExtension {
     /// Its listen-only streams with a name, oldest first.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) listeners: Vec<Stream>,
+    /// Set if its `collect` takes speech.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) speech: Option<Box<SpeechInput>>,
+    /// Its latest prompts, if the application has a recogniser.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) question: Option<Question>,
     /// When it starts to get silence, unless it gets other audio before.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) silence_at: Option<Ms>,
@@ -245,14 +252,50 @@ impl Party {
         self.is_secret() || self.hidden_until.is_some()
     }
 
+    /// Returns the speech input of its `collect`, unless a digit has come first.
+    pub(super) fn speech(&self) -> Option<&SpeechInput> {
+        let has_no_digit = self.collecting.as_ref()?.digits.is_empty();
+        self.ext.speech.as_deref().filter(|_| has_no_digit)
+    }
+
+    /// Returns whether its speech counts now. The listener stays while digits are collected,
+    /// because reconnecting the line could cut one.
+    pub(super) fn is_listening(&self) -> bool {
+        self.speech()
+            .is_some_and(|input| input.may_barge_in || !self.is_prompted())
+    }
+
+    /// Returns whether it has a `collect` that takes this digit.
+    pub(super) fn collects(&self, digit: char) -> bool {
+        self.collecting.as_ref().is_some_and(|collector| {
+            self.speech().is_none_or(|input| {
+                input.takes_digits && !(input.has_utterance() && collector.end.contains(digit))
+            })
+        })
+    }
+
+    /// Ends the listener of its `collect`, which then waits only for its prompt and for digits.
+    pub(super) fn continue_without_speech(&mut self, reason: &str) {
+        let Some((input, collector)) = self.ext.speech.as_mut().zip(self.collecting.as_mut())
+        else {
+            return;
+        };
+        (input.stream, input.progress) = (None, Progress::Unavailable(truncate(reason).to_owned()));
+        if !input.takes_digits {
+            collector.first = 0;
+            collector.stop_timer();
+        }
+    }
+
     /// Returns the slot and the ID of each stream that hosts must have for it, in the order in
     /// which they are connected.
     pub(super) fn slots(&self) -> impl Iterator<Item = (Slot, LineId)> {
         let listeners = (0..self.ext.listeners.len()).map(Slot::Listener);
-        let slots = [Slot::RoomBot, Slot::Main, Slot::Ringing].into_iter();
+        let slots = [Slot::RoomBot, Slot::Main, Slot::Ringing, Slot::Speech].into_iter();
         slots.chain(listeners).filter_map(|slot| {
             let stream = self.stream(slot)?;
             let id = match slot {
+                Slot::Speech if !self.is_present() => return None,
                 Slot::Ringing if self.stage != PartyStage::Dialing => return None,
                 Slot::Ringing if stream.began.is_some() => return None,
                 Slot::Ringing => stream.room.as_ref()?.ringing?.id,
@@ -267,6 +310,7 @@ impl Party {
             Slot::Main | Slot::Ringing => self.ext.stream.as_ref(),
             Slot::RoomBot => self.ext.room_bot.as_ref(),
             Slot::Listener(index) => self.ext.listeners.get(index),
+            Slot::Speech => self.ext.speech.as_ref()?.stream.as_ref(),
         }
     }
 
@@ -275,6 +319,7 @@ impl Party {
             Slot::Main | Slot::Ringing => self.ext.stream.as_mut(),
             Slot::RoomBot => self.ext.room_bot.as_mut(),
             Slot::Listener(index) => self.ext.listeners.get_mut(index),
+            Slot::Speech => self.ext.speech.as_mut()?.stream.as_mut(),
         }
     }
 

@@ -23,6 +23,8 @@ pub(super) enum Slot {
     RoomBot,
     /// The listener with this index.
     Listener(usize),
+    /// The listener of a `collect` that takes speech.
+    Speech,
 }
 
 /// A stream that the application has requested for a party.

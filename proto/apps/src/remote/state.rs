@@ -21,7 +21,7 @@ use super::passwords::hide_passwords;
 use super::setup::CallOrigin;
 use super::shared::SharedQueue;
 use super::uploads::OpenRecordings;
-use crate::common::Ms;
+use crate::common::{Ms, is_default};
 use crate::media::ivr::Recording;
 use crate::media::line_session::LineSession;
 
@@ -76,6 +76,8 @@ pub struct State {
     pub(super) partings: Vec<Parting>,
     /// The callbacks of a TwiML application.
     pub(super) callbacks: Outbox<String>,
+    /// The uploads that are still to be transcribed.
+    pub(super) transcriptions: Outbox<String>,
     /// Whether the state of that application has a URL with a password, which is never shown.
     pub(super) has_password: bool,
 }
@@ -95,6 +97,9 @@ pub struct CallSnapshot {
     pending: Option<PendingEvent>,
     /// The number of entries behind it.
     queued: usize,
+    /// Whether a recording has ended and is not uploaded yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    uploading: bool,
     state_version: Option<String>,
     /// The application's own state. `None` once the call has collected secret digits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -127,6 +132,7 @@ impl fmt::Debug for State {
                 tries: one.tries,
             }),
             queued: self.events.inbox.len(),
+            uploading: self.is_uploading(),
             state_version: self.app.version.clone(),
             state: state.and_then(|json| RawValue::from_string(json).ok()),
         };
@@ -205,6 +211,30 @@ impl State {
         })
     }
 
+    /// Restarts the speech input of each `collect` for a new owner. Its listener is replaced if the
+    /// call `was_split`, or if the previous owner may have opened one that the record lacks.
+    pub(super) fn restart_speech(&mut self, was_split: bool) {
+        for party in self.parties.iter_mut() {
+            let Some((input, collector)) = party.ext.speech.as_mut().zip(party.collecting.as_mut())
+            else {
+                continue;
+            };
+            collector.stop_timer();
+            let is_open = input
+                .stream
+                .iter()
+                .any(|stream| self.streams.has_token(stream.number));
+            if was_split || !is_open {
+                input.renew(self.numbers.next());
+            }
+        }
+    }
+
+    /// Returns whether a recording has ended and is not uploaded yet.
+    pub(super) fn is_uploading(&self) -> bool {
+        self.uploads.len() > 0 || self.open_recordings.is_finishing(&self.recordings)
+    }
+
     /// Returns the CDR as the `over` event reports it.
     pub(super) fn final_cdr(&self) -> Cdr {
         let mut cdr = self.cdr.clone();
@@ -223,6 +253,7 @@ impl State {
             self.uploads.pause,
             self.exits.pause,
             self.callbacks.pause,
+            self.transcriptions.pause,
         ];
         let parties = self.parties.iter().flat_map(Party::deadlines);
         let recordings = self.recordings.iter().flat_map(Recording::deadlines);

@@ -19,6 +19,7 @@ impl Legs<'_> {
                 let listener = self.parties[at].ext.listeners.remove(index);
                 self.report_end(at, &listener, why, error);
             }
+            Slot::Speech => self.parties[at].continue_without_speech(error.unwrap_or(why)),
             Slot::Ringing if why == "ended" => {
                 self.end_stream(at, why, None);
                 self.hang_up(at);

@@ -14,7 +14,7 @@ use crate::media::commands::CONNECT_BOT;
 
 /// The most listeners of one leg.
 const LISTENERS_MAX: usize = 4;
-const NO_ENGINE: &str = "no [[media]] engine is configured";
+pub(super) const NO_ENGINE: &str = "no [[media]] engine is configured";
 
 /// Returns the user part of a SIP URI or the number of a tel URI, without parameters.
 pub(super) fn number_of(uri: &str) -> String {

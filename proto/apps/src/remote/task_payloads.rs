@@ -18,6 +18,7 @@ pub(super) const SHARED_TASK: TaskId = 7;
 pub(super) const CONNECT_TASK: TaskId = 8;
 pub(super) const EXIT_TASK: TaskId = 9;
 pub(super) const CALLBACK_TASK: TaskId = 10;
+pub(super) const TRANSCRIPTION_TASK: TaskId = 11;
 
 /// Returns the first of the task IDs for the push notifications of the party with this number.
 pub(super) fn push_task(party: u32) -> TaskId {

@@ -50,8 +50,7 @@ impl State {
     /// Marks the callback task as running and returns true if it should be started. The callback
     /// of a recording waits for the uploads, and the later ones pass it.
     pub(super) fn try_start_callback(&mut self) -> bool {
-        let is_uploading =
-            self.uploads.len() > 0 || self.open_recordings.is_finishing(&self.recordings);
+        let is_uploading = self.is_uploading();
         let waits = |payload: &String| {
             serde_json::from_str(payload).is_ok_and(|head: CallbackHead| head.after_uploads)
         };

@@ -9,12 +9,14 @@
 //! yet known whether another will follow. If none does, an empty part marks the end.
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::legs::Legs;
 use super::outbox::Outbox;
 use crate::common::{Ms, is_default};
 use crate::media::commands::{LegAudio, RecordingDelivery, RecordingSource};
-use crate::media::ivr::Recording;
+use crate::media::ivr::{Recording, TranscriptionOptions};
+use crate::media::speech::TranscriptionJob;
 
 /// The most files of one part. Their locations are in the call's record.
 const FILES_MAX: usize = 8;
@@ -48,6 +50,8 @@ pub(super) struct OpenRecording {
     leading_pause: Ms,
     #[serde(skip_serializing_if = "is_default")]
     has_prompts: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    transcription: Option<TranscriptionOptions>,
 }
 
 impl OpenRecording {
@@ -94,6 +98,7 @@ impl OpenRecordings {
 /// Queues the uploads of a call's recordings.
 pub(super) struct Uploads<'a> {
     pub(super) outbox: &'a mut Outbox,
+    pub(super) transcriptions: &'a mut Outbox<String>,
     pub(super) open: &'a mut OpenRecordings,
 }
 
@@ -128,6 +133,7 @@ impl Uploads<'_> {
                     take: Some(take),
                     leading_pause: recording.first_pause(now),
                     has_prompts: recording.ext.has_prompts,
+                    transcription: recording.ext.transcription.clone(),
                     ..OpenRecording::new(&recording.name)
                 }),
             }
@@ -201,9 +207,23 @@ impl Uploads<'_> {
             paused_files: std::mem::take(&mut open.paused_files),
             has_prompts: open.has_prompts,
             finished: None,
+            is_transcribed: open.transcription.is_some(),
             leading_pause_ms: std::mem::take(&mut open.leading_pause),
             trailing_pause_ms: paused_at.map_or(0, |at| legs.now.saturating_sub(at)),
         };
         self.outbox.push_encoded(part.encode(&source));
+
+        if let Some(options) = &open.transcription {
+            let job = TranscriptionJob {
+                app: part.app,
+                name: part.name,
+                number: part.number,
+                place: part.place,
+                is_last,
+                language: options.language.clone(),
+                offset: Some(0),
+            };
+            self.transcriptions.push_encoded(json!(job).to_string());
+        }
     }
 }

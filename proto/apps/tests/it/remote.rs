@@ -21,6 +21,7 @@ mod randomized;
 mod recordings;
 mod rooms;
 mod schema;
+mod speech;
 mod streams;
 mod twiml;
 mod twiml_call;

@@ -1,6 +1,7 @@
 //! Tests a session in virtual time, from the side of the engine and of the bot.
 
 mod catch_up;
+mod endpointer;
 mod engine_failure;
 mod fuzz_target;
 mod mixer;

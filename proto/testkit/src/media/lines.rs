@@ -377,6 +377,15 @@ impl StepRun<'_> {
             }
             _ => self.hosts.open(id, &wanted.spec),
         };
+        if let Some(speech) = self
+            .options
+            .speech
+            .as_ref()
+            .filter(|_| known != Some(token))
+        {
+            self.hosts
+                .recognise(token, speech.is_renewed || known.is_some());
+        }
         if known.is_some_and(|known| known != token) {
             self.forget_replaced(attachment.line);
         }

@@ -52,13 +52,13 @@ fn each_fault_is_reported_with_its_line() {
         ("<Say>&a;</Say>", "line 2: unknown entity &a;"),
         ("<Redirect a='&b'/>", "write & as &amp;"),
         ("<Pay/>", "line 2: <Pay> is not supported"),
-        ("<Gather input='speech'/>", "there is no speech recognition"),
+        ("<Gather input='speech'/>", "speech needs `stt_url`"),
         ("<Dial><Queue>a</Queue></Dial>", "<Queue> is not supported"),
         (
             "<Say loop='x'>a</Say>",
             "line 2: `loop` of <Say> must be 0 to 1000, and is ignored",
         ),
-        ("<Record transcribe='true'/>", "`transcribe` of <Record>"),
+        ("<Record transcribe='yes'/>", "`transcribe` of <Record>"),
         (
             "<Play>ftp://a/b</Play>",
             "line 2: <Play>: \"ftp://a/b\" is not an http or https URL",

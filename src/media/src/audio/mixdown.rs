@@ -100,6 +100,13 @@ impl Mixdown {
         chunks::section(chunks::of_blocking(Box::new(encoded)), 0, self.bytes)
     }
 
+    /// Returns the sum of its channels in PCMU. Reading it blocks.
+    pub(crate) fn mono_pcmu(&self) -> impl Iterator<Item = io::Result<Vec<u8>>> + use<> {
+        let channels = usize::from(self.channels);
+        let encode = |both: &[i16]| pcm::to_ulaw(both.iter().copied().fold(0, i16::saturating_add));
+        (self.blocks)().map(move |block| Ok(block?.chunks(channels).map(encode).collect()))
+    }
+
     /// Returns the whole WAV file.
     pub(crate) async fn wav(&self) -> io::Result<Bytes> {
         let header = chunks::of(pcm::wav_header(self.bytes, self.channels));

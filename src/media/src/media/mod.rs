@@ -28,6 +28,7 @@ mod session;
 mod silence;
 pub mod stream;
 mod task;
+mod transcription;
 
 use std::hash::Hasher as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -14,6 +14,7 @@ use callring_apps::b2bua::template::percent_encode;
 use callring_apps::conference::ROOM_SCHEME;
 use callring_apps::media_commands::{LineId, RecordingDelivery};
 use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::base::ids::CallId;
 use callring_twiml::{RecordingName, Track};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -105,13 +106,21 @@ impl RecordingFile {
         json!(place).to_string()
     }
 
-    fn from_place(place: &str) -> serde_json::Result<Self> {
+    /// Returns the file at this place, and its path on this member.
+    pub(super) fn locate(engines: &Engines, place: &str) -> Result<(Self, PathBuf), BoxError> {
         let place: Place = serde_json::from_str(place)?;
-        Ok(Self {
+        let file = Self {
             lines: place.lines.into_iter().collect(),
             side_streams: place.side_streams,
             ..place.file
-        })
+        };
+        let path = engines
+            .by_id(file.engine)
+            .and_then(|engine| file.path(engine));
+        Ok((
+            file,
+            path.ok_or("the recording's engine is not in this node's [[media]]")?,
+        ))
     }
 
     /// Selects the audio of one line, or of the whole call.
@@ -288,10 +297,7 @@ impl RecordingUploader {
         let track = name.map_or(Track::Both, |name| name.track);
         let (mut pcaps, mut files) = (Vec::new(), Vec::new());
         for (index, place) in places.filter(|place| !place.is_empty()).enumerate() {
-            let recording = RecordingFile::from_place(place)?;
-            let engine = self.engines.by_id(recording.engine);
-            let pcap = engine.and_then(|engine| recording.path(engine));
-            let pcap = pcap.ok_or("the recording's engine is not in this node's [[media]]")?;
+            let (recording, pcap) = RecordingFile::locate(&self.engines, place)?;
             let path = pcap.clone();
             let opened = spawn_blocking(move || open(&path)).await?;
             let opened = opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()));
@@ -314,8 +320,20 @@ impl RecordingUploader {
         let ms = u32::try_from(pcm::duration_ms(WAV_HEADER + audio.bytes, channels))?;
         let last = pcaps.last().map(PathBuf::as_path);
         let id = format!("{}-{}", run.key, delivery.number);
-        self.post(&run, &delivery, Part::of_call(&id), &audio, last)
-            .await?;
+        if app.config.settings.recordings || !source.is_transcribed {
+            self.post(&run, &delivery, Part::of_call(&id), &audio, last)
+                .await?;
+        }
+        let is_saved = source.is_transcribed && app.config.speech.has_recogniser();
+        if let Some(pcap) = last.filter(|_| is_saved) {
+            let (path, pcmu) = (
+                saved_audio_path(pcap, run.key, delivery.number),
+                audio.mono_pcmu(),
+            );
+            let saved = spawn_blocking(move || save(&path, pcmu)).await?;
+            saved
+                .map_err(|error| format!("cannot save audio beside {}: {error}", pcap.display()))?;
+        }
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
         let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
         if let Err(error) = removed.await? {
@@ -437,7 +455,7 @@ impl RecordingUploader {
         };
         let (saved, size) = (pcap.with_file_name(format!("{id}.wav")), wav.len());
         let file = saved.display().to_string();
-        let written = spawn_blocking(move || save(&saved, &wav)).await?;
+        let written = spawn_blocking(move || save(&saved, [Ok(wav)].into_iter())).await?;
         written.map_err(|cause| format!("{error}; cannot save it as {file}: {cause}"))?;
         let error = format!(
             "the recording of {size} bytes is saved as {file} and is not sent again; raise the \
@@ -448,11 +466,18 @@ impl RecordingUploader {
     }
 }
 
-fn save(path: &Path, wav: &[u8]) -> io::Result<()> {
+/// Returns where the upload with this number and last pcap saves its audio for a transcription.
+pub(super) fn saved_audio_path(pcap: &Path, call: CallId, number: u32) -> PathBuf {
+    pcap.with_file_name(format!("{call}-{number}.ulaw"))
+}
+
+fn save(path: &Path, blocks: impl Iterator<Item = io::Result<impl AsRef<[u8]>>>) -> io::Result<()> {
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o640);
     let mut file = options.open(path)?;
-    file.write_all(wav)?;
+    for block in blocks {
+        file.write_all(block?.as_ref())?;
+    }
     file.sync_all()
 }
 

@@ -10,6 +10,7 @@ use callring_apps::media_commands::{
     CONNECT_BOT, DELIVER_RECORDING, LOAD_PROMPT, LineId, MEDIA_STEP, MediaRequest, MediaResponse,
     MediaStep, SILENCE, StepOptions, StepResult, StreamReport,
 };
+use callring_apps::speech::TRANSCRIBE;
 use callring_proto::app::{BoxError, TaskRun};
 use callring_proto::base::extension::{Extensions, Suffix, Tag};
 use serde::{Deserialize, Serialize};
@@ -154,7 +155,21 @@ pub fn add_media_tasks(tasks: Tasks, engines: &Engines, streams: &Arc<Streams>) 
     let tasks = tasks.with(LOAD_PROMPT, move |run| {
         loading::await_any(prompts.clone(), apps.clone(), run)
     });
-    let tasks = tasks.fenced(&[CONNECT_BOT, DELIVER_RECORDING, LEAVE_ROOM, MEDIA_STEP]);
+    let tasks = tasks.fenced(&[
+        CONNECT_BOT,
+        DELIVER_RECORDING,
+        LEAVE_ROOM,
+        MEDIA_STEP,
+        TRANSCRIBE,
+    ]);
+    let (engines, apps) = (engines.clone(), exchange.clone());
+    let tasks = tasks.with(TRANSCRIBE, move |run| {
+        Box::pin(super::transcription::run(
+            engines.clone(),
+            apps.clone(),
+            run,
+        ))
+    });
     let tasks = tasks.with_service(CONNECT_BOT, |_| None);
     let tasks = tasks.with(CONNECT_BOT, move |run| {
         Box::pin(connect_early(for_bots.clone(), run))

@@ -14,6 +14,7 @@ use super::BotUrl;
 use super::agent;
 use super::conference::{RawRoom, RoomConfig};
 use super::dial_to_lint;
+use super::speech::config::{RawSpeech, SpeechConfig};
 use super::stream_config::{RawStreams, StreamConfig};
 use super::twiml::config::{RawTwiml, TIMEOUT_MS, TwimlConfig};
 use crate::config_reader::{Section, Sourced, Validator, allowed_url, pattern};
@@ -63,6 +64,7 @@ pub struct RemoteConfig {
     /// The node's settings for outgoing HTTP requests.
     pub http: Arc<HttpConfig>,
     pub streams: StreamConfig,
+    pub speech: SpeechConfig,
     pub(super) room: Option<RoomConfig>,
     pub twiml: Option<TwimlConfig>,
 }
@@ -115,6 +117,7 @@ pub struct RawRemote {
     allow_plain: Option<Sourced<bool>>,
     cut_prompts: Option<Sourced<bool>>,
     streams: RawStreams,
+    speech: RawSpeech,
     room: RawRoom,
     twiml: RawTwiml,
 }
@@ -134,6 +137,7 @@ impl RawRemote {
             allow_plain: app.boolean("allow_plain"),
             cut_prompts: app.boolean("cut_prompts"),
             streams: RawStreams::read(&mut app),
+            speech: RawSpeech::read(&mut app),
             room: RawRoom::read(&mut app),
             twiml: RawTwiml::read(&mut app),
         };
@@ -161,6 +165,7 @@ impl RawRemote {
             .map(|((key, _, default), _)| (key, json!(default)))
             .chain(flags.map(|(key, _)| (key, json!(false))))
             .chain(self.streams.defaults())
+            .chain(self.speech.defaults())
     }
 }
 
@@ -221,6 +226,10 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
             "<Say> needs `tts_url`, and all prompts need a [[media]] table",
         );
     }
+    config
+        .speech
+        .stt_language
+        .get_or_insert_with(|| "en".to_owned());
     let settings = &mut config.settings;
     settings.recordings = config
         .twiml
@@ -286,13 +295,27 @@ fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> R
         streams: draft
             .streams
             .validate(check, allow_plain, media, explicit_timeout),
+        speech: draft
+            .speech
+            .validate(check, allow_plain, draft.other_urls[2].as_ref()),
         room: None,
         twiml: None,
     };
-    config.twiml = draft.twiml.validate(check, &config, node);
-    config.room = draft.room.validate(check, &config);
+    add_built_ins(check, draft, node, &mut config);
+    config
+}
+
+/// Adds the settings with which the node responds to the application's events itself.
+fn add_built_ins(
+    check: &mut Validator,
+    draft: &RawRemote,
+    node: NodeFeatures<'_>,
+    config: &mut RemoteConfig,
+) {
+    config.twiml = draft.twiml.validate(check, config, node);
+    config.room = draft.room.validate(check, config);
     if let Some(url) = draft.twiml.url() {
-        adapt_to_twiml(check, url, &mut config);
+        adapt_to_twiml(check, url, config);
     }
     if config.is_agent() || config.twiml.is_some() {
         config
@@ -300,7 +323,6 @@ fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> R
             .fallback
             .get_or_insert_with(|| agent::FALLBACK.into());
     }
-    config
 }
 
 fn dial_pattern(check: &mut Validator, given: &Sourced<String>) -> Option<Regex> {

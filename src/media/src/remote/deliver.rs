@@ -105,7 +105,8 @@ pub(super) async fn deliver_event(
     })?)
 }
 
-/// Logs an event and its response, or only the event's kind once the call has secret digits.
+/// Logs an event and its response, or only the event's kind if they may have secret digits or a
+/// transcript.
 fn log_exchange(
     app: &RemoteApp,
     call: CallId,
@@ -117,7 +118,7 @@ fn log_exchange(
         DeliveryOutcome::Bug(_) => None,
         DeliveryOutcome::Later(_) | DeliveryOutcome::Overloaded => return,
     };
-    let (body, response) = match delivery.secret {
+    let (body, response) = match delivery.secret || app.config.speech.is_confidential() {
         true => (None, None),
         false => (Some(&*delivery.body), response),
     };
@@ -158,7 +159,7 @@ impl DeliveryRun<'_> {
     pub(super) fn masked(&self, text: &[u8]) -> Vec<u8> {
         let is_secret = |byte: &u8| self.delivery.secret && byte.is_ascii_digit();
         let mask = |byte: &u8| if is_secret(byte) { b'?' } else { *byte };
-        text.iter().map(mask).collect()
+        self.app.quotable(text).iter().map(mask).collect()
     }
 
     /// Reports an attempt at `target` that started at `began`. `error` describes a failure in more

@@ -58,6 +58,32 @@ pub fn render(text: &mut MetricsWriter, apps: &[AppStats]) {
         }
     }
     render_deliveries(text, apps);
+    render_speech(text, apps);
+}
+
+fn render_speech(text: &mut MetricsWriter, apps: &[AppStats]) {
+    text.metric(
+        "app_speech_requests_total",
+        "Requests to the recogniser, by outcome.",
+    );
+    for AppStats { app, counters, .. } in apps {
+        let speech = &counters.speech;
+        for (outcome, count) in [
+            ("text", speech.text),
+            ("blank", speech.blank),
+            ("failed", speech.failed),
+        ] {
+            text.sample(&[("app", app), ("outcome", outcome)], count);
+        }
+    }
+
+    text.metric(
+        "app_speech_seconds_total",
+        "Total duration of the requests to the recogniser.",
+    );
+    for AppStats { app, counters, .. } in apps {
+        text.sample(&[("app", app)], counters.speech.time.as_secs_f64());
+    }
 }
 
 fn render_deliveries(text: &mut MetricsWriter, apps: &[AppStats]) {

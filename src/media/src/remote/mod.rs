@@ -15,6 +15,7 @@ pub(crate) mod member_paths;
 pub mod metrics;
 mod pool;
 mod signing;
+pub mod speech;
 mod stats;
 pub(crate) mod stream_config;
 pub mod twiml;
@@ -46,6 +47,7 @@ use self::endpoints::Endpoints;
 use self::health::CircuitBreaker;
 use self::pool::WorkerPool;
 use self::signing::Secrets;
+use self::speech::recogniser::RecogniserLimits;
 use self::stats::{DeliveryCounters, StreamCounters};
 use self::twiml::Twiml;
 use self::watchers::Watchers;
@@ -100,6 +102,7 @@ pub struct RemoteApp {
     advertisements: Mutex<Advertisements>,
     tally: Mutex<DeliveryCounters>,
     pins: PinTally,
+    recogniser: RecogniserLimits,
     pub(crate) stream_counters: Mutex<StreamCounters>,
 }
 
@@ -137,6 +140,7 @@ impl RemoteApp {
             advertisements: Mutex::default(),
             tally: Mutex::default(),
             pins: PinTally::default(),
+            recogniser: RecogniserLimits::new(config.max_asked),
             stream_counters: Mutex::default(),
         })
     }
@@ -170,6 +174,14 @@ impl RemoteApp {
         match self.twiml {
             Some(_) => hide_passwords(json),
             None => Cow::Borrowed(json),
+        }
+    }
+
+    /// Returns what an error may quote of the body of one of the application's responses.
+    fn quotable<'a>(&self, body: &'a [u8]) -> &'a [u8] {
+        match self.config.speech.is_confidential() && !body.is_empty() {
+            true => b"(hidden without `log_transcripts`)",
+            false => body,
         }
     }
 

@@ -14,6 +14,16 @@ pub struct DeliveryCounters {
     pub events: BTreeMap<&'static str, u64>,
     /// The total duration of the successful attempts.
     pub(crate) response_time: Duration,
+    pub(crate) speech: SpeechCounters,
+}
+
+/// The requests to the recogniser by outcome, and their total duration.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SpeechCounters {
+    pub(crate) text: u64,
+    pub(crate) blank: u64,
+    pub(crate) failed: u64,
+    pub(crate) time: Duration,
 }
 
 /// The metrics of one application's streams at this member.

@@ -1,5 +1,6 @@
 //! Streams events and their responses to watchers as server-sent events. A slow watcher misses
-//! events, and never delays a call. Application state and secret digits are never included.
+//! events, and never delays a call. Application state, transcripts and secret digits are never
+//! included.
 
 use std::sync::{Mutex, MutexGuard};
 
@@ -89,6 +90,7 @@ fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option
     let commands = response.remove("do").map(serde_json::from_value);
     let mut commands: Vec<Map<String, Value>> = commands.and_then(Result::ok).unwrap_or_default();
     event.remove("state");
+    event.remove("text");
     if delivery.secret {
         // Command arguments may contain the secret digits too.
         const SAFE_FIELDS: [&str; 10] = [

@@ -49,6 +49,7 @@ impl WebhookClient {
             Some(path) => Client::trusting(&read_bytes(path, PEM_MAX)?, config.allow_plain)
                 .map_err(|reason| format!("{}: {reason}", path.display()))?,
         };
+        config.speech.check_keys()?;
         let others = [&config.cdr, &config.recordings, &config.tts_url];
         let own_urls = config.urls.iter().chain(others.into_iter().flatten());
         let own_urls = own_urls.chain(config.streams.urls.iter().map(|one| &one.http));

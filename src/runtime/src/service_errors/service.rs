@@ -22,11 +22,12 @@ pub enum ServiceKind {
     Task,
     Hep,
     Otlp,
+    Speech,
 }
 
 impl ServiceKind {
     #[cfg(feature = "server")]
-    pub(super) const ALL: [Self; 13] = [
+    pub(super) const ALL: [Self; 14] = [
         Self::Application,
         Self::Routing,
         Self::Users,
@@ -40,6 +41,7 @@ impl ServiceKind {
         Self::Task,
         Self::Hep,
         Self::Otlp,
+        Self::Speech,
     ];
 
     /// Returns the name in metrics, logs and JSON.
@@ -62,6 +64,7 @@ impl ServiceKind {
             Self::Task => ("task", "the task"),
             Self::Hep => ("hep", "the HEP export"),
             Self::Otlp => ("otlp", "the OTLP export"),
+            Self::Speech => ("speech", "speech recognition"),
         }
     }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 use super::{Delivery, LineId, MediaRequest, MediaResponse, RecordingDelivery, SAY_PREFIX};
 use crate::media::conference::{Participant, RoomReport};
+use crate::media::speech::{SpeechOptions, SpeechStage};
 
 /// The task that waits until one of several prompts is loaded. It takes a [`PromptLoad`], and
 /// returns that prompt's index and a `Result<(), String>`, both in postcard.
@@ -23,12 +24,16 @@ const SPEECH_SEPARATOR: char = '\u{1f}';
 
 /// A spoken prompt, as the speech server receives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
 pub struct Speech<'a> {
-    text: &'a str,
+    /// The text.
+    pub text: &'a str,
+    /// The voice, which may be empty.
     #[serde(skip_serializing_if = "str::is_empty")]
-    voice: &'a str,
+    pub voice: &'a str,
+    /// The language, which may be empty.
     #[serde(skip_serializing_if = "str::is_empty")]
-    language: &'a str,
+    pub language: &'a str,
 }
 
 impl<'a> Speech<'a> {
@@ -118,6 +123,8 @@ pub struct StepOptions {
     pub attachment: Option<Attachment>,
     /// For `Play`: whether a recording includes the prompt.
     pub is_recorded: bool,
+    /// For `Stream`: set if its host recognises speech, in place of connecting to a bot.
+    pub speech: Option<SpeechOptions>,
 }
 
 /// How a stream is connected to a line.
@@ -187,6 +194,7 @@ impl MediaRequest {
         set(&mut fields, 7, &options.playing);
         set(&mut fields, 8, &options.attachment);
         set(&mut fields, 9, &options.is_recorded);
+        set(&mut fields, 10, &options.speech.clone().map(Json));
         encode(self, &fields)
     }
 
@@ -205,6 +213,7 @@ impl MediaRequest {
             playing: get(&fields, 7)?,
             attachment: get(&fields, 8)?,
             is_recorded: get(&fields, 9)?,
+            speech: get::<Option<Json<_>>>(&fields, 10)?.map(|json| json.0),
         };
         Ok((request, options))
     }
@@ -222,6 +231,9 @@ pub struct StreamReport {
     /// The state of its conference room.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub room: Option<RoomReport>,
+    /// The progress of its recognition.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub speech: Option<SpeechStage>,
 }
 
 impl MediaResponse {
@@ -233,16 +245,20 @@ impl MediaResponse {
         set(&mut fields, 1, &report.has_ended);
         set(&mut fields, 2, &report.rtp_timeouts);
         set(&mut fields, 3, &report.room.map(Json));
+        set(&mut fields, 4, &report.speech.map(Json));
         encode(self, &fields)
     }
 
-    pub(crate) fn decode(result: &[u8]) -> Result<(Self, StreamReport), ExtensionError> {
+    /// Decodes a task's result.
+    #[doc(hidden)]
+    pub fn decode(result: &[u8]) -> Result<(Self, StreamReport), ExtensionError> {
         let (response, suffix) = Suffix::split(result)?;
         let fields = suffix.finish()?;
         let report = StreamReport {
             has_ended: get(&fields, 1)?,
             rtp_timeouts: get(&fields, 2)?,
             room: get::<Option<Json<_>>>(&fields, 3)?.map(|one| one.0),
+            speech: get::<Option<Json<_>>>(&fields, 4)?.map(|json| json.0),
         };
         Ok((response, report))
     }
@@ -278,6 +294,8 @@ pub struct RecordingSource {
     pub leading_pause_ms: u64,
     /// The length of the pause after its last file.
     pub trailing_pause_ms: u64,
+    /// Whether the upload also saves its audio for a transcription.
+    pub is_transcribed: bool,
 }
 
 impl RecordingDelivery {
@@ -291,6 +309,7 @@ impl RecordingDelivery {
         set(&mut fields, 6, &source.finished);
         set(&mut fields, 7, &source.leading_pause_ms);
         set(&mut fields, 8, &source.trailing_pause_ms);
+        set(&mut fields, 9, &source.is_transcribed);
         encode(self, &fields)
     }
 
@@ -315,6 +334,7 @@ impl RecordingDelivery {
             finished: get(&fields, 6)?,
             leading_pause_ms: get(&fields, 7)?,
             trailing_pause_ms: get(&fields, 8)?,
+            is_transcribed: get(&fields, 9)?,
         };
         Ok((delivery, source))
     }

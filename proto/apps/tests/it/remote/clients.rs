@@ -4,13 +4,17 @@
 use std::collections::BTreeMap;
 
 use callring_apps::media_commands::{DELIVER_RECORDING, StreamPhase};
+use callring_apps::speech::SpeechStage;
 use callring_proto::app::Method::Invite;
 use serde_json::{Map, Value, json};
 
 use super::fixture::{AppFixture, settings};
 use callring_testkit::{ANSWER, CALLEE};
 
-fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
+const ERROR: &str = "the recogniser is unreachable";
+
+/// `blanks` counts the utterances without text since the last event.
+fn act(app: &mut AppFixture, step: &Map<String, Value>, blanks: &mut u32) -> String {
     let is_action = |what: &str| !["do", "failed_prompt"].contains(&what);
     let (what, value) = step.iter().find(|(what, _)| is_action(what)).unwrap();
     match what.as_str() {
@@ -20,6 +24,15 @@ fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
             app.silent_ms = Some(0);
             app.pass(value.as_u64().unwrap().try_into().unwrap())
         }
+        "speak" if value == "" && *blanks < 2 => {
+            *blanks += 1;
+            app.speech_enters(SpeechStage::Speaking, StreamPhase::Connected);
+            app.speech_enters(SpeechStage::Waiting, StreamPhase::Connected)
+        }
+        "speak" => app.speak(value.as_str().unwrap()),
+        "fail_speech" => app.fail_speech(ERROR),
+        "transcribe" => app.transcribe(&json!({"text": value})),
+        "fail_transcription" => app.transcribe(&json!({"error": ERROR})),
         "close_stream" => app.stream_enters(StreamPhase::Closed),
         "fail_stream" => app.stream_enters(StreamPhase::Failed("no bot is reachable".into())),
         "guest_enters" => app.guest_enters(value.as_str().unwrap()),
@@ -29,6 +42,7 @@ fn act(app: &mut AppFixture, step: &Map<String, Value>) -> String {
         "refuse" => app.ua_responds(CALLEE, &Invite, 486, ""),
         "pick_up" => app.ua_responds(CALLEE, &Invite, 200, ANSWER),
         _ => {
+            *blanks = 0;
             let event = app.event();
             for (field, expected) in value.as_object().unwrap() {
                 assert_eq!(event[field], *expected, "{value}: {event}");
@@ -48,8 +62,9 @@ fn test_double_scenarios_match_the_shard() {
     let stories: BTreeMap<String, Vec<_>> = serde_json::from_str(stories).unwrap();
     for story in stories.values() {
         let mut app = AppFixture::called(settings(true));
+        let mut blanks = 0;
         for step in story {
-            if act(&mut app, step).contains("200 INVITE") {
+            if act(&mut app, step, &mut blanks).contains("200 INVITE") {
                 app.shard.caller("ACK", 1, "", "");
             }
         }

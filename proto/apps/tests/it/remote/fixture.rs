@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use callring_apps::conference::{Exit, LEAVE_ROOM, Participant, RoomReport, Rooms, Seat};
 use callring_apps::media_commands::{
-    LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult, StreamPhase, StreamReport,
-    StreamSignal, StreamSpec, StreamStatus,
+    DELIVER_RECORDING, LineId, MEDIA_STEP, MediaEvent, MediaRequest, MediaStep, StepResult,
+    StreamPhase, StreamReport, StreamSignal, StreamSpec, StreamStatus,
 };
 use callring_apps::remote::task_payloads::{
     DELIVER_EVENT, DeliveryOutcome, DeliveryResult, EventDelivery, REFRESH_EVENT,
 };
 use callring_apps::remote::{Remote, Settings};
+use callring_apps::speech::{SpeechStage, TRANSCRIBE, Transcript};
 use callring_proto::app::{Apps, CdrSink, Method, TaskRun};
 use callring_proto::base::ids::CallId;
 use callring_proto::io::{ControlRequest, ControlResponse, Input};
@@ -47,6 +48,9 @@ pub(crate) struct Host {
     pub(super) streams: BTreeMap<u64, (StreamSpec, StreamPhase)>,
     /// The number of those that have been opened.
     pub(super) opened: usize,
+    /// The token and the stage of the latest stream that recognises speech.
+    speech: Option<(u64, SpeechStage)>,
+    ignores_speech: bool,
     rooms: Rooms,
     /// What a room has reported in the current step.
     report: Option<RoomReport>,
@@ -58,6 +62,15 @@ impl StreamHosts for Host {
         let stream = (spec.clone(), StreamPhase::Connecting);
         self.streams.insert(id.into(), stream);
         id.into()
+    }
+
+    fn recognise(&mut self, token: u64, is_replacement: bool) {
+        let stage = if is_replacement {
+            SpeechStage::Settling
+        } else {
+            SpeechStage::Waiting
+        };
+        self.speech = Some((token, stage));
     }
 
     fn has(&self, token: u64) -> bool {
@@ -125,7 +138,11 @@ impl AppFixture {
     }
 
     pub(super) fn idle(settings: Settings) -> Self {
-        Self::running(Remote::new(settings, Arc::new(route)).into())
+        Self::running(
+            Remote::new(settings, Arc::new(route))
+                .recogniser(true)
+                .into(),
+        )
     }
 
     pub(super) fn cutting_prompts(settings: Settings) -> Self {
@@ -236,6 +253,9 @@ impl AppFixture {
         {
             let (MediaRequest { step, .. }, options) =
                 MediaRequest::decode(&run.task.payload).unwrap();
+            if let (MediaStep::Stream(_, request), Some(_)) = (&step, &options.speech) {
+                self.host.ignores_speech = request.is_paused;
+            }
             self.engines.silent_ms = self.silent_ms.unwrap_or(0);
             let response = self.engines.step(&run, &mut self.host);
             if response.done != StepResult::Lost {
@@ -254,6 +274,7 @@ impl AppFixture {
             }
             let mut report = self.report.clone();
             report.room = self.host.report.take();
+            report.speech = self.host.speech.clone().map(|(_, stage)| stage);
             sent += &self.finish_with(&run, response.encode(report));
         }
         if !self.is_slow
@@ -328,6 +349,51 @@ impl AppFixture {
             stream.1 = phase;
         }
         self.signal_change(id, id.into())
+    }
+
+    /// Reports a stage of the stream that recognises speech, unless that is paused.
+    pub(super) fn speech_enters(&mut self, stage: SpeechStage, phase: StreamPhase) -> String {
+        self.run_engine();
+        let Some((token, current)) = self
+            .host
+            .speech
+            .as_mut()
+            .filter(|_| !self.host.ignores_speech)
+        else {
+            return String::new();
+        };
+        *current = stage;
+        let id = LineId::try_from(*token).unwrap();
+        self.set_phase(id, phase)
+    }
+
+    /// Lets the caller speak an utterance that ends the recognition with this text.
+    pub(super) fn speak(&mut self, text: &str) -> String {
+        let mut transcript = Transcript::default();
+        transcript.text = text.to_owned();
+        self.speech_enters(SpeechStage::Speaking, StreamPhase::Connected);
+        self.speech_enters(SpeechStage::Done(transcript), StreamPhase::Closed)
+    }
+
+    pub(super) fn fail_speech(&mut self, error: &str) -> String {
+        self.speech_enters(
+            SpeechStage::Done(Transcript::default()),
+            StreamPhase::Failed(error.into()),
+        )
+    }
+
+    /// Completes the uploads, and the next transcription task with `part`. After an upload's last
+    /// part, it also completes the deletion.
+    pub(super) fn transcribe(&mut self, part: &Value) -> String {
+        self.run_engine();
+        while let Some(run) = self.take(DELIVER_RECORDING) {
+            self.finish(&run, &0_u32);
+        }
+        for _ in 0..1 + usize::from(part["next_offset"].is_null()) {
+            let run = self.take(TRANSCRIBE).expect("a transcription");
+            self.finish_with(&run, part.to_string().into());
+        }
+        String::new()
     }
 
     /// Makes the host lose the caller's stream, and signals that as the owner's monitor would.

@@ -8,6 +8,7 @@ use callring_apps::b2bua::Plan;
 use callring_apps::media_commands::DELIVER_RECORDING;
 use callring_apps::remote::task_payloads::{DeliveryOutcome, SEND_CALLBACK};
 use callring_apps::remote::{Remote, Settings};
+use callring_apps::speech::TRANSCRIBE;
 use callring_proto::app::{Message, Method, Source};
 use callring_proto::base::time::Instant;
 use callring_proto::io::{ControlRequest, ControlResponse, Input};
@@ -30,6 +31,8 @@ pub(super) struct TwimlCall {
     pub(super) is_slow: bool,
     /// While this is set, no recording is uploaded.
     pub(super) is_storage_down: bool,
+    /// The results of the next transcription tasks.
+    pub(super) transcripts: VecDeque<Value>,
     pub(super) requests: Vec<Received>,
     pub(super) callbacks: Vec<Received>,
     pub(super) warnings: Vec<String>,
@@ -52,6 +55,7 @@ pub(super) fn twiml_settings() -> callring_twiml::Settings {
         voice: target("/voice"),
         status: Some(target("/status")),
         has_storage: true,
+        has_recogniser: true,
         hold: Some("hold".into()),
         ..callring_twiml::Settings::default()
     }
@@ -85,12 +89,15 @@ impl TwimlCall {
             ..settings(true)
         };
         let route = |_: &Message, _: Source<'_>| Ok(Plan::to(&format!("sip:{CALLEE}")));
-        let remote = Remote::new(settings, Arc::new(route)).twiml(true);
+        let remote = Remote::new(settings, Arc::new(route))
+            .twiml(true)
+            .recogniser(true);
         Self {
             app: AppFixture::running(remote.into()),
             pages: BTreeMap::new(),
             is_slow: false,
             is_storage_down: false,
+            transcripts: VecDeque::new(),
             requests: Vec::new(),
             callbacks: Vec::new(),
             warnings: Vec::new(),
@@ -213,6 +220,9 @@ impl TwimlCall {
             && let Some(run) = self.app.take(DELIVER_RECORDING)
         {
             self.app.finish(&run, &0_u32);
+        } else if let Some(run) = self.app.take(TRANSCRIBE) {
+            let part = self.transcripts.pop_front().unwrap_or(json!({}));
+            self.app.finish_with(&run, part.to_string().into());
         } else {
             return false;
         }

@@ -18,7 +18,10 @@ const PAGES: usize = 6;
 const PATIENCE_S: u32 = 600;
 
 /// `NEXT` stands for a later document, and `SIP` for a callee with a status callback.
-const VERBS: [&str; 30] = [
+const VERBS: [&str; 33] = [
+    "<Gather input='speech' timeout='2' action='NEXT'><Say>a</Say><Say voice='v'>b</Say></Gather>",
+    "<Gather input='dtmf speech' bargeIn='false' speechTimeout='x' action='NEXT'><Say>a</Say></Gather>",
+    "<Record maxLength='3' action='NEXT' transcribeCallback='/text'/>",
     "<Say>a</Say>",
     "<Say loop='2' voice='v'>a</Say><Say/>",
     "<Play digits='1w2'>a.wav</Play>",
@@ -172,6 +175,11 @@ fn update(call: &mut TwimlCall, rng: &mut Chance) {
 
 fn random_step(call: &mut TwimlCall, rng: &mut Chance, is_incoming: bool) {
     let is_up = is_incoming && call.app.snapshot()["legs"]["caller"] == "up";
+    match rng.random_range(0..30) {
+        0 => drop(call.app.speak(["yes", ""].choose(rng).unwrap())),
+        1 => drop(call.app.fail_speech("it is down")),
+        _ => {}
+    }
     match rng.random_range(0..100) {
         0..45 => drop(call.step()),
         45..55 => call.settle(),

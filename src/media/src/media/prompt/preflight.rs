@@ -11,6 +11,7 @@ use super::audio_file::AudioFile;
 use super::source::{RequestLimits, display_name, load};
 use crate::remote::WebhookClient;
 use crate::remote::config::RemoteConfig;
+use crate::remote::speech::synthesis::TEST_TEXT;
 use crate::util::{Finding, Level, spawn_blocking};
 
 /// The limits of the search in `sounds`.
@@ -61,7 +62,8 @@ async fn convert(app: &RemoteConfig, client: &WebhookClient, name: &str) -> Resu
     converted.map_err(|error| format!("{}: {error}", display_name(app, name)))
 }
 
-/// Returns the prompts of `hold` and `fallback`, each with the name of its setting.
+/// Returns the prompts of `hold` and `fallback`, and one that tries `tts_model`. Each has the name
+/// of its setting.
 fn configured(app: &RemoteConfig) -> Vec<(&'static str, String)> {
     let hold = app.settings.hold.iter();
     let mut prompts: Vec<_> = hold.map(|name| ("hold", name.clone())).collect();
@@ -76,6 +78,9 @@ fn configured(app: &RemoteConfig) -> Vec<(&'static str, String)> {
         }
     }
     prompts.retain(|(_, name)| !name.starts_with("dtmf:"));
+    if app.speech.tts_model.is_some() {
+        prompts.push(("tts_model", format!("{SAY_PREFIX}{TEST_TEXT}")));
+    }
     prompts
 }
 

@@ -13,7 +13,6 @@ use callring_proto::app::BoxError;
 use callring_twiml::Target;
 use hyper::Response;
 use hyper::header::{CACHE_CONTROL, ETAG, LOCATION};
-use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -21,6 +20,7 @@ use crate::audio::pcm::{RATE, tone, wav};
 use crate::http::{Url, describe_response};
 use crate::media::locked;
 use crate::remote::config::RemoteConfig;
+use crate::remote::speech::synthesis::synthesise;
 use crate::remote::{WebhookClient, basic_authorization};
 use crate::util::spawn_blocking;
 
@@ -167,20 +167,7 @@ async fn fetch(
 
     let limit = limits.of(app.settings.name, SAY_PREFIX.to_owned());
     let _permit = limit.acquire().await;
-    let url = app
-        .tts_url
-        .as_ref()
-        .ok_or("the application has no `tts_url`")?;
-    let headers = [
-        ("content-type", "application/json"),
-        ("accept", "audio/wav, audio/mpeg"),
-    ];
-    let body = json!(text).to_string().into();
-    let response = client.post(url, &headers, body, PROMPT_MAX).await?;
-    match response.status().as_u16() {
-        200 => Ok(response.into_body()),
-        _ => Err(describe_response(url, &response).into()),
-    }
+    synthesise(app, client, text, PROMPT_MAX).await
 }
 
 async fn download(

@@ -10,14 +10,17 @@ use callring_apps::conference::Participant;
 use callring_apps::media_commands::{
     LineId, Release, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
 };
+use callring_apps::speech::{NO_RECOGNISER, SpeechOptions};
 use callring_proto::base::ids::CallId;
 use callring_stream::Route;
+use futures_util::FutureExt as _;
 use serde::{Deserialize, Serialize};
 
 use super::Streams;
 use super::attachment::has_detached;
 use super::conference::host::{RoomHost, RoomReply, RoomRequest};
 use super::connect::Bots;
+use super::recognition::RecognitionTask;
 use super::reporter::Reporter;
 use super::task::StreamTask;
 use super::threads::{Thread, Threads};
@@ -42,6 +45,9 @@ pub(crate) struct NewStream {
     pub(crate) spec: StreamSpec,
     /// The URL that a previous host was connected to. It is empty if that is unknown.
     pub(crate) resumes: Option<String>,
+    /// Set if the host recognises its speech, in place of connecting to a bot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) speech: Option<SpeechOptions>,
 }
 
 /// A change that one media step makes to a stream.
@@ -406,7 +412,7 @@ impl Host {
         Ok((stream, socket))
     }
 
-    /// Opens a stream to a bot. Its signals to the call have the token `reports_as`.
+    /// Opens a stream to a bot or a recogniser. A bot's signals have the token `reports_as`.
     pub(super) fn open(
         &self,
         streams: &Streams,
@@ -418,10 +424,12 @@ impl Host {
             .apps
             .app(&new.app)
             .ok_or_else(|| io::Error::other(NO_APP))?;
-        let urls = app
-            .config
-            .stream_urls(&new.spec.urls)
-            .map_err(io::Error::other)?;
+        let urls = match new.speech {
+            Some(_) if app.config.speech.has_recogniser() => Ok(Vec::new()),
+            Some(_) => Err(NO_RECOGNISER.to_owned()),
+            None => app.config.stream_urls(&new.spec.urls),
+        };
+        let urls = urls.map_err(io::Error::other)?;
         let (stream, socket) = self.create(streams, new, engine, urls)?;
         // A full cluster must survive the loss of a host.
         let max = app.config.streams.max * (1 + usize::from(new.resumes.is_some()));
@@ -432,13 +440,20 @@ impl Host {
         }
         let thread = self.select_thread()?;
         let _context = thread.runtime.enter();
-        let socket = tokio::net::UdpSocket::from_std(socket)?;
-        let (task, load) = (
-            StreamTask::new(stream.clone(), socket, stream.reporter(reports_as)),
-            thread.clone(),
-        );
+        let task = match new.speech.clone() {
+            Some(options) => RecognitionTask::new(stream.clone(), socket, options)
+                .run()
+                .boxed(),
+            None => {
+                let socket = tokio::net::UdpSocket::from_std(socket)?;
+                StreamTask::new(stream.clone(), socket, stream.reporter(reports_as))
+                    .run()
+                    .boxed()
+            }
+        };
+        let load = thread.clone();
         thread.runtime.spawn_boxed(async move {
-            let Err(_release) = task.run().await;
+            let Err(_release) = task.await;
             drop(load);
         });
         Ok(stream)

@@ -10,6 +10,7 @@ pub mod conference;
 mod connect;
 mod connection;
 mod host;
+mod recognition;
 mod reporter;
 pub(super) mod steps;
 mod task;

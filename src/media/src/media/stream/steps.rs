@@ -71,6 +71,7 @@ impl StreamSteps<'_> {
             token: getrandom::u64().map_err(|error| error.to_string())?,
             spec: wanted.spec.clone(),
             resumes: self.streams.get(&id).map(|known| known.url.clone()),
+            speech: options.speech.clone(),
         };
         match options.participant.clone() {
             Some(participant) => {

@@ -196,6 +196,7 @@ impl RawTwiml {
             api_url: self.api_url(check, node.api),
             domain: None,
             has_storage: self.storage.place.is_some(),
+            has_recogniser: app.speech.has_recogniser(),
             numbers,
             plan: self.numbers.plan(check),
             hold: app.settings.hold.clone(),

@@ -99,7 +99,12 @@ async fn send(
     .await;
     let (kind, error) = match &result {
         Ok(Ok(response)) if response.status().as_u16() < 400 => (FailureKind::Erred, None),
-        Ok(Ok(response)) => (FailureKind::Erred, Some(describe_response(&url, response))),
+        Ok(Ok(response)) => {
+            let quoted = response
+                .clone()
+                .map(|body| app.quotable(&body).to_vec().into());
+            (FailureKind::Erred, Some(describe_response(&url, &quoted)))
+        }
         Ok(Err(error)) if is_unsent(error) => (FailureKind::Gone, Some(error.to_string())),
         Ok(Err(error)) => (FailureKind::Broke, Some(error.to_string())),
         Err(_) => (FailureKind::Late, Some(late.to_string())),

@@ -28,6 +28,7 @@ pub enum Kind {
     Call,
     Conference,
     Recording,
+    Transcription,
 }
 
 impl Kind {
@@ -35,6 +36,7 @@ impl Kind {
         match sid.get(..2) {
             Some("CA") => Self::Call,
             Some("CF") => Self::Conference,
+            Some("TR") => Self::Transcription,
             _ => Self::Recording,
         }
     }
@@ -46,6 +48,7 @@ impl Kind {
             Self::Call => "calls",
             Self::Conference => "conferences",
             Self::Recording => "recordings",
+            Self::Transcription => "transcriptions",
         }
     }
 
@@ -63,6 +66,8 @@ impl Kind {
             Self::Recording => {
                 "status call_sid conference_sid source channels track duration start_time"
             }
+            // Its text must not be in a name, so the resource is always read.
+            Self::Transcription => "",
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The recordings, the ended calls and the ended conferences in an application's storage.
 //!
-//! `calls/SID.json` and `conferences/SID.json` are resources. `recordings/PREFIX/SID.json` is a
-//! recording's, and is written after its `.wav`. All recordings of one call or conference have the
-//! same prefix. `index` describes the keys below `index/`.
+//! `calls/SID.json`, `conferences/SID.json` and `transcriptions/SID.json` are resources.
+//! `recordings/PREFIX/SID.json` is a recording's, and is written after its `.wav`. All recordings
+//! of one call or conference have the same prefix. `index` describes the keys below `index/`.
 //!
 //! Accounts can share a storage. The keys of resources do not name the account, but each resource
 //! does.

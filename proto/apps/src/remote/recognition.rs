@@ -1,0 +1,87 @@
+//! Runs the speech part of a `collect`: starts its listener, and acts on what its host reports
+//! (SIP.md S12.1).
+
+use super::commands::Collect;
+use super::events::truncate;
+use super::inbox::InboxEntry;
+use super::legs::Legs;
+use super::setup::LegSetup;
+use super::speech_input::{Progress, Question, SpeechInput};
+use super::streams::NO_ENGINE;
+use crate::media::commands::StreamPhase;
+use crate::media::speech::{NO_RECOGNISER, SpeechStage};
+
+/// Adds speech to the `collect` that the party has just started.
+pub(super) fn start(setup: &mut LegSetup<'_>, at: usize, command: &Collect, has_recogniser: bool) {
+    let legs = &mut setup.legs;
+    let party = &mut legs.parties[at];
+    if !party.is_prompted() {
+        party
+            .ext
+            .question
+            .take_if(|question| !question.has_just_ended(legs.now));
+    }
+    let (number, id) = (legs.numbers.next(), setup.engine.new_line());
+    party.ext.speech = Some(Box::new(SpeechInput::new(
+        command,
+        party.name(),
+        number,
+        id,
+    )));
+
+    let reason = match legs.settings.media {
+        true if has_recogniser => return,
+        true => NO_RECOGNISER,
+        false => NO_ENGINE,
+    };
+    legs.warn(reason, "cannot collect speech");
+    legs.parties[at].continue_without_speech(reason);
+}
+
+/// Handles the status of the party's listener.
+pub(super) fn on_status(
+    legs: &mut Legs<'_>,
+    at: usize,
+    phase: &StreamPhase,
+    stage: Option<SpeechStage>,
+) -> Option<()> {
+    let party = &mut legs.parties[at];
+    party.speech()?;
+    let (is_prompted, input) = (party.is_prompted(), party.ext.speech.as_mut()?);
+    let previous = input.progress.clone();
+
+    input.progress = match (stage?, phase) {
+        (_, StreamPhase::Failed(error)) => Progress::Failed(truncate(error).to_owned()),
+        (SpeechStage::Done(_), StreamPhase::Closed) if previous == Progress::Replaced => {
+            input.renew(legs.numbers.next());
+            Progress::Settling
+        }
+        (SpeechStage::Done(transcript), StreamPhase::Closed) => Progress::Recognised(transcript),
+        (SpeechStage::Done(_), _) => Progress::Replaced,
+        (SpeechStage::Speaking, _) if is_prompted && input.may_barge_in => Progress::BargedIn,
+        (SpeechStage::Speaking, _) if previous == Progress::BargedIn => Progress::BargedIn,
+        (SpeechStage::Speaking, _) => Progress::Speaking,
+        (SpeechStage::Settling, _) => Progress::Settling,
+        (SpeechStage::Waiting, _) => Progress::Waiting,
+    };
+
+    if input.suspends_timeout() {
+        party.collecting.as_mut()?.stop_timer();
+    }
+    if input.is_finished() {
+        input.stream = None;
+        legs.events.inbox.push(InboxEntry::Late(party.number));
+    }
+    if input.is_finished() || input.progress == Progress::BargedIn {
+        party.playing.take_if(|playback| playback.is_prompt());
+    }
+
+    let was_interrupted = matches!(previous, Progress::BargedIn | Progress::Settling);
+    if input.progress == Progress::Waiting && was_interrupted && !is_prompted {
+        // The noise or the echo that has stopped the prompt would do so again.
+        input.may_barge_in &= previous != Progress::BargedIn;
+        let prompts = Question::repetition(party.ext.question.as_ref());
+        legs.ivr().play(at, prompts);
+    }
+    Some(())
+}

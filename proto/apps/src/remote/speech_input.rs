@@ -1,0 +1,125 @@
+//! The state of a `collect` that takes speech, and of the prompt that it may have to repeat.
+
+use serde::{Deserialize, Serialize};
+
+use super::arguments::{self, StringList};
+use super::commands::Collect;
+use super::party_stream::Stream;
+use crate::common::Ms;
+use crate::media::commands::{BEEP, DTMF_PREFIX, LineId, Tracks};
+use crate::media::speech::{SpeechOptions, Transcript};
+
+const PAUSE_DEFAULT: Ms = 800;
+/// A host of an earlier release rejects this URL, so that it never connects the stream to a bot.
+const RECOGNISER_URL: &str = "speech:";
+/// A prompt that has ended this recently belongs to a new `collect`.
+const QUESTION_AGE_MAX: Ms = 5_000;
+const QUESTION_BYTES_MAX: usize = 6 * 1024;
+
+/// The prompts of a party's latest `play`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Question {
+    prompts: Vec<String>,
+    pub(super) ended_at: Option<Ms>,
+}
+
+impl Question {
+    /// Returns `None` if the prompts cannot be repeated. Digits never are.
+    pub(super) fn of(prompts: &[String]) -> Option<Self> {
+        let audio = prompts.iter().filter(|name| !name.starts_with(DTMF_PREFIX));
+        let bytes: usize = audio.clone().map(String::len).sum();
+        (1..=QUESTION_BYTES_MAX).contains(&bytes).then(|| Self {
+            prompts: audio.cloned().collect(),
+            ended_at: None,
+        })
+    }
+
+    pub(super) fn has_just_ended(&self, now: Ms) -> bool {
+        self.ended_at.is_some_and(|at| now <= at + QUESTION_AGE_MAX)
+    }
+
+    /// Returns the prompts that ask a caller to speak again.
+    pub(super) fn repetition(question: Option<&Self>) -> Vec<String> {
+        question.map_or_else(|| vec![BEEP.to_owned()], |known| known.prompts.clone())
+    }
+}
+
+/// What a `collect` knows of its caller's speech.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Progress {
+    Waiting,
+    Speaking,
+    /// Like `Speaking`, and the speech has stopped the prompt.
+    BargedIn,
+    /// Audio was lost. The prompt is repeated at the caller's next pause.
+    Settling,
+    /// Another owner has taken the audio from the stream, so its result may be incomplete.
+    Replaced,
+    Recognised(Transcript),
+    Failed(String),
+    /// No host has accepted the stream, for this reason. Digits are still collected.
+    Unavailable(String),
+}
+
+/// The part of a `collect` that concerns speech.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SpeechInput {
+    /// The listener whose host recognises the speech, until it has ended.
+    pub(super) stream: Option<Stream>,
+    pub(super) options: SpeechOptions,
+    pub(super) takes_digits: bool,
+    pub(super) may_barge_in: bool,
+    pub(super) progress: Progress,
+}
+
+impl SpeechInput {
+    /// Creates the input of a command for the leg with this name, with a new stream.
+    pub(super) fn new(command: &Collect, leg: &str, number: u32, id: LineId) -> Self {
+        let listener = arguments::Stream {
+            url: StringList(vec![RECOGNISER_URL.to_owned()]),
+            listen: Some(Tracks::Inbound),
+            ..arguments::Stream::default()
+        };
+        Self {
+            stream: Some(Stream {
+                id: Some(id),
+                ..Stream::new(number, listener, leg)
+            }),
+            options: SpeechOptions {
+                language: command.language.as_ref().map(|tag| tag.0.clone()),
+                hints: command.hints(),
+                pause_ms: command.pause_s.map_or(PAUSE_DEFAULT, |pause| pause.0),
+                is_renewed: false,
+            },
+            takes_digits: command.digits.unwrap_or(true),
+            may_barge_in: command.barge_in.unwrap_or(true),
+            progress: Progress::Waiting,
+        }
+    }
+
+    /// Replaces its stream by one with this number, which discards the utterance in progress.
+    pub(super) fn renew(&mut self, number: u32) {
+        if let Some(stream) = &mut self.stream {
+            (stream.number, stream.began) = (number, None);
+            (self.options.is_renewed, self.progress) = (true, Progress::Settling);
+        }
+    }
+
+    /// Returns whether speech has begun, and has not turned out to be blank or lost.
+    pub(super) const fn has_utterance(&self) -> bool {
+        matches!(
+            self.progress,
+            Progress::Speaking | Progress::BargedIn | Progress::Recognised(_)
+        )
+    }
+
+    /// Returns whether the timeout for the first input is suspended.
+    pub(super) const fn suspends_timeout(&self) -> bool {
+        self.has_utterance() || matches!(self.progress, Progress::Settling)
+    }
+
+    /// Returns whether it ends the `collect`, unless that has digits.
+    pub(super) const fn is_finished(&self) -> bool {
+        matches!(self.progress, Progress::Recognised(_) | Progress::Failed(_))
+    }
+}

@@ -1,0 +1,59 @@
+//! Transcribes a call's uploads, one part at a time (SIP.md S12.1).
+//!
+//! An upload saves its audio. The task that deletes it starts only after the record has the text of
+//! the last part, so a successor can repeat any step.
+
+use std::time::Duration;
+
+use callring_app::{Call, Task, TaskOutcome};
+use serde_json::json;
+
+use super::events::{AppEvent, truncate};
+use super::inbox::InboxEntry;
+use super::state::State;
+use super::task_payloads::TRANSCRIPTION_TASK;
+use crate::common::Ms;
+use crate::media::speech::{TRANSCRIBE, TranscribedPart, TranscriptionJob};
+
+/// Long enough for the retries of one part, and for waiting behind other recordings.
+const TIMEOUT: Duration = Duration::from_mins(20);
+
+/// Starts the next task. At most one text waits in the inbox, because each may be large.
+pub(super) fn start_next(state: &mut State, call: &mut Call<'_, ()>) {
+    let is_due = state.transcriptions.len() > 0
+        && state.uploads.len() == 0
+        && state.events.inbox.events("transcribed").next().is_none();
+    if is_due && state.transcriptions.try_start() {
+        call.run_task(
+            TRANSCRIPTION_TASK,
+            Task::of_state(TRANSCRIBE).timeout(TIMEOUT),
+        );
+    }
+}
+
+/// Queues the event of a part that has been transcribed, and the next step for its upload.
+pub(super) fn on_outcome(state: &mut State, outcome: &TaskOutcome, now: Ms) {
+    let job = serde_json::from_slice::<TranscriptionJob>(&state.transcriptions.first());
+    state.transcriptions.on_outcome(outcome, now);
+    let (Some(mut job), Ok(result)) = (job.ok().filter(|job| job.offset.is_some()), outcome) else {
+        return;
+    };
+
+    let part = serde_json::from_slice(result).unwrap_or_else(|_| TranscribedPart {
+        error: Some("the task has an unexpected result".to_owned()),
+        ..TranscribedPart::default()
+    });
+    let event = AppEvent::Transcribed {
+        name: &job.name,
+        text: &part.text,
+        last: job.is_last && part.next_offset.is_none(),
+        error: part.error.as_deref().map(truncate),
+    };
+    state
+        .events
+        .inbox
+        .push(InboxEntry::Event(event.to_stored(None)));
+
+    job.offset = part.next_offset;
+    state.transcriptions.push_front(json!(job).to_string());
+}

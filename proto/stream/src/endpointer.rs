@@ -1,0 +1,181 @@
+//! Finds the start and the end of each utterance in a leg's audio.
+
+use std::collections::VecDeque;
+
+use crate::g711::from_ulaw;
+use crate::receiver::Receiver;
+use crate::voice_detector::{BLOCK, BLOCK_MS, Sound, VoiceDetector};
+
+const fn blocks(ms: u64) -> usize {
+    ms.div_ceil(BLOCK_MS) as usize
+}
+
+/// Speech starts with this many voiced blocks in a row. The edges of tones make shorter runs.
+const ONSET: usize = 5;
+/// A shorter run continues it.
+const CONTINUATION: usize = 3;
+/// An utterance begins this long before it is detected, so that it has its first syllable.
+const PRE_ROLL: usize = blocks(1_000);
+/// It ends with at most this much of its closing pause.
+const POST_ROLL: usize = blocks(500);
+/// Unvoiced sound continues speech for at most this long.
+const CONSONANTS_MAX: usize = blocks(300);
+const UTTERANCE_MAX: usize = blocks(60_000);
+/// The pause that ends an utterance whose start was missed.
+const SETTLING_PAUSE: usize = blocks(1_000);
+/// The audio from before the end of a suspension that counts.
+const SUSPENDED_PRE_ROLL: usize = blocks(300);
+
+/// What an [`Endpointer`] is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turn {
+    /// It waits for speech.
+    Waiting,
+    /// It collects an utterance.
+    Speaking,
+    /// It waits for a pause, because it may have missed the start of an utterance.
+    Settling,
+}
+
+/// Cuts the RTP that an endpoint sends into utterances.
+///
+/// Pass in the packets, call [`on_tick`](Self::on_tick) every [`FRAME_MS`](crate::FRAME_MS), and
+/// then [`take_utterance`](Self::take_utterance). Times are in ms since it was created.
+pub struct Endpointer {
+    receiver: Receiver,
+    detector: VoiceDetector,
+    turn: Turn,
+    is_suspended: bool,
+    first_packet_at: Option<u64>,
+    /// The samples that do not fill a block yet.
+    unread: Vec<i16>,
+    /// The current utterance, or the blocks that would begin one.
+    audio: VecDeque<[i16; BLOCK]>,
+    /// The blocks of the closing pause, and those since the last voiced and any speech.
+    pause: usize,
+    since_voiced: usize,
+    since_speech: usize,
+    finished: Option<Vec<i16>>,
+}
+
+impl Endpointer {
+    /// Creates an endpointer for utterances that end with a pause of this length.
+    #[must_use]
+    pub fn new(pause_ms: u64) -> Self {
+        Self {
+            receiver: Receiver::default(),
+            detector: VoiceDetector::new(),
+            turn: Turn::Waiting,
+            is_suspended: false,
+            first_packet_at: None,
+            unread: Vec::new(),
+            audio: VecDeque::new(),
+            pause: blocks(pause_ms),
+            since_voiced: 0,
+            since_speech: 0,
+            finished: None,
+        }
+    }
+
+    /// Returns what it is doing.
+    #[must_use]
+    pub const fn turn(&self) -> Turn {
+        self.turn
+    }
+
+    /// Discards the speech until the next pause. Call it when audio has been lost.
+    pub fn settle(&mut self) {
+        (self.turn, self.since_speech) = (Turn::Settling, 0);
+        self.finished = None;
+        self.audio.clear();
+    }
+
+    /// Sets whether speech is ignored. The noise floor is still measured.
+    pub fn set_suspended(&mut self, is_suspended: bool) {
+        self.is_suspended = is_suspended;
+        if is_suspended {
+            (self.turn, self.finished) = (Turn::Waiting, None);
+        }
+    }
+
+    /// Handles an RTP packet. `events` is the payload type of telephone-event.
+    pub fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) {
+        self.first_packet_at.get_or_insert(now);
+        self.receiver.on_packet(bytes, events, now);
+    }
+
+    /// Analyses the audio that has arrived. Time without packets counts as silence.
+    pub fn on_tick(&mut self, now: u64) {
+        self.receiver.on_tick(now);
+        while let Some((time, frame)) = self.receiver.timeline.pop_frame() {
+            self.unread.extend(frame.map(from_ulaw));
+            while let Some(&block) = self.unread.first_chunk() {
+                self.unread.drain(..BLOCK);
+                // The silence before the first packet is not the line's noise floor.
+                if self.first_packet_at.is_some_and(|first| time >= first) {
+                    self.detector.push(&block);
+                }
+                self.on_block(block);
+            }
+        }
+    }
+
+    /// Returns the latest utterance that has ended, at 8 kHz.
+    pub const fn take_utterance(&mut self) -> Option<Vec<i16>> {
+        self.finished.take()
+    }
+
+    fn on_block(&mut self, block: [i16; BLOCK]) {
+        self.audio.push_back(block);
+        self.measure_pause();
+
+        let is_full = self.audio.len() >= UTTERANCE_MAX;
+        match self.turn {
+            Turn::Waiting if self.is_suspended => self.keep_latest(SUSPENDED_PRE_ROLL),
+            Turn::Waiting if self.has_onset() => {
+                (self.turn, self.since_speech) = (Turn::Speaking, 0)
+            }
+            Turn::Waiting => self.keep_latest(PRE_ROLL),
+            Turn::Speaking if is_full || self.since_speech >= self.pause => self.finish(),
+            Turn::Settling if is_full || self.since_speech >= SETTLING_PAUSE => {
+                self.turn = Turn::Waiting;
+                self.keep_latest(SUSPENDED_PRE_ROLL);
+            }
+            Turn::Speaking | Turn::Settling => {}
+        }
+    }
+
+    fn keep_latest(&mut self, count: usize) {
+        self.audio.drain(..self.audio.len().saturating_sub(count));
+    }
+
+    fn measure_pause(&mut self) {
+        let latest = || self.detector.sounds().take(CONTINUATION);
+        self.since_voiced = match latest().eq([Sound::Voiced; CONTINUATION]) {
+            true => 0,
+            false => self.since_voiced + 1,
+        };
+
+        let has_sound = latest().next().is_some_and(|sound| sound != Sound::Other);
+        self.since_speech = match has_sound && self.since_voiced <= CONSONANTS_MAX {
+            true => 0,
+            false => self.since_speech + 1,
+        };
+    }
+
+    /// Returns whether speech starts in the kept audio. That can show late, when the noise floor
+    /// is first measured after a word.
+    fn has_onset(&self) -> bool {
+        let mut run = 0;
+        self.detector.sounds().take(self.audio.len()).any(|sound| {
+            run = if sound == Sound::Voiced { run + 1 } else { 0 };
+            run == ONSET
+        })
+    }
+
+    fn finish(&mut self) {
+        let mut audio = Vec::from(std::mem::take(&mut self.audio));
+        audio.truncate(audio.len() - self.since_speech.saturating_sub(POST_ROLL));
+        (self.turn, self.finished) = (Turn::Waiting, Some(audio.into_flattened()));
+    }
+}

@@ -1,0 +1,178 @@
+//! Classifies short blocks of audio as speech or other sound.
+//!
+//! The neural detector alone takes loud noise, DTMF and ringback for voice. A block must therefore
+//! also exceed the line's noise floor, and a voiced one must have more harmonics than a dual tone.
+
+use std::collections::VecDeque;
+use std::f32::consts::TAU;
+use std::sync::LazyLock;
+
+use earshot::Detector;
+
+use crate::Upsampler;
+
+/// The samples and the duration of one block.
+pub(crate) const BLOCK: usize = 128;
+pub(crate) const BLOCK_MS: u64 = 16;
+/// The spectrum covers two blocks, from 125 Hz to 3.4 kHz in steps of 31.25 Hz.
+const WINDOW: usize = 2 * BLOCK;
+const FIRST_BIN: usize = 4;
+const BINS: usize = 104;
+/// The noise floor is the power that a tenth of this many blocks stay below.
+const FLOOR_BLOCKS: usize = 160;
+/// Speech exceeds the floor by this factor, which is 5 dB, and this power, which is -54 dBFS.
+const ABOVE_FLOOR: f32 = 3.2;
+const POWER_MIN: f32 = 4_300.0;
+/// A harmonic exceeds the noise at its frequency and the spectrum's median by this factor, and is
+/// within 33 dB of the strongest.
+const ABOVE_NOISE: f32 = 8.0;
+const BELOW_STRONGEST: f32 = 2_000.0;
+/// The neural detector reports a voice from this score.
+const SCORE_MIN: f32 = 0.5;
+/// The noise's spectrum is the mean of about this many quiet blocks.
+const NOISE_BLOCKS: f32 = 48.0;
+
+type Spectrum = [f32; BINS];
+
+/// The Hann window, and the coefficient of each bin for Goertzel's algorithm.
+static TABLES: LazyLock<([f32; WINDOW], [f32; BINS])> = LazyLock::new(|| {
+    let cosine = |index: usize| (TAU * index as f32 / WINDOW as f32).cos();
+    (
+        std::array::from_fn(|index| 0.5 - 0.5 * cosine(index)),
+        std::array::from_fn(|bin| 2.0 * cosine(FIRST_BIN + bin)),
+    )
+});
+
+/// What a block contains, if it exceeds the noise floor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sound {
+    Other,
+    /// A consonant, a tone or noise. It is speech only next to a voiced block.
+    Unvoiced,
+    Voiced,
+}
+
+/// The analysis of one block.
+#[derive(Clone, Copy)]
+struct Analysis {
+    power: f32,
+    sound: Sound,
+}
+
+pub(crate) struct VoiceDetector {
+    network: Box<Detector>,
+    upsampler: Upsampler,
+    window: [i16; WINDOW],
+    /// The latest blocks, oldest first.
+    recent: VecDeque<Analysis>,
+    /// The power that speech exceeds.
+    threshold: f32,
+    noise: Spectrum,
+    /// The number of blocks in `noise`.
+    noise_blocks: f32,
+}
+
+fn spectrum(window: &[i16; WINDOW]) -> Spectrum {
+    let (hann, coefficients) = &*TABLES;
+    let (mut last, mut before) = ([0.0; BINS], [0.0; BINS]);
+    for (sample, weight) in window.iter().zip(hann) {
+        let input = f32::from(*sample) * weight;
+        for bin in 0..BINS {
+            let next = input + coefficients[bin] * last[bin] - before[bin];
+            before[bin] = std::mem::replace(&mut last[bin], next);
+        }
+    }
+    std::array::from_fn(|bin| {
+        last[bin].powi(2) + before[bin].powi(2) - coefficients[bin] * last[bin] * before[bin]
+    })
+}
+
+/// Returns the number of peaks that stand out in the spectrum.
+fn count_harmonics(spectrum: Spectrum, noise: &Spectrum) -> usize {
+    let strongest = spectrum.into_iter().fold(0.0, f32::max);
+    let median = nth_smallest(&mut { spectrum }, BINS / 2);
+    let is_peak = |&bin: &usize| {
+        let least = (noise[bin].max(median) * ABOVE_NOISE).max(strongest / BELOW_STRONGEST);
+        spectrum[bin] > least.max(spectrum[bin - 1]).max(spectrum[bin + 1])
+    };
+    (1..BINS - 1).filter(is_peak).count()
+}
+
+fn nth_smallest(values: &mut [f32], index: usize) -> f32 {
+    *values.select_nth_unstable_by(index, f32::total_cmp).1
+}
+
+/// Returns the mean square of the samples, without their DC offset.
+fn power(samples: &[i16]) -> f32 {
+    let values = || samples.iter().map(|sample| f32::from(*sample));
+    let count = samples.len() as f32;
+    let mean = values().sum::<f32>() / count;
+    values().map(|value| (value - mean).powi(2)).sum::<f32>() / count
+}
+
+impl VoiceDetector {
+    pub(crate) fn new() -> Self {
+        Self {
+            network: Detector::default_boxed(),
+            upsampler: Upsampler::default(),
+            window: [0; WINDOW],
+            recent: VecDeque::with_capacity(FLOOR_BLOCKS),
+            threshold: POWER_MIN,
+            noise: [0.0; BINS],
+            noise_blocks: 0.0,
+        }
+    }
+
+    pub(crate) fn push(&mut self, block: &[i16; BLOCK]) {
+        self.window.copy_within(BLOCK.., 0);
+        self.window[BLOCK..].copy_from_slice(block);
+        let power = power(&self.window);
+        let wide = block.map(|sample| self.upsampler.push(sample));
+        let score = self.network.predict_i16(wide.as_flattened());
+
+        // The floor is too high at first if the audio begins with speech.
+        let is_floor_known = self.recent.len() >= FLOOR_BLOCKS / 4;
+        let is_quiet = power < POWER_MIN || is_floor_known && power < self.threshold;
+        if is_quiet {
+            self.update_noise();
+        }
+        let sound = if is_quiet || score < SCORE_MIN {
+            Sound::Other
+        } else if count_harmonics(spectrum(&self.window), &self.noise) > 2 {
+            Sound::Voiced
+        } else {
+            Sound::Unvoiced
+        };
+
+        if self.recent.len() == FLOOR_BLOCKS {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(Analysis { power, sound });
+        self.update_threshold();
+    }
+
+    fn update_noise(&mut self) {
+        self.noise_blocks = NOISE_BLOCKS.min(self.noise_blocks + 1.0);
+        for (mean, latest) in self.noise.iter_mut().zip(spectrum(&self.window)) {
+            *mean += (latest - *mean) / self.noise_blocks;
+        }
+    }
+
+    fn update_threshold(&mut self) {
+        let (mut powers, count) = ([0.0; FLOOR_BLOCKS], self.recent.len());
+        for (power, block) in powers.iter_mut().zip(&self.recent) {
+            *power = block.power;
+        }
+        let floor = nth_smallest(&mut powers[..count], count / 10);
+        self.threshold = POWER_MIN.max(floor * ABOVE_FLOOR);
+    }
+
+    /// Returns the sound of the latest blocks, newest first, judged by the current noise floor.
+    pub(crate) fn sounds(&self) -> impl Iterator<Item = Sound> {
+        let sound = |block: &Analysis| match block.power < self.threshold {
+            true => Sound::Other,
+            false => block.sound,
+        };
+        self.recent.iter().rev().map(sound)
+    }
+}

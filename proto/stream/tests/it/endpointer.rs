@@ -1,0 +1,149 @@
+//! Finds utterances among noise and tones. `sales.ulaw` is "sales" from espeak-ng, in PCMU.
+
+use std::f64::consts::TAU;
+
+use callring_stream::g711::{from_ulaw, to_ulaw};
+use callring_stream::{Endpointer, Turn, Upsampler};
+
+const PAUSE_MS: u64 = 600;
+/// The peak of white noise at -30 dBFS.
+const LOUD_NOISE: i32 = 1_800;
+
+fn word() -> Vec<i16> {
+    include_bytes!("sales.ulaw").map(from_ulaw).into()
+}
+
+fn silence(ms: usize) -> Vec<i16> {
+    vec![0; ms * 8]
+}
+
+fn tones(pair: [f64; 2], count: usize, rate: f64) -> Vec<i16> {
+    let sample = |at| pair.map(|hz| (TAU * hz * at as f64 / rate).sin() * 5_000.0);
+    (0..count)
+        .map(sample)
+        .map(|[low, high]| (low + high) as i16)
+        .collect()
+}
+
+struct Line {
+    endpointer: Endpointer,
+    noise: i32,
+    seed: u32,
+    slot: u16,
+}
+
+impl Line {
+    fn new(noise: i32) -> Self {
+        Self {
+            endpointer: Endpointer::new(PAUSE_MS),
+            noise,
+            seed: 1,
+            slot: 0,
+        }
+    }
+
+    /// Returns the utterances that end during this audio.
+    fn send(&mut self, audio: &[i16]) -> Vec<Vec<i16>> {
+        let frames = audio.chunks_exact(160);
+        frames.filter_map(|frame| self.tick(Some(frame))).collect()
+    }
+
+    fn tick(&mut self, frame: Option<&[i16]>) -> Option<Vec<i16>> {
+        self.slot += 1;
+        let now = u64::from(self.slot) * 20;
+        if let Some(frame) = frame {
+            let timestamp = (u32::from(self.slot) * 160).to_be_bytes();
+            let mut packet = [
+                &[0x80, 0][..],
+                &self.slot.to_be_bytes(),
+                &timestamp,
+                &[0; 4],
+            ]
+            .concat();
+            packet.extend(frame.iter().map(|sample| {
+                self.seed = self
+                    .seed
+                    .wrapping_mul(1_664_525)
+                    .wrapping_add(1_013_904_223);
+                let noise = (self.seed as i32 >> 16) * self.noise / 32_768;
+                to_ulaw(sample.saturating_add(noise as i16))
+            }));
+            self.endpointer.on_packet(&packet, 96, now);
+        }
+        self.endpointer.on_tick(now);
+        self.endpointer.take_utterance()
+    }
+}
+
+#[test]
+fn utterance_has_its_first_sample_also_at_the_start_of_the_stream() {
+    for lead_ms in [0, 3_000] {
+        let found = Line::new(0).send(&[silence(lead_ms), word(), silence(2_000)].concat());
+        let word = word();
+        assert_eq!(found.len(), 1);
+        assert!(found[0].windows(word.len()).any(|part| part == word));
+    }
+}
+
+#[test]
+fn only_the_closing_pause_ends_an_utterance_also_in_noise() {
+    for noise in [0, LOUD_NOISE] {
+        let mut line = Line::new(noise);
+        let sentence = [silence(2_000), word(), silence(200), word(), silence(200)];
+        assert!(line.send(&sentence.concat()).is_empty());
+        assert_eq!(line.send(&silence(500)).len(), 1);
+        assert!(line.send(&silence(5_000)).is_empty());
+    }
+}
+
+#[test]
+fn digits_and_call_progress_tones_are_no_speech() {
+    for noise in [0, LOUD_NOISE] {
+        for (pair, ms) in [
+            ([697.0, 1_209.0], 60),
+            ([440.0, 480.0], 1_000),
+            ([425.0, 0.0], 500),
+        ] {
+            let mut line = Line::new(noise);
+            let cadence = [tones(pair, ms * 8, 8e3), silence(ms)]
+                .concat()
+                .repeat(2_000 / ms);
+            assert!(line.send(&[silence(1_000), cadence].concat()).is_empty());
+            assert_eq!(line.endpointer.turn(), Turn::Waiting, "{pair:?}");
+        }
+    }
+}
+
+#[test]
+fn utterance_ends_if_the_phone_suppresses_silence() {
+    let mut line = Line::new(0);
+    line.send(&[silence(200), word()].concat());
+    assert!((0..60).any(|_| line.tick(None).is_some()));
+}
+
+#[test]
+fn utterance_is_cut_after_a_minute() {
+    let word = [word(), silence(200)].concat();
+    let found = Line::new(0).send(&word.repeat(62 * 8_000 / word.len()));
+    assert_eq!(Vec::from_iter(found.iter().map(Vec::len)), [60 * 8_000]);
+}
+
+#[test]
+fn sentence_whose_start_was_lost_is_discarded() {
+    let sentence = [word(), silence(700), word(), silence(1_200)].concat();
+    let mut line = Line::new(0);
+    line.endpointer.settle();
+    assert!(line.send(&sentence).is_empty());
+    assert!(!line.send(&sentence).is_empty());
+}
+
+#[test]
+fn upsampled_audio_is_the_same_sound() {
+    let (pair, mut upsampler) = ([400.0, 3_000.0], Upsampler::default());
+    let wide = tones(pair, 400, 8e3)
+        .into_iter()
+        .flat_map(|sample| upsampler.push(sample));
+    for (actual, expected) in wide.skip(16).zip(tones(pair, 800, 16e3)).skip(16) {
+        assert!(actual.abs_diff(expected) < 50, "{actual} {expected}");
+    }
+}

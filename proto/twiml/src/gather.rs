@@ -1,0 +1,141 @@
+//! The input of `Gather`: its `collect` command, and the request with its digits or its speech.
+
+use callring_apps::speech::{HINTS_MAX, is_language};
+use serde_json::{Value, json};
+
+use crate::document::Element;
+use crate::interpreter::Interpreter;
+use crate::webhook::params;
+
+/// The range of the pause that ends an utterance, in seconds.
+const PAUSE_MIN: f64 = 0.2;
+const PAUSE_MAX: f64 = 60.0;
+/// Marks a verb that continues without the speech that it has requested.
+const WITHOUT_SPEECH: &str = "withoutSpeech";
+
+fn has_input(verb: &Element, kind: &str) -> bool {
+    let input = verb.get("input").unwrap_or_default();
+    input.to_ascii_lowercase().contains(kind)
+}
+
+fn takes_speech(verb: &Element) -> bool {
+    has_input(verb, "speech") && verb.get(WITHOUT_SPEECH).is_none()
+}
+
+pub(crate) fn timeout(verb: &Element) -> u64 {
+    verb.number("timeout").unwrap_or(5)
+}
+
+/// Returns the phrases of `hints`, without Twilio's classes.
+fn phrases(verb: &Element) -> impl Iterator<Item = &str> {
+    let all = verb
+        .get("hints")
+        .unwrap_or_default()
+        .split(',')
+        .map(str::trim);
+    all.filter(|phrase| !phrase.is_empty() && !phrase.starts_with('$'))
+}
+
+/// Returns the first phrases that fit into a command.
+fn hints(verb: &Element) -> Vec<&str> {
+    let mut bytes = 0;
+    let fits = |phrase: &&str| {
+        bytes += phrase.len() + ", ".len();
+        bytes <= HINTS_MAX
+    };
+    phrases(verb).take_while(fits).collect()
+}
+
+fn seconds(text: &str) -> Option<f64> {
+    text.trim().parse().ok().filter(|seconds| *seconds >= 0.0)
+}
+
+fn is_pause(text: &str) -> bool {
+    text.trim().eq_ignore_ascii_case("auto") || seconds(text).is_some()
+}
+
+/// Returns the arguments of the verb's `collect`. If it `has_more` prompts, that does not wait.
+pub(crate) fn collect_arguments(verb: &Element, has_more: bool) -> Value {
+    let end = verb.get("finishOnKey").unwrap_or("#");
+    let mut arguments = json!({
+        "max": verb.number("numDigits"),
+        "end": end.replace(|key| !"0123456789*#".contains(key), ""),
+        "first_s": if has_more { 0 } else { timeout(verb) },
+        "next_s": timeout(verb),
+    });
+    if !takes_speech(verb) {
+        return arguments;
+    }
+
+    let pause = verb
+        .get("speechTimeout")
+        .map_or(Some(timeout(verb) as f64), seconds);
+    arguments["speech"] = json!(true);
+    arguments["digits"] = json!(has_input(verb, "dtmf"));
+    arguments["language"] = json!(verb.get("language"));
+    arguments["hints"] = json!(hints(verb));
+    arguments["pause_s"] = json!(pause.map(|pause| pause.clamp(PAUSE_MIN, PAUSE_MAX)));
+    arguments["barge_in"] = json!(verb.flag("bargeIn", true));
+    arguments
+}
+
+impl Interpreter<'_> {
+    /// Checks that the verb's speech can be recognised, and removes its invalid options.
+    pub(crate) fn check_speech(&mut self, verb: &mut Element) -> Result<(), String> {
+        if !takes_speech(verb) {
+            return Ok(());
+        }
+        if !self.settings.has_recogniser {
+            let reason = "speech needs `stt_url` in [app.NAME]";
+            if !has_input(verb, "dtmf") {
+                return Err(reason.to_owned());
+            }
+            self.warn(verb.fault(&format!("it collects only digits: {reason}")));
+            verb.attributes.insert(WITHOUT_SPEECH.into(), String::new());
+        }
+
+        if !verb.get("language").is_none_or(is_language) {
+            self.warn(verb.fault("`language` must be a tag such as en-US, and is ignored"));
+            verb.attributes.remove("language");
+        }
+        if !verb.get("speechTimeout").is_none_or(is_pause) {
+            self.warn(verb.fault("`speechTimeout` must be seconds or auto, and is ignored"));
+            verb.attributes.remove("speechTimeout");
+        }
+        if hints(verb).len() < phrases(verb).count() {
+            self.warn(verb.fault("`hints` beyond 2 KiB are ignored"));
+        }
+        Ok(())
+    }
+
+    /// Handles `digits` or `speech` during a `Gather`, whose prompts continue at the index `at`.
+    pub(crate) fn on_gathered(&mut self, name: &str, mut verb: Element, at: usize) {
+        let (digits, text, why) = (self.text("digits"), self.text("text"), self.text("why"));
+        if why == "failed" && has_input(&verb, "dtmf") {
+            verb.attributes.insert(WITHOUT_SPEECH.into(), String::new());
+            return self.play(name, verb, 0);
+        }
+
+        let is_empty = digits.is_empty() && text.is_empty();
+        if is_empty && why == "time" && at != usize::MAX {
+            return self.play(name, verb, at);
+        }
+        if is_empty && !verb.flag("actionOnEmptyResult", false) {
+            return self.run(name);
+        }
+
+        let mut result = Vec::new();
+        if text.is_empty() {
+            let key = verb.get("finishOnKey").unwrap_or("#");
+            let key = if why == "end" { key } else { "" };
+            result.extend(params([("Digits", digits), ("FinishedOnKey", key)]));
+        }
+        if has_input(&verb, "speech") {
+            result.extend(params([("SpeechResult", text)]));
+        }
+        if let Value::Number(confidence) = &self.event["confidence"] {
+            result.extend(params([("Confidence", &confidence.to_string())]));
+        }
+        self.finish_verb(name, &verb, result, true);
+    }
+}

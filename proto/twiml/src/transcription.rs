@@ -1,0 +1,100 @@
+//! The transcription of a `Record`: its resource and its callback.
+
+use callring_apps::speech::TEXT_MAX;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::document::Element;
+use crate::interpreter::Interpreter;
+use crate::resource::complete_resource;
+use crate::sid::{RecordingName, leg_name, transcription_sid};
+use crate::webhook::{API_VERSION, Effect, Target, date, params};
+
+/// A transcription whose last part has not arrived.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Transcription {
+    callback: Option<Target>,
+    /// The `RecordingDuration`.
+    pub(crate) duration: String,
+    text: String,
+    has_failed: bool,
+}
+
+/// Returns whether a `Record` requests a transcription.
+pub(crate) fn is_requested(verb: &Element) -> bool {
+    verb.flag("transcribe", verb.get("transcribeCallback").is_some())
+}
+
+impl Interpreter<'_> {
+    /// Expects the transcription of the recording with this name.
+    pub(crate) fn await_transcription(&mut self, leg: &str, verb: &Element, recording: &str) {
+        let transcription = Transcription {
+            callback: self.optional_target(leg, verb, ["transcribeCallback", ""]),
+            ..Transcription::default()
+        };
+        self.session
+            .transcriptions
+            .insert(recording.to_owned(), transcription);
+    }
+
+    pub(crate) fn on_transcribed(&mut self) {
+        let name = self.text("name");
+        let Some(mut transcription) = self.session.transcriptions.remove(name) else {
+            return;
+        };
+
+        let joined = format!("{} {}", transcription.text, self.text("text"));
+        let joined = joined.trim();
+        if joined.len() > TEXT_MAX {
+            self.warn("a transcription is cut at 8 KiB".to_owned());
+        }
+        transcription.text = joined[..joined.floor_char_boundary(TEXT_MAX)].to_owned();
+        transcription.has_failed |= self.event["error"].is_string();
+
+        match RecordingName::parse(name).filter(|_| self.event["last"] == true) {
+            Some(recording) => self.report_transcription(&recording, &transcription),
+            None => {
+                _ = self
+                    .session
+                    .transcriptions
+                    .insert(name.to_owned(), transcription)
+            }
+        }
+    }
+
+    fn report_transcription(&mut self, recording: &RecordingName, transcription: &Transcription) {
+        let (base, account) = (&self.settings.api_url, &self.settings.account_sid);
+        let sid = transcription_sid(&recording.sid);
+        let status = if transcription.has_failed {
+            "failed"
+        } else {
+            "completed"
+        };
+        let own = json!({
+            "sid": sid,
+            "recording_sid": recording.sid,
+            "status": status,
+            "duration": transcription.duration,
+            "transcription_text": transcription.text,
+            "date_created": date(self.now),
+        });
+        self.effect(Effect::Archive(complete_resource(account, own)));
+
+        let Some(target) = &transcription.callback else {
+            return;
+        };
+        let url = format!("{base}/{API_VERSION}/Accounts/{account}/Transcriptions/{sid}");
+        let leg = leg_name(recording.leg);
+        let mut more = self.recording_params(&recording.sid);
+        more.extend(params([
+            ("CallSid", &self.sid(&leg)),
+            ("TranscriptionSid", &sid),
+            ("TranscriptionStatus", status),
+            ("TranscriptionText", &transcription.text),
+            ("TranscriptionType", "fast"),
+            ("TranscriptionUrl", &url),
+        ]));
+        self.effect(Effect::Callback(self.request_of(&leg, target, more)));
+    }
+}

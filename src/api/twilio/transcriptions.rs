@@ -1,0 +1,61 @@
+//! The resource `Transcriptions`. The storage has one from its callback on.
+
+use axum::http::StatusCode;
+use axum::response::IntoResponse as _;
+use callring_twiml::{is_sid, transcription_sid};
+use serde_json::Value;
+
+use super::pages::Selection;
+use super::{Account, Failure, Outcome, dates};
+use crate::remote::twiml::archive::Kind;
+
+impl Account<'_> {
+    async fn find_transcription(&self, sid: &str) -> Result<Option<Value>, Failure> {
+        match self.archive().filter(|_| is_sid(sid, "TR")) {
+            Some(archive) => Ok(archive.resource(sid).await?),
+            None => Ok(None),
+        }
+    }
+
+    /// Lists the transcriptions of the account, or of one recording.
+    pub(super) async fn list_transcriptions(&self, recording: Option<&str>) -> Outcome {
+        dates::reject_others(&self.form, &[])?;
+        if let Some(recording) = recording {
+            let found = self
+                .find_transcription(&transcription_sid(recording))
+                .await?;
+            return self.respond_page("transcriptions", Vec::from_iter(found));
+        }
+
+        let all = Selection {
+            earliest: 0,
+            latest: u64::MAX,
+            selects: &|_| true,
+        };
+        let stored = self.stored(Kind::Transcription, &all).await?;
+        self.respond_merged("transcriptions", Vec::new(), stored)
+    }
+
+    /// Fetches or deletes a transcription. A `name` with `.txt` after the SID selects its text.
+    pub(super) async fn transcription(
+        &self,
+        method: &str,
+        recording: Option<&str>,
+        name: &str,
+    ) -> Outcome {
+        let sid = name.trim_end_matches(".txt");
+        let found = self.find_transcription(sid).await?;
+        let is_own = |found: &Value| recording.is_none_or(|sid| found["recording_sid"] == sid);
+        let found = found.filter(is_own).zip(self.archive());
+        let (resource, archive) = found.ok_or_else(|| self.not_found())?;
+
+        if method == "DELETE" {
+            archive.delete(&resource).await?;
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        Ok(match resource["transcription_text"].as_str() {
+            Some(text) if sid != name => text.to_owned().into_response(),
+            _ => self.respond(resource),
+        })
+    }
+}

@@ -1,0 +1,190 @@
+//! Runs the listener of a `collect` at its host: finds the utterances in its RTP, and sends them to
+//! the recogniser (SIP.md S12.1).
+
+use std::convert::Infallible;
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::time::Duration;
+
+use callring_apps::media_commands::{Release, StreamPhase};
+use callring_apps::speech::{SpeechOptions, SpeechStage, Transcript};
+use callring_stream::{Endpointer, FRAME_MS, Route, Turn};
+use futures_util::future::{BoxFuture, OptionFuture};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::host::HostedStream;
+use super::reporter::Reporter;
+use crate::remote::speech::recogniser::Clip;
+use crate::util::locked;
+
+/// This many utterances without text are the result.
+const BLANKS_MAX: u32 = 3;
+/// After a longer stall of this node, in ms, the socket may have dropped audio.
+const STALL_MAX: u64 = 1_500;
+/// The most packets that one tick reads, so that a flood cannot block the thread.
+const PACKETS_MAX: usize = 256;
+
+pub(super) struct RecognitionTask {
+    stream: Arc<HostedStream>,
+    /// It is read at each tick, so that packets do not wake the thread.
+    socket: UdpSocket,
+    options: SpeechOptions,
+    route: Route,
+    endpointer: Endpointer,
+    reporter: Reporter,
+    request: Option<BoxFuture<'static, Result<Transcript, String>>>,
+    blanks: u32,
+    is_done: bool,
+    last_tick_at: u64,
+    last_packet_at: u64,
+}
+
+impl RecognitionTask {
+    pub(super) fn new(
+        stream: Arc<HostedStream>,
+        socket: UdpSocket,
+        options: SpeechOptions,
+    ) -> Self {
+        let mut endpointer = Endpointer::new(options.pause_ms);
+        if options.is_renewed || stream.new.resumes.is_some() {
+            endpointer.settle();
+        }
+        let task = Self {
+            reporter: stream.reporter(stream.new.token),
+            stream,
+            socket,
+            options,
+            route: Route::default(),
+            endpointer,
+            request: None,
+            blanks: 0,
+            is_done: false,
+            last_tick_at: 0,
+            last_packet_at: 0,
+        };
+
+        // The step that opens the stream fetches this status, so it needs no signal.
+        let mut state = locked(&task.stream.state);
+        let url = task.stream.app.config.speech.stt_url.as_ref();
+        state.status.url = url.map(ToString::to_string).unwrap_or_default();
+        state.status.phase = StreamPhase::Connected;
+        state.report.speech = Some(task.stage());
+        drop(state);
+        task
+    }
+
+    /// Runs until the call no longer uses the stream.
+    pub(super) async fn run(mut self) -> Result<Infallible, Release> {
+        let started = Instant::now();
+        let mut ticks = interval(Duration::from_millis(FRAME_MS));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                Some(result) = OptionFuture::from(self.request.as_mut()) => self.on_result(result),
+            }
+            self.on_tick(started.elapsed().as_millis() as u64)?;
+        }
+    }
+
+    fn stage(&self) -> SpeechStage {
+        match self.endpointer.turn() {
+            _ if self.request.is_some() => SpeechStage::Speaking,
+            Turn::Speaking => SpeechStage::Speaking,
+            Turn::Settling => SpeechStage::Settling,
+            Turn::Waiting => SpeechStage::Waiting,
+        }
+    }
+
+    fn report(&mut self, phase: StreamPhase, stage: SpeechStage) {
+        let mut state = locked(&self.stream.state);
+        if state.report.speech.as_ref() != Some(&stage) {
+            (state.status.phase, state.report.speech) = (phase, Some(stage));
+            self.reporter.state.on_report();
+        }
+    }
+
+    fn on_result(&mut self, result: Result<Transcript, String>) {
+        self.request = None;
+        let (phase, transcript) = match result {
+            Ok(transcript) if transcript.text.is_empty() && self.blanks + 1 < BLANKS_MAX => {
+                self.blanks += 1;
+                return;
+            }
+            Ok(transcript) => (StreamPhase::Closed, transcript),
+            Err(error) => (StreamPhase::Failed(error), Transcript::default()),
+        };
+        self.is_done = true;
+        self.report(phase, SpeechStage::Done(transcript));
+    }
+
+    fn on_tick(&mut self, now: u64) -> Result<(), Release> {
+        let mut state = locked(&self.stream.state);
+        if let Some(why) = state.release {
+            return Err(why);
+        }
+        if let Some(route) = state.route.take() {
+            self.route = route;
+        }
+        self.reporter
+            .check_rtp(&mut state.report, self.last_packet_at, now);
+        let has_route = state.version.is_some();
+        drop(state);
+
+        // The first packets wait in the socket until their source is known.
+        if has_route {
+            self.receive(now);
+            if !self.is_done {
+                self.analyse(now);
+            }
+        }
+        self.last_tick_at = now;
+        self.reporter.on_tick(now)
+    }
+
+    fn receive(&mut self, now: u64) {
+        let mut packet = [0; 1_500];
+        for _ in 0..PACKETS_MAX {
+            let Ok((length, source)) = self.socket.recv_from(&mut packet) else {
+                break;
+            };
+            if self.route.sources[0] != Some(source) {
+                continue;
+            }
+
+            self.last_packet_at = now;
+            self.reporter.state.on_rtp(now);
+            if !self.is_done {
+                self.endpointer
+                    .on_packet(&packet[..length], self.route.event_payload_type, now);
+            }
+        }
+    }
+
+    fn analyse(&mut self, now: u64) {
+        self.endpointer.set_suspended(self.route.is_paused);
+        self.endpointer.on_tick(now);
+        if now > self.last_tick_at + STALL_MAX {
+            self.endpointer.settle();
+        }
+
+        if self.route.is_paused {
+            self.request = None;
+        } else if self.request.is_none()
+            && let Some(samples) = self.endpointer.take_utterance()
+        {
+            let (app, call) = (self.stream.app.clone(), self.stream.new.call);
+            let clip = Clip {
+                samples: samples.into(),
+                language: self.options.language.clone(),
+                hints: self.options.hints.clone(),
+            };
+            self.request = Some(Box::pin(async move {
+                app.recognise(call, clip)
+                    .await
+                    .map_err(|error| error.to_string())
+            }));
+        }
+        self.report(StreamPhase::Connected, self.stage());
+    }
+}

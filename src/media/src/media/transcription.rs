@@ -1,0 +1,140 @@
+//! Transcribes the audio that an upload has saved in `recording_dir`, one part in each task.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+use std::sync::Arc;
+
+use callring_apps::speech::{NO_RECOGNISER, TranscribedPart, TranscriptionJob};
+use callring_proto::app::{BoxError, TaskRun};
+use callring_proto::base::ids::CallId;
+
+use super::Engines;
+use super::recording::{RecordingFile, saved_audio_path};
+use crate::audio::pcm::{RATE, from_ulaw};
+use crate::log;
+use crate::remote::speech::recogniser::Clip;
+use crate::remote::{RemoteApp, RemoteApps};
+use crate::util::{blocking, spawn_blocking};
+
+const SECOND: usize = RATE as usize;
+/// The longest part. Longer audio is cut at its quietest moment between the other two times.
+const PART_MAX: usize = 130 * SECOND;
+const CUT_FROM: usize = 100 * SECOND;
+const CUT_UNTIL: usize = 120 * SECOND;
+const MOMENT: usize = SECOND / 5;
+/// A moment is silent up to this mean amplitude, which is about -56 dBFS.
+const SILENCE_MAX: usize = 40;
+
+fn loudness(moment: &[i16]) -> usize {
+    moment
+        .iter()
+        .map(|sample| usize::from(sample.unsigned_abs()))
+        .sum::<usize>()
+        / MOMENT
+}
+
+/// Returns the part that begins at this sample, and the start of the next.
+fn read_part(path: &Path, offset: u64) -> io::Result<(Vec<i16>, Option<u64>)> {
+    let (mut file, mut pcmu) = (File::open(path)?, Vec::new());
+    file.seek(SeekFrom::Start(offset))?;
+    file.take(PART_MAX as u64 + 1).read_to_end(&mut pcmu)?;
+    let mut samples = Vec::from_iter(pcmu.into_iter().map(from_ulaw));
+    if samples.len() <= PART_MAX {
+        return Ok((samples, None));
+    }
+
+    let starts = (CUT_FROM..CUT_UNTIL).step_by(MOMENT);
+    let quietest = starts.min_by_key(|start| loudness(&samples[*start..][..MOMENT]));
+    let length = quietest.unwrap_or(CUT_FROM) + MOMENT / 2;
+    samples.truncate(length);
+    Ok((samples, Some(offset + length as u64)))
+}
+
+/// Transcribes the job's next part. Each error has been reported.
+async fn transcribe_part(
+    app: &RemoteApp,
+    call: CallId,
+    job: TranscriptionJob,
+    path: Arc<Path>,
+) -> Result<TranscribedPart, String> {
+    let read = move || {
+        let part = read_part(&path, job.offset.unwrap_or_default());
+        part.map_err(|error| format!("cannot read {}: {error}", path.display()))
+    };
+    let read = match app.config.speech.has_recogniser() {
+        true => blocking(read).await,
+        false => Err(NO_RECOGNISER.to_owned()),
+    };
+    let report = |error: &String| app.errors.report(&app.speech_service(), Some(call), error);
+    let (samples, next_offset) = read.inspect_err(report)?;
+
+    let mut part = TranscribedPart::default();
+    part.next_offset = next_offset;
+    // Whisper invents sentences for silence, and OpenAI rejects very short files.
+    if samples
+        .chunks_exact(MOMENT)
+        .any(|moment| loudness(moment) > SILENCE_MAX)
+    {
+        let clip = Clip {
+            samples: samples.into(),
+            language: job.language,
+            ..Clip::default()
+        };
+        part.text = app
+            .transcribe(call, clip)
+            .await
+            .map_err(|error| error.to_string())?
+            .text;
+    }
+    Ok(part)
+}
+
+/// Runs the task [`TRANSCRIBE`](callring_apps::speech::TRANSCRIBE).
+pub(super) async fn run(
+    engines: Engines,
+    apps: Arc<RemoteApps>,
+    run: TaskRun,
+) -> Result<Vec<u8>, BoxError> {
+    let job: TranscriptionJob = serde_json::from_slice(&run.task.payload)?;
+    let app = apps
+        .app(&job.app)
+        .ok_or("no such application on this node")?;
+    let mut part = TranscribedPart::default();
+    if job.place.is_empty() {
+        return Ok(serde_json::to_vec(&part)?);
+    }
+
+    let (_, pcap) = RecordingFile::locate(&engines, &job.place)?;
+    let path = saved_audio_path(&pcap, run.key, job.number);
+    if job.offset.is_some() {
+        match transcribe_part(app, run.key, job, path.into()).await {
+            Ok(transcribed) => part = transcribed,
+            Err(error) => part.error = Some(error),
+        }
+    } else if let Err(error) = spawn_blocking(move || fs::remove_file(path)).await?
+        && error.kind() != ErrorKind::NotFound
+    {
+        log::warn!(key = %run.key, %error, "cannot delete a transcribed recording");
+    }
+    Ok(serde_json::to_vec(&part)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_audio_is_cut_in_a_pause_and_loses_no_sample() {
+        let path = std::env::temp_dir().join(format!("callring-parts-{}", std::process::id()));
+        let (mut pcmu, pause) = (vec![0x90; 200 * SECOND], 113 * SECOND..114 * SECOND);
+        pcmu[pause.clone()].fill(0xff);
+        fs::write(&path, &pcmu).unwrap();
+
+        let (first, next) = read_part(&path, 0).unwrap();
+        let (second, end) = read_part(&path, next.unwrap()).unwrap();
+        fs::remove_file(path).unwrap();
+        assert!(pause.contains(&first.len()));
+        assert_eq!((first.len() + second.len(), end), (pcmu.len(), None));
+    }
+}
