@@ -23,8 +23,10 @@ const CONSONANTS_MAX: usize = blocks(300);
 const UTTERANCE_MAX: usize = blocks(60_000);
 /// The pause that ends an utterance whose start was missed.
 const SETTLING_PAUSE: usize = blocks(1_000);
-/// The audio from before the end of a suspension that counts.
+/// The audio from before the end of a suspension that an utterance can begin with.
 const SUSPENDED_PRE_ROLL: usize = blocks(300);
+/// No utterance starts this soon after a suspension, when the echo of a prompt still arrives.
+const ECHO_MAX: usize = blocks(150);
 
 /// What an [`Endpointer`] is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub struct Endpointer {
     detector: VoiceDetector,
     turn: Turn,
     is_suspended: bool,
+    /// The blocks since the end of the last suspension.
+    since_suspended: usize,
     first_packet_at: Option<u64>,
     /// The samples that do not fill a block yet.
     unread: Vec<i16>,
@@ -67,6 +71,7 @@ impl Endpointer {
             detector: VoiceDetector::new(),
             turn: Turn::Waiting,
             is_suspended: false,
+            since_suspended: ECHO_MAX,
             first_packet_at: None,
             unread: Vec::new(),
             audio: VecDeque::new(),
@@ -83,6 +88,11 @@ impl Endpointer {
         self.turn
     }
 
+    /// Changes the length of the closing pause.
+    pub const fn set_pause(&mut self, pause_ms: u64) {
+        self.pause = blocks(pause_ms);
+    }
+
     /// Discards the speech until the next pause. Call it when audio has been lost.
     pub fn settle(&mut self) {
         (self.turn, self.since_speech) = (Turn::Settling, 0);
@@ -95,6 +105,7 @@ impl Endpointer {
         self.is_suspended = is_suspended;
         if is_suspended {
             (self.turn, self.finished) = (Turn::Waiting, None);
+            self.since_suspended = 0;
         }
     }
 
@@ -127,6 +138,7 @@ impl Endpointer {
 
     fn on_block(&mut self, block: [i16; BLOCK]) {
         self.audio.push_back(block);
+        self.since_suspended += 1;
         self.measure_pause();
 
         let is_full = self.audio.len() >= UTTERANCE_MAX;
@@ -166,8 +178,12 @@ impl Endpointer {
     /// Returns whether speech starts in the kept audio. That can show late, when the noise floor
     /// is first measured after a word.
     fn has_onset(&self) -> bool {
+        let count = self
+            .audio
+            .len()
+            .min(self.since_suspended.saturating_sub(ECHO_MAX));
         let mut run = 0;
-        self.detector.sounds().take(self.audio.len()).any(|sound| {
+        self.detector.sounds().take(count).any(|sound| {
             run = if sound == Sound::Voiced { run + 1 } else { 0 };
             run == ONSET
         })

@@ -30,7 +30,9 @@ const BELOW_STRONGEST: f32 = 2_000.0;
 /// The neural detector reports a voice from this score.
 const SCORE_MIN: f32 = 0.5;
 /// The noise's spectrum is the mean of about this many quiet blocks.
-const NOISE_BLOCKS: f32 = 48.0;
+const NOISE_BLOCKS: u32 = 32;
+/// After the first of them, one in this many is used.
+const NOISE_STRIDE: u32 = 3;
 
 type Spectrum = [f32; BINS];
 
@@ -68,8 +70,7 @@ pub(crate) struct VoiceDetector {
     /// The power that speech exceeds.
     threshold: f32,
     noise: Spectrum,
-    /// The number of blocks in `noise`.
-    noise_blocks: f32,
+    quiet_blocks: u32,
 }
 
 fn spectrum(window: &[i16; WINDOW]) -> Spectrum {
@@ -119,7 +120,7 @@ impl VoiceDetector {
             recent: VecDeque::with_capacity(FLOOR_BLOCKS),
             threshold: POWER_MIN,
             noise: [0.0; BINS],
-            noise_blocks: 0.0,
+            quiet_blocks: 0,
         }
     }
 
@@ -152,9 +153,14 @@ impl VoiceDetector {
     }
 
     fn update_noise(&mut self) {
-        self.noise_blocks = NOISE_BLOCKS.min(self.noise_blocks + 1.0);
+        self.quiet_blocks += 1;
+        if self.quiet_blocks > NOISE_BLOCKS && !self.quiet_blocks.is_multiple_of(NOISE_STRIDE) {
+            return;
+        }
+
+        let count = self.quiet_blocks.min(NOISE_BLOCKS) as f32;
         for (mean, latest) in self.noise.iter_mut().zip(spectrum(&self.window)) {
-            *mean += (latest - *mean) / self.noise_blocks;
+            *mean += (latest - *mean) / count;
         }
     }
 

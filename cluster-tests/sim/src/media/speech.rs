@@ -26,14 +26,17 @@ const TURN_MAX: Duration = Duration::from_secs(15);
 
 /// The recognition of one stream at its host.
 pub(super) struct Listener {
+    /// The number of its `collect`, or 0.
+    pub(super) collect: u32,
     pub(super) stage: SpeechStage,
     received: u32,
     quiet: u32,
 }
 
 impl Listener {
-    pub(super) const fn new(is_replacement: bool) -> Self {
+    pub(super) const fn new(collect: u32, is_replacement: bool) -> Self {
         Self {
+            collect,
             stage: if is_replacement {
                 SpeechStage::Settling
             } else {
@@ -47,13 +50,14 @@ impl Listener {
     /// Handles a tick in which its host is paused.
     pub(super) fn on_stall(&mut self) {
         if !matches!(self.stage, SpeechStage::Done(_)) {
-            *self = Self::new(true);
+            *self = Self::new(self.collect, true);
         }
     }
 
     /// `sentence` is what remains of the caller's sentence, if the stream gets its audio.
     pub(super) fn on_tick(&mut self, mut sentence: Option<&mut u32>) {
-        if self.stage == SpeechStage::Waiting
+        if self.collect != 0
+            && self.stage == SpeechStage::Waiting
             && self.quiet >= HESITATION
             && let Some(remaining @ 0) = &mut sentence
         {

@@ -219,15 +219,22 @@ impl StreamHosts for Client<'_> {
         token
     }
 
-    fn recognise(&mut self, token: u64, is_replacement: bool) {
-        let listener = Listener::new(is_replacement);
-        let stage = listener.stage.clone();
-        self.env.exercise.listeners_replaced += u64::from(is_replacement);
-        self.streams
+    fn recognise(&mut self, token: u64, collect: u32, is_replacement: bool) {
+        let stream = self
+            .streams
             .hosted
             .get_mut(&token)
-            .expect("a new stream")
-            .listener = Some((listener, stage));
+            .expect("a located stream");
+        if stream
+            .listener
+            .iter()
+            .all(|(current, _)| current.collect != collect)
+        {
+            let listener = Listener::new(collect, is_replacement);
+            let stage = listener.stage.clone();
+            stream.listener = Some((listener, stage));
+            self.env.exercise.listeners_replaced += u64::from(is_replacement);
+        }
     }
 
     fn has(&self, token: u64) -> bool {

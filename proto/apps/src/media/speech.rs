@@ -30,6 +30,8 @@ pub fn is_language(tag: &str) -> bool {
 #[serde(default)]
 #[non_exhaustive]
 pub struct SpeechOptions {
+    /// Identifies the `collect` within its call. It is 0 while the stream is idle.
+    pub number: u32,
     /// The language tag, unless the application's default applies.
     pub language: Option<String>,
     /// The expected phrases, with commas between them.
@@ -60,7 +62,7 @@ pub enum SpeechStage {
     Waiting,
     /// An utterance is being spoken or recognised.
     Speaking,
-    /// The stream has its result.
+    /// The `collect` has its result.
     Done(Transcript),
 }
 

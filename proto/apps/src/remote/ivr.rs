@@ -106,7 +106,7 @@ impl Ivr<'_> {
     }
 
     pub(super) fn collect(&mut self, at: usize, collect: &Collect) {
-        self.parties[at].ext.speech = None;
+        self.parties[at].end_speech(self.now);
         // When a single digit is collected, # is an ordinary choice.
         let end = if collect.max == Some(1) { "" } else { "#" };
         self.parties[at].collecting = Some(DigitCollector {
@@ -170,9 +170,7 @@ impl Ivr<'_> {
 
         let digits = &collector.digits;
         let speech = party
-            .ext
-            .speech
-            .take()
+            .end_speech(self.now)
             .filter(|_| digits.is_empty() && why == "time");
         let event = match speech.as_ref().map(|input| &input.progress) {
             Some(Progress::Recognised(result)) if !result.text.is_empty() => AppEvent::Speech {
@@ -274,7 +272,7 @@ impl Ivr<'_> {
         }
         if stops(Activity::Collect) {
             self.parties[at].collecting = None;
-            self.parties[at].ext.speech = None;
+            self.parties[at].end_speech(self.now);
         }
         if stops(Activity::Record) {
             self.end_recordings(at, "stopped", |_| true);
@@ -290,9 +288,7 @@ impl Ivr<'_> {
             if let Some(collector) = &mut party.collecting {
                 collector.stop_timer();
             }
-            if let Some(input) = &mut party.ext.speech {
-                input.renew(self.numbers.next());
-            }
+            party.renew_listener(self.numbers);
         }
         for recording in self.recordings.iter_mut() {
             recording.take = None;
@@ -302,6 +298,10 @@ impl Ivr<'_> {
     pub(super) fn on_timer(&mut self, at: usize) {
         let (party, now) = (&mut self.parties[at], self.now);
         is_due(&mut party.hidden_until, now);
+        party
+            .ext
+            .speech_listener
+            .take_if(|listener| is_due(&mut listener.idle_until, now));
         if party.collecting.iter_mut().any(|one| one.on_timer(now)) {
             self.inbox.push(InboxEntry::Late(party.number));
         }

@@ -43,6 +43,9 @@ struct OpenStream {
     /// What its room was last sent about a party that is being dialled.
     #[serde(default, skip_serializing_if = "is_default")]
     ringing: Option<Ringing>,
+    /// The number of the `collect` for which its host was last asked to recognise speech.
+    #[serde(default, skip_serializing_if = "is_default")]
+    collect: Option<u32>,
 }
 
 /// The call's streams at their hosts, by ID.
@@ -175,6 +178,7 @@ impl OpenStreams {
             _ => is_source && (party.playing.is_some() || party.is_held),
         };
         let ringing = (slot == Slot::Ringing).then(|| party.ringing());
+        let collect = party.speech_options(slot).map(|options| options.number);
         // A participant enters its room also if it is on hold.
         let waits = match party.room() {
             Some(_) if is_source => party.is_prompted(),
@@ -187,6 +191,7 @@ impl OpenStreams {
             stream.began = Some(stream.began.or(may_begin.then_some(now))?);
         }
         let open = self.open.entry(id).or_default();
+        open.is_current &= std::mem::replace(&mut open.collect, collect) == collect;
         if let Some(member) = &mut stream.room {
             let was_held = std::mem::replace(&mut member.participant.is_held, is_held);
             open.is_current &= !std::mem::take(&mut member.has_changed) && was_held == is_held;
@@ -230,13 +235,8 @@ impl OpenStreams {
         }
 
         let (at, slot) = find(parties, id, open.number)?;
-        let speech = parties[at]
-            .ext
-            .speech
-            .as_ref()
-            .filter(|_| slot == Slot::Speech);
         Some(StepOptions {
-            speech: speech.map(|input| input.options.clone()),
+            speech: parties[at].speech_options(slot),
             has_ended: parties[at].stream(slot)?.has_ended,
             participant: conference::participant(&parties[at], slot),
             attachment: open.attachment,
@@ -268,9 +268,11 @@ impl OpenStreams {
                     conference::on_report(legs, uploads, at, slot, report);
                 }
                 open.token = status.token;
-                match slot {
-                    Slot::Speech => recognition::on_status(legs, at, &status.phase, report.speech),
-                    _ => open.on_status(legs, at, slot, status),
+                match open.collect {
+                    Some(number) => {
+                        recognition::on_status(legs, at, number, &status.phase, report.speech)
+                    }
+                    None => open.on_status(legs, at, slot, status),
                 };
             }
             StepResult::Refused(reason) => {

@@ -13,7 +13,7 @@ use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use super::party_stream::{Membership, Slot, Stream};
 use super::settings::Settings;
-use super::speech_input::{Progress, Question, SpeechInput};
+use super::speech_input::{Progress, Question, SpeechInput, SpeechListener};
 use crate::b2bua::dialog_id::DialogLocation;
 use crate::common::{Body, Fields, Ms, is_default};
 use crate::dialler::internal::InternalTarget;
@@ -22,6 +22,7 @@ use crate::media::codecs::Codecs;
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::conference::Ringing;
 use crate::media::ivr::{DigitCollector, Playback};
+use crate::media::speech::SpeechOptions;
 
 /// How many leg names are remembered after the legs have ended.
 const NAMES_MAX: usize = 64;
@@ -155,6 +156,8 @@ pub(super) struct PartyExtension {
     /// Set if its `collect` takes speech.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) speech: Option<Box<SpeechInput>>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) speech_listener: Option<Box<SpeechListener>>,
     /// Its latest prompts, if the application has a recogniser.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) question: Option<Question>,
@@ -258,8 +261,7 @@ impl Party {
         self.ext.speech.as_deref().filter(|_| has_no_digit)
     }
 
-    /// Returns whether its speech counts now. The listener stays while digits are collected,
-    /// because reconnecting the line could cut one.
+    /// Returns whether its speech counts now.
     pub(super) fn is_listening(&self) -> bool {
         self.speech()
             .is_some_and(|input| input.may_barge_in || !self.is_prompted())
@@ -274,13 +276,42 @@ impl Party {
         })
     }
 
+    /// Removes the speech input of its `collect`. The listener waits for the next.
+    pub(super) fn end_speech(&mut self, now: Ms) -> Option<Box<SpeechInput>> {
+        if let Some(listener) = &mut self.ext.speech_listener {
+            listener.set_idle(now);
+        }
+        self.ext.speech.take()
+    }
+
+    /// Closes its listener. A `collect` gets another, which discards the utterance in progress.
+    pub(super) fn renew_listener(&mut self, numbers: &mut Counter) {
+        let input = self
+            .ext
+            .speech
+            .as_mut()
+            .filter(|input| !input.is_finished());
+        if let Some((input, mut listener)) = input.zip(self.ext.speech_listener.take()) {
+            (listener.stream.number, listener.stream.began) = (numbers.next(), None);
+            (input.options.is_renewed, input.progress) = (true, Progress::Settling);
+            self.ext.speech_listener = Some(listener);
+        }
+    }
+
+    /// Returns the options for the host of the stream in this slot, if that recognises speech.
+    pub(super) fn speech_options(&self, slot: Slot) -> Option<SpeechOptions> {
+        let current = || self.ext.speech.as_ref().map(|input| input.options.clone());
+        (slot == Slot::Speech).then(|| current().unwrap_or_default())
+    }
+
     /// Ends the listener of its `collect`, which then waits only for its prompt and for digits.
     pub(super) fn continue_without_speech(&mut self, reason: &str) {
+        self.ext.speech_listener = None;
         let Some((input, collector)) = self.ext.speech.as_mut().zip(self.collecting.as_mut())
         else {
             return;
         };
-        (input.stream, input.progress) = (None, Progress::Unavailable(truncate(reason).to_owned()));
+        input.progress = Progress::Unavailable(truncate(reason).to_owned());
         if !input.takes_digits {
             collector.first = 0;
             collector.stop_timer();
@@ -310,7 +341,7 @@ impl Party {
             Slot::Main | Slot::Ringing => self.ext.stream.as_ref(),
             Slot::RoomBot => self.ext.room_bot.as_ref(),
             Slot::Listener(index) => self.ext.listeners.get(index),
-            Slot::Speech => self.ext.speech.as_ref()?.stream.as_ref(),
+            Slot::Speech => Some(&self.ext.speech_listener.as_ref()?.stream),
         }
     }
 
@@ -319,7 +350,7 @@ impl Party {
             Slot::Main | Slot::Ringing => self.ext.stream.as_mut(),
             Slot::RoomBot => self.ext.room_bot.as_mut(),
             Slot::Listener(index) => self.ext.listeners.get_mut(index),
-            Slot::Speech => self.ext.speech.as_mut()?.stream.as_mut(),
+            Slot::Speech => Some(&mut self.ext.speech_listener.as_mut()?.stream),
         }
     }
 
@@ -405,6 +436,10 @@ impl Party {
             self.hidden_until,
             self.ext.wait_warning_at,
             self.ext.silence_at,
+            self.ext
+                .speech_listener
+                .as_ref()
+                .and_then(|listener| listener.idle_until),
             self.ext.referral.map(|one| one.until),
             self.playing.as_ref().and_then(|one| one.until),
             self.ext.music.as_ref().and_then(|one| one.until),

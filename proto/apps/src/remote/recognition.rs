@@ -6,7 +6,7 @@ use super::events::truncate;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::setup::LegSetup;
-use super::speech_input::{Progress, Question, SpeechInput};
+use super::speech_input::{Progress, Question, SpeechInput, SpeechListener};
 use super::streams::NO_ENGINE;
 use crate::media::commands::StreamPhase;
 use crate::media::speech::{NO_RECOGNISER, SpeechStage};
@@ -21,13 +21,16 @@ pub(super) fn start(setup: &mut LegSetup<'_>, at: usize, command: &Collect, has_
             .question
             .take_if(|question| !question.has_just_ended(legs.now));
     }
-    let (number, id) = (legs.numbers.next(), setup.engine.new_line());
-    party.ext.speech = Some(Box::new(SpeechInput::new(
-        command,
-        party.name(),
-        number,
-        id,
-    )));
+    let number = legs.numbers.next();
+    party.ext.speech = Some(Box::new(SpeechInput::new(command, number)));
+    let new = || {
+        Box::new(SpeechListener::new(
+            &party.cdr.leg,
+            number,
+            setup.engine.new_line(),
+        ))
+    };
+    party.ext.speech_listener.get_or_insert_with(new).idle_until = None;
 
     let reason = match legs.settings.media {
         true if has_recogniser => return,
@@ -38,23 +41,26 @@ pub(super) fn start(setup: &mut LegSetup<'_>, at: usize, command: &Collect, has_
     legs.parties[at].continue_without_speech(reason);
 }
 
-/// Handles the status of the party's listener.
+/// Handles the status of the party's listener, for the `collect` with this number.
 pub(super) fn on_status(
     legs: &mut Legs<'_>,
     at: usize,
+    number: u32,
     phase: &StreamPhase,
     stage: Option<SpeechStage>,
 ) -> Option<()> {
     let party = &mut legs.parties[at];
-    party.speech()?;
+    party
+        .speech()
+        .filter(|input| input.options.number == number && !input.is_finished())?;
     let (is_prompted, input) = (party.is_prompted(), party.ext.speech.as_mut()?);
     let previous = input.progress.clone();
 
     input.progress = match (stage?, phase) {
         (_, StreamPhase::Failed(error)) => Progress::Failed(truncate(error).to_owned()),
         (SpeechStage::Done(_), StreamPhase::Closed) if previous == Progress::Replaced => {
-            input.renew(legs.numbers.next());
-            Progress::Settling
+            party.renew_listener(legs.numbers);
+            return None;
         }
         (SpeechStage::Done(transcript), StreamPhase::Closed) => Progress::Recognised(transcript),
         (SpeechStage::Done(_), _) => Progress::Replaced,
@@ -69,7 +75,6 @@ pub(super) fn on_status(
         party.collecting.as_mut()?.stop_timer();
     }
     if input.is_finished() {
-        input.stream = None;
         legs.events.inbox.push(InboxEntry::Late(party.number));
     }
     if input.is_finished() || input.progress == Progress::BargedIn {

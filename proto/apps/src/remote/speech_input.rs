@@ -1,4 +1,5 @@
-//! The state of a `collect` that takes speech, and of the prompt that it may have to repeat.
+//! The state of a `collect` that takes speech, of its listener, and of the prompt that it may have
+//! to repeat.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +13,8 @@ use crate::media::speech::{SpeechOptions, Transcript};
 const PAUSE_DEFAULT: Ms = 800;
 /// A host of an earlier release rejects this URL, so that it never connects the stream to a bot.
 const RECOGNISER_URL: &str = "speech:";
+/// For how long a listener waits for the next `collect`.
+const IDLE_MAX: Ms = 120_000;
 /// A prompt that has ended this recently belongs to a new `collect`.
 const QUESTION_AGE_MAX: Ms = 5_000;
 const QUESTION_BYTES_MAX: usize = 6 * 1024;
@@ -44,6 +47,37 @@ impl Question {
     }
 }
 
+/// The stream whose host recognises a party's speech. It outlasts its `collect`, because an engine
+/// keeps the tags of each listener until the call ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SpeechListener {
+    pub(super) stream: Stream,
+    /// When it is closed, unless a `collect` uses it.
+    pub(super) idle_until: Option<Ms>,
+}
+
+impl SpeechListener {
+    pub(super) fn new(leg: &str, number: u32, id: LineId) -> Self {
+        let command = arguments::Stream {
+            url: StringList(vec![RECOGNISER_URL.to_owned()]),
+            listen: Some(Tracks::Inbound),
+            ..arguments::Stream::default()
+        };
+        let stream = Stream {
+            id: Some(id),
+            ..Stream::new(number, command, leg)
+        };
+        Self {
+            stream,
+            idle_until: None,
+        }
+    }
+
+    pub(super) fn set_idle(&mut self, now: Ms) {
+        self.idle_until.get_or_insert(now + IDLE_MAX);
+    }
+}
+
 /// What a `collect` knows of its caller's speech.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Progress {
@@ -64,8 +98,6 @@ pub(super) enum Progress {
 /// The part of a `collect` that concerns speech.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SpeechInput {
-    /// The listener whose host recognises the speech, until it has ended.
-    pub(super) stream: Option<Stream>,
     pub(super) options: SpeechOptions,
     pub(super) takes_digits: bool,
     pub(super) may_barge_in: bool,
@@ -73,19 +105,10 @@ pub(super) struct SpeechInput {
 }
 
 impl SpeechInput {
-    /// Creates the input of a command for the leg with this name, with a new stream.
-    pub(super) fn new(command: &Collect, leg: &str, number: u32, id: LineId) -> Self {
-        let listener = arguments::Stream {
-            url: StringList(vec![RECOGNISER_URL.to_owned()]),
-            listen: Some(Tracks::Inbound),
-            ..arguments::Stream::default()
-        };
+    pub(super) fn new(command: &Collect, number: u32) -> Self {
         Self {
-            stream: Some(Stream {
-                id: Some(id),
-                ..Stream::new(number, listener, leg)
-            }),
             options: SpeechOptions {
+                number,
                 language: command.language.as_ref().map(|tag| tag.0.clone()),
                 hints: command.hints(),
                 pause_ms: command.pause_s.map_or(PAUSE_DEFAULT, |pause| pause.0),
@@ -94,14 +117,6 @@ impl SpeechInput {
             takes_digits: command.digits.unwrap_or(true),
             may_barge_in: command.barge_in.unwrap_or(true),
             progress: Progress::Waiting,
-        }
-    }
-
-    /// Replaces its stream by one with this number, which discards the utterance in progress.
-    pub(super) fn renew(&mut self, number: u32) {
-        if let Some(stream) = &mut self.stream {
-            (stream.number, stream.began) = (number, None);
-            (self.options.is_renewed, self.progress) = (true, Progress::Settling);
         }
     }
 

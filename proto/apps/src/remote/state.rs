@@ -215,17 +215,16 @@ impl State {
     /// call `was_split`, or if the previous owner may have opened one that the record lacks.
     pub(super) fn restart_speech(&mut self, was_split: bool) {
         for party in self.parties.iter_mut() {
-            let Some((input, collector)) = party.ext.speech.as_mut().zip(party.collecting.as_mut())
-            else {
+            let Some(listener) = &party.ext.speech_listener else {
                 continue;
             };
-            collector.stop_timer();
-            let is_open = input
-                .stream
-                .iter()
-                .any(|stream| self.streams.has_token(stream.number));
-            if was_split || !is_open {
-                input.renew(self.numbers.next());
+            if was_split || !self.streams.has_token(listener.stream.number) {
+                party.renew_listener(&mut self.numbers);
+            }
+            if party.speech().is_some()
+                && let Some(collector) = &mut party.collecting
+            {
+                collector.stop_timer();
             }
         }
     }

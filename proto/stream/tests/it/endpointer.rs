@@ -138,6 +138,15 @@ fn sentence_whose_start_was_lost_is_discarded() {
 }
 
 #[test]
+fn echo_from_before_the_end_of_a_suspension_is_no_utterance() {
+    let mut line = Line::new(0);
+    line.endpointer.set_suspended(true);
+    line.send(&[silence(500), word()[..2_400].to_vec()].concat());
+    line.endpointer.set_suspended(false);
+    assert!(line.send(&silence(2_000)).is_empty());
+}
+
+#[test]
 fn upsampled_audio_is_the_same_sound() {
     let (pair, mut upsampler) = ([400.0, 3_000.0], Upsampler::default());
     let wide = tones(pair, 400, 8e3)

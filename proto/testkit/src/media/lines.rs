@@ -377,14 +377,9 @@ impl StepRun<'_> {
             }
             _ => self.hosts.open(id, &wanted.spec),
         };
-        if let Some(speech) = self
-            .options
-            .speech
-            .as_ref()
-            .filter(|_| known != Some(token))
-        {
-            self.hosts
-                .recognise(token, speech.is_renewed || known.is_some());
+        if let Some(speech) = &self.options.speech {
+            let is_replacement = known.map_or(speech.is_renewed, |known| known != token);
+            self.hosts.recognise(token, speech.number, is_replacement);
         }
         if known.is_some_and(|known| known != token) {
             self.forget_replaced(attachment.line);

@@ -51,6 +51,7 @@ pub(crate) struct Host {
     /// The token and the stage of the latest stream that recognises speech.
     speech: Option<(u64, SpeechStage)>,
     ignores_speech: bool,
+    collect: u32,
     rooms: Rooms,
     /// What a room has reported in the current step.
     report: Option<RoomReport>,
@@ -64,7 +65,10 @@ impl StreamHosts for Host {
         id.into()
     }
 
-    fn recognise(&mut self, token: u64, is_replacement: bool) {
+    fn recognise(&mut self, token: u64, collect: u32, is_replacement: bool) {
+        if std::mem::replace(&mut self.collect, collect) == collect && !is_replacement {
+            return;
+        }
         let stage = if is_replacement {
             SpeechStage::Settling
         } else {

@@ -50,6 +50,21 @@ fn speech_stops_the_prompt_and_the_timeout() {
 }
 
 #[test]
+fn one_listener_serves_a_conversation_and_is_closed_when_idle() {
+    let mut app = asked(json!({}));
+    for text in ["one", "two"] {
+        app.speak(text);
+        app.on(&format!("speech text={text}"), question(json!({})));
+    }
+    app.command(json!([{"stop": {"what": "collect"}}]));
+    app.speak("three");
+    app.pass(121);
+    app.expect_event("played");
+    assert_eq!((app.host.opened, app.host.streams.len()), (1, 0));
+    end(app);
+}
+
+#[test]
 fn without_barge_in_speech_counts_after_the_prompt() {
     let mut app = asked(json!({"barge_in": false}));
     app.speak("early");
@@ -189,7 +204,7 @@ fn gather_reports_speech_and_continues_with_digits_after_a_failure() {
     call.app.steps();
     call.app.fail_speech("it is down");
     call.pass(1);
-    assert!(call.app.steps().ends_with("Play(1, say:a)") && call.app.host.streams.is_empty());
+    assert!(call.app.steps().ends_with("Play(1, say:a)"));
     call.app.press("1");
     call.pass(1);
     let typed = &call.requests[2].1;

@@ -10,7 +10,7 @@ use callring_apps::conference::Participant;
 use callring_apps::media_commands::{
     LineId, Release, StreamPhase, StreamReport, StreamSpec, StreamStatus, Tracks,
 };
-use callring_apps::speech::{NO_RECOGNISER, SpeechOptions};
+use callring_apps::speech::{NO_RECOGNISER, SpeechOptions, SpeechStage};
 use callring_proto::base::ids::CallId;
 use callring_stream::Route;
 use futures_util::FutureExt as _;
@@ -63,6 +63,9 @@ pub(crate) struct StreamUpdate {
     /// Whether the call's engine has failed, so that the last audio has not reached the endpoint.
     #[serde(default)]
     pub(crate) has_lost_engine: bool,
+    /// The current `collect`, for a stream that recognises speech.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) speech: Option<SpeechOptions>,
 }
 
 /// A request to a host. The numbers are tokens, and the addresses are those of the engine.
@@ -137,6 +140,8 @@ pub(super) struct SharedState {
     pub(super) report: StreamReport,
     pub(super) route: Option<Route>,
     pub(super) digits: String,
+    /// The `collect` that the status belongs to.
+    pub(super) speech: SpeechOptions,
     /// Whether the last update has reported a failed engine.
     pub(super) lacks_engine: bool,
     /// Whether any update has done so since the last tick.
@@ -246,6 +251,13 @@ impl HostedStream {
             state.lacks_engine = update.has_lost_engine;
             state.must_rewind |= update.has_lost_engine;
             state.is_attached = update.route.sources.iter().any(Option::is_some);
+            if let Some(next) = &update.speech
+                && next.number != state.speech.number
+            {
+                state.speech.clone_from(next);
+                state.status.phase = StreamPhase::Connected;
+                state.report.speech = Some(SpeechStage::Waiting);
+            }
         }
         Some(HostStatus {
             status: state.status.clone(),

@@ -1,4 +1,4 @@
-//! Runs the listener of a `collect` at its host: finds the utterances in its RTP, and sends them to
+//! Runs a leg's listener of speech at its host: finds the utterances in its RTP, and sends them to
 //! the recogniser (SIP.md S12.1).
 
 use std::convert::Infallible;
@@ -69,6 +69,7 @@ impl RecognitionTask {
         state.status.url = url.map(ToString::to_string).unwrap_or_default();
         state.status.phase = StreamPhase::Connected;
         state.report.speech = Some(task.stage());
+        state.speech.clone_from(&task.options);
         drop(state);
         task
     }
@@ -98,7 +99,9 @@ impl RecognitionTask {
 
     fn report(&mut self, phase: StreamPhase, stage: SpeechStage) {
         let mut state = locked(&self.stream.state);
-        if state.report.speech.as_ref() != Some(&stage) {
+        if state.speech.number == self.options.number
+            && state.report.speech.as_ref() != Some(&stage)
+        {
             (state.status.phase, state.report.speech) = (phase, Some(stage));
             self.reporter.state.on_report();
         }
@@ -126,6 +129,11 @@ impl RecognitionTask {
         if let Some(route) = state.route.take() {
             self.route = route;
         }
+        if state.speech.number != self.options.number {
+            self.options.clone_from(&state.speech);
+            self.endpointer.set_pause(self.options.pause_ms);
+            (self.request, self.blanks, self.is_done) = (None, 0, false);
+        }
         self.reporter
             .check_rtp(&mut state.report, self.last_packet_at, now);
         let has_route = state.version.is_some();
@@ -134,9 +142,7 @@ impl RecognitionTask {
         // The first packets wait in the socket until their source is known.
         if has_route {
             self.receive(now);
-            if !self.is_done {
-                self.analyse(now);
-            }
+            self.analyse(now);
         }
         self.last_tick_at = now;
         self.reporter.on_tick(now)
@@ -154,16 +160,18 @@ impl RecognitionTask {
 
             self.last_packet_at = now;
             self.reporter.state.on_rtp(now);
-            if !self.is_done {
-                self.endpointer
-                    .on_packet(&packet[..length], self.route.event_payload_type, now);
-            }
+            self.endpointer
+                .on_packet(&packet[..length], self.route.event_payload_type, now);
         }
     }
 
     fn analyse(&mut self, now: u64) {
-        self.endpointer.set_suspended(self.route.is_paused);
+        self.endpointer
+            .set_suspended(self.route.is_paused || self.is_done);
         self.endpointer.on_tick(now);
+        if self.is_done {
+            return;
+        }
         if now > self.last_tick_at + STALL_MAX {
             self.endpointer.settle();
         }

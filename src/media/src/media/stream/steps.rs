@@ -133,6 +133,7 @@ impl StreamSteps<'_> {
         let update = StreamUpdate {
             digits: wanted.digits.clone(),
             participant: options.participant.clone(),
+            speech: options.speech.clone(),
             ..self.update_of(lines.table.route(id, wanted.is_paused))
         };
         let Some(mut reply) = self.send(id, update).await else {
@@ -195,6 +196,7 @@ impl StreamSteps<'_> {
             digits: String::new(),
             participant: None,
             has_lost_engine: false,
+            speech: None,
         }
     }
 
