@@ -16,6 +16,7 @@ from load import Callers, Crowd, Outcome, measure
 from machine import Broken, Machine, cpu, memory, wait_for
 from pbx import pbx
 from servers import ROOT, Nodes, Server
+from speech import speech
 from stores import stores
 from twiml import twiml
 from voice_agents import streams, streams_soak
@@ -220,7 +221,7 @@ def turns(_quick: bool) -> Figures:
 # The parts that run by default. Each has a table in docs/performance.md.
 DOCUMENTED = (
     *(rates, idle, overload, scaling, held, recovery, redials, deaths),
-    *(stores, streams, conferences, twiml, pbx),
+    *(stores, streams, speech, conferences, twiml, pbx),
 )
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams_soak, turns)
