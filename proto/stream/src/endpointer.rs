@@ -27,6 +27,8 @@ const SETTLING_PAUSE: usize = blocks(1_000);
 const SUSPENDED_PRE_ROLL: usize = blocks(300);
 /// No utterance starts this soon after a suspension, when the echo of a prompt still arrives.
 const ECHO_MAX: usize = blocks(150);
+/// During a prompt and for this long after it, only loud speech starts an utterance.
+const QUIET_ECHO_MAX: usize = blocks(300);
 
 /// What an [`Endpointer`] is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +52,9 @@ pub struct Endpointer {
     is_suspended: bool,
     /// The blocks since the end of the last suspension.
     since_suspended: usize,
+    is_prompted: bool,
+    /// The blocks since the end of the last prompt.
+    since_prompted: usize,
     first_packet_at: Option<u64>,
     /// The samples that do not fill a block yet.
     unread: Vec<i16>,
@@ -72,6 +77,8 @@ impl Endpointer {
             turn: Turn::Waiting,
             is_suspended: false,
             since_suspended: ECHO_MAX,
+            is_prompted: false,
+            since_prompted: QUIET_ECHO_MAX,
             first_packet_at: None,
             unread: Vec::new(),
             audio: VecDeque::new(),
@@ -109,6 +116,11 @@ impl Endpointer {
         }
     }
 
+    /// Sets whether the endpoint is played a prompt, whose echo is quieter than its own speech.
+    pub const fn set_prompted(&mut self, is_prompted: bool) {
+        self.is_prompted = is_prompted;
+    }
+
     /// Handles an RTP packet. `events` is the payload type of telephone-event.
     pub fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) {
         self.first_packet_at.get_or_insert(now);
@@ -139,6 +151,11 @@ impl Endpointer {
     fn on_block(&mut self, block: [i16; BLOCK]) {
         self.audio.push_back(block);
         self.since_suspended += 1;
+        self.since_prompted = if self.is_prompted {
+            0
+        } else {
+            self.since_prompted + 1
+        };
         self.measure_pause();
 
         let is_full = self.audio.len() >= UTTERANCE_MAX;
@@ -163,10 +180,11 @@ impl Endpointer {
 
     fn measure_pause(&mut self) {
         let latest = || self.detector.sounds().take(CONTINUATION);
-        self.since_voiced = match latest().eq([Sound::Voiced; CONTINUATION]) {
-            true => 0,
-            false => self.since_voiced + 1,
-        };
+        self.since_voiced =
+            match latest().filter(|sound| *sound >= Sound::Voiced).count() == CONTINUATION {
+                true => 0,
+                false => self.since_voiced + 1,
+            };
 
         let has_sound = latest().next().is_some_and(|sound| sound != Sound::Other);
         self.since_speech = match has_sound && self.since_voiced <= CONSONANTS_MAX {
@@ -183,10 +201,20 @@ impl Endpointer {
             .len()
             .min(self.since_suspended.saturating_sub(ECHO_MAX));
         let mut run = 0;
-        self.detector.sounds().take(count).any(|sound| {
-            run = if sound == Sound::Voiced { run + 1 } else { 0 };
-            run == ONSET
-        })
+        self.detector
+            .sounds()
+            .take(count)
+            .enumerate()
+            .any(|(age, sound)| {
+                let may_be_echo = age + QUIET_ECHO_MAX >= self.since_prompted;
+                let least = if may_be_echo {
+                    Sound::Loud
+                } else {
+                    Sound::Voiced
+                };
+                run = if sound >= least { run + 1 } else { 0 };
+                run == ONSET
+            })
     }
 
     fn finish(&mut self) {

@@ -23,6 +23,8 @@ const FLOOR_BLOCKS: usize = 160;
 /// Speech exceeds the floor by this factor, which is 5 dB, and this power, which is -54 dBFS.
 const ABOVE_FLOOR: f32 = 3.2;
 const POWER_MIN: f32 = 4_300.0;
+/// Loud speech exceeds this power, which is -33 dBFS.
+const LOUD_POWER_MIN: f32 = 540_000.0;
 /// A harmonic exceeds the noise at its frequency and the spectrum's median by this factor, and is
 /// within 33 dB of the strongest.
 const ABOVE_NOISE: f32 = 8.0;
@@ -46,12 +48,14 @@ static TABLES: LazyLock<([f32; WINDOW], [f32; BINS])> = LazyLock::new(|| {
 });
 
 /// What a block contains, if it exceeds the noise floor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sound {
     Other,
     /// A consonant, a tone or noise. It is speech only next to a voiced block.
     Unvoiced,
     Voiced,
+    /// Voiced, and louder than the usual echo of a prompt.
+    Loud,
 }
 
 /// The analysis of one block.
@@ -139,10 +143,12 @@ impl VoiceDetector {
         }
         let sound = if is_quiet || score < SCORE_MIN {
             Sound::Other
-        } else if count_harmonics(spectrum(&self.window), &self.noise) > 2 {
+        } else if count_harmonics(spectrum(&self.window), &self.noise) <= 2 {
+            Sound::Unvoiced
+        } else if power < LOUD_POWER_MIN {
             Sound::Voiced
         } else {
-            Sound::Unvoiced
+            Sound::Loud
         };
 
         if self.recent.len() == FLOOR_BLOCKS {

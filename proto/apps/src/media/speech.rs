@@ -40,6 +40,8 @@ pub struct SpeechOptions {
     pub pause_ms: u64,
     /// Whether it replaces a stream that may have had the start of an utterance.
     pub is_renewed: bool,
+    /// Whether a prompt is playing, whose echo must not count as speech.
+    pub is_prompted: bool,
 }
 
 /// A recogniser's result.

@@ -332,11 +332,14 @@ impl Ivr<'_> {
                 music.unwrap_or_else(|| Playback::new(self.numbers.next(), vec![name], true))
             });
         }
-        if party.is_media_ready()
-            && !party.speech().is_some_and(SpeechInput::suspends_timeout)
-            && let Some(collector) = &mut party.collecting
-        {
-            collector.start_timer(self.now);
+        let is_ready = party.is_media_ready();
+        let is_suspended = party
+            .speech()
+            .is_some_and(|input| input.suspends_timeout() || party.sdp.holds);
+        match &mut party.collecting {
+            Some(collector) if is_suspended => collector.stop_timer(),
+            Some(collector) if is_ready => collector.start_timer(self.now),
+            _ => {}
         }
         self.start_recordings(at);
     }

@@ -46,6 +46,9 @@ struct OpenStream {
     /// The number of the `collect` for which its host was last asked to recognise speech.
     #[serde(default, skip_serializing_if = "is_default")]
     collect: Option<u32>,
+    /// Whether that step has reported a prompt.
+    #[serde(default, skip_serializing_if = "is_default")]
+    is_prompted: bool,
 }
 
 /// The call's streams at their hosts, by ID.
@@ -178,7 +181,7 @@ impl OpenStreams {
             _ => is_source && (party.playing.is_some() || party.is_held),
         };
         let ringing = (slot == Slot::Ringing).then(|| party.ringing());
-        let collect = party.speech_options(slot).map(|options| options.number);
+        let speech = party.speech_options(slot);
         // A participant enters its room also if it is on hold.
         let waits = match party.room() {
             Some(_) if is_source => party.is_prompted(),
@@ -191,7 +194,11 @@ impl OpenStreams {
             stream.began = Some(stream.began.or(may_begin.then_some(now))?);
         }
         let open = self.open.entry(id).or_default();
-        open.is_current &= std::mem::replace(&mut open.collect, collect) == collect;
+        if let Some(speech) = speech {
+            open.is_current &=
+                open.collect == Some(speech.number) && open.is_prompted == speech.is_prompted;
+            (open.collect, open.is_prompted) = (Some(speech.number), speech.is_prompted);
+        }
         if let Some(member) = &mut stream.room {
             let was_held = std::mem::replace(&mut member.participant.is_held, is_held);
             open.is_current &= !std::mem::take(&mut member.has_changed) && was_held == is_held;

@@ -263,8 +263,10 @@ impl Party {
 
     /// Returns whether its speech counts now.
     pub(super) fn is_listening(&self) -> bool {
-        self.speech()
-            .is_some_and(|input| input.may_barge_in || !self.is_prompted())
+        !self.sdp.holds
+            && self
+                .speech()
+                .is_some_and(|input| input.may_barge_in || !self.is_prompted())
     }
 
     /// Returns whether it has a `collect` that takes this digit.
@@ -301,7 +303,10 @@ impl Party {
     /// Returns the options for the host of the stream in this slot, if that recognises speech.
     pub(super) fn speech_options(&self, slot: Slot) -> Option<SpeechOptions> {
         let current = || self.ext.speech.as_ref().map(|input| input.options.clone());
-        (slot == Slot::Speech).then(|| current().unwrap_or_default())
+        (slot == Slot::Speech).then(|| SpeechOptions {
+            is_prompted: self.is_prompted(),
+            ..current().unwrap_or_default()
+        })
     }
 
     /// Ends the listener of its `collect`, which then waits only for its prompt and for digits.

@@ -112,7 +112,7 @@ impl SpeechInput {
                 language: command.language.as_ref().map(|tag| tag.0.clone()),
                 hints: command.hints(),
                 pause_ms: command.pause_s.map_or(PAUSE_DEFAULT, |pause| pause.0),
-                is_renewed: false,
+                ..SpeechOptions::default()
             },
             takes_digits: command.digits.unwrap_or(true),
             may_barge_in: command.barge_in.unwrap_or(true),

@@ -147,6 +147,18 @@ fn echo_from_before_the_end_of_a_suspension_is_no_utterance() {
 }
 
 #[test]
+fn only_loud_speech_counts_during_a_prompt() {
+    for (is_prompted, divisor, expected) in [(true, 10, 0), (true, 1, 1), (false, 10, 1)] {
+        let mut line = Line::new(0);
+        line.endpointer.set_prompted(is_prompted);
+        let word = word().iter().map(|sample| sample / divisor).collect();
+        line.send(&[silence(500), word].concat());
+        line.endpointer.set_prompted(false);
+        assert_eq!(line.send(&silence(2_000)).len(), expected);
+    }
+}
+
+#[test]
 fn upsampled_audio_is_the_same_sound() {
     let (pair, mut upsampler) = ([400.0, 3_000.0], Upsampler::default());
     let wide = tones(pair, 400, 8e3)

@@ -40,7 +40,10 @@ fn end(mut app: AppFixture) {
 #[test]
 fn speech_stops_the_prompt_and_the_timeout() {
     let mut app = asked(json!({"first_s": 1}));
-    assert_eq!(enter(&mut app, SpeechStage::Speaking), "Stream(2) Stop(1)");
+    assert_eq!(
+        enter(&mut app, SpeechStage::Speaking),
+        "Stream(2) Stop(1) Stream(2)"
+    );
     app.pass(30);
     app.press_rtp('#', 1);
     assert_eq!(app.event(), Value::Null);
@@ -62,6 +65,20 @@ fn one_listener_serves_a_conversation_and_is_closed_when_idle() {
     app.expect_event("played");
     assert_eq!((app.host.opened, app.host.streams.len()), (1, 0));
     end(app);
+}
+
+#[test]
+fn hold_suspends_the_speech_and_its_timeout() {
+    let mut app = asked(json!({}));
+    app.pass(3);
+    app.caller("INVITE", "", &format!("{OFFER}a=sendonly\r\n"));
+    app.shard.caller("ACK", 2, "", "");
+    app.speak("music");
+    app.pass(30);
+    app.caller("INVITE", "", OFFER);
+    app.shard.caller("ACK", 3, "", "");
+    app.speak("sales");
+    app.expect_event("speech text=sales");
 }
 
 #[test]

@@ -252,9 +252,8 @@ impl HostedStream {
             state.must_rewind |= update.has_lost_engine;
             state.is_attached = update.route.sources.iter().any(Option::is_some);
             if let Some(next) = &update.speech
-                && next.number != state.speech.number
+                && std::mem::replace(&mut state.speech, next.clone()).number != next.number
             {
-                state.speech.clone_from(next);
                 state.status.phase = StreamPhase::Connected;
                 state.report.speech = Some(SpeechStage::Waiting);
             }

@@ -136,6 +136,7 @@ impl RecognitionTask {
         }
         self.reporter
             .check_rtp(&mut state.report, self.last_packet_at, now);
+        self.endpointer.set_prompted(state.speech.is_prompted);
         let has_route = state.version.is_some();
         drop(state);
 

@@ -22,7 +22,7 @@ const RESPONSE_MAX: usize = 1 << 20;
 /// Few recordings are transcribed at once, so that the server stays available to callers.
 const RECORDINGS_MAX: usize = 4;
 /// The seconds between the attempts for a recording.
-const RETRY_DELAYS: [u64; 3] = [1, 4, 15];
+const RETRY_DELAYS: [u64; 6] = [1, 4, 10, 15, 15, 15];
 
 /// What recognisers write for sounds other than speech.
 static MARKER: LazyLock<Regex> = LazyLock::new(|| {
