@@ -10,6 +10,12 @@ const fn blocks(ms: u64) -> usize {
     ms.div_ceil(BLOCK_MS) as usize
 }
 
+/// An endpoint that has sent no packet after this many ms suppresses silence.
+const FIRST_PACKET_MAX: u64 = 400;
+/// Sound that is weaker than the speaker's mean by this factor, which is 11 dB, is background.
+const BELOW_SPEAKER: f32 = 12.5;
+/// The mean follows about this many voiced blocks.
+const SPEAKER_BLOCKS: f32 = 60.0;
 /// Speech starts with this many voiced blocks in a row. The edges of tones make shorter runs.
 const ONSET: usize = 5;
 /// A shorter run continues it.
@@ -55,7 +61,8 @@ pub struct Endpointer {
     is_prompted: bool,
     /// The blocks since the end of the last prompt.
     since_prompted: usize,
-    first_packet_at: Option<u64>,
+    /// The time of the first packet, or [`FIRST_PACKET_MAX`].
+    audio_from: u64,
     /// The samples that do not fill a block yet.
     unread: Vec<i16>,
     /// The current utterance, or the blocks that would begin one.
@@ -64,6 +71,9 @@ pub struct Endpointer {
     pause: usize,
     since_voiced: usize,
     since_speech: usize,
+    /// The mean power of the utterance's voiced blocks, and their number.
+    speaker_power: f32,
+    speaker_blocks: f32,
     finished: Option<Vec<i16>>,
 }
 
@@ -79,12 +89,14 @@ impl Endpointer {
             since_suspended: ECHO_MAX,
             is_prompted: false,
             since_prompted: QUIET_ECHO_MAX,
-            first_packet_at: None,
+            audio_from: FIRST_PACKET_MAX,
             unread: Vec::new(),
             audio: VecDeque::new(),
             pause: blocks(pause_ms),
             since_voiced: 0,
             since_speech: 0,
+            speaker_power: 0.0,
+            speaker_blocks: 0.0,
             finished: None,
         }
     }
@@ -123,7 +135,7 @@ impl Endpointer {
 
     /// Handles an RTP packet. `events` is the payload type of telephone-event.
     pub fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) {
-        self.first_packet_at.get_or_insert(now);
+        self.audio_from = self.audio_from.min(now);
         self.receiver.on_packet(bytes, events, now);
     }
 
@@ -135,7 +147,7 @@ impl Endpointer {
             while let Some(&block) = self.unread.first_chunk() {
                 self.unread.drain(..BLOCK);
                 // The silence before the first packet is not the line's noise floor.
-                if self.first_packet_at.is_some_and(|first| time >= first) {
+                if time >= self.audio_from {
                     self.detector.push(&block);
                 }
                 self.on_block(block);
@@ -180,11 +192,18 @@ impl Endpointer {
 
     fn measure_pause(&mut self) {
         let latest = || self.detector.sounds().take(CONTINUATION);
-        self.since_voiced =
-            match latest().filter(|sound| *sound >= Sound::Voiced).count() == CONTINUATION {
-                true => 0,
-                false => self.since_voiced + 1,
-            };
+        let is_voiced = latest().filter(|sound| *sound >= Sound::Voiced).count() == CONTINUATION;
+        let power = self.detector.latest_power();
+        if self.turn == Turn::Waiting {
+            (self.speaker_power, self.speaker_blocks) = (0.0, 0.0);
+        }
+
+        self.since_voiced += 1;
+        if is_voiced && power * BELOW_SPEAKER >= self.speaker_power {
+            self.since_voiced = 0;
+            self.speaker_blocks = SPEAKER_BLOCKS.min(self.speaker_blocks + 1.0);
+            self.speaker_power += (power - self.speaker_power) / self.speaker_blocks;
+        }
 
         let has_sound = latest().next().is_some_and(|sound| sound != Sound::Other);
         self.since_speech = match has_sound && self.since_voiced <= CONSONANTS_MAX {

@@ -23,6 +23,8 @@ const FLOOR_BLOCKS: usize = 160;
 /// Speech exceeds the floor by this factor, which is 5 dB, and this power, which is -54 dBFS.
 const ABOVE_FLOOR: f32 = 3.2;
 const POWER_MIN: f32 = 4_300.0;
+/// A voice below this power, which is -46 dBFS, is not at the phone.
+const VOICED_POWER_MIN: f32 = 27_000.0;
 /// Loud speech exceeds this power, which is -33 dBFS.
 const LOUD_POWER_MIN: f32 = 540_000.0;
 /// A harmonic exceeds the noise at its frequency and the spectrum's median by this factor, and is
@@ -143,7 +145,9 @@ impl VoiceDetector {
         }
         let sound = if is_quiet || score < SCORE_MIN {
             Sound::Other
-        } else if count_harmonics(spectrum(&self.window), &self.noise) <= 2 {
+        } else if power < VOICED_POWER_MIN
+            || count_harmonics(spectrum(&self.window), &self.noise) <= 2
+        {
             Sound::Unvoiced
         } else if power < LOUD_POWER_MIN {
             Sound::Voiced
@@ -177,6 +181,10 @@ impl VoiceDetector {
         }
         let floor = nth_smallest(&mut powers[..count], count / 10);
         self.threshold = POWER_MIN.max(floor * ABOVE_FLOOR);
+    }
+
+    pub(crate) fn latest_power(&self) -> f32 {
+        self.recent.back().map_or(0.0, |block| block.power)
     }
 
     /// Returns the sound of the latest blocks, newest first, judged by the current noise floor.

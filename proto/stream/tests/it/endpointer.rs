@@ -159,6 +159,18 @@ fn only_loud_speech_counts_during_a_prompt() {
 }
 
 #[test]
+fn voice_in_the_background_does_not_continue_an_utterance() {
+    let distant = word().iter().map(|sample| sample / 8).collect();
+    let background = [distant, silence(200)].concat().repeat(3);
+    assert_eq!(
+        Line::new(0)
+            .send(&[silence(500), word(), background].concat())
+            .len(),
+        1
+    );
+}
+
+#[test]
 fn upsampled_audio_is_the_same_sound() {
     let (pair, mut upsampler) = ([400.0, 3_000.0], Upsampler::default());
     let wide = tones(pair, 400, 8e3)

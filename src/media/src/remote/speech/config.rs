@@ -21,6 +21,8 @@ pub struct SpeechConfig {
     pub(super) stt_model: String,
     pub(crate) stt_language: Option<String>,
     pub(super) stt_timeout: Duration,
+    /// Whether the recogniser is asked for the probabilities of its text.
+    pub(super) stt_confidence: bool,
     pub(super) stt_key_file: Option<PathBuf>,
     /// Set if `tts_url` has OpenAI's format.
     pub(crate) tts_model: Option<String>,
@@ -48,6 +50,7 @@ pub(crate) struct RawSpeech {
     stt_model: Option<Sourced<String>>,
     stt_language: Option<Sourced<String>>,
     stt_timeout_ms: Option<Sourced<u64>>,
+    stt_confidence: Option<Sourced<bool>>,
     stt_key_file: Option<Sourced<String>>,
     tts_model: Option<Sourced<String>>,
     tts_voices: Option<Sourced<Value>>,
@@ -78,6 +81,7 @@ impl RawSpeech {
             stt_model: app.string("stt_model"),
             stt_language: app.string("stt_language"),
             stt_timeout_ms: app.number("stt_timeout_ms"),
+            stt_confidence: app.boolean("stt_confidence"),
             stt_key_file: app.string("stt_key_file"),
             tts_model: app.string("tts_model"),
             tts_voices: app.json("tts_voices"),
@@ -89,6 +93,11 @@ impl RawSpeech {
     /// Returns the defaults of the keys that are not set.
     pub(crate) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
         let all = [
+            (
+                self.stt_confidence.is_none(),
+                "stt_confidence",
+                json!(false),
+            ),
             (self.stt_model.is_none(), "stt_model", json!(MODEL_DEFAULT)),
             (
                 self.stt_timeout_ms.is_none(),
@@ -167,6 +176,10 @@ impl RawSpeech {
             stt_model: text(self.stt_model.as_ref()).unwrap_or_else(|| MODEL_DEFAULT.to_owned()),
             stt_language: text(self.stt_language.as_ref()),
             stt_timeout: Duration::from_millis(timeout_ms),
+            stt_confidence: self
+                .stt_confidence
+                .as_ref()
+                .is_some_and(|given| given.value),
             stt_key_file: text(self.stt_key_file.as_ref()).map(PathBuf::from),
             tts_model: text(self.tts_model.as_ref()),
             tts_voices,

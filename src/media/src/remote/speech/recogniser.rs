@@ -7,7 +7,7 @@ use callring_apps::speech::{NO_RECOGNISER, TEXT_MAX, Transcript};
 use callring_proto::base::ids::CallId;
 use callring_stream::Upsampler;
 use regex_lite::Regex;
-use serde_json::Value;
+use serde_json::{Number, Value};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -111,6 +111,20 @@ fn words(text: &str) -> String {
         .collect()
 }
 
+/// Returns the response's `confidence`, or else the mean probability of its segments.
+fn confidence(response: &Value) -> Option<f64> {
+    let of_segments = || {
+        let segments = response["segments"].as_array()?;
+        let sum: Option<f64> = segments
+            .iter()
+            .map(|segment| segment["avg_logprob"].as_f64())
+            .sum();
+        Some(((sum? / segments.len() as f64).exp() * 1e3).round() / 1e3)
+    };
+    let found = response["confidence"].as_f64().or_else(of_segments);
+    found.filter(|value| (0.0..=1.0).contains(value))
+}
+
 fn parse(body: &[u8]) -> Result<Transcript, SpeechError> {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     let Some(text) = response["text"].as_str() else {
@@ -121,13 +135,9 @@ fn parse(body: &[u8]) -> Result<Transcript, SpeechError> {
         }));
     };
 
-    let confidence = &response["confidence"];
-    let is_valid = confidence
-        .as_f64()
-        .is_some_and(|value| (0.0..=1.0).contains(&value));
     let mut transcript = Transcript::default();
     transcript.text = words(text);
-    transcript.confidence = confidence.as_number().filter(|_| is_valid).cloned();
+    transcript.confidence = confidence(&response).and_then(Number::from_f64);
     Ok(transcript)
 }
 
@@ -142,11 +152,16 @@ async fn request(
         .as_ref()
         .ok_or_else(|| failed(&NO_RECOGNISER))?;
     let language = clip.language.as_deref().or(config.stt_language.as_deref());
+    let format = if config.stt_confidence {
+        "verbose_json"
+    } else {
+        "json"
+    };
     let fields = [
         ("model", config.stt_model.clone()),
         ("language", language_code(language.unwrap_or_default())),
         ("prompt", clip.hints),
-        ("response_format", "json".to_owned()),
+        ("response_format", format.to_owned()),
     ];
     let boundary = format!(
         "callring{:016x}",
@@ -305,6 +320,10 @@ mod tests {
         let confidence = |body: &str| parse(body.as_bytes()).unwrap().confidence?.as_f64();
         assert_eq!(confidence(r#"{"text": "a", "confidence": 0.5}"#), Some(0.5));
         assert_eq!(confidence(r#"{"text": "a", "confidence": 87}"#), None);
+        assert_eq!(
+            confidence(r#"{"text": "a", "segments": [{"avg_logprob": -0.693}]}"#),
+            Some(0.5)
+        );
         assert_eq!(confidence(r#"{"text": "a"}"#), None);
     }
 
