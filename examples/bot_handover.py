@@ -1,7 +1,7 @@
 """A bot takes a call, brings in a person and leaves, while the call is transcribed and recorded.
 
     callring dev http://127.0.0.1:9000/
-    python3 bot_handover.py ws://127.0.0.1:8765/ ws://127.0.0.1:8766/ sip:agent@127.0.0.1:5070
+    python3 bot_handover.py ws://127.0.0.1:8765/ ws://127.0.0.1:8766/ sip:bob@dev.test
 
 The arguments are the bot, the transcriber and the person. The bot, or `callring signal`, sends the
 call the signals "person" and "leave", and "pause" and "resume" around a card number:
@@ -20,6 +20,7 @@ app = App()
 
 @app.on("incoming")
 def greet(call: Call) -> None:
+    call.state = {"from": call.from_}
     call.record(scope="leg", prompts=True)
     call.stream(TRANSCRIBER, name="transcript", listen="both")
     call.say("This call is recorded.")
@@ -30,7 +31,7 @@ def greet(call: Call) -> None:
 def bring_in_person(call: Call) -> None:
     if "agent" not in call.legs:
         call.conference(call.call, bot={"url": BOT}, end_on_exit=True)
-        call.dial(AGENT, as_="agent", early_media=True)
+        call.dial(AGENT, as_="agent", from_=call.state["from"], early_media=True)
         call.conference(call.call, leg="agent", end_on_exit=True)
 
 

@@ -1,7 +1,7 @@
 """A queue without a database: positions, ring-all, a whisper and a recording.
 
-    callring dev http://127.0.0.1:9000/ --set 'hold = "music.wav"'
-    python3 call_queue.py sip:ann@127.0.0.1:5070 sip:bob@127.0.0.1:5080
+    callring dev http://127.0.0.1:9000/
+    python3 call_queue.py sip:bob@dev.test sip:carol@dev.test
 
 The shared record `queue` maps the key of each waiting call to its arrival and to when it was last
 seen. The first call rings all agents.
@@ -26,7 +26,7 @@ def is_waiting(call: Call) -> bool:
 
 @app.on("incoming")
 def arrive(call: Call) -> None:
-    call.state = {"since": time.time(), "position": None}
+    call.state = {"since": time.time(), "position": None, "from": call.from_}
     call.hold()
     refresh(call)
 
@@ -67,7 +67,7 @@ def wait(call: Call, position: int) -> None:
     if position == 1:
         for name, uri in AGENTS.items():
             if name not in call.legs:
-                call.dial(uri, as_=name, ring_s=20)
+                call.dial(uri, as_=name, from_=call.state["from"], ring_s=20)
 
 
 @app.on("answered")

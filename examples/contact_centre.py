@@ -1,7 +1,9 @@
 """A three-way warm transfer, and a supervisor who listens, coaches and joins in.
 
-    callring dev http://127.0.0.1:9000/ --set 'hold = "music.wav"'
-    python3 contact_centre.py sip:agent@127.0.0.1:5070 sip:expert@127.0.0.1:5080
+    python3 contact_centre.py sip:bob@dev.test sip:carol@dev.test &
+    callring dev http://127.0.0.1:9000/
+
+The caller, the agent and the expert are then the first three tabs of the phone.
 
 Each caller has a room, named after the call's key. The agent presses 1 to consult the expert while
 the caller is on hold, presses 2 to bring the caller back, and hangs up to complete the transfer.
@@ -21,7 +23,7 @@ app = App()
 
 
 def dial_into_room(call: Call, to: str, leg: str, *, has_ringback: bool = False) -> None:
-    call.dial(to, as_=leg, early_media=has_ringback)
+    call.dial(to, as_=leg, from_=call.state["from"], early_media=has_ringback)
     call.conference(call.call, leg=leg)
 
 
@@ -30,6 +32,7 @@ def arrive(call: Call) -> None:
     if call.uri.startswith("sip:supervisor@"):
         call.shared("latest")
         return
+    call.state = {"from": call.from_}
     call.conference(call.call, end_on_exit=True)
     dial_into_room(call, AGENT, "agent")
     call.shared("latest", call.call)
@@ -47,7 +50,7 @@ def supervise(call: Call) -> None:
 
 @app.on("conference_joined", participants=1)
 def leave_empty_room(call: Call) -> None:
-    if call.state:  # The call that this supervisor would have heard has ended.
+    if "room" in call.state:  # The call that this supervisor would have heard has ended.
         call.hangup()
 
 

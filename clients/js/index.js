@@ -98,7 +98,7 @@ class App {
       return [200, JSON.stringify(await this.step(JSON.parse(Buffer.from(body))))]
     } catch (error) {
       if (error instanceof UnreadableVersion) return [421, '']
-      console.error('a handler has failed; callring will ask again:', error)
+      console.error('a handler has failed:', error)
       return [500, '']
     }
   }

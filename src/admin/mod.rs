@@ -30,7 +30,7 @@ mod summaries;
 mod tests;
 mod watch;
 mod watchers;
-mod web_ui;
+pub(crate) mod web_ui;
 
 pub use self::client::{Client, ClientError, Credentials};
 pub(crate) use self::reload::SharedReloadState;

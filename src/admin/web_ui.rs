@@ -30,7 +30,7 @@ const REASONS: &str = "/reasons.json";
 
 /// The Content-Security-Policy. Callers control much of the displayed text, so text must never
 /// become markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                       img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'";
 
@@ -48,12 +48,20 @@ async fn reasons() -> Json<Value> {
 }
 
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
-    let mut router = Router::new().route(REASONS, get(reasons));
-    for [path, kind, text] in FILES {
+    serve_files(&FILES, POLICY).route(REASONS, get(reasons))
+}
+
+/// Serves files, each with its path, media subtype and content, under a Content-Security-Policy.
+pub(crate) fn serve_files<S: Clone + Send + Sync + 'static>(
+    files: &[[&'static str; 3]],
+    policy: &str,
+) -> Router<S> {
+    let mut router = Router::new();
+    for &[path, kind, text] in files {
         let kind = [(CONTENT_TYPE, format!("text/{kind}; charset=utf-8"))];
         let rules = [
-            (CONTENT_SECURITY_POLICY, POLICY),
-            (CACHE_CONTROL, "no-cache"),
+            (CONTENT_SECURITY_POLICY, policy.to_owned()),
+            (CACHE_CONTROL, "no-cache".to_owned()),
         ];
         router = router.route(path, get((kind, rules, text)));
     }

@@ -15,6 +15,7 @@ Without --pki and --seed the node is standalone.";
 
 pub(super) const DEV: &str = "\
 Examples:
+  callring dev --nodes 3                           # a built-in menu, and a failover
   callring dev http://127.0.0.1:9000/              # a webhook application
   callring dev ws://127.0.0.1:8765/ws              # a voice agent
   callring dev http://127.0.0.1:9000/ --sip 192.168.1.20:5060 --set patience_s=600";

@@ -188,7 +188,7 @@ enum Command {
     /// Resolve a SIP URI to transports and addresses (NAPTR, SRV, A, AAAA)
     #[command(after_help = examples::RESOLVE)]
     Resolve(resolve::ResolveArgs),
-    /// Run a node, a media engine and speech for one application or bot
+    /// Try an application or a bot, with a phone in the browser
     #[command(after_help = examples::DEV)]
     Dev(callring::demo::DevArgs),
     /// Start a local cluster, kill a node during calls, and show the failover

@@ -220,6 +220,7 @@ impl AppConfig {
             Remote::new(one.settings.clone(), router.clone())
                 .cut_prompts(one.cuts_prompts)
                 .twiml(one.twiml.is_some())
+                .retry_errors(one.retries_errors)
                 .recogniser(one.speech.has_recogniser())
                 .refer_from(refer_from.unwrap_or_default())
                 .connect_first(one.streams.connects_first)

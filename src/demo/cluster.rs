@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::process::{NodeProcess, ProcessSet, READY_TIMEOUT, Server, callring_node};
+use super::process::{NodeProcess, ProcessSet, READY_TIMEOUT, ReadyLine, Server, callring_node};
 use crate::admin::api::{
     Call, CallResponse, CallsResponse, MembersResponse, Registration, RegistrationsResponse, State,
     StatusResponse,
@@ -161,30 +161,10 @@ impl Cluster {
     /// # Errors
     /// If they do not in time.
     pub fn meet(&self) -> io::Result<()> {
-        let running = self.running();
-        let until = Instant::now() + FORMATION_TIMEOUT;
-        for &at in &running {
-            loop {
-                let states = self.members(at).map(|response| {
-                    let members = response.members.into_iter();
-                    let states = members.map(|member| (member.name, member.state));
-                    states.collect::<Vec<_>>()
-                });
-                let is_alive = |(_, state): &&(String, State)| *state == State::Alive;
-                if let Ok(states) = &states
-                    && states.iter().filter(is_alive).count() >= running.len()
-                {
-                    break;
-                }
-                if Instant::now() > until {
-                    let name = self.nodes[at].name();
-                    let text = format!("{name} does not see all members: {states:?}");
-                    return Err(io::Error::other(text));
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
-        }
-        Ok(())
+        let running = self.running().into_iter();
+        await_members(&Vec::from_iter(
+            running.map(|at| self.nodes[at].ready().clone()),
+        ))
     }
 
     /// Returns the node with index `at`.
@@ -369,6 +349,33 @@ impl Cluster {
         }
         text
     }
+}
+
+/// Waits until each of these nodes sees as many members alive.
+pub(super) fn await_members(nodes: &[ReadyLine]) -> io::Result<()> {
+    let until = Instant::now() + FORMATION_TIMEOUT;
+    for ReadyLine { name, admin, .. } in nodes {
+        loop {
+            let response = Client::new(admin).and_then(|client| client.get("/v1/members"));
+            let states = response.map(|response: MembersResponse| {
+                let members = response.members.into_iter();
+                Vec::from_iter(members.map(|member| (member.name, member.state)))
+            });
+            let is_alive = |(_, state): &&(String, State)| *state == State::Alive;
+            if let Ok(states) = &states
+                && states.iter().filter(is_alive).count() >= nodes.len()
+            {
+                break;
+            }
+
+            if Instant::now() > until {
+                let text = format!("{name} does not see all members: {states:?}");
+                return Err(io::Error::other(text));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    Ok(())
 }
 
 /// A handle that stops a cluster from another thread.

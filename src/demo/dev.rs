@@ -1,6 +1,11 @@
-//! `callring dev`: runs a node, a media engine and a speech server for one application.
+//! `callring dev`: runs nodes, a media engine, a speech server and a web phone for one application.
 
+mod journal;
+mod menu;
+mod nodes;
+mod page;
 mod services;
+mod takeover;
 mod transcript;
 
 use std::io;
@@ -13,27 +18,37 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use self::journal::Journal;
+use self::nodes::{Addresses, Nodes};
+use self::services::{DOMAIN, PASSWORD};
 use super::cluster::{EmergencyStop, TempDir};
 use super::output::Printer;
-use super::process::{NodeProcess, ProcessSet, READY_TIMEOUT, callring_node};
+use super::process::ProcessSet;
 use super::rtpengine::Engine;
 use super::{DemoError, watch_signals};
-use crate::remote::{EXCHANGE_TARGET, default_account_sid};
+use crate::remote::default_account_sid;
 
 const SIP_PORT: u16 = 5060;
 const ADMIN_PORT: u16 = 8060;
+const PAGE_PORT: u16 = 8061;
+const WEBSOCKET_PORT: u16 = 8062;
 const API_PORT: u16 = 8443;
-/// How long the node has to hang up its calls before it is killed.
+/// How long the nodes have to hang up their calls before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The arguments of `callring dev`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct DevArgs {
     /// The URL of a webhook application (http, https), or of a voice agent's bot (ws, wss)
-    url: String,
+    /// [default: a built-in menu]
+    url: Option<String>,
     /// The URL is that of an application that responds with TwiML
-    #[arg(long)]
+    #[arg(long, requires = "url")]
     twiml: bool,
+    /// The number of nodes; with more than one, the page can kill a call's owner
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9))]
+    nodes: u8,
     /// The address for SIP and audio [default: 127.0.0.1:5060, or the next free port]
     #[arg(long, value_name = "IP:PORT")]
     sip: Option<SocketAddr>,
@@ -67,12 +82,14 @@ fn is_installed(program: &str) -> bool {
 
 impl DevArgs {
     fn is_agent(&self) -> Result<bool, DemoError> {
-        match self.url.split_once("://") {
+        let Some(url) = &self.url else {
+            return Ok(false);
+        };
+        match url.split_once("://") {
             Some(("ws" | "wss", _)) => Ok(true),
             Some(("http" | "https", _)) => Ok(false),
             _ => Err(DemoError(format!(
-                "{:?}: expected a URL such as http://127.0.0.1:9000/ or ws://127.0.0.1:8765/ws",
-                self.url
+                "{url:?}: expected a URL such as http://127.0.0.1:9000/ or ws://127.0.0.1:8765/ws"
             ))),
         }
     }
@@ -85,7 +102,7 @@ impl DevArgs {
     }
 
     /// Returns the lines of `[app.dev]`. Those of `--set` replace the others.
-    fn settings(&self, services: SocketAddr) -> Result<Vec<String>, DemoError> {
+    fn settings(&self, addresses: &Addresses) -> Result<Vec<String>, DemoError> {
         let mut keys = Vec::new();
         for line in &self.settings {
             let is_toml = toml::de::DeTable::parse(line).is_ok();
@@ -97,41 +114,91 @@ impl DevArgs {
             };
             keys.push(key.trim());
         }
-        let url = ["url", "stream"][usize::from(self.is_agent()?)];
-        let mut kind = [
-            (url, json!(self.url)),
-            ("recordings", json!(format!("http://{services}/recordings"))),
+
+        let service = |path| json!(format!("http://{}/{path}", addresses.page));
+        let url = self
+            .url
+            .as_ref()
+            .map_or_else(|| service("menu"), |url| json!(url));
+        let mut defaults = vec![
+            ("sounds", json!(self.sounds()?.to_string_lossy())),
+            ("hold", service("music.wav")),
+            ("tts_url", service("speech")),
+            ("stt_url", json!(self.stt_url)),
+            ("allow_plain", json!(true)),
+            ("log_transcripts", json!(true)),
+            ("retry_errors", json!(false)),
+            ("connect_first", json!(self.is_agent()?)),
         ];
         if self.twiml {
             std::fs::create_dir_all(&self.recordings)?;
-            kind = [
-                ("twiml_url", json!(self.url)),
+            defaults.extend([
+                ("twiml_url", url),
                 (
                     "storage",
                     json!(self.recordings.canonicalize()?.to_string_lossy()),
                 ),
-            ];
+                ("public_url", json!(format!("http://{}", addresses.api))),
+            ]);
+        } else {
+            let key = if self.is_agent()? { "stream" } else { "url" };
+            defaults.extend([(key, url), ("recordings", service("recordings"))]);
         }
-        let defaults = [
-            ("sounds", json!(self.sounds()?.to_string_lossy())),
-            ("tts_url", json!(format!("http://{services}/speech"))),
-            ("allow_plain", json!(true)),
-            ("log_transcripts", json!(true)),
-            ("stt_url", json!(self.stt_url)),
-            ("connect_first", json!(self.is_agent()?)),
-        ];
-        let defaults = kind
+
+        let defaults = defaults
             .iter()
-            .chain(&defaults)
             .filter(|(key, value)| !keys.contains(key) && !value.is_null());
         let defaults = defaults.map(|(key, value)| format!("{key} = {value}"));
         Ok(defaults.chain(self.settings.iter().cloned()).collect())
     }
+
+    fn addresses(&self) -> Result<Addresses, DemoError> {
+        let sip = self.sip.map_or_else(|| free_port(SIP_PORT), Ok)?;
+        if sip.ip().is_unspecified() || sip.is_ipv6() {
+            let message =
+                "--sip: expected the IPv4 address at which the phone reaches this machine";
+            return Err(DemoError(message.to_owned()));
+        }
+
+        Ok(Addresses {
+            sip,
+            admin: free_port(ADMIN_PORT)?,
+            page: free_port(PAGE_PORT)?,
+            websocket: free_port(WEBSOCKET_PORT)?,
+            api: free_port(API_PORT)?,
+        })
+    }
+
+    /// Returns the application's URL as it may be shown.
+    fn served(&self) -> String {
+        let url = self.url.as_deref().unwrap_or("the built-in menu");
+        callring_apps::remote::hide_passwords(url).into_owned()
+    }
+
+    fn print_addresses(&self, addresses: &Addresses, sip: SocketAddr) {
+        let printer = Printer::new();
+        printer.print("call", &format!("sip:dev@{sip}"));
+        printer.print("phone", &format!("http://{}/", addresses.page));
+        printer.print("serves", &self.served());
+        let login = format!("any NAME with the password {PASSWORD}; dial sip:NAME@{DOMAIN}");
+        printer.print("register", &login);
+        printer.print("admin", &format!("http://{}", addresses.admin));
+        printer.print("api", &format!("http://{}", addresses.api));
+        if self.twiml
+            && !self
+                .settings
+                .iter()
+                .any(|line| line.starts_with("account_sid"))
+        {
+            printer.print("account", &default_account_sid("dev"));
+        }
+        printer.print("", "Open the phone in a browser. Press Ctrl-C to stop.");
+    }
 }
 
-/// Runs until a signal ends the process, or the node exits.
+/// Runs until a signal ends the process, or the node with the SIP address exits.
 pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
-    let (printer, processes, dir) = (Printer::new(), ProcessSet::default(), TempDir::new()?);
+    let (processes, dir) = (ProcessSet::default(), TempDir::new()?);
     let emergency = EmergencyStop::new(processes.clone(), dir.path());
     let must_stop = Arc::new(AtomicBool::new(false));
     let flag = must_stop.clone();
@@ -140,58 +207,63 @@ pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
         std::thread::sleep(STOP_TIMEOUT);
         emergency.end();
     })?;
-    let sip = args.sip.map_or_else(|| free_port(SIP_PORT), Ok)?;
-    if sip.ip().is_unspecified() || sip.is_ipv6() {
-        let message = "--sip: expected the IPv4 address at which the phone reaches this machine";
-        return Err(DemoError(message.to_owned()));
+
+    let _watchdog = processes.watchdog(dir.path())?;
+    let result = serve(args, &processes, dir.path(), &must_stop);
+    processes.end();
+    result.map(|()| true)
+}
+
+fn serve(
+    args: &DevArgs,
+    processes: &ProcessSet,
+    dir: &Path,
+    must_stop: &AtomicBool,
+) -> Result<(), DemoError> {
+    let (addresses, journal) = (args.addresses()?, Arc::new(Journal::default()));
+    let listener = TcpListener::bind(addresses.page)?;
+    let settings = args.settings(&addresses)?.join("\n");
+    let can_speak = is_installed("espeak-ng");
+    if !args.is_agent()? && !can_speak {
+        journal.warn(services::ESPEAK_MISSING);
     }
-    let settings = args.settings(services::start(args.recordings.clone())?)?;
-    if !args.is_agent()? && !is_installed("espeak-ng") {
-        printer.print("warning", services::ESPEAK_MISSING);
-    }
-    let spool = format!("--recording-dir={}", dir.path().join("spool").display());
-    let options = [&*spool, "--recording-method=pcap"];
-    let engine = Engine::start_on(&processes, dir.path(), Some(sip.ip()), &options)?;
-    let (admin, api) = (free_port(ADMIN_PORT)?, free_port(API_PORT)?);
-    let (config, log) = (dir.path().join("dev.toml"), dir.path().join("node.log"));
-    let text = format!(
-        "[node]\nstop_timeout_s = 1\n[app]\nkind = \"dev\"\n[app.dev]\n{}\n\
-         [admin]\nlisten = \"{admin}\"\n[api]\nlisten = \"{api}\"\n{}recording_dir = {}\n",
-        settings.join("\n"),
+
+    let spool = dir.join("spool");
+    let options = [
+        &format!("--recording-dir={}", spool.display()),
+        "--recording-method=pcap",
+    ];
+    let engine = Engine::start_on(processes, dir, Some(addresses.sip.ip()), &options)?;
+    let tables = format!(
+        "[app.dev]\n{settings}\n[app]\nkind = \"dev\"\nopen = true\n\
+         [registrar]\ndomains = [\"{DOMAIN}\"]\nurl = \"http://{}/users\"\n{}recording_dir = {}\n",
+        addresses.page,
         engine.table(),
-        json!(dir.path().join("spool").to_string_lossy())
+        json!(spool.to_string_lossy())
     );
     let env = crate::config::Env::default();
-    crate::config::Config::load(Some(("[app.dev]", &text)), &env, &Default::default())
+    crate::config::Config::load(Some(("[app.dev]", &tables)), &env, &Default::default())
         .map_err(|problems| DemoError(problems.to_string()))?;
-    std::fs::write(&config, text)?;
-    let mut command = callring_node(&std::env::current_exe()?);
-    command.args(["--name", "dev", "--log-format", "json", "--sip"]);
-    command.arg(format!("udp://{sip}"));
-    let level = format!("warn,callring::refused=info,{EXCHANGE_TARGET}=trace");
-    let node = NodeProcess::start(&processes, command, &config, &level, &log, READY_TIMEOUT)?;
-    printer.print("call", &format!("sip:dev@{}", node.sip()));
-    printer.print("serves", &callring_apps::remote::hide_passwords(&args.url));
-    printer.print("admin", &node.ready().admin);
-    printer.print("api", &format!("http://{api}"));
-    if args.twiml
-        && args
-            .settings
-            .iter()
-            .all(|line| !line.starts_with("account_sid"))
-    {
-        printer.print("account", &default_account_sid("dev"));
-    }
-    printer.print("", "Press Ctrl-C to stop.");
+
+    let nodes = Arc::new(Nodes::new(processes, dir, addresses, tables, args.nodes));
+    let sip = nodes.start()?;
+    let routes = page::routes(&nodes, &journal, args.served())?
+        .merge(services::routes(args.recordings.clone(), journal.clone()))
+        .merge(menu::routes(can_speak));
+    services::start(listener, routes)?;
+    args.print_addresses(&addresses, sip);
+
     let mut is_stopping = false;
-    transcript::follow(&log, &printer, || {
+    loop {
         if !is_stopping && (must_stop.load(Ordering::Relaxed) || Printer::is_closed()) {
-            is_stopping = node.terminate().is_ok();
+            is_stopping = nodes.stop().is_ok();
         }
-        node.is_running()
-    })?;
-    match is_stopping {
-        true => Ok(true),
-        false => Err(DemoError("the node has exited".to_owned())),
+        let is_running = nodes.is_running();
+        transcript::show(&nodes.read_logs()?, &journal);
+        match is_running {
+            true => std::thread::sleep(POLL_INTERVAL),
+            false if is_stopping => return Ok(()),
+            false => return Err(DemoError("the node has exited".to_owned())),
+        }
     }
 }

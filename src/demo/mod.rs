@@ -142,6 +142,7 @@ fn rehearse_locally<'a>(
     let mut plan = Plan::new(std::env::current_exe()?);
     plan.copies = 3; // see `run_scenario`
     let (cluster, printer) = (Cluster::new(plan)?, Printer::new());
+    let _watchdog = cluster.processes.watchdog(cluster.dir())?;
     let emergency = cluster.emergency();
     watch_signals(move || emergency.end())?;
     let mut target = LocalCluster::start(cluster, &printer)?;
@@ -192,6 +193,7 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
         plan.copies = 3;
     }
     let cluster = Cluster::new(plan)?;
+    let _watchdog = cluster.processes.watchdog(cluster.dir())?;
     let emergency = cluster.emergency();
     watch_signals(move || emergency.end())?;
     if args.agent {

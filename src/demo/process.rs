@@ -58,6 +58,8 @@ struct Children {
     all: Vec<Arc<Mutex<Child>>>,
     /// If true, no further process may be started.
     closed: bool,
+    /// The process group of the watchdog, or 0 for a new group for each process.
+    group: i32,
 }
 
 impl ProcessSet {
@@ -70,11 +72,28 @@ impl ProcessSet {
         }
     }
 
+    /// Starts a watchdog, which removes `dir` and kills all later processes if this one is killed.
+    pub(super) fn watchdog(&self, dir: &Path) -> io::Result<Server> {
+        let mut command = Command::new("/bin/sh");
+        let script = r#"read -r _; command -p rm -rf "$1"; kill -s KILL 0"#;
+        command.args(["-c", script, "callring-watchdog"]).arg(dir);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+
+        let watchdog = Server(self.spawn(&mut command)?);
+        locked(&self.0).group = watchdog.pid().cast_signed();
+        Ok(watchdog)
+    }
+
     fn spawn(&self, command: &mut Command) -> io::Result<Arc<Mutex<Child>>> {
         let mut children = locked(&self.0);
         if children.closed {
             return Err(io::Error::other("the cluster is shutting down"));
         }
+        // The terminal's Ctrl-C must reach only the parent process.
+        command.process_group(children.group);
         let child = Arc::new(Mutex::new(command.spawn()?));
         children.all.push(Arc::clone(&child));
         Ok(child)
@@ -97,8 +116,7 @@ impl Server {
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(File::create(log)?)
-            .process_group(0);
+            .stderr(File::create(log)?);
         let (server, start) = (Self(processes.spawn(&mut command)?), Instant::now());
         while std::net::TcpStream::connect(at).is_err() {
             if locked(&server.0).try_wait()?.is_some() || start.elapsed() > READY_TIMEOUT {
@@ -169,9 +187,7 @@ impl NodeProcess {
             .envs(own)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(File::create(log)?)
-            // The terminal's Ctrl-C must reach only the parent process.
-            .process_group(0);
+            .stderr(File::create(log)?);
         let child = processes.spawn(&mut command)?;
         let (pid, stdout) = {
             let mut child = locked(&child);

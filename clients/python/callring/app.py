@@ -100,7 +100,7 @@ class App:
         except UnreadableVersion:
             return 421, b""
         except Exception:
-            log.exception("a handler has failed; callring will ask again")
+            log.exception("a handler has failed")
             return 500, b""
 
     def _read(self, stream: Any, length: str, signature: str | None) -> tuple[int, bytes]:

@@ -34,6 +34,7 @@ import dark
 import deaths
 import delays
 import deployment
+import dev_phone
 import development
 import diagnoses
 import documented_apps
@@ -87,6 +88,7 @@ SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(speech.SCENES)
 SCENES.update(diagnoses.SCENES)
 SCENES.update(monitoring.SCENES)
+SCENES.update(dev_phone.SCENES)
 SCENES.update(screens.SCENES)
 SCENES.update(torture.SCENES)
 SCENES.update(corners.SCENES)

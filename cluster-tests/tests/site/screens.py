@@ -24,21 +24,27 @@ TRUNK = "10.9.0.98"
 class Page:
     """A tab on the host of a node, by the DevTools protocol."""
 
-    def __init__(self, node):
+    def __init__(self, node=None, url="http://127.0.0.1:8060/", more_flags=""):
         flags = """--headless --disable-gpu --disable-dev-shm-usage --no-first-run --no-proxy-server --no-sandbox
             --disable-background-networking --disable-component-update --user-data-dir=profile --remote-debugging-pipe"""
         self.pipe, theirs = socket.socketpair()
         self.pipe.settimeout(PATIENCE)
-        line = f"exec chromium {' '.join(flags.split())} 3<&0 4>&0 >chromium.log 2>&1"  # a scene is root
-        subprocess.Popen([*node.on_host, "sh", "-c", line], stdin=theirs)
-        self.unread, self.session, self.faults = b"", {}, []
+        line = f"exec chromium {' '.join(flags.split())} {more_flags} 3<&0 4>&0 >chromium.log 2>&1"  # a scene is root
+        subprocess.Popen([*(node.on_host if node else []), "sh", "-c", line], stdin=theirs)
+        self.unread, self.faults = b"", []
+        self.open(url)
+
+    def open(self, url):
+        """Returns a new tab's session. Commands go to the tab whose session is in `session`."""
+        self.session = {}
         tab = self.order("Target.createTarget", url="about:blank")
         self.session = self.order("Target.attachToTarget", flatten=True, **tab)
         self.order("Runtime.enable")
         self.order("Log.enable")
         self.order("Emulation.setFocusEmulationEnabled", enabled=True)
         self.resize(1280)
-        self.order("Page.navigate", url="http://127.0.0.1:8060/")
+        self.order("Page.navigate", url=url)
+        return self.session
 
     def order(self, method, **params):
         self.pipe.sendall(json.dumps({"id": 1, "method": method, "params": params, **self.session}).encode() + b"\0")

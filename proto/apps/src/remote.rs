@@ -75,6 +75,7 @@ pub struct Remote {
     connects_first: bool,
     is_twiml: bool,
     has_recogniser: bool,
+    retries_errors: bool,
     refer_from: Vec<String>,
     router: Arc<dyn Router>,
 }
@@ -95,6 +96,7 @@ impl Remote {
             connects_first: false,
             is_twiml: false,
             has_recogniser: false,
+            retries_errors: true,
             refer_from: Vec::new(),
             router,
         }
@@ -131,6 +133,16 @@ impl Remote {
     pub fn recogniser(self, has_recogniser: bool) -> Self {
         Self {
             has_recogniser,
+            ..self
+        }
+    }
+
+    /// Sets whether an event is sent again after an invalid response.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retry_errors(self, retries_errors: bool) -> Self {
+        Self {
+            retries_errors,
             ..self
         }
     }
@@ -214,6 +226,7 @@ impl App for Remote {
             connects_first: self.connects_first,
             is_twiml: self.is_twiml,
             has_recogniser: self.has_recogniser,
+            retries_errors: self.retries_errors,
             refer_from: &self.refer_from,
             router: &*self.router,
             call: call.with_state(stateless),

@@ -1,21 +1,33 @@
-//! The HTTP server of `callring dev`, which synthesises speech and saves recordings.
+//! The HTTP server of `callring dev`, and what it serves to the nodes: speech, music, users and a
+//! place for recordings.
 
 use std::io::{self, ErrorKind, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use axum::body::Bytes;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Request};
 use axum::http::{HeaderMap, StatusCode};
-use axum::routing::post;
+use axum::middleware::map_request;
+use axum::routing::{get, post};
 use axum::{Json, Router};
+use callring_proto::sip::digest::Hash;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
-use crate::demo::output::Printer;
+use super::journal::Journal;
+use crate::admin::{Access, Tokens};
+use crate::http::server::HttpError;
+use crate::http::server::guard::check_origin;
+use crate::media::pcm::{self, RATE};
 use crate::remote::speech::is_twilio_voice;
 use crate::util::spawn_blocking;
 
+/// The domain and the password of all phones. No DNS server has a name below `test` (RFC 6761).
+pub(super) const DOMAIN: &str = "dev.test";
+pub(super) const PASSWORD: &str = "dev";
 pub(super) const ESPEAK_MISSING: &str =
     "`say` needs espeak-ng, which is not in PATH; on Debian and Ubuntu: apt install espeak-ng";
 /// Four hours in two channels.
@@ -67,7 +79,7 @@ fn synthesise(speech: &Speech) -> io::Result<Vec<u8>> {
     }
 }
 
-fn save(dir: &Path, headers: &HeaderMap, audio: &[u8]) -> io::Result<Vec<u8>> {
+fn save(dir: &Path, headers: &HeaderMap, audio: &[u8], journal: &Journal) -> io::Result<Vec<u8>> {
     let header = |name| headers.get(name)?.to_str().ok();
     let parts = header("idempotency-key").zip(header("callring-recording"));
     let name = parts.map(|(part, name)| format!("{part}-{name}.wav"));
@@ -75,7 +87,7 @@ fn save(dir: &Path, headers: &HeaderMap, audio: &[u8]) -> io::Result<Vec<u8>> {
     let path = dir.join(name.ok_or(ErrorKind::InvalidFilename)?);
     let saved = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&path, audio));
     saved.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
-    Printer::new().print("saved", &path.display().to_string());
+    journal.add("saved", &path.display().to_string());
     Ok(Vec::new())
 }
 
@@ -89,23 +101,65 @@ async fn respond(
     result.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-/// Serves `/speech` and `/recordings` on loopback until the process exits.
-pub(super) fn start(recordings: PathBuf) -> io::Result<SocketAddr> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    listener.set_nonblocking(true)?;
-    let address = listener.local_addr()?;
+/// Returns the hold music: broken chords whose notes fade.
+fn music() -> Vec<u8> {
+    const CHORDS: [[u32; 4]; 4] = [
+        [523, 659, 784, 659],
+        [440, 523, 659, 523],
+        [349, 440, 523, 440],
+        [392, 494, 587, 494],
+    ];
+    const NOTE: u32 = RATE * 2 / 5;
+    let note = |hz: &u32| {
+        let fade = |(sample, left)| (f32::from(sample) * left as f32 / NOTE as f32) as i16;
+        pcm::tone(*hz, NOTE)
+            .into_iter()
+            .zip((0..NOTE).rev())
+            .map(fade)
+    };
+    pcm::wav(&Vec::from_iter(CHORDS.as_flattened().iter().flat_map(note)))
+}
+
+pub(super) fn ha1(user: &str) -> String {
+    Hash::Md5.secret(user, DOMAIN, PASSWORD)
+}
+
+/// Responds to the registrar's lookup: each user exists.
+async fn user(Json(query): Json<Value>) -> Json<Value> {
+    Json(json!({"ha1": ha1(query["user"].as_str().unwrap_or_default())}))
+}
+
+pub(super) fn routes(recordings: PathBuf, journal: Arc<Journal>) -> Router {
     let speak = |Json(speech): Json<Speech>| respond(move || synthesise(&speech));
     let store = move |headers: HeaderMap, audio: Bytes| {
-        respond(move || save(&recordings, &headers, &audio))
+        respond(move || save(&recordings, &headers, &audio, &journal))
     };
     let store = post(store).layer(DefaultBodyLimit::max(RECORDING_BYTES_MAX));
-    let router = Router::new().route("/speech", post(speak));
-    let router = router.route("/recordings", store);
+    Router::new()
+        .route("/speech", post(speak))
+        .route("/music.wav", get(Bytes::from(music())))
+        .route("/users", post(user))
+        .route("/recordings", store)
+}
+
+async fn refuse_other_origins(mut request: Request) -> Result<Request, HttpError> {
+    // Another site may link to the page, which holds no data.
+    if request.uri().path() == "/" {
+        request.headers_mut().remove("sec-fetch-site");
+    }
+    check_origin(&Access::new("", Tokens::default()), request.headers())?;
+    Ok(request)
+}
+
+/// Serves the routes until the process exits.
+pub(super) fn start(listener: TcpListener, routes: Router) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let router = routes.layer(map_request(refuse_other_origins));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let serve = async { axum::serve(tokio::net::TcpListener::from_std(listener)?, router).await };
     let thread = std::thread::Builder::new().name("services".into());
     thread.spawn(move || runtime.block_on(serve))?;
-    Ok(address)
+    Ok(())
 }

@@ -1,17 +1,11 @@
-//! Prints the events, responses and warnings in a node's JSON log as they are written.
-
-use std::fs::File;
-use std::io::{self, BufRead as _, BufReader};
-use std::path::Path;
-use std::time::Duration;
+//! Prints the events, responses and warnings in the lines of a node's JSON log.
 
 use callring_proto::base::escape::Escaped;
 use serde_json::{Map, Value};
 
-use crate::demo::output::Printer;
+use super::journal::Journal;
 use crate::remote::EXCHANGE_TARGET;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The characters of a call key that are shown.
 const KEY_SHOWN: usize = 8;
 
@@ -21,12 +15,12 @@ fn take(fields: &mut Fields, name: &str) -> Option<String> {
     fields.remove(name)?.as_str().map(str::to_owned)
 }
 
-fn print_exchange(mut fields: Fields, printer: &Printer) {
+fn print_exchange(mut fields: Fields, journal: &Journal) {
     let mut key = take(&mut fields, "key").unwrap_or_default();
     key.truncate(KEY_SHOWN);
     let kind = take(&mut fields, "event").unwrap_or_default();
     let Some(body) = take(&mut fields, "body") else {
-        return printer.print(&key, &format!("→ {kind} (hidden after a secret collect)"));
+        return journal.add(&key, &format!("→ {kind} (hidden after a secret collect)"));
     };
     let text = take(&mut fields, "response");
     let response = text.as_deref().map(|one| (one, one.parse::<Value>()));
@@ -37,49 +31,33 @@ fn print_exchange(mut fields: Fields, printer: &Printer) {
         return notes
             .iter()
             .filter_map(Value::as_str)
-            .for_each(|one| printer.print(&key, &Escaped(one).to_string()));
+            .for_each(|one| journal.add(&key, &Escaped(one).to_string()));
     }
     let mut event: Fields = serde_json::from_str(&body).unwrap_or_default();
     event.retain(|name, _| !matches!(&**name, "call" | "id" | "event"));
-    printer.print(&key, &format!("→ {kind} {}", Value::from(event)));
+    journal.add(&key, &format!("→ {kind} {}", Value::from(event)));
     let response = match response {
         Some((_, Ok(json))) => json.to_string(),
         Some((text, Err(_))) => Escaped(text).to_string(),
         None => "failed".to_owned(),
     };
-    printer.print(&key, &format!("← {response}"));
+    journal.add(&key, &format!("← {response}"));
 }
 
-fn print_line(line: &str, printer: &Printer) {
+fn print_line(line: &str, journal: &Journal) {
     let Ok(mut fields) = serde_json::from_str::<Fields>(line) else {
-        return printer.print_raw(line);
+        return journal.warn(line.trim_end());
     };
     if take(&mut fields, "target").as_deref() == Some(EXCHANGE_TARGET) {
-        return print_exchange(fields, printer);
+        return print_exchange(fields, journal);
     }
     fields.retain(|name, _| !matches!(&**name, "timestamp" | "level"));
     let message = take(&mut fields, "message").unwrap_or_default();
-    printer.print("warning", &format!("{message} {}", Value::from(fields)));
+    journal.warn(&format!("{message} {}", Value::from(fields)));
 }
 
-/// Returns at the end of the log, once the node is no longer running.
-pub(super) fn follow(
-    log: &Path,
-    printer: &Printer,
-    mut is_running: impl FnMut() -> bool,
-) -> io::Result<()> {
-    let (mut log, mut line) = (BufReader::new(File::open(log)?), Vec::new());
-    loop {
-        log.read_until(b'\n', &mut line)?;
-        if line.ends_with(b"\n") {
-            print_line(
-                &String::from_utf8_lossy(&std::mem::take(&mut line)),
-                printer,
-            );
-        } else if is_running() {
-            std::thread::sleep(POLL_INTERVAL);
-        } else {
-            return Ok(());
-        }
+pub(super) fn show(lines: &[String], journal: &Journal) {
+    for line in lines {
+        print_line(line, journal);
     }
 }

@@ -6,6 +6,13 @@ scenarios! {
 
     mod dev_command {
         "development" => runs_a_menu_the_quick_start_and_a_bot,
+
+        mod chromium {
+            "dev-failover" => page_keeps_its_call_when_the_owner_is_killed,
+            "dev-room" => two_tabs_hear_each_other_in_a_room,
+            "dev-offline" => page_explains_a_missing_network,
+            "dev-mistakes" => page_explains_a_denied_microphone_and_a_failed_handler,
+        }
     }
 
     mod long {

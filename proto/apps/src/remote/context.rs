@@ -66,6 +66,7 @@ pub(super) struct EventContext<'a> {
     pub(super) connects_first: bool,
     pub(super) is_twiml: bool,
     pub(super) has_recogniser: bool,
+    pub(super) retries_errors: bool,
     pub(super) refer_from: &'a [String],
     pub(super) router: &'a dyn Router,
     pub(super) now: Ms,
@@ -535,7 +536,9 @@ impl EventContext<'_> {
             Some(DeliveryOutcome::Answered(_)) if is_last => events.in_flight = None,
             Some(DeliveryOutcome::Answered(text)) => self.on_app_response(&text),
             // The CDR must not be dropped, so keep retrying.
-            Some(DeliveryOutcome::Bug(reason)) if is_last => self.reject_response(&reason),
+            Some(DeliveryOutcome::Bug(reason)) if is_last && self.retries_errors => {
+                self.reject_response(&reason)
+            }
             Some(DeliveryOutcome::Bug(reason)) => self.on_app_error(&reason),
             Some(DeliveryOutcome::Overloaded) => {
                 self.call.explain_end(APP_FAILED);
@@ -595,7 +598,10 @@ impl EventContext<'_> {
     fn on_invalid_response(&mut self, reason: &str) {
         let reason = &reason[..reason.floor_char_boundary(REASON_MAX)];
         self.report_invalid(reason);
-        self.reject_response(reason);
+        match self.retries_errors {
+            true => self.reject_response(reason),
+            false => self.on_app_error(reason),
+        }
     }
 
     /// Discards an invalid response and schedules a retry of the event.

@@ -61,6 +61,8 @@ pub struct RemoteConfig {
     pub allow_plain: bool,
     /// The default of `cut_prompt` in `dial` commands.
     pub cuts_prompts: bool,
+    /// Whether an event is sent again after its handler has failed.
+    pub retries_errors: bool,
     /// The node's settings for outgoing HTTP requests.
     pub http: Arc<HttpConfig>,
     pub streams: StreamConfig,
@@ -116,6 +118,7 @@ pub struct RawRemote {
     dial_to: Vec<Sourced<String>>,
     allow_plain: Option<Sourced<bool>>,
     cut_prompts: Option<Sourced<bool>>,
+    retry_errors: Option<Sourced<bool>>,
     streams: RawStreams,
     speech: RawSpeech,
     room: RawRoom,
@@ -136,6 +139,7 @@ impl RawRemote {
             dial_to: app.strings("dial_to"),
             allow_plain: app.boolean("allow_plain"),
             cut_prompts: app.boolean("cut_prompts"),
+            retry_errors: app.boolean("retry_errors"),
             streams: RawStreams::read(&mut app),
             speech: RawSpeech::read(&mut app),
             room: RawRoom::read(&mut app),
@@ -157,13 +161,14 @@ impl RawRemote {
         let numbers = self.limits().into_iter().zip(&self.numbers);
         let unset = numbers.filter(|(_, given)| given.is_none());
         let flags = [
-            ("allow_plain", &self.allow_plain),
-            ("cut_prompts", &self.cut_prompts),
+            ("allow_plain", &self.allow_plain, false),
+            ("cut_prompts", &self.cut_prompts, false),
+            ("retry_errors", &self.retry_errors, true),
         ];
-        let flags = flags.into_iter().filter(|(_, given)| given.is_none());
+        let flags = flags.into_iter().filter(|(_, given, _)| given.is_none());
         unset
             .map(|((key, _, default), _)| (key, json!(default)))
-            .chain(flags.map(|(key, _)| (key, json!(false))))
+            .chain(flags.map(|(key, _, default)| (key, json!(default))))
             .chain(self.streams.defaults())
             .chain(self.speech.defaults())
     }
@@ -291,6 +296,7 @@ fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> R
         ca,
         allow_plain,
         cuts_prompts: draft.cut_prompts.as_ref().is_some_and(|given| given.value),
+        retries_errors: draft.retry_errors.as_ref().is_none_or(|given| given.value),
         http: Arc::default(),
         streams: draft
             .streams

@@ -192,6 +192,7 @@ impl DeliveryRun<'_> {
     async fn deliver(&mut self) -> DeliveryOutcome {
         let end = self.began + Duration::from_millis(self.delivery.span_ms.into());
         let urls = self.destination.endpoints.count();
+        let mut has_broken = false;
         loop {
             if self.check_current().is_none() {
                 return DeliveryOutcome::Later(0);
@@ -221,6 +222,14 @@ impl DeliveryRun<'_> {
                     return DeliveryOutcome::Bug(format!(
                         "{reason}, {STRIKES} times while other calls succeed"
                     ));
+                }
+                // Some servers close the connection of a failed handler. A restart does so once.
+                AttemptOutcome::Failed(FailureKind::Broke, reason)
+                    if !self.app.config.retries_errors =>
+                {
+                    if std::mem::replace(&mut has_broken, true) {
+                        return DeliveryOutcome::Bug(reason);
+                    }
                 }
                 AttemptOutcome::Failed(..) => {}
             }

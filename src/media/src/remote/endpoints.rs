@@ -19,6 +19,7 @@ use callring_proto::base::escape::Escaped;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest Retry-After that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
+const HANDLER_FAILED: &str = "HTTP status 500; see the output of the application";
 
 /// Equivalent webhook URLs, in order of preference.
 pub(super) struct Endpoints {
@@ -108,14 +109,22 @@ impl Endpoints {
                     retry_after(&response),
                     Some(describe_response(url, &response)),
                 );
-                classify_response(&response)
+                match response.status().as_u16() {
+                    500 if !application.config.retries_errors => {
+                        AttemptOutcome::Bug(HANDLER_FAILED.into())
+                    }
+                    _ => classify_response(&response),
+                }
             }
             Ok(Err(failed)) => classify_failure(&failed),
             Err(_) => {
                 AttemptOutcome::Failed(FailureKind::Late, "no response within timeout_ms".into())
             }
         };
-        run.report(url, (&attempt, began), error.as_deref());
+        // The call reports an event that it skips.
+        if !matches!(&attempt, AttemptOutcome::Bug(reason) if reason == HANDLER_FAILED) {
+            run.report(url, (&attempt, began), error.as_deref());
+        }
         let (now, app) = (Instant::now(), settings.name);
         if matches!(attempt, AttemptOutcome::Failed(..)) {
             let pause = pause.unwrap_or_default().min(RETRY_AFTER_MAX);

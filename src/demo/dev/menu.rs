@@ -1,0 +1,60 @@
+//! The built-in menu of `callring dev`. Its count is in the call's state, so a failover is audible.
+
+use axum::routing::post;
+use axum::{Json, Router};
+use serde_json::{Value, json};
+
+use super::services::DOMAIN;
+
+const MENU: &str = "Press 1 to count, 2 for a conference, or 3 to ring a second tab.";
+/// For how many seconds a caller in the room can press a key to leave it.
+const A_DAY_S: u32 = 86_400;
+
+fn respond(event: &Value, can_speak: bool) -> Value {
+    let text = |field| event[field].as_str().unwrap_or_default();
+    let say = |words: &str| match can_speak {
+        true => json!({"say": words}),
+        false => json!({"play": "tone:beep"}),
+    };
+    let key = |seconds: u32| json!({"collect": {"max": 1, "first_s": seconds}});
+    let menu = |start: &str| vec![say(&format!("{start}{MENU}")), key(10)];
+
+    // The second tab is bob.
+    let other = if text("from").starts_with("sip:bob@") {
+        "alice"
+    } else {
+        "bob"
+    };
+    let other = event["state"]["other"].as_str().unwrap_or(other);
+    let count = event["state"]["count"].as_u64().unwrap_or(0) + 1;
+    let mut state = json!({"other": other});
+
+    let mut commands = match (text("event"), text("digits")) {
+        ("incoming", _) => menu("Welcome to callring. "),
+        ("digits", digit) if digit == "1" || digit.is_empty() && count > 1 => {
+            state["count"] = json!(count);
+            vec![say(&count.to_string()), key(1)]
+        }
+        ("digits", "2") => {
+            state["in_room"] = json!(true);
+            let room = json!({"conference": {"name": "lobby"}});
+            vec![say("Join from a second tab."), room, key(A_DAY_S)]
+        }
+        ("digits", "3") => {
+            vec![json!({"dial": {"to": format!("sip:{other}@{DOMAIN}"), "join": "caller"}})]
+        }
+        ("digits", _) => menu(""),
+        ("failed", _) => menu(&format!("No tab with the name {other} has answered. ")),
+        _ => return json!({}),
+    };
+    if event["state"]["in_room"] == true {
+        commands.insert(0, json!({"stop": {"what": "conference"}}));
+    }
+    json!({"state": state, "do": commands})
+}
+
+/// Unless it `can_speak`, each prompt is a beep.
+pub(super) fn routes(can_speak: bool) -> Router {
+    let handle = move |Json(event): Json<Value>| async move { Json(respond(&event, can_speak)) };
+    Router::new().route("/menu", post(handle))
+}
