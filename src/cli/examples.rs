@@ -273,6 +273,14 @@ Examples:
   callring rehearse --calls 10 --max-gap 2000
   callring rehearse --live sip:menu@192.0.2.10 --key 9 --kill-engine ./kill-engine.sh --yes";
 
+pub(super) const TEST_CALL: &str = "\
+Examples:
+  callring test-call sip:dev@127.0.0.1 --digits 2:1 --play 4:question.wav --record call.wav
+  callring test-call sip:menu@example.com --user alice --password-file alice.txt --duration 30
+  callring test-call sip:menu@example.com --proxy 'sip:10.0.0.1;transport=tcp' --expect-hangup
+
+Times count from the answer. The exit code is 1 if the call fails, ends early or has no audio.";
+
 pub(super) const PREFLIGHT: &str = "\
 Examples:
   callring preflight --config /etc/callring/callring.toml

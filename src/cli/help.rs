@@ -18,7 +18,10 @@ const GROUPS: [(&str, &str); 6] = [
         "safe-to-stop drain undrain leave reload unregister store",
     ),
     ("Security", "sources users token pki"),
-    ("Tools", "route resolve demo rehearse completions man"),
+    (
+        "Tools",
+        "route resolve test-call demo rehearse completions man",
+    ),
 ];
 
 /// Returns clap's help template with the grouped commands in place of its flat list.

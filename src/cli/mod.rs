@@ -188,6 +188,9 @@ enum Command {
     /// Resolve a SIP URI to transports and addresses (NAPTR, SRV, A, AAAA)
     #[command(after_help = examples::RESOLVE)]
     Resolve(resolve::ResolveArgs),
+    /// Call a SIP URI, send digits or audio, and fail if the call does
+    #[command(after_help = examples::TEST_CALL)]
+    TestCall(Box<callring::demo::TestCallArgs>),
     /// Try an application or a bot, with a phone in the browser
     #[command(after_help = examples::DEV)]
     Dev(callring::demo::DevArgs),
@@ -348,6 +351,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Dev(args) => return callring::demo::dev(&args),
         Command::Demo(args) => return callring::demo::run(&args),
         Command::Rehearse(args) => return callring::demo::rehearse(&args),
+        Command::TestCall(args) => return callring::demo::test_call(&args, &env),
         Command::Store(command) => store::run(&command),
         Command::Config(command) => config::run(&command, &env),
     };

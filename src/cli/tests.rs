@@ -7,6 +7,8 @@ use super::Cli;
 /// The flags of the commands with long flag lists.
 const REHEARSE: &str =
     "calls key kill-app kill-engine kill-node live max-gap patience settle via wav yes";
+const TEST_CALL: &str = "allow-silence codecs digits duration expect-hangup from max-gap \
+                         password-file play proxy record timeout user";
 const TRACE: &str = "admin ca call-id follow from full json limit pcap to token-file";
 const PREFLIGHT: &str = "admin-listen app cluster-advertise cluster-listen config json membership \
                          name open pki role seed shards sip wire-max zone";
@@ -60,6 +62,7 @@ const COMMANDS: &[(&str, &str)] = &[
         "agent app balancer calls echo-bot menu nodes pause phones server wav",
     ),
     ("rehearse", REHEARSE),
+    ("test-call", TEST_CALL),
     ("preflight", PREFLIGHT),
     ("config check", "syntax-only"),
     ("config show", CONFIG_SHOW),

@@ -8,7 +8,7 @@ use crate::config_reader::nearest;
 use crate::http_client_config::is_proxy_variable;
 
 /// Every variable of callring's own.
-pub(super) const KNOWN: [&str; 22] = [
+pub(super) const KNOWN: [&str; 23] = [
     "CALLRING_ADMIN",
     "CALLRING_ADMIN_CA",
     "CALLRING_ADMIN_LISTEN",
@@ -27,6 +27,7 @@ pub(super) const KNOWN: [&str; 22] = [
     "CALLRING_SEED",
     "CALLRING_SHARDS",
     "CALLRING_SIP",
+    "CALLRING_SIP_PASSWORD",
     "CALLRING_STATE",
     "CALLRING_TOKEN",
     "CALLRING_WIRE_MAX",
@@ -83,7 +84,7 @@ impl Env {
             .collect()
     }
 
-    /// Whether any variable configures a node, as opposed to the admin client, the log or the state
+    /// Whether any variable configures a node, as opposed to a client command, the log or the state
     /// directory.
     #[must_use]
     pub fn has_settings(&self) -> bool {
@@ -91,6 +92,7 @@ impl Env {
             "CALLRING_ADMIN",
             "CALLRING_ADMIN_CA",
             "CALLRING_ADMIN_TOKEN",
+            "CALLRING_SIP_PASSWORD",
             "CALLRING_STATE",
         ];
         let is_setting =

@@ -24,6 +24,7 @@ pub mod rtp_ua;
 pub mod rtpengine;
 mod server;
 mod steps;
+mod test_call;
 mod timeline;
 pub mod tones;
 
@@ -38,6 +39,8 @@ pub use dev::DevArgs;
 pub use live_cluster::RehearseArgs;
 use local_cluster::LocalCluster;
 use output::Printer;
+#[doc(hidden)]
+pub use test_call::{TestCallArgs, test_call};
 
 /// The arguments of `callring demo`.
 #[derive(Clone, Debug, clap::Args)]

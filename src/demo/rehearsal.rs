@@ -109,7 +109,7 @@ pub(super) fn run(
     Ok(good)
 }
 
-fn host_towards(node: SocketAddr) -> std::io::Result<IpAddr> {
+pub(super) fn host_towards(node: SocketAddr) -> std::io::Result<IpAddr> {
     let socket = UdpSocket::bind(if node.is_ipv4() {
         "0.0.0.0:0"
     } else {

@@ -1,5 +1,5 @@
-//! A user agent with one call and PCMU audio over plain RTP. It sends a tone or silence and DTMF
-//! (RFC 4733), and records all audio that it receives.
+//! A user agent with one call and G.711 audio over plain RTP. It sends a tone, silence or given
+//! samples, and DTMF (RFC 4733), and records all audio that it receives.
 
 use std::collections::VecDeque;
 use std::io;
@@ -7,15 +7,18 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use callring_stream::{RtpPacket, g711};
+
 use super::phone::{Call, Phone};
 use super::tones::{self, AudioClass, AudioFrame};
 use crate::media::pcm;
+use crate::sdp::{Codec, Media};
 use crate::util::locked;
 
 const PACKET: Duration = Duration::from_millis(20);
 const SAMPLES: u32 = 160;
-/// Half an hour of packets.
-const PACKETS_MAX: usize = 90_000;
+/// Enough for the longest test call, at 10 ms per packet.
+const PACKETS_MAX: usize = 400_000;
 /// The DTMF digits, in the order of their RFC 4733 event codes.
 pub(super) const DTMF_DIGITS: &str = "0123456789*#";
 
@@ -27,6 +30,9 @@ pub struct Caller(Arc<Shared>);
 struct Shared {
     phone: Phone,
     socket: UdpSocket,
+    media: Media,
+    /// The samples still to be sent in place of the tone.
+    audio_queue: Mutex<VecDeque<i16>>,
     received: Mutex<Vec<AudioFrame>>,
     /// The DTMF packets still to be sent, as event code and index within the event.
     dtmf_queue: Mutex<VecDeque<(u8, u16)>>,
@@ -39,11 +45,21 @@ impl Caller {
     /// # Errors
     /// If a socket cannot be bound.
     pub fn new(host: IpAddr, hz: u32) -> io::Result<Self> {
-        let (phone, socket) = (Phone::bind((host, 0).into())?, UdpSocket::bind((host, 0))?);
-        phone.set_rtp_port(socket.local_addr()?.port());
+        Self::with_phone(Phone::bind((host, 0).into())?, hz, &[Codec::PCMU])
+    }
+
+    /// Adds audio to `phone`. `codecs` are variants of G.711.
+    pub(super) fn with_phone(phone: Phone, hz: u32, codecs: &[Codec]) -> io::Result<Self> {
+        let socket = bind_even_port(phone.local().ip())?;
+        let address = socket.local_addr()?;
+        phone.set_rtp_port(address.port());
+
+        let codecs = codecs.iter().copied().chain([Codec::TELEPHONE_EVENT]);
         let shared = Arc::new(Shared {
             phone,
             socket,
+            media: Media::at(address).codecs(codecs),
+            audio_queue: Mutex::default(),
             received: Mutex::default(),
             dtmf_queue: Mutex::default(),
         });
@@ -65,6 +81,21 @@ impl Caller {
     #[must_use]
     pub fn engine(&self) -> Option<SocketAddr> {
         Some(self.0.remote()?.address)
+    }
+
+    /// Returns the local RTP address and codecs.
+    pub(super) fn media(&self) -> &Media {
+        &self.0.media
+    }
+
+    /// Returns the negotiated RTP parameters, if the remote SDP has an address and a common codec.
+    pub(super) fn remote(&self) -> Option<RemoteMedia> {
+        self.0.remote()
+    }
+
+    /// Sends samples at 8 kHz, after any that are still queued.
+    pub(super) fn play(&self, samples: &[i16]) {
+        locked(&self.0.audio_queue).extend(samples);
     }
 
     /// Sends a DTMF digit of 100 ms.
@@ -103,26 +134,29 @@ impl Caller {
 }
 
 /// The RTP parameters from the remote SDP.
-struct RemoteMedia {
-    address: SocketAddr,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct RemoteMedia {
+    pub(super) address: SocketAddr,
+    pub(super) codec: Codec,
     /// The payload type of `telephone-event`.
-    dtmf_payload_type: Option<u8>,
+    pub(super) dtmf_payload_type: Option<u8>,
+    /// False if the remote stream is `sendonly` or `inactive`.
+    pub(super) accepts_audio: bool,
 }
 
 impl RemoteMedia {
-    fn of(call: &Call) -> Option<Self> {
-        let text = str::from_utf8(&call.description).ok()?;
-        let after = |start: &'static str| {
-            text.lines()
-                .filter_map(move |line| line.strip_prefix(start))
-        };
-        let host: IpAddr = after("c=").next_back()?.rsplit(' ').next()?.parse().ok()?;
-        let port = after("m=audio ").next()?.split(' ').next()?.parse().ok()?;
-        let keys = after("a=rtpmap:")
-            .find_map(|map| map.strip_suffix(" telephone-event/8000")?.parse().ok());
+    fn of(call: &Call, media: &Media) -> Option<Self> {
+        let stream = media.agreed(&call.description).ok()?;
+        let is_dtmf = |codec: &&Codec| codec.name == Codec::TELEPHONE_EVENT.name;
         Some(Self {
-            address: (host, port).into(),
-            dtmf_payload_type: keys,
+            address: stream.remote?,
+            codec: *stream.codecs.iter().find(|codec| !is_dtmf(codec))?,
+            dtmf_payload_type: stream
+                .codecs
+                .iter()
+                .find(is_dtmf)
+                .map(|codec| codec.payload),
+            accepts_audio: stream.direction.sends(),
         })
     }
 }
@@ -130,11 +164,26 @@ impl RemoteMedia {
 impl Shared {
     fn remote(&self) -> Option<RemoteMedia> {
         self.phone
-            .look(|agent| RemoteMedia::of(agent.calls().first()?))
+            .look(|agent| RemoteMedia::of(agent.calls().first()?, &self.media))
     }
 
-    fn send_packet(&self, count: u32, source: u32, voice: &[u8]) {
-        let Some(remote) = self.remote() else { return };
+    fn send_packet(&self, count: u32, source: u32, tone: &[i16]) {
+        // Queued audio also advances on hold and during a digit, so that it ends on time.
+        let samples: Vec<i16> = {
+            let mut queue = locked(&self.audio_queue);
+            tone.iter()
+                .map(|sample| queue.pop_front().unwrap_or(*sample))
+                .collect()
+        };
+        let Some(remote) = self.remote().filter(|remote| remote.accepts_audio) else {
+            return;
+        };
+        let encode = if remote.codec.name == Codec::PCMA.name {
+            g711::to_alaw
+        } else {
+            g711::to_ulaw
+        };
+
         let (kind, began, payload) = match locked(&self.dtmf_queue)
             .pop_front()
             .zip(remote.dtmf_payload_type)
@@ -149,7 +198,11 @@ impl Shared {
                     event,
                 )
             }
-            None => (0, count, voice.to_vec()),
+            None => (
+                remote.codec.payload,
+                count,
+                samples.into_iter().map(encode).collect(),
+            ),
         };
         let packet: [&[u8]; 5] = [
             &[0x80, kind],
@@ -184,26 +237,38 @@ impl Shared {
 
 fn run(shared: &Weak<Shared>, hz: u32, source: u32) {
     // Each tone has a whole number of periods per packet.
-    let voice: Vec<u8> = tones::tone(hz, SAMPLES)
-        .into_iter()
-        .map(callring_stream::g711::to_ulaw)
-        .collect();
+    let tone = tones::tone(hz, SAMPLES);
     let (mut due, mut count) = (Instant::now(), 0_u32);
     while let Some(shared) = shared.upgrade() {
         if let Some(timeout) = due.checked_duration_since(Instant::now()) {
             shared.receive_packet(timeout);
         } else {
             (due, count) = (due + PACKET, count.wrapping_add(1));
-            shared.send_packet(count, source, &voice);
+            shared.send_packet(count, source, &tone);
         }
     }
 }
 
-/// Decodes a PCMU RTP packet (RFC 3550 5.1). No header extension was offered, so none is expected.
+/// Binds an RTP socket. A peer may round an odd port down (RFC 3550 11).
+fn bind_even_port(host: IpAddr) -> io::Result<UdpSocket> {
+    // These stay open so that the system does not choose them again.
+    let mut odd = Vec::new();
+    loop {
+        let socket = UdpSocket::bind((host, 0))?;
+        if socket.local_addr()?.port().is_multiple_of(2) {
+            return Ok(socket);
+        }
+        odd.push(socket);
+    }
+}
+
+/// Decodes an RTP packet with PCMU or PCMA.
 fn samples(packet: &[u8]) -> Option<Vec<i16>> {
-    let [first @ 0x80..=0x8f, 0 | 0x80, ..] = packet else {
-        return None;
+    let packet = RtpPacket::parse(packet)?;
+    let decode = match packet.payload_type {
+        0 => pcm::from_ulaw,
+        8 => pcm::from_alaw,
+        _ => return None,
     };
-    let payload = packet.get(12 + 4 * usize::from(first & 15)..)?;
-    Some(payload.iter().copied().map(pcm::from_ulaw).collect())
+    Some(packet.payload.iter().copied().map(decode).collect())
 }

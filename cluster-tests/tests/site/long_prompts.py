@@ -16,6 +16,11 @@ PCMA = 8
 def write_numbered(path: str, frames: int) -> None:
     """Writes A-law in which each frame of 20 ms consists of its number."""
     data = b"".join(struct.pack("!I", number) * 40 for number in range(frames))
+    write_alaw(path, data)
+
+
+def write_alaw(path: str, data: bytes) -> None:
+    """Writes a WAV file that a node plays without converting it."""
     header = struct.pack("<4sI8sI", b"RIFF", 36 + len(data), b"WAVEfmt ", 16)
     header += struct.pack("<HHIIHH4sI", 6, 1, 8000, 8000, 1, 8, b"data", len(data))
     Path(path).write_bytes(header + data)

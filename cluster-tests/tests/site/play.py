@@ -59,6 +59,7 @@ import recovery
 import redials
 import reloads
 import screens
+import shell_calls
 import sounds
 import speech
 import srtp
@@ -86,7 +87,7 @@ SCENES.update({**conferences.SCENES, **leg_audio.SCENES, **twiml.SCENES})
 SCENES.update({**twiml_accounts.SCENES, **twiml_conferences.SCENES, **twiml_storage.SCENES})
 SCENES.update({**addresses.SCENES, **lists.SCENES, **readiness.SCENES})
 SCENES.update(speech.SCENES)
-SCENES.update(diagnoses.SCENES)
+SCENES.update({**diagnoses.SCENES, **shell_calls.SCENES})
 SCENES.update(monitoring.SCENES)
 SCENES.update(dev_phone.SCENES)
 SCENES.update(screens.SCENES)

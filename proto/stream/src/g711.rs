@@ -35,7 +35,8 @@ pub fn from_alaw(byte: u8) -> i16 {
 }
 
 /// Encodes a sample in PCMA.
-pub(crate) fn to_alaw(sample: i16) -> u8 {
+#[must_use]
+pub fn to_alaw(sample: i16) -> u8 {
     let size = sample.unsigned_abs().min(32_767);
     let segment = (size | 0xff).ilog2() - 7;
     let step = (size >> (segment.max(1) + 3)) as u8 & 15;

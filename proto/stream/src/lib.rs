@@ -30,7 +30,7 @@ pub use audience::Audience;
 pub use encoder::Start;
 pub use endpointer::{Endpointer, Turn};
 pub use mixer::Mixer;
-pub use rtp::Datagram;
+pub use rtp::{Datagram, Packet as RtpPacket};
 pub use session::{Route, Session};
 pub use upsampler::Upsampler;
 

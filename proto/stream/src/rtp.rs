@@ -15,16 +15,20 @@ const EVENT_VOLUME: u8 = 10;
 pub type Datagram = [u8; HEADER_BYTES + FRAME_BYTES];
 
 /// An RTP packet (RFC 3550 5.1).
-pub(crate) struct Packet<'a> {
-    pub(crate) payload_type: u8,
+pub struct Packet<'a> {
+    /// The payload type.
+    pub payload_type: u8,
     pub(crate) sequence: u16,
     pub(crate) timestamp: u32,
     pub(crate) ssrc: u32,
-    pub(crate) payload: &'a [u8],
+    /// The payload, without padding.
+    pub payload: &'a [u8],
 }
 
 impl<'a> Packet<'a> {
-    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
+    /// Returns `None` if this is not a valid packet.
+    #[must_use]
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (&[flags, kind, high, low], rest) = bytes.split_first_chunk()?;
         let (timestamp, rest) = rest.split_first_chunk()?;
         let (ssrc, rest) = rest.split_first_chunk().filter(|_| flags >> 6 == 2)?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::addresses::UaAddresses;
-use super::call::{AckRule, AdoptedDialog, Call, CallNo, CallState, End};
+use super::call::{AckRule, AdoptedDialog, Call, CallNo, CallState, End, Invitation};
 use super::messages;
 use super::transaction::{
     ClientTransaction, Outcome, T1, TRANSACTION_TIMEOUT, TransactionNo, client_key,
@@ -181,6 +181,26 @@ impl Agent {
         (no, self.request(now, no, Method::Invite, to))
     }
 
+    /// Places a call that negotiates its audio (RFC 3264). The 2xx waits for [`Agent::ack`].
+    #[doc(hidden)]
+    pub fn dial(&mut self, now: Duration, to: SocketAddr, invitation: Invitation) -> TransactionNo {
+        let Invitation {
+            uri,
+            from,
+            proxy,
+            login,
+            media,
+        } = invitation;
+        let mut call = self.new_call(messages::USER, format!("<{from}>"), format!("<{uri}>"), uri);
+        call.ack = AckRule::Wait;
+        call.routes.extend(proxy.map(|proxy| format!("<{proxy}>")));
+        call.digest = login.map(|login| DigestClient::new(Arc::new(login)));
+        call.media = Some(media);
+
+        let no = self.add(call);
+        self.request(now, no, Method::Invite, to)
+    }
+
     /// Creates a call in which no request has been sent yet.
     pub(super) fn new_call(
         &mut self,
@@ -209,6 +229,7 @@ impl Agent {
             answered: None,
             incoming: Vec::new(),
             digest: None,
+            media: None,
             description: Bytes::new(),
         }
     }
@@ -232,6 +253,7 @@ impl Agent {
             answered: Some((now, self.addresses.local)),
             incoming: Vec::new(),
             digest: None,
+            media: None,
             description: Bytes::new(),
         })
     }
@@ -251,7 +273,8 @@ impl Agent {
             call.sdp_version += 1;
         }
         let cseq = call.cseq;
-        let credentials = call.credentials(&method, &branch);
+        let offer = (method == Method::Invite).then(|| messages::sdp(self.addresses, call, &[]));
+        let credentials = call.credentials(&method, &branch, offer.unwrap_or_default().as_bytes());
         let bytes = messages::request(self.addresses, call, &method, cseq, &branch, &credentials);
         self.start(
             ClientTransaction::new(no, method, cseq, to, now, bytes),

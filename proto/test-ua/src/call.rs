@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use callring_sip::dialog::{has_sdp, sdp_of};
-use callring_sip::digest::{DigestClient, SignedRequest};
+use callring_sip::digest::{DigestClient, Login, SignedRequest};
+use callring_sip::sdp::Media;
 use callring_sip::{Message, Method};
 
 /// Identifies a call within one agent.
@@ -107,6 +108,8 @@ pub struct Call {
     pub incoming: Vec<Incoming>,
     /// The digest authentication state, if the agent has credentials.
     pub(super) digest: Option<DigestClient>,
+    /// The capabilities of a call that negotiates its audio. Other calls send a fixed SDP.
+    pub(super) media: Option<Media>,
 }
 
 impl Call {
@@ -133,11 +136,16 @@ impl Call {
     }
 
     /// The credentials headers for the next request.
-    pub(super) fn credentials(&mut self, method: &Method, branch: &str) -> Vec<(String, String)> {
+    pub(super) fn credentials(
+        &mut self,
+        method: &Method,
+        branch: &str,
+        body: &[u8],
+    ) -> Vec<(String, String)> {
         let request = SignedRequest {
             method: method.as_str(),
             uri: &self.target,
-            body: b"",
+            body,
         };
         let digest = self.digest.as_mut();
         digest.map_or_else(Vec::new, |digest| digest.show(&request, branch))
@@ -148,6 +156,21 @@ impl Call {
     pub const fn was_answered(&self) -> bool {
         self.answered.is_some()
     }
+}
+
+/// The parameters of a call to any SIP server. All URIs must be valid.
+#[derive(Clone, Debug)]
+pub struct Invitation {
+    /// The Request-URI, which is also the To URI.
+    pub uri: String,
+    /// The From URI.
+    pub from: String,
+    /// The URI of an outbound proxy, with `lr`.
+    pub proxy: Option<String>,
+    /// The credentials for 401 and 407.
+    pub login: Option<Login>,
+    /// The RTP address and the codecs.
+    pub media: Media,
 }
 
 /// A dialog that another user agent at the same address established, to be continued here.

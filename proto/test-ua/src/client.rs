@@ -45,7 +45,11 @@ impl Agent {
             // Acknowledge each retransmission (RFC 3261 13.2.2.4, 17.1.1.2).
             let ack = exchange.ack.clone();
             if let Some((to, bytes)) = ack {
-                let follows = status < 300 && self.calls[call.0].ack == AckRule::Source;
+                let dialog = &self.calls[call.0];
+                // A 2xx from another address comes from the successor of a failed node.
+                let has_moved = dialog.media.is_some()
+                    && dialog.answered.is_some_and(|(_, first)| first != source);
+                let follows = status < 300 && (dialog.ack == AckRule::Source || has_moved);
                 let to = if follows { source } else { to };
                 self.send(to, bytes, Some(call));
             }
@@ -62,6 +66,9 @@ impl Agent {
 
     fn on_provisional(&mut self, no: CallNo, message: &Message) {
         let call = &mut self.calls[no.0];
+        if call.media.is_some() {
+            call.record_sdp(message);
+        }
         if message.to_tag().is_some() && call.state == CallState::Calling {
             call.state = CallState::Ringing;
             if self.strict {

@@ -23,7 +23,7 @@ mod transaction;
 
 pub use addresses::UaAddresses;
 pub use agent::{Agent, Outgoing};
-pub use call::{AckRule, AdoptedDialog, Call, CallNo, CallState, End, Incoming};
+pub use call::{AckRule, AdoptedDialog, Call, CallNo, CallState, End, Incoming, Invitation};
 #[cfg_attr(not(feature = "scripted"), doc(hidden))]
 pub use scripted::Content;
 pub use transaction::{

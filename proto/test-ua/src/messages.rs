@@ -13,16 +13,25 @@ pub(super) const SDP: &str = "application/sdp";
 /// The user name of an agent that has not registered.
 pub(super) const USER: &str = "phone";
 
-/// An SDP body with one audio stream.
-pub(super) fn sdp(addresses: UaAddresses, version: u32) -> String {
+/// An SDP body with one audio stream: the answer to `offer`, or an offer if that is empty.
+pub(super) fn sdp(addresses: UaAddresses, call: &Call, offer: &[u8]) -> String {
     let ip = addresses.local.ip();
+    let family = if ip.is_ipv6() { "IP6" } else { "IP4" };
+    let origin = format!("o=phone 1 {} IN {family} {ip}", call.sdp_version);
+
+    if let Some(media) = &call.media {
+        let body = media.answer(offer).unwrap_or_else(|_| media.offer());
+        // Only the version of the origin may change during a call (RFC 3264 8).
+        let generated = body.lines().find(|line| line.starts_with("o="));
+        return body.replacen(generated.expect("SDP has an origin"), &origin, 1);
+    }
+
     let (port, second, name) = match addresses.rtp_port {
         Some(port) => (port, 101, "telephone-event"),
         None => (40_000, 8, "PCMA"),
     };
-    let family = if ip.is_ipv6() { "IP6" } else { "IP4" };
     format!(
-        "v=0\r\no=phone 1 {version} IN {family} {ip}\r\ns=-\r\nc=IN {family} {ip}\r\nt=0 0\r\n\
+        "v=0\r\n{origin}\r\ns=-\r\nc=IN {family} {ip}\r\nt=0 0\r\n\
          m=audio {port} RTP/AVP 0 {second}\r\na=rtpmap:0 PCMU/8000\r\n\
          a=rtpmap:{second} {name}/8000\r\n"
     )
@@ -64,7 +73,7 @@ pub(super) fn request(
         Method::Invite => {
             builder = builder
                 .header("Allow", ALLOW)
-                .body(SDP, sdp(addresses, call.sdp_version).into_bytes());
+                .body(SDP, sdp(addresses, call, &[]).into_bytes());
         }
         Method::Register => builder = builder.contact(addresses.contact(&call.user)),
         Method::Info => {
@@ -123,7 +132,7 @@ pub(super) fn response(
         builder = builder.header("Allow", ALLOW).header("Accept", SDP);
     }
     if let Some(call) = offer_answer {
-        builder = builder.body(SDP, sdp(addresses, call.sdp_version).into_bytes());
+        builder = builder.body(SDP, sdp(addresses, call, request.sdp()).into_bytes());
     }
     builder
         .build()

@@ -210,6 +210,7 @@ impl Agent {
             answered: Some((now, source)),
             incoming: Vec::new(),
             digest: None,
+            media: None,
             description: Bytes::new(),
         };
         Some(self.add(call))
@@ -263,6 +264,16 @@ impl Agent {
             .is_some_and(|last| request.cseq_number() <= last)
         {
             return 500;
+        }
+        if let Some(media) = &call.media {
+            match (request.method(), request.sdp()) {
+                (Method::Refer, _) => return 603,
+                (_, []) => {}
+                (Method::Invite | Method::Update, offer) if media.agreed(offer).is_err() => {
+                    return 488;
+                }
+                _ => {}
+            }
         }
         if !self.strict || call.state != CallState::Answered {
             return 200;

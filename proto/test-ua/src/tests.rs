@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::*;
 use callring_base::flow::Transport;
 use callring_sip::digest::Login;
+use callring_sip::sdp::Media;
 use callring_sip::write::cancel_of;
 use callring_sip::{HeaderName, Message, Method, RequestBuilder, ResponseBuilder};
 
@@ -338,4 +339,29 @@ fn held_call_rings_until_it_is_cancelled() {
     let statuses = caller.exchanges().iter().map(ClientTransaction::status);
     assert_eq!(Vec::from_iter(statuses), [Some(487), Some(200)]);
     assert_eq!(caller.call(call).state, CallState::Ended(End::Refused(487)));
+}
+
+#[test]
+fn dialled_call_uses_its_proxy_and_records_early_media() {
+    let mut agent = new_agent();
+    let invitation = Invitation {
+        uri: "sip:menu@example.com".into(),
+        from: "sip:alice@example.com".into(),
+        proxy: Some("sip:proxy.example.com;lr".into()),
+        login: None,
+        media: Media::at(other()),
+    };
+    agent.dial(MS, node(), invitation);
+    let (_, invite) = only_sent(&mut agent);
+    assert_eq!(
+        invite.header(HeaderName::Route),
+        Some("<sip:proxy.example.com;lr>")
+    );
+
+    let answer = Media::at(node()).answer(invite.sdp()).unwrap();
+    let progress = ResponseBuilder::new(&invite, 183)
+        .to_tag(TAG)
+        .body("application/sdp", answer.as_bytes());
+    agent.on_datagram(MS, node(), progress.build().unwrap());
+    assert_eq!(agent.calls()[0].description, answer);
 }

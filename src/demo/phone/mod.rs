@@ -211,13 +211,19 @@ impl Phone {
         self.lock().capture.clone()
     }
 
+    /// Returns the captured messages, without the first `start`.
+    pub(super) fn packets_from(&self, start: usize) -> Vec<Packet> {
+        self.lock().capture.packets[start..].to_vec()
+    }
+
     /// Returns the origin of all timestamps of calls, requests and packets.
     #[must_use]
     pub fn epoch(&self) -> Instant {
         self.lock().capture.epoch
     }
 
-    fn act<T>(&self, action: impl FnOnce(&mut Agent, Duration) -> T) -> T {
+    /// Calls `action` with the agent and the time, and sends the resulting messages.
+    pub(super) fn act<T>(&self, action: impl FnOnce(&mut Agent, Duration) -> T) -> T {
         let mut state = self.lock();
         let now = state.capture.epoch.elapsed();
         let result = action(&mut state.agent, now);

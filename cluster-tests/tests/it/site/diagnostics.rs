@@ -1,4 +1,4 @@
-//! `callring status`, `why`, `trace` and `capture`.
+//! `callring status`, `why`, `trace`, `capture` and `test-call`.
 
 scenarios! {
     "diagnosis-calls" => cause_of_a_failed_call_is_in_cdr_log_and_why,
@@ -11,6 +11,7 @@ scenarios! {
     "capture-phones" => capture_covers_selected_phones_at_an_edge,
     "capture-application" => replay_needs_no_application_and_capture_omits_dtmf,
     "capture-bounded" => capture_stops_at_its_size_limit,
+    "test-call" => test_call_logs_in_survives_failover_and_reports_failures,
 
     mod sngrep {
         "trace-ladder" => trace_shows_both_legs_across_failover,

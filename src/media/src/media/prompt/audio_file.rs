@@ -146,6 +146,14 @@ impl AudioFile {
     }
 }
 
+/// Decodes a WAV or MP3 file to mono samples at 8 kHz.
+///
+/// # Errors
+/// A human-readable message if the format is unsupported or the file has no audio.
+pub fn decode_audio(file: &Bytes) -> Result<Vec<i16>, String> {
+    AudioFile::convert(file, &|| true).map(|audio| audio.samples())
+}
+
 /// Returns the length of the `ID3v2` tag that starts a file. It may contain false frame headers.
 fn id3_length(file: &[u8]) -> usize {
     let [b'I', b'D', b'3', _, _, _, a, b, c, d, ..] = *file else {

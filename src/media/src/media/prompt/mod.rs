@@ -15,5 +15,6 @@ mod source;
 mod wav;
 
 pub(super) use self::audio_file::AudioFile;
+pub use self::audio_file::decode_audio;
 pub(super) use self::cache::PromptCache;
 pub(super) use self::source::display_name;
