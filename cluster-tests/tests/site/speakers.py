@@ -121,6 +121,8 @@ class Speaker(Voice):
                 payload = self.queued.popleft() if self.queued else hum(self.law)
                 self.say(self.law, payload, self.stamp)
                 self.stamp += 160
+            # After a stall, a longer burst could overflow a socket.
+            began = max(began, time.monotonic() - self.stamp / 8000 - 0.2)
             await asyncio.sleep(began + self.stamp / 8000 - time.monotonic())
 
     async def send(self, samples):

@@ -52,8 +52,15 @@ def engine_ports():
     return len(re.findall(r"(?m)^UNCONN +\d+ +\d+ +10\.9\.0\.20[12]:", run("ss -lun")))
 
 
-def outcomes(site, outcome):
-    return site.metric(f'app_speech_requests_total{{app="menu",outcome="{outcome}"}}')
+async def counts(site, outcome, least):
+    name = f'app_speech_requests_total{{app="menu",outcome="{outcome}"}}'
+
+    async def read():
+        # In this thread, it would delay the callers' audio.
+        total = await asyncio.to_thread(site.metric, name)
+        return total >= least and total
+
+    return await until(f"{name} is {least}", read)
 
 
 async def listens(site, key=None):
@@ -97,6 +104,8 @@ class Ivr(Centre):
 
     async def collect(self, call, *commands, **arguments):
         await self.do(call.user, *commands, collect(**arguments))
+        # The next event shows that the node has applied that response.
+        await self.do(call.user)
         await listens(self.site, call.key)
         if PLAY_MENU in commands:
             await call.gets(MENU)
@@ -265,19 +274,22 @@ async def inputs(site):
         beside_other_audio(ivr),
     )
     await ivr.close(*calls)
-    assert len(ivr.recogniser.requests()) == outcomes(site, "text") == 6
+    assert len(ivr.recogniser.requests()) == await counts(site, "text", 6) == 6
 
 
 async def turns(site):
-    """A conversation of 30 turns takes no more of the engine's ports than its first."""
+    """A conversation of 30 turns accumulates neither ports nor tags in the engine."""
     ivr = await Ivr().open(site)
     ivr.recogniser.behave([200, {"text": "Yes.", "confidence": 0.75}])
     call = await ivr.call("talker", PLAY_MENU)
     await call.gets(MENU)
-    before = engine_ports()
+    before, engine = engine_ports(), ivr.studio.busy()
     for turn in range(30):
         await ivr.collect(call, pause_s=0.2)
         assert 0 < before <= engine_ports() <= before + 6, (turn, before, engine_ports())
+        # With about 70 tags, this response would exceed a datagram.
+        tags = engine.ask("query", call_id=engine.calls()[0])["tags"]
+        assert len(tags) < 20, (turn, list(tags))
         await call.speak(YES)
         await ivr.gets(call, text="Yes.", confidence=0.75)
     await ivr.close(call)
@@ -291,11 +303,11 @@ async def blank_utterances(ivr, call):
         await ivr.recogniser.receives(call.speak(YES))
         await call.gets(0)
         ivr.recogniser.behave([200, {"text": text}])
-        await until("it is counted", lambda count=count: outcomes(ivr.site, "blank") == count)
+        assert await counts(ivr.site, "blank", count) == count
         if count == 1:
             await call.gets(MENU)
             await ivr.do(call.user, {"stop": {"what": "play"}})
-        await call.pause(0.5)
+            await call.gets(0)
     await ivr.gets(call, digits="", why="time")
 
 
@@ -320,7 +332,8 @@ async def failures(site):
         await ivr.collect(call)
         await call.speak(YES)
         error = (await ivr.gets(call, digits="", why="failed"))["error"]
-    assert "refused" in error and outcomes(site, "failed") >= 2, error
+    assert "refused" in error, error
+    await counts(site, "failed", 2)
     await shows(site, "speech", "status")
     await shows(site, "refused", "why", call.key)
 

@@ -7,7 +7,7 @@ scenarios! {
 
     mod collect {
         "speech-inputs" => speech_is_distinguished_from_digits_tones_and_noise,
-        "speech-turns" => long_conversation_leaks_no_ports,
+        "speech-turns" => long_conversation_leaks_no_ports_or_tags,
         "speech-failures" => digits_work_while_the_recogniser_fails,
     }
 
