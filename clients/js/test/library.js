@@ -3,7 +3,8 @@
 const assert = require('node:assert/strict')
 const { execFileSync } = require('node:child_process')
 const { createHmac } = require('node:crypto')
-const { readFileSync } = require('node:fs')
+const { mkdtempSync, readFileSync, rmSync, writeFileSync } = require('node:fs')
+const { tmpdir } = require('node:os')
 const test = require('node:test')
 const { App } = require('callring')
 const { FakeCall } = require('callring/testing')
@@ -12,9 +13,15 @@ const { checkOptions } = require('../options.js')
 const camelCase = name => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase())
 const read = name => readFileSync(`${__dirname}/../${name}`, 'utf8')
 
-test('readme', () => {
-  const input = [...read('README.md').matchAll(/```js\n(.*?)```/gs)].map(found => found[1]).join('')
-  execFileSync(process.execPath, ['--input-type=module'], { input, cwd: __dirname })
+test('readme', t => {
+  const cwd = mkdtempSync(`${tmpdir()}/readme-`)
+  t.after(() => rmSync(cwd, { recursive: true }))
+  const [install, app, check] = [...read('README.md').matchAll(/```(?:js|sh)\n(.*?)```/gs)].map(found => found[1])
+  writeFileSync(`${cwd}/ivr.js`, app)
+  writeFileSync(`${cwd}/test.mjs`, check)
+  const env = { ...process.env, SRC: `${__dirname}/../../..`, npm_config_offline: 'true' }
+  execFileSync('sh', ['-ec', install], { cwd, env })
+  execFileSync(process.execPath, ['test.mjs'], { cwd })
 })
 
 const complete = require('../../stories.json'), more = process.env.MORE_STORIES && require(process.env.MORE_STORIES)

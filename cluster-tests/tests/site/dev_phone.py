@@ -49,7 +49,9 @@ class Phones(Page):
     def key(self, name):
         code, text = {"Tab": (9, ""), "Enter": (13, "\r")}[name]
         for kind in "keyDown", "keyUp":
-            self.order("Input.dispatchKeyEvent", type=kind, key=name, windowsVirtualKeyCode=code, text=text)
+            self.order(
+                "Input.dispatchKeyEvent", type=kind, key=name, windowsVirtualKeyCode=code, text=text
+            )
 
     def activate(self, label):
         """Presses a button with the keyboard alone."""
@@ -189,7 +191,9 @@ async def mistakes(site):
     process = await start(site, "http://127.0.0.1:9000/", "--sip", f"{HERE}:5060")
     desk = Agent("desk", "tcp", lambda: [HERE])
     desk.password, desk.new_call = "dev", lambda *words: Voice(*words, hz=400)
-    desk.binding = lambda: desk.new_call(desk, "binding", f"<sip:desk@{HERE}>;tag=1", f"<sip:desk@{HERE}>", f"sip:{HERE}", False)
+    desk.binding = lambda: desk.new_call(
+        desk, "binding", f"<sip:desk@{HERE}>;tag=1", f"<sip:desk@{HERE}>", f"sip:{HERE}", False
+    )
     await desk.register()
 
     page = Phones("--deny-permission-prompts")
@@ -229,4 +233,9 @@ async def offline(site):
     await page.shows("#notice", "finds no network")
 
 
-SCENES = {"dev-offline": offline, "dev-failover": failover, "dev-room": room, "dev-mistakes": mistakes}
+SCENES = {
+    "dev-offline": offline,
+    "dev-failover": failover,
+    "dev-room": room,
+    "dev-mistakes": mistakes,
+}

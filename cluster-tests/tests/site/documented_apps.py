@@ -26,9 +26,11 @@ HOLD, CALLER, AGENT, EXPERT = 300, 500, 600, 700
 
 
 def programs(heading):
-    """Returns the Python programs in one section of the page."""
+    """Returns the Python programs in one section of the page, with the addresses of this site."""
     page = (TOP / "docs/application-examples.md").read_text()
     section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = section.replace("bob@dev.test", "bob@10.0.0.20")
+    section = section.replace("carol@dev.test", "carol@10.0.0.21")
     return re.findall(r"```python\n(.*?)```", section, re.S)
 
 
@@ -192,12 +194,12 @@ async def warm_transfer(site, is_thorough):
     agents = await studio.phone(("10.0.0.20", 5060), hz=AGENT)
     experts = await studio.phone(("10.0.0.21", 5060), hz=EXPERT)
     caller = await (await studio.phone(hz=CALLER)).call(f"sip:menu@{VIRTUAL}")
-    agent = await agents.call_for("agent")
+    agent = await agents.call_for("bob")
     await hear((caller, AGENT), (agent, CALLER))
     assert caller.notes()[0] == 400, "the announcement comes first"
 
     await deployment.while_application_is_down(agent.press(1))
-    expert = await experts.call_for("expert")
+    expert = await experts.call_for("carol")
     consulting = partial(hear, (caller, HOLD), (agent, EXPERT), (expert, AGENT))
     await deployment.survives(consulting, caller, agent, expert)
 
@@ -215,7 +217,7 @@ async def reminder(site, is_thorough):
     patients = await deployment.studio.phone(("10.0.0.20", 5060), hz=CALLER)
     start = programs("Spoken reminder")[1]
     key = await deployment.output(start)
-    patient = await patients.call_for("patient")
+    patient = await patients.call_for("bob")
     assert patient.theirs.startswith('"Dental Clinic" <'), patient.theirs
     read = f"""import callring, json
 print(json.dumps(callring.Api("http://127.0.0.1:8443").get_call("{key}")))"""
