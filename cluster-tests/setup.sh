@@ -35,6 +35,7 @@ logrotate   logrotate           logrotate
 nft         nftables            nft
 nmap        nmap                nmap
 node        nodejs              node
+npm         npm                 npm
 openssl     openssl             openssl
 prometheus  prometheus          prometheus
 python3     python3             python3

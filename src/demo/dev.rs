@@ -4,6 +4,7 @@ mod journal;
 mod menu;
 mod nodes;
 mod page;
+mod relay;
 mod services;
 mod takeover;
 mod transcript;
@@ -243,7 +244,7 @@ fn serve(
     );
     let env = crate::config::Env::default();
     crate::config::Config::load(Some(("[app.dev]", &tables)), &env, &Default::default())
-        .map_err(|problems| DemoError(problems.to_string()))?;
+        .map_err(|problems| DemoError(problems.0[0].text.clone()))?;
 
     let nodes = Arc::new(Nodes::new(processes, dir, addresses, tables, args.nodes));
     let sip = nodes.start()?;

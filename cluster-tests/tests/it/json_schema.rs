@@ -68,13 +68,15 @@ fn schema_and_parser_accept_the_same_input() {
         {"shared": {"name": "a", "value": 1, "if_version": 1}},
         {"conference": {}}, {"conference": {"name": "a", "max": 1}},
         {"conference": {"name": "a", "bot": {"listen": "both"}}},
+    ]);
+    let bad_speech = json!([
         {"collect": {"digits": true}}, {"collect": {"language": "de"}}, {"collect": {"hints": []}},
         {"collect": {"pause_s": 1}}, {"collect": {"speech": false, "barge_in": true}},
         {"collect": {"speech": true, "pause_s": 0.1}}, {"collect": {"speech": true, "pause_s": 61}},
         {"collect": {"speech": true, "language": "d"}}, {"collect": {"speech": true, "hints": "a"}},
         {"collect": {"speech": true, "hints": ["a".repeat(2_049)]}}, {"record": {"language": "de"}},
     ]);
-    for (commands, is_good) in [(good, true), (bad, false)] {
+    for (commands, is_good) in [(good, true), (bad, false), (bad_speech, false)] {
         let commands = commands.as_array().unwrap();
         for (command, fault) in commands
             .iter()

@@ -10,7 +10,8 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from agent import Agent
-from hosts import HERE, host, run, spawn, until, written
+from documented_apps import programs
+from hosts import HERE, host, run, secret, spawn, until, written
 from screens import MARKUP, Page
 from studio import TOP, Voice
 
@@ -144,6 +145,7 @@ async def failover(site):
 
     process.send_signal(signal.SIGINT)
     await page.shows("#trouble", "has stopped")
+    assert "stop_timeout_s" not in written("dev")
     assert not page.faults, page.faults
 
 
@@ -177,6 +179,43 @@ async def room(site):
     page.session = alice
     await page.shows("#status", "has ended")
     await page.shows("#phones", "^sip:alice@dev.test$")
+    assert not page.faults, page.faults
+
+
+async def transfer(site):
+    """Runs the documented warm transfer. The third tab gets the relay that Firefox needs."""
+    secret("secret", "0123456789abcdef" * 2)
+    run_python("-c", re.sub(r"10\.0\.0\.2\d", "dev.test", programs("Warm transfer")[0]))
+    await start(site, "http://127.0.0.1:9000/", "--set", 'secret_file = "secret"')
+    page = Phones()
+    await page.shows("#status", "Ready")
+    alice, bob = page.session, page.open(URL)
+    await page.shows("#status", "Ready")
+    carol = page.open("about:blank")
+    page.order("Emulation.setUserAgentOverride", userAgent="Firefox/140")
+    page.order("Page.navigate", url=URL)
+    await page.shows("#status", "Ready")
+
+    page.session = alice
+    await page.connect()
+    await page.hears()
+    page.session = bob
+    await page.connect("Answer")
+    await page.hears()
+    page.type("m")
+    page.session = alice
+    await page.is_silent()
+
+    page.session = bob
+    page.type("1m")
+    page.session = carol
+    await page.connect("Answer")
+    await page.hears()
+    assert re.search(rf"{HERE}:2\d{{4}} .*callring", run("ss -lunp"))
+
+    # The hold music has the SSRC of the first prompt.
+    page.session = alice
+    await page.hears(readings=15)
     assert not page.faults, page.faults
 
 
@@ -237,5 +276,6 @@ SCENES = {
     "dev-offline": offline,
     "dev-failover": failover,
     "dev-room": room,
+    "dev-transfer": transfer,
     "dev-mistakes": mistakes,
 }

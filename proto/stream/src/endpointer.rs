@@ -174,7 +174,7 @@ impl Endpointer {
         match self.turn {
             Turn::Waiting if self.is_suspended => self.keep_latest(SUSPENDED_PRE_ROLL),
             Turn::Waiting if self.has_onset() => {
-                (self.turn, self.since_speech) = (Turn::Speaking, 0)
+                (self.turn, self.since_speech) = (Turn::Speaking, 0);
             }
             Turn::Waiting => self.keep_latest(PRE_ROLL),
             Turn::Speaking if is_full || self.since_speech >= self.pause => self.finish(),

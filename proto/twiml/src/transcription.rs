@@ -55,10 +55,8 @@ impl Interpreter<'_> {
         match RecordingName::parse(name).filter(|_| self.event["last"] == true) {
             Some(recording) => self.report_transcription(&recording, &transcription),
             None => {
-                _ = self
-                    .session
-                    .transcriptions
-                    .insert(name.to_owned(), transcription)
+                let unfinished = &mut self.session.transcriptions;
+                unfinished.insert(name.to_owned(), transcription);
             }
         }
     }

@@ -41,7 +41,9 @@ fn respond(event: &Value, can_speak: bool) -> Value {
             vec![say("Join from a second tab."), room, key(A_DAY_S)]
         }
         ("digits", "3") => {
-            vec![json!({"dial": {"to": format!("sip:{other}@{DOMAIN}"), "join": "caller"}})]
+            let to = format!("sip:{other}@{DOMAIN}");
+            let dial = json!({"dial": {"to": to, "join": "caller", "ring_s": 30}});
+            vec![say(&format!("Calling {other}.")), dial]
         }
         ("digits", _) => menu(""),
         ("failed", _) => menu(&format!("No tab with the name {other} has answered. ")),

@@ -22,8 +22,8 @@ use crate::remote::EXCHANGE_TARGET;
 use crate::util::locked;
 
 const EDGE: &str = "edge";
-/// The time in which the calls of a cluster send their BYEs through the edge node.
-const HANG_UP_TIME: Duration = Duration::from_millis(300);
+/// The time in which the calls of a cluster send their BYEs and save their recordings.
+const HANG_UP_TIME: Duration = Duration::from_secs(1);
 
 /// The addresses that stay the same while `callring dev` runs.
 #[derive(Clone, Copy)]
@@ -228,6 +228,7 @@ impl Nodes {
                 let _ = admin.post::<Value>(&path, Bytes::from_static(b"{}"));
             }
             std::thread::sleep(HANG_UP_TIME);
+            return locked(&self.all)[0].process.kill().map(drop);
         }
         locked(&self.all)[0].process.terminate()
     }

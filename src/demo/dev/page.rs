@@ -1,5 +1,6 @@
 //! The page of `callring dev`: its files, and the routes that its script uses.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
@@ -14,17 +15,18 @@ use tokio::sync::Semaphore;
 use super::journal::Journal;
 use super::nodes::Nodes;
 use super::services::{DOMAIN, ha1};
-use super::takeover;
+use super::{relay, takeover};
 use crate::admin::web_ui::{POLICY, serve_files};
 use crate::admin::{Client, ClientError};
 use crate::http::server::{HttpError, bad_request, conflict};
 use crate::util::{spawn, wall};
 
-const FILES: [[&str; 3]; 8] = [
+const FILES: [[&str; 3]; 9] = [
     ["/", "html", include_str!("page/index.html")],
     ["/dev.css", "css", include_str!("page/dev.css")],
     ["/dev.js", "javascript", include_str!("page/dev.js")],
     ["/audio.js", "javascript", include_str!("page/audio.js")],
+    ["/http.js", "javascript", include_str!("page/http.js")],
     ["/phone.js", "javascript", include_str!("page/phone.js")],
     ["/sip.js", "javascript", include_str!("page/sip.js")],
     [
@@ -82,6 +84,13 @@ async fn cluster(State(page): State<Arc<Page>>) -> Result<Json<Value>, HttpError
     })))
 }
 
+async fn open_relay(Path(port): Path<u16>) -> Result<Json<IpAddr>, HttpError> {
+    let advice = |error| format!("connect to any network, which the browser needs ({error})");
+    let host = relay::open(port).await;
+    host.map(Json)
+        .map_err(|error| HttpError(StatusCode::SERVICE_UNAVAILABLE, advice(error)))
+}
+
 async fn kill_owner(
     State(page): State<Arc<Page>>,
     Path(key): Path<String>,
@@ -135,6 +144,7 @@ pub(super) fn routes(
         .route("/journal/{after}", get(entries))
         .route("/cluster", get(cluster))
         .route("/digest", post(digest))
+        .route("/relays/{port}", post(open_relay))
         .route("/calls/{key}/kill-owner", post(kill_owner))
         .with_state(Arc::new(page)))
 }

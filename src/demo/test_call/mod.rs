@@ -94,7 +94,7 @@ impl<'a> TestCall<'a> {
             let has_next = index + 1 < targets.len();
             match self.call(*target, has_next) {
                 Err(CallFailure::Unavailable(reason)) if has_next && !self.is_answer_overdue() => {
-                    self.log(&reason)
+                    self.log(&reason);
                 }
                 outcome => return outcome,
             }

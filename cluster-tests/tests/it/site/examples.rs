@@ -10,6 +10,7 @@ scenarios! {
         mod chromium {
             "dev-failover" => page_keeps_its_call_when_the_owner_is_killed,
             "dev-room" => two_tabs_hear_each_other_in_a_room,
+            "dev-transfer" => three_tabs_make_the_documented_transfer,
             "dev-offline" => page_explains_a_missing_network,
             "dev-mistakes" => page_explains_a_denied_microphone_and_a_failed_handler,
         }

@@ -537,7 +537,7 @@ impl EventContext<'_> {
             Some(DeliveryOutcome::Answered(text)) => self.on_app_response(&text),
             // The CDR must not be dropped, so keep retrying.
             Some(DeliveryOutcome::Bug(reason)) if is_last && self.retries_errors => {
-                self.reject_response(&reason)
+                self.reject_response(&reason);
             }
             Some(DeliveryOutcome::Bug(reason)) => self.on_app_error(&reason),
             Some(DeliveryOutcome::Overloaded) => {

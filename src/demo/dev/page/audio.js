@@ -1,5 +1,9 @@
 // The audio of one call: the microphone, the WebRTC connection, the speaker and their levels.
 
+import { ask } from './http.js'
+
+const IS_FIREFOX = navigator.userAgent.includes('Firefox/')
+const SOURCE_INTERVAL_MS = 250
 const GATHERING_MAX_MS = 1000
 const CONNECTING_MAX_MS = 4000
 // The level meters begin at this many dB below full scale.
@@ -14,6 +18,15 @@ function adviceFor(error) {
   return `${advice} You can still listen and press keys.`
 }
 
+/**
+ * Firefox sends nothing to loopback, so it gets the address of a relay.
+ * @param {string} sdp
+ */
+async function withReachableAddress(sdp) {
+  const port = / 127\.0\.0\.1 (\d+) typ host/.exec(sdp)?.[1]
+  return IS_FIREFOX && port ? sdp.replaceAll('127.0.0.1', await ask(`/relays/${port}`, {})) : sdp
+}
+
 export class CallAudio {
   #context = new AudioContext()
   #connection = new RTCPeerConnection()
@@ -21,11 +34,18 @@ export class CallAudio {
   #analysers = { sent: this.#context.createAnalyser(), received: this.#context.createAnalyser() }
   /** @type {RTCRtpSender | undefined} */
   #sender
+  /** @type {number | undefined} */
+  #lastSource
+  #sourceTimer
   #notify
 
-  /** @param {(text: string) => void} notify Shows a problem. */
-  constructor(notify) {
+  /**
+   * @param {(text: string) => void} notify Shows a problem.
+   * @param {(step: () => Promise<void>) => void} queue Runs a step between the SDP exchanges.
+   */
+  constructor(notify, queue) {
     this.#notify = notify
+    if (!IS_FIREFOX) this.#sourceTimer = setInterval(queue, SOURCE_INTERVAL_MS, () => this.#removeReplacedSource())
     this.#speaker.autoplay = true
     this.#connection.ontrack = ({ track }) => {
       const stream = new MediaStream([track])
@@ -46,6 +66,27 @@ export class CallAudio {
       ? 'The browser cannot reach rtpengine. Run callring dev --sip IP:5060 with the network address of its machine.'
       : 'The browser finds no network, which it needs even for local audio. Connect to any network, or start '
         + 'Chromium with --allow-loopback-in-peer-connection.')
+  }
+
+  /**
+   * Prompts and bridged audio have different SSRCs. Chromium plays all, but its track, and so the
+   * meter, gets only the one that it saw last for the first time. An SSRC is new again after an
+   * offer has named it and the next one has not.
+   */
+  async #removeReplacedSource() {
+    const connection = this.#connection
+    if (connection.signalingState !== 'stable' || connection.connectionState !== 'connected') return
+
+    const [previous, reports] = [this.#lastSource, await connection.getStats()]
+    reports.forEach(report => {
+      if (report.type === 'inbound-rtp') this.#lastSource = report.ssrc
+    })
+    if (!previous || previous === this.#lastSource) return
+
+    const sdp = connection.remoteDescription?.sdp.replace(/a=setup:\w+/, 'a=setup:actpass')
+    await connection.setRemoteDescription({ type: 'offer', sdp: `${sdp}a=ssrc:${previous} cname:replaced\r\n` })
+    await connection.setRemoteDescription({ type: 'offer', sdp })
+    await connection.setRemoteDescription({ type: 'rollback' })
   }
 
   /** Digits need a track, so silence replaces a missing microphone. */
@@ -77,7 +118,7 @@ export class CallAudio {
    */
   async describe(offer = '') {
     const connection = this.#connection
-    if (offer) await connection.setRemoteDescription({ type: 'offer', sdp: offer })
+    if (offer) await connection.setRemoteDescription({ type: 'offer', sdp: await withReachableAddress(offer) })
     await connection.setLocalDescription()
 
     if (connection.iceGatheringState !== 'complete') {
@@ -92,7 +133,7 @@ export class CallAudio {
   /** @param {string} answer It is ignored if early media has brought it before. */
   async accept(answer) {
     if (answer && this.#connection.signalingState === 'have-local-offer') {
-      await this.#connection.setRemoteDescription({ type: 'answer', sdp: answer })
+      await this.#connection.setRemoteDescription({ type: 'answer', sdp: await withReachableAddress(answer) })
     }
   }
 
@@ -121,6 +162,7 @@ export class CallAudio {
   }
 
   close() {
+    clearInterval(this.#sourceTimer)
     this.#sender?.track?.stop()
     this.#connection.close()
     this.#context.close()

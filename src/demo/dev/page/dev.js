@@ -1,6 +1,7 @@
 // Connects the page's controls to the phone, and shows the calls and the journal.
 
 import { badge, h } from '../../../admin/page/dom.js'
+import { ask } from './http.js'
 import { Phone } from './phone.js'
 
 /** @typedef {{run: number, served: string, domain: string, websocket: string, admin: string}} Settings */
@@ -38,18 +39,6 @@ function show(id, text) {
 }
 
 /**
- * @param {string} path
- * @param {object} [body] Makes it a POST.
- */
-async function ask(path, body) {
-  const post = { method: 'POST', headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) }
-  const response = await fetch(path, body && post)
-  const json = await response.json()
-  if (!response.ok) throw new Error(json.error)
-  return json
-}
-
-/**
  * Takes a name unless another tab has it. Returns whether this tab has it now.
  * @param {string} wanted
  * @returns {Promise<boolean>}
@@ -84,7 +73,6 @@ function startPhone() {
   phone = new Phone({
     ...settings,
     name,
-    digest: challenge => ask('/digest', challenge),
     onChange: showPhone,
     notify: text => show('notice', text),
   })
@@ -151,6 +139,7 @@ async function updateJournal() {
   const { run, entries } = await ask(`/journal/${lastEntry}`)
   if (run !== settings.run) return location.reload()
   show('trouble', '')
+  element('calls').hidden = false
 
   const list = element('journal')
   const isAtEnd = list.scrollTop + list.clientHeight >= list.scrollHeight - 30
@@ -209,6 +198,7 @@ async function updateCluster() {
 async function repeat(update, intervalMs) {
   await update().catch(error => {
     const hasStopped = error instanceof TypeError
+    element('calls').hidden = hasStopped
     show('trouble', hasStopped ? 'callring dev has stopped. Start it again, and this page continues.' : error.message)
   })
   setTimeout(repeat, intervalMs, update, intervalMs)

@@ -1,6 +1,7 @@
 // A SIP phone with one registration and one call at a time.
 
 import { CallAudio } from './audio.js'
+import { ask } from './http.js'
 import { Connection, Dialog, token, uriOf } from './sip.js'
 
 /** @typedef {import('./sip.js').Message} Message */
@@ -21,7 +22,6 @@ import { Connection, Dialog, token, uriOf } from './sip.js'
  * @property {string} websocket
  * @property {string} domain
  * @property {string} name
- * @property {(challenge: object) => Promise<string>} digest Computes the response of a REGISTER.
  * @property {(status: string) => void} onChange
  * @property {(text: string) => void} notify Shows a problem.
  */
@@ -79,14 +79,14 @@ export class Phone {
   }
 
   async #register() {
-    const { name, domain, digest, onChange } = this.#options
+    const { name, domain, onChange } = this.#options
     let response = await this.#sendRegister([])
     if (response.status === 401) {
       const nonce = /nonce="([^"]*)"/.exec(response.get('www-authenticate'))?.[1]
       const cnonce = token()
       const authorization = `Digest username="${name}", realm="${domain}", uri="sip:${domain}", `
         + `nonce="${nonce}", cnonce="${cnonce}", qop=auth, nc=00000001, algorithm=MD5, `
-        + `response="${await digest({ user: name, nonce, cnonce })}"`
+        + `response="${await ask('/digest', { user: name, nonce, cnonce })}"`
       response = await this.#sendRegister([['Authorization', authorization]])
     }
     if (response.status !== 200) throw new Error(`REGISTER got ${response.result}. Reload the page.`)
@@ -131,7 +131,7 @@ export class Phone {
    */
   async #openAudio(call) {
     this.#options.onChange('Waiting for the microphone…')
-    call.audio = new CallAudio(this.#options.notify)
+    call.audio = new CallAudio(this.#options.notify, step => this.#queue(call, step))
     await call.audio.openMicrophone()
     call.audio.setMuted(this.isMuted)
 
@@ -254,7 +254,8 @@ export class Phone {
     })
     this.call = { stage: 'ringing', dialog, invite, steps: Promise.resolve() }
     this.#respond(this.call, invite, '180 Ringing')
-    this.#options.onChange(`Call from ${uriOf(dialog.remote)}`)
+    const displayName = /^"(.+)" *</.exec(dialog.remote)?.[1]
+    this.#options.onChange(`Call from ${displayName ?? uriOf(dialog.remote)}`)
   }
 
   /**

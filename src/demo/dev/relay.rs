@@ -1,0 +1,45 @@
+//! Relays the page's audio to an engine on loopback, because Firefox sends none to that address.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+use crate::demo::rehearsal::host_towards;
+use crate::util::spawn;
+
+/// An address for documentation (RFC 5737). It selects the default route, and gets no packet.
+const OUTSIDE: ([u8; 4], u16) = ([192, 0, 2, 1], 9);
+/// A browser sends a consent check every five seconds (RFC 7675).
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// Drops the packets of other machines.
+async fn forward(socket: UdpSocket) -> io::Result<()> {
+    let own = socket.local_addr()?;
+    let engine = SocketAddr::from((Ipv4Addr::LOCALHOST, own.port()));
+    let (mut packet, mut browser) = ([0; 2_048], None);
+
+    loop {
+        let (length, source) = timeout(IDLE_MAX, socket.recv_from(&mut packet)).await??;
+        if source.ip() == own.ip() {
+            browser = Some(source);
+            socket.send_to(&packet[..length], engine).await?;
+        } else if let Some(browser) = browser.filter(|_| source == engine) {
+            socket.send_to(&packet[..length], browser).await?;
+        }
+    }
+}
+
+/// Returns this machine's network address, whose `port` now leads to the same one on loopback.
+pub(super) async fn open(port: u16) -> io::Result<IpAddr> {
+    let host = host_towards(OUTSIDE.into())?;
+    match UdpSocket::bind((host, port)).await {
+        Ok(socket) => drop(spawn(forward(socket))),
+        // A re-INVITE keeps its port.
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+        Err(error) => return Err(error),
+    }
+    Ok(host)
+}
