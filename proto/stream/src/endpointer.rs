@@ -162,7 +162,7 @@ impl Endpointer {
 
     fn on_block(&mut self, block: [i16; BLOCK]) {
         self.audio.push_back(block);
-        self.since_suspended += 1;
+        self.since_suspended += usize::from(!self.is_suspended);
         self.since_prompted = if self.is_prompted {
             0
         } else {

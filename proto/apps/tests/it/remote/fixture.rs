@@ -75,6 +75,7 @@ impl StreamHosts for Host {
             SpeechStage::Waiting
         };
         self.speech = Some((token, stage));
+        self.streams.get_mut(&token).unwrap().1 = StreamPhase::Connected;
     }
 
     fn has(&self, token: u64) -> bool {

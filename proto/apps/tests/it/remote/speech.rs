@@ -71,11 +71,14 @@ fn one_listener_serves_a_conversation_and_is_closed_when_idle() {
 fn hold_suspends_the_speech_and_its_timeout() {
     let mut app = asked(json!({}));
     app.pass(3);
-    app.caller("INVITE", "", &format!("{OFFER}a=sendonly\r\n"));
+    app.shard
+        .caller("INVITE", 2, "", &format!("{OFFER}a=sendonly\r\n"));
+    app.steps();
     app.shard.caller("ACK", 2, "", "");
     app.speak("music");
     app.pass(30);
-    app.caller("INVITE", "", OFFER);
+    app.shard.caller("INVITE", 3, "", OFFER);
+    app.steps();
     app.shard.caller("ACK", 3, "", "");
     app.speak("sales");
     app.expect_event("speech text=sales");
