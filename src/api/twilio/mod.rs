@@ -231,16 +231,15 @@ fn password(headers: &HeaderMap) -> Vec<u8> {
 }
 
 /// Logs a request that lacks this right, and returns its response.
-fn refuse(remote: SocketAddr, right: &str) -> Failure {
-    tracing::warn!(
-        %remote,
-        right,
-        "API request refused: wrong account SID or password, or a token without the right"
-    );
-    challenge()
-}
-
-fn challenge() -> Failure {
+fn refuse(remote: SocketAddr, headers: &HeaderMap, right: &str) -> Failure {
+    // Some clients send their password only after a challenge.
+    if headers.contains_key(AUTHORIZATION) {
+        tracing::warn!(
+            %remote,
+            right,
+            "API request refused: wrong account SID or password, or a token without the right"
+        );
+    }
     Failure(StatusCode::UNAUTHORIZED, 20_003, "Authenticate".to_owned())
 }
 
@@ -279,9 +278,7 @@ impl Visit<'_> {
         };
         match is_allowed {
             true => Ok(()),
-            // Some clients send their password only after a challenge.
-            false if !headers.contains_key(AUTHORIZATION) => Err(challenge()),
-            false => Err(refuse(self.remote, right.as_str())),
+            false => Err(refuse(self.remote, headers, right.as_str())),
         }
     }
 
@@ -311,7 +308,7 @@ impl Visit<'_> {
             && upstream::lacks(self.twiml, &segments)
         {
             if self.app.outlet.has_secret(&password(&head.headers)) != Some(true) {
-                return Err(refuse(self.remote, "the auth token"));
+                return Err(refuse(self.remote, &head.headers, "the auth token"));
             }
             self.permit.set_authenticated();
             self.audit(&head.method, &head.uri);
@@ -360,8 +357,13 @@ async fn handle(
         let twiml = app.twiml.as_ref()?;
         (twiml.config.settings.account_sid == account_sid).then_some((app, twiml))
     });
-    let (app, twiml) =
-        found.ok_or_else(|| refuse(remote, right_for(request.method(), &[]).as_str()))?;
+    let (app, twiml) = found.ok_or_else(|| {
+        refuse(
+            remote,
+            request.headers(),
+            right_for(request.method(), &[]).as_str(),
+        )
+    })?;
 
     let origin = cors::allowed_origin(&twiml.config.cors_origins, request.headers());
     let visit = Visit {
