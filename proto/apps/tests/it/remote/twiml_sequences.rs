@@ -117,7 +117,9 @@ fn redirect(call: &mut TwimlCall, leg: &str, rng: &mut Chance) {
     let has_left = |call: &TwimlCall, from: usize| {
         let mut events = call.app.events.iter().skip(from);
         events.any(|event| {
+            let update = &event["body"]["twilio"];
             event["event"] == "left" && event["leg"] != leg
+                || update["leg"] == leg && update["form"][0][1] == "completed"
                 || event["name"]
                     .as_str()
                     .is_some_and(|name| name.contains(' '))
@@ -125,7 +127,7 @@ fn redirect(call: &mut TwimlCall, leg: &str, rng: &mut Chance) {
         })
     };
 
-    // An event that concerns another leg, or a time limit, may have ended this one before.
+    // An event of another leg, a time limit or an earlier update may have ended this leg before.
     let from = call.app.events.len().saturating_sub(1);
     let is_alone = call.app.snapshot()["queued"] == 0;
     if call.update(leg, &[("Url", &format!("{BASE}{path}"))]) && is_answered && is_alone {
