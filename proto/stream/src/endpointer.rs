@@ -12,6 +12,8 @@ const fn blocks(ms: u64) -> usize {
 
 /// An endpoint that has sent no packet after this many ms suppresses silence.
 const FIRST_PACKET_MAX: u64 = 400;
+/// Packet loss of this many ms can hide a word.
+const OUTAGE_MIN: u64 = 300;
 /// Sound that is weaker than the speaker's mean by this factor, which is 11 dB, is background.
 const BELOW_SPEAKER: f32 = 12.5;
 /// The mean follows about this many voiced blocks.
@@ -134,9 +136,18 @@ impl Endpointer {
     }
 
     /// Handles an RTP packet. `events` is the payload type of telephone-event.
-    pub fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) {
+    ///
+    /// Returns whether it follows an outage, which may have cut the latest utterance short. The
+    /// endpointer then settles.
+    pub fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) -> bool {
+        let follows_outage = self.receiver.outage_before(bytes, now) >= Some(OUTAGE_MIN);
+        if follows_outage {
+            self.settle();
+        }
+
         self.audio_from = self.audio_from.min(now);
         self.receiver.on_packet(bytes, events, now);
+        follows_outage
     }
 
     /// Analyses the audio that has arrived. Time without packets counts as silence.

@@ -54,6 +54,16 @@ impl Receiver {
         is_event.then(|| self.on_event(&packet, now))?
     }
 
+    /// Returns for how many ms all packets before this one were lost.
+    /// Suppressed silence leaves no gap in the sequence.
+    pub(crate) fn outage_before(&self, bytes: &[u8], now: u64) -> Option<u64> {
+        let (packet, (ssrc, next)) = (Packet::parse(bytes)?, self.next?);
+        let missing = packet.sequence.wrapping_sub(next);
+        let elapsed = now.saturating_sub(self.arrived_at?);
+        (packet.ssrc == ssrc && missing < DROPOUT_MAX)
+            .then(|| elapsed.min(u64::from(missing) * crate::FRAME_MS))
+    }
+
     fn on_event(&mut self, packet: &Packet<'_>, now: u64) -> Option<char> {
         let &[code, flags] = packet.payload.first_chunk()?;
         let (event, is_end) = ((packet.ssrc, packet.timestamp, code), flags & 0x80 != 0);

@@ -97,6 +97,7 @@ impl MediaCalls {
             let open = caller.and_then(|phone| open_dialogs(phone).next());
             Leg {
                 call_id: first.map(|one| one.call_id.clone()).unwrap_or_default(),
+                has_ended: open.is_none(),
                 has_rtp: open.is_some_and(|dialog| gets_audio(engines, key, dialog, token)),
             }
         });

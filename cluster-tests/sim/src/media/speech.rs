@@ -17,6 +17,8 @@ use crate::invariants::Invariant;
 
 const SENTENCE: u32 = 15;
 const PAUSE: u32 = 10;
+/// Shorter packet loss hides no word.
+const OUTAGE: u32 = 3;
 /// A caller speaks when its listener has waited for this long.
 const HESITATION: u32 = 25;
 /// The text of a sentence of which no part is missing.
@@ -31,6 +33,7 @@ pub(super) struct Listener {
     pub(super) stage: SpeechStage,
     received: u32,
     quiet: u32,
+    lost: u32,
 }
 
 impl Listener {
@@ -44,6 +47,7 @@ impl Listener {
             },
             received: 0,
             quiet: 0,
+            lost: 0,
         }
     }
 
@@ -52,6 +56,15 @@ impl Listener {
         if !matches!(self.stage, SpeechStage::Done(_)) {
             *self = Self::new(self.collect, true);
         }
+    }
+
+    /// Notes whether its host has a network in this tick, and returns whether that is an outage.
+    pub(super) fn on_network(&mut self, is_up: bool) -> bool {
+        if is_up && self.lost >= OUTAGE {
+            *self = Self::new(self.collect, true);
+        }
+        self.lost = if is_up { 0 } else { self.lost + 1 };
+        self.lost >= OUTAGE
     }
 
     /// `sentence` is what remains of the caller's sentence, if the stream gets its audio.
@@ -140,6 +153,12 @@ impl SpeechChecks {
     /// Runs a transcription task. Each upload has two parts.
     pub(super) fn transcribe(&mut self, env: &mut Env, node: usize, run: &TaskRun) {
         let job: TranscriptionJob = serde_json::from_slice(&run.task.payload).expect("a job");
+        if let Some(member) = env.nodes.member(node)
+            && env.checker.may_be_split(env.now)
+        {
+            env.checker.on_served(run.key, member);
+        }
+
         let file = (run.key, job.number);
         let result = match job.offset {
             Some(offset) if self.saved.contains(&file) => {

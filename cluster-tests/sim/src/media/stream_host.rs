@@ -46,6 +46,7 @@ pub(super) struct HostedStream {
 pub(super) struct Leg {
     pub(super) call_id: String,
     pub(super) has_rtp: bool,
+    pub(super) has_ended: bool,
 }
 
 impl HostedStream {
@@ -84,7 +85,7 @@ impl HostedStream {
     }
 
     /// Runs the stream if it recognises speech. `sentence` is what remains of the caller's.
-    pub(super) fn on_speech_tick(&mut self, env: &mut Env, has_rtp: bool, sentence: &mut u32) {
+    pub(super) fn on_speech_tick(&mut self, env: &mut Env, leg: &Leg, sentence: &mut u32) {
         let Some((listener, reported)) = &mut self.listener else {
             return;
         };
@@ -92,13 +93,16 @@ impl HostedStream {
             return listener.on_stall();
         }
 
-        listener.on_tick((has_rtp && env.reaches_endpoints(self.host.node)).then_some(sentence));
+        // A caller ends its sentence before it hangs up.
+        let has_audio = leg.has_rtp || leg.has_ended && *sentence > 0;
+        let has_outage = listener.on_network(env.reaches_endpoints(self.host.node));
+        listener.on_tick((has_audio && !has_outage).then_some(sentence));
         let has_changed = std::mem::replace(reported, listener.stage.clone()) != *reported;
         self.status.phase = match reported {
             SpeechStage::Done(_) => StreamPhase::Closed,
             _ => StreamPhase::Connected,
         };
-        self.on_tick_without_bot(env, has_rtp, has_changed);
+        self.on_tick_without_bot(env, leg.has_rtp, has_changed);
     }
 
     /// Runs a stream that needs no bot.

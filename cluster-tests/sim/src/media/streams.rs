@@ -119,7 +119,7 @@ impl Streams {
             match stream.is_seat {
                 _ if stream.listener.is_some() => {
                     let sentence = self.sentences.entry(stream.call).or_default();
-                    stream.on_speech_tick(env, leg.has_rtp, sentence);
+                    stream.on_speech_tick(env, &leg, sentence);
                 }
                 _ if !stream.host.is_running(env) => {}
                 true => {

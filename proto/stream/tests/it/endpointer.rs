@@ -122,6 +122,21 @@ fn utterance_ends_if_the_phone_suppresses_silence() {
 }
 
 #[test]
+fn utterance_is_discarded_after_an_outage_but_not_after_brief_loss() {
+    for (lost_packets, expected) in [(5, 1), (20, 0)] {
+        let mut line = Line::new(0);
+        line.send(&[silence(200), word()].concat());
+        for _ in 0..lost_packets {
+            line.tick(None);
+        }
+        assert_eq!(
+            line.send(&[word(), silence(2_000)].concat()).len(),
+            expected
+        );
+    }
+}
+
+#[test]
 fn utterance_is_cut_after_a_minute() {
     let word = [word(), silence(200)].concat();
     let found = Line::new(0).send(&word.repeat(62 * 8_000 / word.len()));

@@ -161,8 +161,11 @@ impl RecognitionTask {
 
             self.last_packet_at = now;
             self.reporter.state.on_rtp(now);
-            self.endpointer
-                .on_packet(&packet[..length], self.route.event_payload_type, now);
+            let events = self.route.event_payload_type;
+            let follows_outage = self.endpointer.on_packet(&packet[..length], events, now);
+            if follows_outage {
+                (self.request, self.is_done) = (None, false);
+            }
         }
     }
 
