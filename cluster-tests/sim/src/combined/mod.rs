@@ -22,10 +22,11 @@ const RECOVERY_TIME: Duration = Duration::from_secs(42);
 
 /// These workloads have the seeds with this remainder of 12. A frequency would change the plans of
 /// the others.
-const BY_REMAINDER: [(u64, WorkloadKind); 3] = [
+const BY_REMAINDER: [(u64, WorkloadKind); 4] = [
     (10, WorkloadKind::Pbx),
     (6, WorkloadKind::Rooms),
     (11, WorkloadKind::Twiml),
+    (2, WorkloadKind::Speech),
 ];
 
 /// The ways in which one of three nodes fails. A partition cuts it off from the cluster alone.
@@ -110,7 +111,6 @@ impl Dimension for WorkloadKind {
         (Self::Pbx, "pbx", 0),
         (Self::Rooms, "rooms", 0),
         (Self::Twiml, "twiml", 0),
-        // It has no seeds of its own, so that the others keep theirs.
         (Self::Speech, "speech", 0),
     ];
 }
