@@ -22,12 +22,15 @@ const RECOVERY_TIME: Duration = Duration::from_secs(42);
 
 /// These workloads have the seeds with this remainder of 12. A frequency would change the plans of
 /// the others.
-const BY_REMAINDER: [(u64, WorkloadKind); 4] = [
+const BY_REMAINDER: [(u64, WorkloadKind); 3] = [
     (10, WorkloadKind::Pbx),
     (6, WorkloadKind::Rooms),
     (11, WorkloadKind::Twiml),
-    (2, WorkloadKind::Speech),
 ];
+/// The modulus and the remainder of the other seeds that speech has. With a remainder of 12, the
+/// seeds of the long suite would miss a combination.
+const SPEECH_MODULUS: u64 = 11;
+const SPEECH_REMAINDER: u64 = 9;
 
 /// The ways in which one of three nodes fails. A partition cuts it off from the cluster alone.
 const ONE_FAULT: [FaultKind; 4] = [
@@ -323,6 +326,8 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
         .find(|(remainder, _)| seed % 12 == *remainder);
     if let Some((_, workload)) = selected.filter(|_| fixed.workload.is_none()) {
         combination.workload = *workload;
+    } else if fixed.workload.is_none() && seed % SPEECH_MODULUS == SPEECH_REMAINDER {
+        combination.workload = WorkloadKind::Speech;
     }
     let (nodes, west, edges) = match combination.topology {
         Topology::Two => (2, 0, 0),
