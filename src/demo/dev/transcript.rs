@@ -31,7 +31,7 @@ fn print_exchange(mut fields: Fields, journal: &Journal) {
         return notes
             .iter()
             .filter_map(Value::as_str)
-            .for_each(|one| journal.add(&key, &Escaped(one).to_string()));
+            .for_each(|note| journal.add(&key, &Escaped(note).to_string()));
     }
     let mut event: Fields = serde_json::from_str(&body).unwrap_or_default();
     event.retain(|name, _| !matches!(&**name, "call" | "id" | "event"));
