@@ -83,18 +83,14 @@ impl Channel {
             return true;
         };
 
-        let decode = match packet.payload_type {
+        let (buffer, codes) = (&mut self.buffer, packet.payload.iter().copied());
+        match packet.payload_type {
             // An engine passes on the start of an in-band digit before it has detected it.
-            events if events == self.route.event_payload_type => {
-                self.buffer.clear();
-                return true;
-            }
-            PCMU => from_ulaw,
-            PCMA => from_alaw,
-            _ => return true,
-        };
-        let audio = packet.payload.iter().copied().map(decode);
-        self.buffer.push(packet.ssrc, packet.timestamp, audio);
+            events if events == self.route.event_payload_type => buffer.clear(),
+            PCMU => buffer.push(packet.ssrc, packet.timestamp, codes.map(from_ulaw)),
+            PCMA => buffer.push(packet.ssrc, packet.timestamp, codes.map(from_alaw)),
+            _ => {}
+        }
         true
     }
 

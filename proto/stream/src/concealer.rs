@@ -131,9 +131,12 @@ impl Concealer {
 
     /// Fills in the missing samples of the next frame.
     pub(crate) fn conceal(&mut self, received: &Received) -> Samples {
+        // Counting is vectorised, whereas the search for a gap is not.
+        let is_complete = received.iter().flatten().count() == FRAME_BYTES;
+
         let mut frame = [0; FRAME_BYTES];
         let mut rest = &mut frame[..];
-        for part in received.chunk_by(|a, b| a.is_some() == b.is_some()) {
+        for part in received.chunk_by(|a, b| is_complete || a.is_some() == b.is_some()) {
             let (output, later) = rest.split_at_mut(part.len());
             if part[0].is_some() {
                 self.pass(part, output);
@@ -149,13 +152,17 @@ impl Concealer {
     }
 
     fn pass(&mut self, received: &[Option<i16>], output: &mut [i16]) {
-        for (to, sample) in output.iter_mut().zip(received.iter().flatten()) {
+        for (to, sample) in output.iter_mut().zip(received) {
+            *to = sample.unwrap_or_default();
+        }
+
+        for sample in output {
             self.repetition
                 .take_if(|repetition| repetition.faded >= repetition.fade_length);
-            *to = match &mut self.repetition {
-                Some(repetition) => repetition.fade_to(*sample),
-                None => *sample,
+            let Some(repetition) = &mut self.repetition else {
+                break;
             };
+            *sample = repetition.fade_to(*sample);
         }
     }
 

@@ -1,12 +1,16 @@
 //! Builds and numbers the messages of one connection to a bot.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write as _;
 
 use data_encoding::BASE64;
 use serde_json::json;
 
 use crate::timeline::is_quiet;
 use crate::{FRAME_MS, Frame, TRACKS};
+
+/// Enough for a `media` message, which then needs a single allocation.
+const MEDIA_MESSAGE_BYTES: usize = 448;
 
 /// The contents of the `start` message.
 #[derive(Clone, Debug, Default)]
@@ -29,6 +33,10 @@ pub(crate) struct Encoder {
     sequence: u64,
     /// The last chunk number of each track.
     chunks: [u64; 2],
+}
+
+fn push_number(message: &mut String, number: u64) {
+    let _ = write!(message, "{number}"); // Writing to a string cannot fail.
 }
 
 impl Encoder {
@@ -55,12 +63,22 @@ impl Encoder {
         encoder
     }
 
-    fn push(&mut self, event: &str, body: &str) {
+    /// Starts the next message, and writes it up to the value of the field `event`.
+    fn begin(&mut self, event: &str) -> String {
         self.sequence += 1;
-        let (number, id) = (self.sequence, &self.start.stream_sid);
-        self.messages.push_back(format!(
-            r#"{{"event":"{event}","sequenceNumber":"{number}","streamSid":"{id}","{event}":{body}}}"#
-        ));
+
+        let mut message = String::with_capacity(MEDIA_MESSAGE_BYTES);
+        message.extend([r#"{"event":""#, event, r#"","sequenceNumber":""#]);
+        push_number(&mut message, self.sequence);
+        let stream_sid = self.start.stream_sid.as_str();
+        message.extend([r#"","streamSid":""#, stream_sid, r#"",""#, event, r#"":"#]);
+        message
+    }
+
+    fn push(&mut self, event: &str, body: &str) {
+        let mut message = self.begin(event);
+        message.extend([body, "}"]);
+        self.messages.push_back(message);
     }
 
     /// Queues a frame that begins at `time`, unless it is silence from before the connection.
@@ -69,12 +87,16 @@ impl Encoder {
             return;
         }
         self.chunks[track] += 1;
-        let (chunk, time) = (self.chunks[track], time.saturating_sub(self.started_at));
-        let (name, audio) = (TRACKS[track], BASE64.encode(frame));
-        let body = format!(
-            r#"{{"track":"{name}","chunk":"{chunk}","timestamp":"{time}","payload":"{audio}"}}"#
-        );
-        self.push("media", &body);
+
+        let mut message = self.begin("media");
+        message.extend([r#"{"track":""#, TRACKS[track], r#"","chunk":""#]);
+        push_number(&mut message, self.chunks[track]);
+        message.push_str(r#"","timestamp":""#);
+        push_number(&mut message, time.saturating_sub(self.started_at));
+        message.push_str(r#"","payload":""#);
+        BASE64.encode_append(frame, &mut message);
+        message.push_str(r#""}}"#);
+        self.messages.push_back(message);
     }
 
     pub(crate) fn dtmf(&mut self, digit: char) {

@@ -5,24 +5,46 @@ pub(crate) const PCMU: u8 = 0;
 /// The RTP payload type of PCMA.
 pub(crate) const PCMA: u8 = 8;
 
+/// The level of each PCMU code. Every received sample is decoded, at least to detect silence.
+static ULAW_LEVELS: [i16; 256] = {
+    let mut levels = [0; _];
+    let mut code = 0;
+    while code < levels.len() {
+        let byte = !(code as u8);
+        let size = (((((byte & 15) as i16) << 3) + 0x84) << ((byte >> 4) & 7)) - 0x84;
+        levels[code] = if byte & 0x80 == 0 { size } else { -size };
+        code += 1;
+    }
+    levels
+};
+
 /// Decodes a PCMU sample.
+#[inline]
 #[must_use]
 pub fn from_ulaw(byte: u8) -> i16 {
-    let byte = !byte;
-    let size = (((i16::from(byte & 15) << 3) + 0x84) << ((byte >> 4) & 7)) - 0x84;
-    if byte & 0x80 == 0 { size } else { -size }
+    ULAW_LEVELS[usize::from(byte)]
+}
+
+/// Returns the three bits of the segment and the four of the step, for a size of at least 128.
+///
+/// They are the exponent and the leading mantissa bits of the size as a float. The compiler
+/// vectorises that conversion, but not a logarithm and a variable shift.
+#[inline]
+fn segment_and_step(size: u16) -> u8 {
+    const SHIFT: u32 = f32::MANTISSA_DIGITS - 5;
+    (f32::from(size).to_bits().wrapping_sub(128_f32.to_bits()) >> SHIFT) as u8
 }
 
 /// Encodes a sample in PCMU.
+#[inline]
 #[must_use]
 pub fn to_ulaw(sample: i16) -> u8 {
     let size = sample.unsigned_abs().min(32_635) + 0x84;
-    let segment = size.ilog2() - 7;
-    let step = (size >> (segment + 3)) as u8 & 15;
-    !(u8::from(sample < 0) << 7 | (segment as u8) << 4 | step)
+    !(u8::from(sample < 0) << 7 | segment_and_step(size))
 }
 
 /// Decodes a PCMA sample.
+#[inline]
 #[must_use]
 pub fn from_alaw(byte: u8) -> i16 {
     let byte = byte ^ 0x55;
@@ -35,12 +57,15 @@ pub fn from_alaw(byte: u8) -> i16 {
 }
 
 /// Encodes a sample in PCMA.
+#[inline]
 #[must_use]
 pub fn to_alaw(sample: i16) -> u8 {
     let size = sample.unsigned_abs().min(32_767);
-    let segment = (size | 0xff).ilog2() - 7;
-    let step = (size >> (segment.max(1) + 3)) as u8 & 15;
-    (u8::from(sample >= 0) << 7 | (segment as u8) << 4 | step) ^ 0x55
+    let magnitude = match size {
+        ..0x100 => (size >> 4) as u8,
+        _ => segment_and_step(size),
+    };
+    (u8::from(sample >= 0) << 7 | magnitude) ^ 0x55
 }
 
 #[cfg(test)]
@@ -50,6 +75,15 @@ mod tests {
     #[test]
     fn pcma_round_trips() {
         assert!((0..=255).all(|byte| to_alaw(from_alaw(byte)) == byte));
+    }
+
+    #[test]
+    fn every_size_has_the_segment_and_step_of_its_leading_bits() {
+        for size in 128..=i16::MAX.unsigned_abs() {
+            let segment = size.ilog2() - 7;
+            let step = (size >> (segment + 3)) as u8 & 15;
+            assert_eq!(segment_and_step(size), (segment as u8) << 4 | step);
+        }
     }
 
     #[test]

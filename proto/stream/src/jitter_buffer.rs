@@ -58,15 +58,18 @@ impl JitterBuffer {
         *self.concealer = Concealer::new();
     }
 
-    fn sample(&mut self, timestamp: u32, offset: usize) -> &mut Option<i16> {
-        &mut self.samples[(timestamp as usize + offset) % CAPACITY]
+    /// Returns the part of the ring with `length` samples from `timestamp` on, in two slices.
+    fn span(&mut self, timestamp: u32, length: usize) -> [&mut [Option<i16>]; 2] {
+        let (wrapped, first) = self.samples.split_at_mut(timestamp as usize % CAPACITY);
+        let in_first = length.min(first.len());
+        [&mut first[..in_first], &mut wrapped[..length - in_first]]
     }
 
     pub(crate) fn push(
         &mut self,
         ssrc: u32,
         timestamp: u32,
-        audio: impl ExactSizeIterator<Item = i16>,
+        mut audio: impl ExactSizeIterator<Item = i16>,
     ) {
         let length = audio.len().min(CAPACITY / 2);
         let end = timestamp.wrapping_add(length as u32);
@@ -86,13 +89,22 @@ impl JitterBuffer {
         if distance(self.end, end) > 0 {
             self.end = end;
         }
-        for (offset, sample) in audio.take(length).enumerate().filter(|_| wait >= 0) {
-            *self.sample(timestamp, offset) = Some(sample);
+        if wait < 0 {
+            return;
+        }
+
+        for part in self.span(timestamp, length) {
+            part.fill_with(|| audio.next());
         }
     }
 
     fn take(&mut self) -> Received {
-        let frame = std::array::from_fn(|offset| self.sample(self.cursor, offset).take());
+        let mut frame = [None; FRAME_BYTES];
+        let [first, wrapped] = self.span(self.cursor, FRAME_BYTES);
+        let (start, rest) = frame.split_at_mut(first.len());
+        start.swap_with_slice(first);
+        rest.swap_with_slice(wrapped);
+
         self.cursor = self.cursor.wrapping_add(FRAME.cast_unsigned());
         frame
     }

@@ -45,6 +45,8 @@ const SILENCE: u8 = 0xff;
 const TRACKS: [&str; 2] = ["inbound", "outbound"];
 
 type Frame = [u8; FRAME_BYTES];
+/// PCMU of any length. One frame needs no allocation.
+type Audio = smallvec::SmallVec<Frame>;
 type Samples = [i16; FRAME_BYTES];
 /// The sum of several frames, which may exceed the range of a sample.
 type Sum = [i32; FRAME_BYTES];

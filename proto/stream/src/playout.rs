@@ -10,7 +10,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::catch_up::CatchUp;
-use crate::{FRAME_BYTES, Frame, SILENCE};
+use crate::timeline::take_frame;
+use crate::{FRAME_BYTES, Frame};
 
 /// The number of slots for which a late frame is awaited.
 const WAIT_SLOTS: u8 = 3;
@@ -167,10 +168,7 @@ impl Playout {
         }
         let late_max = if length == 0 { 0 } else { BURST_MAX - 1 };
         let own = self.next_slot.max(slot.saturating_sub(late_max));
-        let mut frame = [SILENCE; FRAME_BYTES];
-        for (to, from) in frame.iter_mut().zip(self.audio.drain(..length)) {
-            *to = from;
-        }
+        let frame = take_frame(&mut self.audio);
         if self.audio.capacity() > IDLE_CAPACITY.max(4 * self.audio.len()) {
             self.audio.shrink_to(IDLE_CAPACITY);
         }

@@ -1,5 +1,6 @@
 //! Puts the RTP packets of one track in order, and extracts their audio and DTMF digits.
 
+use crate::Audio;
 use crate::g711::{PCMA, PCMU, from_alaw, to_ulaw};
 use crate::rtp::{DIGITS, Packet};
 use crate::timeline::Timeline;
@@ -19,7 +20,7 @@ struct Held {
     sequence: u16,
     timestamp: u32,
     /// Its PCMU, if it has audio.
-    audio: Option<Vec<u8>>,
+    audio: Option<Audio>,
     arrived_at: u64,
 }
 
@@ -43,11 +44,12 @@ impl Receiver {
     pub(crate) fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) -> Option<char> {
         let packet = Packet::parse(bytes)?;
         self.arrived_at = Some(now);
-        let (payload, is_event) = (packet.payload.iter(), packet.payload_type == events);
+        let is_event = packet.payload_type == events;
+        let transcode = |sample: &u8| to_ulaw(from_alaw(*sample));
         let audio = match packet.payload_type {
             _ if is_event => None,
-            PCMU => Some(payload.copied().collect()),
-            PCMA => Some(payload.map(|one| to_ulaw(from_alaw(*one))).collect()),
+            PCMU => Some(Audio::from_slice(packet.payload)),
+            PCMA => Some(packet.payload.iter().map(transcode).collect()),
             _ => None,
         };
         self.insert(&packet, audio, now);
@@ -74,7 +76,7 @@ impl Receiver {
         digit.map(|digit| char::from(*digit))
     }
 
-    fn insert(&mut self, packet: &Packet<'_>, audio: Option<Vec<u8>>, now: u64) {
+    fn insert(&mut self, packet: &Packet<'_>, audio: Option<Audio>, now: u64) {
         let sequence = packet.sequence;
         let next = self.next.filter(|(ssrc, _)| *ssrc == packet.ssrc);
         let next = match next.map(|(_, next)| next) {

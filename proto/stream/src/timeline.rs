@@ -6,6 +6,9 @@
 //!
 //! Speech that arrives after its time has been filled is still passed on. Later silence is omitted
 //! in its place. All times are in samples since the session was created.
+//!
+//! Silence is generated in whole frames. Otherwise the end of each later packet would wait for the
+//! next one to complete its frame.
 
 use std::collections::VecDeque;
 
@@ -34,6 +37,24 @@ pub(crate) fn is_quiet(samples: &[u8]) -> bool {
 pub(crate) fn is_quiet_linear(samples: &[i16]) -> bool {
     let levels = samples.iter().map(|sample| sample.unsigned_abs());
     levels.map(usize::from).sum::<usize>() <= QUIET_MAX * samples.len()
+}
+
+/// Removes up to one frame from a queue of PCMU, and pads it with silence.
+pub(crate) fn take_frame(queue: &mut VecDeque<u8>) -> Frame {
+    let length = queue.len().min(FRAME_BYTES);
+    let (front, back) = queue.as_slices();
+    let from_front = front.len().min(length);
+
+    let mut frame = [SILENCE; FRAME_BYTES];
+    frame[..from_front].copy_from_slice(&front[..from_front]);
+    frame[from_front..length].copy_from_slice(&back[..length - from_front]);
+    queue.drain(..length);
+    frame
+}
+
+/// Returns the start of the frame that contains `time`.
+const fn frame_start(time: i64) -> i64 {
+    time - time.rem_euclid(FRAME_BYTES as i64)
 }
 
 /// The end of the latest packet.
@@ -88,14 +109,14 @@ impl Timeline {
             return if is_continuous {
                 self.end
             } else {
-                now - length
+                frame_start(now - length)
             };
         };
-        let start = (anchor.time + gap(anchor)).min(now.max(anchor.time));
+        let start = (anchor.time + gap(anchor)).min(frame_start(now).max(anchor.time));
         let is_late = start + length + SILENCE_AFTER < now;
         self.late_since = self.late_since.or(Some(now)).filter(|_| is_late);
         match self.late_since.take_if(|since| now - *since >= SLIP_AFTER) {
-            Some(_) => now - length,
+            Some(_) => frame_start(now - length),
             None => start,
         }
     }
@@ -129,7 +150,7 @@ impl Timeline {
             SILENCE_AFTER
         };
         if now >= self.arrived_at + wait {
-            self.fill_until(now - JITTER);
+            self.fill_until(frame_start(now - JITTER));
         }
     }
 
@@ -137,10 +158,6 @@ impl Timeline {
     pub(crate) fn pop_frame(&mut self) -> Option<(u64, Frame)> {
         let queued = Some(self.samples.len()).filter(|count| *count >= FRAME_BYTES)?;
         self.last_frame = self.last_frame.max(self.end - queued as i64);
-        let mut frame = [SILENCE; FRAME_BYTES];
-        for (to, from) in frame.iter_mut().zip(self.samples.drain(..FRAME_BYTES)) {
-            *to = from;
-        }
-        Some(((self.last_frame / MS) as u64, frame))
+        Some(((self.last_frame / MS) as u64, take_frame(&mut self.samples)))
     }
 }

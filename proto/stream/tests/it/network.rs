@@ -124,3 +124,18 @@ fn first_bot_gets_what_was_said_while_it_connected() {
     );
     assert_eq!(frames, exact(|at| sample(at + 50))[..450]);
 }
+
+#[test]
+fn packet_becomes_one_frame_at_once_whenever_the_audio_starts() {
+    for (ticks, arrival_ms) in [(0, 7), (0, 133), (30, 7)] {
+        let mut test = Fixture::new();
+        // A real timer fires a little late.
+        test.now = 1;
+        test.ticks(ticks);
+        test.now += arrival_ms;
+        test.rtp(0, [0, 0], &[1; 160]);
+
+        let last = test.received("media", "payload").pop();
+        assert_eq!(last, Some(BASE64.encode(&[1; 160])), "at {} ms", test.now);
+    }
+}
