@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use callring_proto::io::{Step, TraceRules};
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use self::buffer::TraceBuffer;
 use self::hep::{HepExporter, HepPassword};
@@ -36,7 +36,7 @@ pub use self::failures::{Failure, FailuresResponse};
 
 /// The maximum number of events queued by the shards. Further events are dropped, and counted in
 /// `callring_traces_dropped_total`.
-const QUEUE_MAX: usize = 4_096;
+const QUEUE_MAX: usize = 10_240;
 /// The buffer size for rejected requests, in bytes.
 const REJECTIONS_BYTES: usize = 1 << 20;
 /// The maximum number of traces that can be followed at once.
@@ -219,7 +219,11 @@ impl Tracer {
                 };
                 state.buffers[buffer].push(entry);
             }
-            sleep(pause).await;
+            tokio::select! {
+                () = pause => {}
+                // New rules must apply to the next call, so they end the pause.
+                () = self.changed.notified() => self.changed.notify_one(),
+            }
         }
     }
 }

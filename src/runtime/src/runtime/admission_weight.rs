@@ -13,7 +13,7 @@ use super::config::Placement;
 use super::control::Command;
 use super::stats::NodeCounters;
 use crate::log;
-use crate::util::Clock;
+use crate::util::{Clock, TimeGrid};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The window over which responses are counted.
@@ -83,7 +83,7 @@ impl AdmissionWeight {
     ) {
         let mut published = self.percent(Instant::START);
         loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            TimeGrid::shared().sleep(CHECK_INTERVAL).await;
             let Some(control) = control.upgrade().filter(|control| !control.is_closed()) else {
                 return;
             };

@@ -11,7 +11,7 @@ use crate::log;
 use crate::util::{batch_pause, spawn};
 
 /// The capacity of the queue of ended calls. Entries that do not fit are dropped and counted.
-const QUEUE_MAX: usize = 4_096;
+const QUEUE_MAX: usize = 10_240;
 
 /// A shard's handle to its call log writer.
 #[derive(Debug)]
@@ -45,7 +45,10 @@ impl CallLog {
                     log_call_end(&end);
                 }
                 if is_open {
-                    is_open = tokio::time::timeout(pause, &mut closed).await.is_err();
+                    is_open = tokio::select! {
+                        () = pause => true,
+                        _ = &mut closed => false,
+                    };
                 }
             }
         });

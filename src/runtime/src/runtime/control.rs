@@ -17,7 +17,7 @@ use callring_proto::cluster::membership::{
 use callring_proto::cluster::view::{MemberState, Metadata, View};
 use callring_proto::io::Input;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep_until};
+use tokio::time::sleep_until;
 
 use super::duplicate_name::DuplicateDetector;
 use super::metadata::{Inbound, MetadataGossip};
@@ -28,7 +28,7 @@ use super::shard_loop::{LocalInput, ShardPort};
 use super::stats::NodeCounters;
 use super::{call_log, join};
 use crate::log;
-use crate::util::{Clock, ceiling, spawn};
+use crate::util::{Clock, TimeGrid, ceiling, spawn};
 
 /// The interval of link and metadata maintenance.
 const TICK: Duration = Duration::from_millis(100);
@@ -169,8 +169,7 @@ impl ControlTask {
     /// Runs until it receives `Command::Leave` or all command senders are dropped.
     pub(super) async fn run(mut self) {
         self.resolve_seeds();
-        let mut tick = interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut tick, _) = TimeGrid::shared().interval(TICK);
         loop {
             let distant = self.clock.now() + Duration::from_hours(1);
             let deadline = self.membership.next_deadline().unwrap_or(distant);

@@ -5,9 +5,8 @@
 //! not block on sending. It parses neither SIP messages nor frame bodies.
 
 use std::collections::{BTreeSet, HashMap};
-use std::future::{Future as _, poll_fn};
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -36,8 +35,8 @@ use super::task_runner::TaskRunner;
 use super::trace_tap::TraceTap;
 use super::udp::SipSocket;
 use crate::store::{StoreInput, StoreLink};
-use crate::util::Clock;
 use crate::util::memory_limit::MemoryMonitor;
+use crate::util::{Clock, Timer};
 
 pub(super) mod coalescing;
 mod inputs;
@@ -364,10 +363,10 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Runs until [`LocalInput::Stop`] arrives.
     pub(super) async fn run(&mut self) {
-        let mut sleep = Box::pin(tokio::time::sleep(Duration::ZERO));
+        let mut timer = Timer::new(tokio::time::Instant::now());
         let mut turns_at_once = 0;
         while !self.stopping {
-            let paused = self.wait(sleep.as_mut()).await;
+            let paused = self.wait(&mut timer).await;
             turns_at_once = if paused { 0 } else { turns_at_once + 1 };
             if turns_at_once >= TURNS_PER_YIELD {
                 // tokio polls sockets and timers only while this task yields.
@@ -386,7 +385,7 @@ impl<M: ShardMachine> ShardLoop<M> {
     }
 
     /// Waits for an input or a deadline. Returns false if one was already available.
-    async fn wait(&mut self, mut sleep: Pin<&mut tokio::time::Sleep>) -> bool {
+    async fn wait(&mut self, timer: &mut Timer) -> bool {
         let store_due = self.store().and_then(|(link, shard)| link.due(shard));
         let deadlines = [
             self.machine.next_deadline(),
@@ -395,14 +394,12 @@ impl<M: ShardMachine> ShardLoop<M> {
         ];
         let deadline = deadlines.into_iter().flatten().min();
         let deadline = deadline.unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
-        let wake = self.clock.wake_at(deadline);
-        if sleep.deadline() != wake || sleep.is_elapsed() {
-            sleep.as_mut().reset(wake);
-        }
+        timer.set(self.clock.wake_at(deadline));
+
         let mut paused = false;
         poll_fn(|cx| {
             let queues = &mut self.queues;
-            let mut ready = sleep.as_mut().poll(cx).is_ready();
+            let mut ready = timer.poll(cx).is_ready();
             ready |= queues
                 .fabric
                 .poll_recv_many(cx, &mut self.fabric_inputs, FRAMES_PER_TURN)

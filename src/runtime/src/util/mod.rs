@@ -20,6 +20,8 @@ pub mod pem;
 mod spawn;
 mod stream;
 pub mod text_file;
+mod time_grid;
+mod timer;
 pub(crate) mod tls;
 pub(crate) mod validity;
 
@@ -36,9 +38,12 @@ pub(crate) use self::lock::{read_locked, write_locked};
 pub use self::spawn::blocking;
 pub use self::spawn::{HandleExt, JoinSetExt, spawn, spawn_blocking};
 pub use self::stream::Stream;
+pub use self::time_grid::TimeGrid;
+pub(crate) use self::timer::Timer;
 
-/// Returns how long a task pauses after it has taken `count` entries from the shards. Waking it
-/// costs more than an entry, so it waits longer under load, unless its queue might then fill up.
-pub fn batch_pause(count: usize) -> std::time::Duration {
-    std::time::Duration::from_millis(if (8..512).contains(&count) { 40 } else { 10 })
+/// Pauses a task that has taken `count` entries from the shards. Waking it costs more than an entry,
+/// so it waits for the next tick of the control task, unless its queue might then fill up.
+pub async fn batch_pause(count: usize) {
+    let period = std::time::Duration::from_millis(if count < 1_024 { 100 } else { 10 });
+    TimeGrid::shared().sleep(period).await;
 }

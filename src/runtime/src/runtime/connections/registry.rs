@@ -17,7 +17,7 @@ use super::host_addresses::is_unassigned;
 use super::writer::CloseSignal;
 use crate::runtime::readiness::{DISCONNECT_AFTER_S, Readiness};
 use crate::runtime::shard_loop::LocalInput;
-use crate::util::locked;
+use crate::util::{TimeGrid, locked};
 
 /// How often to check that local addresses are still assigned.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,7 +99,7 @@ impl ConnectionRegistry {
         loop {
             // Ignore kernel notifications here, because reconfiguring a network removes its
             // addresses briefly.
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            TimeGrid::shared().sleep(CHECK_INTERVAL).await;
             let checks_cut_off = readiness.count_second();
             checks_until_return = match checks_cut_off >= LAST_SURVIVOR_CHECKS {
                 true => ADDRESS_RETURN_CHECKS,

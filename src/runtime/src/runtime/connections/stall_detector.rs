@@ -7,7 +7,7 @@ use std::time::Duration;
 use callring_proto::base::time::Instant;
 use callring_proto::io::has_stalled;
 
-use crate::util::Clock;
+use crate::util::{Clock, TimeGrid};
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -35,7 +35,7 @@ impl StallDetector {
     /// Ticks for as long as it is polled.
     pub(super) async fn run(&self) {
         loop {
-            tokio::time::sleep(TICK).await;
+            TimeGrid::shared().sleep(TICK).await;
             self.tick(self.clock.now());
         }
     }

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::link::{self, CloseCode, Link, RemoteMember};
 use super::link_table::{LinkEntry, LinkTable};
 use super::packet_loss::LossWindow;
+use super::quinn_runtime::QuinnRuntime;
 use super::rpc::{self, AdminService, FabricError};
 use super::socket::FabricSocket;
 use super::tls::FabricTls;
@@ -124,7 +125,7 @@ impl Fabric {
             quinn::EndpointConfig::default(),
             Some(tls.server.clone()),
             socket,
-            Arc::new(quinn::TokioRuntime),
+            Arc::new(QuinnRuntime),
         )
         .map_err(failed)?;
         drop(entered);

@@ -16,6 +16,7 @@ mod packet_loss;
 pub(super) mod port_check;
 #[cfg(feature = "server")]
 mod probe;
+mod quinn_runtime;
 mod reload;
 mod revoke;
 mod rpc;
