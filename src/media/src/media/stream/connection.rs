@@ -21,6 +21,8 @@ use crate::util::{BufferIo, Stream};
 
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES: usize = 2_048;
+/// The WebSocket library clears this much memory at each attempt to read. A `media` message fits.
+const PARSE_BYTES: usize = 512;
 /// The rate at which a bot is read after a burst of [`MESSAGE_BYTES_MAX`]: 400 kB/s.
 const BYTES_PER_TICK: usize = 8_000;
 /// A message counts at least this much against that rate.
@@ -75,7 +77,7 @@ async fn upgrade(
     }
     let mut stream = client.client.open_stream(&url.http, limit).await?;
     let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BYTES)
+        .read_buffer_size(PARSE_BYTES)
         .write_buffer_size(0)
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));

@@ -451,13 +451,14 @@ impl Host {
         }
         let thread = self.select_thread()?;
         let _context = thread.runtime.enter();
+        let ticks = thread.schedule.ticks();
         let task = match new.speech.clone() {
             Some(options) => RecognitionTask::new(stream.clone(), socket, options)
-                .run()
+                .run(ticks)
                 .boxed(),
             None => {
                 let socket = tokio::net::UdpSocket::from_std(socket)?;
-                StreamTask::new(stream.clone(), socket, stream.reporter(reports_as))
+                StreamTask::new(stream.clone(), socket, stream.reporter(reports_as), ticks)
                     .run()
                     .boxed()
             }

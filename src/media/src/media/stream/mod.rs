@@ -15,6 +15,7 @@ mod reporter;
 pub(super) mod steps;
 mod task;
 mod threads;
+mod ticks;
 
 use std::future::ready;
 use std::pin::Pin;

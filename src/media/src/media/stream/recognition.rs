@@ -4,16 +4,15 @@
 use std::convert::Infallible;
 use std::net::UdpSocket;
 use std::sync::Arc;
-use std::time::Duration;
 
 use callring_apps::media_commands::{Release, StreamPhase};
 use callring_apps::speech::{SpeechOptions, SpeechStage, Transcript};
-use callring_stream::{Endpointer, FRAME_MS, Route, Turn};
+use callring_stream::{Endpointer, Route, Turn};
 use futures_util::future::{BoxFuture, OptionFuture};
-use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::host::HostedStream;
 use super::reporter::Reporter;
+use super::ticks::Ticks;
 use crate::remote::speech::recogniser::Clip;
 use crate::util::locked;
 
@@ -75,16 +74,13 @@ impl RecognitionTask {
     }
 
     /// Runs until the call no longer uses the stream.
-    pub(super) async fn run(mut self) -> Result<Infallible, Release> {
-        let started = Instant::now();
-        let mut ticks = interval(Duration::from_millis(FRAME_MS));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    pub(super) async fn run(mut self, mut ticks: Ticks) -> Result<Infallible, Release> {
         loop {
             tokio::select! {
-                _ = ticks.tick() => {}
+                () = ticks.next() => {}
                 Some(result) = OptionFuture::from(self.request.as_mut()) => self.on_result(result),
             }
-            self.on_tick(started.elapsed().as_millis() as u64)?;
+            self.on_tick(ticks.now())?;
         }
     }
 

@@ -2,18 +2,22 @@
 //! next bot when that one fails.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::mem::MaybeUninit;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::remote::default_account_sid;
 use callring_apps::media_commands::{Release, StreamPhase, Tracks};
 use callring_apps::remote::task_payloads::STREAM_SID_PARAMETER;
-use callring_stream::{FRAME_MS, Session, Start};
+use callring_stream::{Session, Start};
 use callring_twiml::{call_sid, leg_number};
+use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
+use tokio::time::{Instant, sleep};
 use tungstenite::Message;
 use tungstenite::protocol::frame::coding::CloseCode;
 
@@ -21,6 +25,7 @@ use super::connect::{RETRY_DELAY, connect, report_failure};
 use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
 use super::reporter::Reporter;
+use super::ticks::Ticks;
 use crate::remote::BotUrl;
 use crate::remote::stream_config::OnDisconnect;
 use crate::service_errors::{Service, ServiceKind};
@@ -45,18 +50,19 @@ pub(super) struct StreamTask {
     socket: UdpSocket,
     session: Session,
     reporter: Reporter,
-    ticks: Interval,
-    started: Instant,
+    ticks: Ticks,
     /// This stream's part of the node's queued bytes.
     queued: usize,
     errors: Vec<String>,
 }
 
 impl StreamTask {
-    pub(super) fn new(stream: Arc<HostedStream>, socket: UdpSocket, reporter: Reporter) -> Self {
-        let started = Instant::now();
-        let mut ticks = interval_at(started, Duration::from_millis(FRAME_MS));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    pub(super) fn new(
+        stream: Arc<HostedStream>,
+        socket: UdpSocket,
+        reporter: Reporter,
+        ticks: Ticks,
+    ) -> Self {
         let session = Session::new(
             stream.new.spec.listen.map(Tracks::flags),
             stream.new.token as u32,
@@ -67,7 +73,6 @@ impl StreamTask {
             session,
             reporter,
             ticks,
-            started,
             queued: 0,
             errors: Vec::new(),
         }
@@ -96,7 +101,7 @@ impl StreamTask {
     }
 
     fn now(&self) -> u64 {
-        self.started.elapsed().as_millis() as u64
+        self.ticks.now()
     }
 
     fn set_phase(&mut self, phase: StreamPhase) {
@@ -289,17 +294,27 @@ impl StreamTask {
 
     /// Handles the next packet or tick, and returns true for a tick. It is safe to cancel.
     async fn next_input(&mut self) -> Result<bool, Release> {
-        let mut packet = [0; 1_500];
-        let (length, source) = tokio::select! {
-            biased;
-            _ = self.ticks.tick() => return self.on_tick().map(|()| true),
-            Ok(received) = self.socket.recv_from(&mut packet) => received,
+        poll_fn(|context| match self.ticks.poll_next(context) {
+            Poll::Ready(()) => Poll::Ready(self.on_tick().map(|()| true)),
+            Poll::Pending => self.poll_packet(context).map(|()| Ok(false)),
+        })
+        .await
+    }
+
+    /// Handles the next packet. After an error, the next tick causes the next attempt.
+    fn poll_packet(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        // On the stack, all streams of the thread share this memory and keep it in the cache.
+        let mut memory = [MaybeUninit::uninit(); 1_500];
+        let mut packet = ReadBuf::uninit(&mut memory);
+        let Ok(source) = ready!(self.socket.poll_recv_from(context, &mut packet)) else {
+            return Poll::Pending;
         };
+
         let now = self.now();
-        if self.session.on_packet(source, &packet[..length], now) {
+        if self.session.on_packet(source, packet.filled(), now) {
             self.reporter.state.on_rtp(now);
         }
-        Ok(false)
+        Poll::Ready(())
     }
 
     fn on_tick(&mut self) -> Result<(), Release> {

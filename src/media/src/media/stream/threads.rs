@@ -3,21 +3,20 @@
 use std::io;
 use std::num::NonZero;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+use super::ticks::Schedule;
+
 /// Another thread is started, up to one per core, when each has this many streams.
 const STREAMS_PER_THREAD: usize = 250;
-/// A thread sleeps for this long before it waits for events. Waking it for every packet would cost
-/// more than handling the packet.
-const BATCH_TIME: Duration = Duration::from_millis(2);
 
 /// A thread's runtime. Each stream holds a clone, and their number is the thread's load.
 #[derive(Clone)]
 pub(super) struct Thread {
     pub(super) runtime: Arc<Handle>,
+    pub(super) schedule: Schedule,
 }
 
 /// A thread ends when its sender is dropped.
@@ -34,12 +33,18 @@ impl Threads {
         {
             return Ok(least.clone());
         }
+
+        let schedule = Schedule::start();
         let runtime = Builder::new_current_thread()
             .enable_all()
-            .on_thread_park(|| std::thread::sleep(BATCH_TIME))
+            .on_thread_park(move || std::thread::sleep(schedule.until_next_batch()))
             .build()?;
-        let (handle, (sender, dropped)) = (Arc::new(runtime.handle().clone()), oneshot::channel());
-        let handle = Thread { runtime: handle };
+        let handle = Thread {
+            runtime: Arc::new(runtime.handle().clone()),
+            schedule,
+        };
+
+        let (sender, dropped) = oneshot::channel();
         let thread = std::thread::Builder::new().name(format!("streams-{}", self.0.len()));
         thread.spawn(move || runtime.block_on(dropped))?;
         self.0.push((handle.clone(), sender));

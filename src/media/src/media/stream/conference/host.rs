@@ -263,7 +263,7 @@ impl RoomHost {
             if let Some(streams) = streams.me.upgrade() {
                 thread
                     .runtime
-                    .spawn_boxed(RoomTask::new(streams, app, key, arrivals).run());
+                    .spawn_boxed(RoomTask::new(streams, app, key, arrivals).run(thread.schedule));
             }
             (sender, thread.clone())
         });

@@ -6,13 +6,11 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use callring_apps::conference::{Room, RoomAudience, RoomEffects, RoomKey};
 use callring_proto::base::ids::CallId;
 use callring_stream::{Audience, FRAME_MS, Mixer};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::client::rebalance;
 use super::member::Member;
@@ -21,6 +19,7 @@ use super::roster::{Roster, bot_channel_id, mixer_audience};
 use crate::audio::pcm::{RATE, tone};
 use crate::media::prompt::display_name;
 use crate::media::stream::Streams;
+use crate::media::stream::ticks::Schedule;
 use crate::remote::RemoteApp;
 use crate::util::{locked, spawn};
 
@@ -108,7 +107,7 @@ impl RoomTask {
     }
 
     /// Runs until the room has no seat.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, schedule: Schedule) {
         locked(&self.app.stream_counters).rooms += 1;
         let ((lists, to_load), (sender, mut loaded)) = (mpsc::channel(LOADS_MAX), mpsc::channel(1));
         spawn(load_prompts(
@@ -118,12 +117,11 @@ impl RoomTask {
             sender,
         ));
         let mut rebalancing = pin!(rebalance(self.streams.clone(), self.key.clone()));
-        let (started, mut next_slot) = (Instant::now(), 0);
-        let mut ticks = interval_at(started, Duration::from_millis(FRAME_MS));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut ticks = schedule.ticks();
+        let mut next_slot = 0;
         loop {
             tokio::select! {
-                _ = ticks.tick() => {}
+                () = ticks.next() => {}
                 never = &mut rebalancing => match never {},
             }
             let effects = self.update();
@@ -138,7 +136,7 @@ impl RoomTask {
                 self.report_overflow(prompt.call);
             }
 
-            let slot = started.elapsed().as_millis() as u64 / FRAME_MS;
+            let slot = ticks.now() / FRAME_MS;
             self.receive();
             (next_slot.max(slot.saturating_sub(BURST_MAX - 1))..=slot)
                 .for_each(|due| self.send(due));
