@@ -12,6 +12,7 @@ mod faults;
 mod fuzz;
 mod handover;
 mod heartbeats;
+mod lazy_records;
 mod legacy;
 mod mutations;
 mod named_record;

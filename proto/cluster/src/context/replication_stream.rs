@@ -18,9 +18,9 @@ use callring_base::time::{Duration, Instant};
 const AT_ONCE: Instant = Instant::from_nanos(0);
 /// A stream is busy if batches leave at this interval or faster. A record may then wait for the
 /// next one.
-const BUSY: Duration = Duration::from_millis(3);
+const BUSY: Duration = Duration::from_millis(15);
 /// The longest that a record waits for the next batch.
-const LINGER: Duration = Duration::from_millis(5);
+const LINGER: Duration = Duration::from_millis(25);
 /// The cap on a sample of the interval between batches.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 

@@ -261,6 +261,7 @@ impl<H> OwnedCall<H> {
         if end != Ending::No {
             self.ended_at.get_or_insert(now);
         }
+        let ends_call = end > self.record.end;
         self.record.end = self.record.end.max(end);
         let key = self.record.key;
         if self.stage == Stage::Early && !self.unshared {
@@ -272,7 +273,8 @@ impl<H> OwnedCall<H> {
             let after = if early { T1_X64 / 32 } else { T1_X64 };
             cx.timers.set(now + after, ClusterTimer::Purge(key));
         }
-        let may_linger = end == Ending::No && self.is_quiescent();
+        // Only the version that ends the call is urgent. Later ones just complete its transactions.
+        let may_linger = !ends_call && self.is_quiescent();
         self.replicate(cx, may_linger, now);
         self.advance(cx, now);
     }
