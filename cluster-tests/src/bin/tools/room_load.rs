@@ -37,8 +37,7 @@ impl Load {
             }
             if number % self.size == 0 && (frame + room as u64).is_multiple_of(PULSE_FRAMES) {
                 packet[12..].fill(LOUD);
-                self.pulses[room] = measurement.now();
-                measurement.sent += self.size as u64 - 1;
+                self.pulses[room] = measurement.on_sent(self.size as u64 - 1);
             }
             self.rtp.send_to(&packet, to)?;
         }

@@ -24,11 +24,15 @@ const SILENCE: u8 = 0xff;
 const SPEECH: u8 = 0x55;
 /// Round trips are counted by ms, up to this.
 const DELAY_MAX: usize = 5_000;
+/// The ms for which the last frames of a period are awaited.
+const GRACE_MS: u64 = 1_000;
 
-/// The frames that were sent, and the delays of those that have arrived.
+/// The frames that were sent in one period, and the delays of those among them that have arrived.
 pub(crate) struct Measurement {
     started: Instant,
-    pub(crate) sent: u64,
+    /// In ms since `started`. It has no end until a report is requested.
+    period: Range<u64>,
+    sent: u64,
     delays: Vec<u64>,
 }
 
@@ -37,35 +41,52 @@ impl Measurement {
     pub(crate) fn run(mut step: impl FnMut(Range<u64>, &mut Self) -> Outcome<()>) -> Outcome<()> {
         let mut this = Self {
             started: Instant::now(),
+            period: 0..u64::MAX,
             sent: 0,
             delays: vec![0; DELAY_MAX + 1],
         };
         println!("ready");
         let (sender, requests) = mpsc::channel();
         std::thread::spawn(move || std::io::stdin().lines().try_for_each(|_| sender.send(())));
+
         let mut next = 0;
         loop {
             step(
                 std::mem::replace(&mut next, this.now() + 1)..next,
                 &mut this,
             )?;
+            if this.now() > this.period.end.saturating_add(GRACE_MS) {
+                this.report();
+            }
             match requests.try_recv() {
-                Ok(()) => this.report(),
+                Ok(()) => this.period.end = this.now() + 1,
                 Err(mpsc::TryRecvError::Empty) => std::thread::sleep(Duration::from_millis(1)),
                 Err(mpsc::TryRecvError::Disconnected) => return Ok(()),
             }
         }
     }
 
-    pub(crate) fn now(&self) -> u64 {
+    fn now(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 
-    pub(crate) fn on_received(&mut self, sent_at: u64) {
-        let delay = self.now().abs_diff(sent_at);
-        self.delays[(delay as usize).min(DELAY_MAX)] += 1;
+    /// Counts a frame that `receivers` must get, and returns its time of sending.
+    pub(crate) fn on_sent(&mut self, receivers: u64) -> u64 {
+        let now = self.now();
+        if self.period.contains(&now) {
+            self.sent += receivers;
+        }
+        now
     }
 
+    pub(crate) fn on_received(&mut self, sent_at: u64) {
+        if self.period.contains(&sent_at) {
+            let delay = self.now().abs_diff(sent_at);
+            self.delays[(delay as usize).min(DELAY_MAX)] += 1;
+        }
+    }
+
+    /// Prints the results of the period, and starts the next.
     fn report(&mut self) {
         let received: u64 = self.delays.iter().sum();
         let [p50, p99] = [50, 99].map(|percent| {
@@ -80,7 +101,9 @@ impl Measurement {
             "{}",
             json!({"sent": sent, "received": received, "p50": p50, "p99": p99})
         );
+
         self.delays.fill(0);
+        self.period = self.now() + 1..u64::MAX;
     }
 }
 
@@ -135,23 +158,23 @@ impl Load {
         for (to, number) in calls.step_by(FRAME_MS as usize) {
             let mut packet = packet(frame, number);
             if (frame + number) % 100 < SPEECH_FRAMES {
-                packet[12..20].copy_from_slice(&measurement.now().to_be_bytes());
+                packet[12..20].copy_from_slice(&measurement.on_sent(1).to_be_bytes());
                 packet[20..].fill(SPEECH);
-                measurement.sent += 1;
             }
             self.rtp.send_to(&packet, to)?;
         }
         Ok(())
     }
 
-    fn receive(&self, measurement: &mut Measurement) -> Outcome<()> {
+    fn receive(&self, measurement: &mut Measurement) {
         let mut packet = [0; 172];
         while self.rtp.recv(&mut packet).is_ok() {
-            if packet[20] == SPEECH {
-                measurement.on_received(u64::from_be_bytes(packet[12..20].try_into()?));
+            // A node may shift the audio within the frames, by whole ms of 8 samples.
+            let (chunks, _) = packet[12..].as_chunks();
+            if let Some(time) = chunks.iter().find(|chunk| chunk[0] == 0) {
+                measurement.on_received(u64::from_be_bytes(*time));
             }
         }
-        Ok(())
     }
 
     fn echo(&mut self, at: usize) -> Outcome<()> {
@@ -203,6 +226,7 @@ pub(crate) fn main() -> Outcome<()> {
         for event in events.drain(..) {
             load.echo(event.data.u64() as usize)?;
         }
-        load.receive(measurement)
+        load.receive(measurement);
+        Ok(())
     })
 }
