@@ -9,8 +9,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+import servers
 from machine import Broken, cpu, memory, wait_for
-from servers import HERE, TOOLS
+from servers import HERE
 
 
 @dataclass
@@ -84,7 +85,7 @@ class Crowd:
 
     def __init__(self, machine):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-        self.program = machine.start("crowd", TOOLS, "crowd", f"{machine.host(202)}:5060", **pipes)
+        self.program = machine.start("crowd", servers.TOOLS, "crowd", f"{machine.host(202)}:5060", **pipes)
 
     def order(self, *words):
         """Has it do something; what it says of that, by name."""

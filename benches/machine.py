@@ -17,6 +17,9 @@ class Broken(Exception):
 class Machine:
     """Starts programs, in a folder and at addresses of its own, and ends them all."""
 
+    # An instrumented node writes its profile only when it exits.
+    lets_nodes_exit = False
+
     def __init__(self):
         # PR_SET_CHILD_SUBREAPER: the children of what is killed are ours, and their time counts.
         ctypes.CDLL(None).prctl(36, 1)
@@ -54,6 +57,12 @@ class Machine:
                     pass
 
     def close(self):
+        nodes = [program for program in self.running if Path(program.args[0]).name == "callring"]
+        while self.lets_nodes_exit and any(node.poll() is None for node in nodes):
+            # The first signal starts a handover, and the second ends it.
+            for node in nodes:
+                node.terminate()
+            time.sleep(1)
         self.stop(list(self.running))
         shutil.rmtree(self.folder, ignore_errors=True)
 

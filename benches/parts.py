@@ -20,6 +20,7 @@ from speech import speech
 from stores import stores
 from twiml import twiml
 from voice_agents import streams, streams_soak
+from wakeups import wakeups
 
 Figures = Iterator[tuple[str, float]]
 Starter = Callable[[Machine], Server]
@@ -41,18 +42,24 @@ def cost(start: Starter, rate: int, quick: bool) -> float:
 
 
 def rates(quick: bool) -> Figures:
-    comparisons: list[tuple[str, Starter, int, str, Starter]] = [
-        ("Standalone `answer`", STANDALONE, 4000, "SIPp's UAS", servers.sipp),
-        ("Replicated `b2bua`", B2BUA, 1000, "Kamailio", servers.kamailio_dialogs),
-        ("Replicated `b2bua`", B2BUA, 500, "Kamailio", servers.kamailio_dialogs),
-        ("Replicated `b2bua`", B2BUA, 50, "Asterisk", asterisk.start),
+    peers: dict[str, Starter] = {"SIPp's UAS": servers.sipp}
+    if shutil.which("kamailio"):
+        peers["Kamailio"] = servers.kamailio_dialogs
+    if asterisk.fetch():
+        peers["Asterisk"] = asterisk.start
+
+    comparisons: list[tuple[str, Starter, int, list[str]]] = [
+        ("Standalone `answer`", STANDALONE, 4000, ["SIPp's UAS"]),
+        ("Replicated `b2bua`", B2BUA, 1000, ["Kamailio"]),
+        ("Replicated `b2bua`", B2BUA, 500, ["Kamailio"]),
+        ("Replicated `b2bua`", B2BUA, 50, ["Kamailio", "Asterisk"]),
     ]
-    is_installed = {"Kamailio": bool(shutil.which("kamailio")), "Asterisk": asterisk.fetch()}
-    for name, ours, rate, peer, theirs in comparisons:
-        own = cost(ours, rate, quick)
-        other = cost(theirs, rate, quick) if is_installed.get(peer, True) else float("nan")
+    for name, start, rate, compared in comparisons:
+        own = cost(start, rate, quick)
         yield f"{name} at {rate:,} calls/s, µs", own
-        yield f"{name} at {rate:,} calls/s, ratio to {peer}", own / other
+        for peer in compared:
+            other = cost(peers[peer], rate, quick) if peer in peers else float("nan")
+            yield f"{name} at {rate:,} calls/s, ratio to {peer}", own / other
 
 
 def routes(quick: bool) -> Figures:
@@ -106,12 +113,17 @@ def held(quick: bool) -> Figures:
     count = 5000 if quick else 20000
     with closing(Machine()) as machine:
         nodes, crowd = Nodes(machine, 3), Crowd(machine)
-        before = [memory([node]) for node in nodes.programs]
-        crowd.call(count, 3000, [nodes.host])
-        time.sleep(5 if quick else 36)  # The INVITE transactions last 32 s.
-        grown = [memory([node]) - old for node, old in zip(nodes.programs, before, strict=True)]
-    yield f"Each of {count:,} established `answer` calls on the owner, kB", grown[0] / count / 1e3
-    yield "Its replica, kB", sum(grown[1:]) / count / 1e3
+        sizes = []
+        for _ in range(3):
+            crowd.call(count, 3000, [nodes.host])
+            time.sleep(5 if quick else 36)  # The INVITE transactions last 32 s.
+            sizes.append([memory([node]) for node in nodes.programs])
+
+    # The first burst also leaves memory with the allocator, which the later ones reuse.
+    grown = [(last - first) / (2 * count) for first, _, last in zip(*sizes, strict=True)]
+    yield "Each further established `answer` call on the owner, kB", grown[0] / 1e3
+    yield "Its replica, kB", sum(grown[1:]) / 1e3
+
     with closing(Machine()) as machine:
         server = B2BUA(machine)
         empty = memory(server.programs)
@@ -141,10 +153,11 @@ def redials(_quick: bool) -> Figures:
     yield from scenario("full-redial", "Connected to the other server")
 
 
-def deaths(quick: bool) -> Figures:
+def takeover(calls: int, rate: int) -> Figures:
+    """Places calls on one node at this rate, and kills that node."""
     with closing(Machine()) as machine:
         nodes, crowd = Nodes(machine, 3), Crowd(machine)
-        crowd.call(20000 if quick else 200000, 1500 if quick else 6000, [nodes.host])
+        crowd.call(calls, rate, [nodes.host])
         count = crowd.order("told")["standing"]
         if count < 10000:
             raise Broken(f"only {count} calls were answered, but the sample needs 10,000")
@@ -169,6 +182,10 @@ def deaths(quick: bool) -> Figures:
     yield "Calls that do not respond afterwards, of 10,000", 10000 - sample["answered"]
     yield "New calls that fail meanwhile", new.failed
     yield "p99 of their setup time, ms", new.p99_ms
+
+
+def deaths(quick: bool) -> Figures:
+    return takeover(20000, 1500) if quick else takeover(100000, 6000)
 
 
 def resting(nodes: Nodes, seconds: float) -> list[float]:
@@ -220,9 +237,11 @@ def turns(_quick: bool) -> Figures:
 
 # The parts that run by default. Each has a table in docs/performance.md.
 DOCUMENTED = (
-    *(rates, idle, overload, scaling, held, recovery, redials, deaths),
+    *(rates, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
     *(stores, streams, speech, conferences, twiml, pbx),
 )
+# These take minutes, mostly waiting, and get one round unless more are requested.
+SINGLE_ROUND = ("idle", "scaling", "held")
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams_soak, turns)
 }

@@ -149,27 +149,26 @@ class Load:
         print(json.dumps(counts | delays), flush=True)
         self.delays_ms, self.mistakes = [], 0
 
-    async def run(self) -> None:
+    async def run(self, callers: int) -> None:
         await asyncio.start_server(self.serve, self.host, 9000, backlog=1024)
         sip, rtp = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGRAM)
         sip.bind((self.host, 5060))
         sip.settimeout(30)
         rtp.bind((self.host, 6000))
-        for number in range(CALLERS):
+        for number in range(callers):
             self.callers.append(await asyncio.to_thread(self.place_call, sip, number))
 
         asyncio.get_running_loop().add_reader(sys.stdin, self.report)
         await self.send_audio(rtp)
 
 
-def speech(quick: bool) -> Iterator[tuple[str, float]]:
+def measure(callers: int, seconds: int) -> Iterator[tuple[str, float]]:
     if not shutil.which("espeak-ng"):
         raise Broken("espeak-ng is missing: apt-get install espeak-ng")
-    seconds = 5 if quick else 30
     with closing(Machine()) as machine:
         base = f"http://{machine.host(200)}:9000"
         engine, node = start_node(machine, f'url = "{base}/events", stt_url = "{base}/audio"')
-        program = sys.executable, "-B", __file__, machine.host(1), machine.host(200)
+        program = sys.executable, "-B", __file__, machine.host(1), machine.host(200), callers
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": None}
         load = machine.start("load", *program, **pipes)
         read_line(load)
@@ -181,7 +180,7 @@ def speech(quick: bool) -> Iterator[tuple[str, float]]:
         own, peer = cpu([node]) - before[0], cpu([engine]) - before[1]
         results, size = round_trips(load), memory([node])
 
-    yield "Callers per core of the node", CALLERS * seconds / own
+    yield "Callers per core of the node", callers * seconds / own
     yield "CPU time of the node, as a ratio to rtpengine's", own / peer
     yield "From the end of the pause to the request at p50, ms", results["p50"]
     yield "From the end of the pause to the request at p99, ms", results["p99"]
@@ -190,5 +189,9 @@ def speech(quick: bool) -> Iterator[tuple[str, float]]:
     yield "Memory of the node, MB", size / 1e6
 
 
+def speech(quick: bool) -> Iterator[tuple[str, float]]:
+    return measure(CALLERS, 5 if quick else 30)
+
+
 if __name__ == "__main__":
-    asyncio.run(Load(*sys.argv[1:]).run())
+    asyncio.run(Load(sys.argv[1], sys.argv[2]).run(int(sys.argv[3])))

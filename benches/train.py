@@ -1,29 +1,115 @@
-"""The training workload of deploy/build-pgo.sh. Usage: train.py DIRECTORY_OF_THE_BINARY."""
+"""The training workload of deploy/build-pgo.sh. Usage: train.py DIRECTORY_OF_THE_BINARY TOOLS.
 
+The compiler optimises code for size if the training has not run it. Every path whose speed matters
+therefore needs a workload here.
+"""
+
+import hashlib
+import re
 import sys
 from contextlib import closing
 from pathlib import Path
 
+import conferences
+import parts
+import pbx
 import servers
+import speech
+import twiml
+import voice_agents
 from load import measure
-from machine import Machine
+from machine import Broken, Machine
+
+PHONES = 5000
+DOMAIN = "pbx.example.com"
+REGISTRAR = f"""
+[app]
+kind = "b2bua"
+[limits]
+unverified_per_s = 1000000
+[registrar]
+domains = ["{DOMAIN}"]
+users = "users"
+[[route]]
+to = ["registered"]
+"""
 
 
-def train(count: int, is_b2bua: bool, rates: list[int]) -> None:
+def calls(count: int, is_b2bua: bool, rates: list[int]) -> None:
     with closing(Machine()) as machine:
         nodes = servers.Nodes(machine, count, joins=is_b2bua)
         for rate in rates:
             outcome = measure(nodes, rate, 3)
             if outcome.failed == outcome.placed:
-                sys.exit(f"train: all calls to {count} nodes failed at {rate} per second")
-        # A process writes its profile when it exits.
-        for program in nodes.programs:
-            program.terminate()
-            program.wait(120)
+                raise Broken(f"all calls to {count} nodes failed at {rate} per second")
+
+
+def md5(*fields: object) -> str:
+    return hashlib.md5(":".join(map(str, fields)).encode()).hexdigest()
+
+
+def password_hash(phone: int) -> str:
+    return md5(phone, DOMAIN, "password")
+
+
+def register(site: pbx.Site, phone: int) -> None:
+    """Registers a phone at the cluster's own registrar."""
+
+    def send(credentials: str) -> bytes:
+        site.cseq += 1
+        site.phones.sendto(site.request("REGISTER", phone, phone, credentials), site.server)
+        return site.phones.recv(4096)
+
+    [nonce] = re.findall(r'nonce="([^"]+)"', send("").decode())
+    digest = md5(password_hash(phone), nonce, "00000001", 1, "auth", md5("REGISTER:sip", DOMAIN))
+    response = send(
+        f'Authorization: Digest username="{phone}", realm="{DOMAIN}", uri="sip:{DOMAIN}", '
+        f'nonce="{nonce}", qop=auth, nc=00000001, cnonce="1", response="{digest}"\r\n'
+    )
+    if not response.startswith(b"SIP/2.0 200"):
+        raise Broken(f"a REGISTER got {response!r}")
+
+
+def registrations() -> None:
+    with closing(Machine()) as machine:
+        users = (f"{phone}:{DOMAIN}:{password_hash(phone)}\n" for phone in range(PHONES))
+        (machine.folder / "users").write_text("".join(users))
+        with closing(pbx.Site(machine, servers.Nodes(machine, 3, routes=REGISTRAR))) as site:
+            for phone in [*range(PHONES)] * 2:
+                register(site, phone)
+
+
+def phones_of_a_pbx() -> None:
+    with closing(Machine()) as machine:
+        nodes = servers.Nodes(machine, 3, routes=pbx.ROUTES.format(pbx=machine.host(200)))
+        with closing(pbx.Site(machine, nodes)) as site:
+            site.register(PHONES)
+            site.register(PHONES)
+            site.subscribe(PHONES // pbx.SUBSCRIPTIONS)
+
+
+def train() -> None:
+    calls(1, False, [2000, 6000])
+    calls(3, False, [1000])
+    calls(3, True, [50, 200, 700, 700])
+    registrations()
+    phones_of_a_pbx()
+    conferences.measure(conferences.start_callring, 5, 1)
+    for figures in (
+        parts.takeover(12000, 1000),
+        twiml.twiml(quick=True),
+        voice_agents.measure(150, 4, 1),
+        speech.measure(5, 5),
+    ):
+        # A part runs while its figures are read.
+        list(figures)
 
 
 if __name__ == "__main__":
     servers.BUILT = Path(sys.argv[1]).resolve()
-    train(1, False, [2000, 8000])
-    train(3, False, [1000])
-    train(3, True, [200, 1000, 1000])
+    servers.TOOLS = Path(sys.argv[2]).resolve()
+    Machine.lets_nodes_exit = True
+    try:
+        train()
+    except Broken as error:
+        sys.exit(f"train: {error}")

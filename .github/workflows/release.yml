@@ -9,7 +9,10 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: sudo apt-get update -qq && sudo apt-get install -y -qq debootstrap sip-tester
+      - run: sudo apt-get update -qq && sudo apt-get install -y -qq debootstrap sip-tester espeak-ng
+      # Without rtpengine, the package is built without profile-guided optimisation.
+      - run: sudo apt-get install -y -qq --no-install-recommends rtpengine-daemon
+        continue-on-error: true
       - run: rustup component add llvm-tools
       - run: deploy/package.sh
       - run: sudo deploy/try-package.sh
