@@ -16,9 +16,9 @@ use crate::wire::Record;
 use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 
-/// The calls claimed per round. With `ROUND_INTERVAL` that is at most 32,000 a second.
+/// The calls claimed per round. With `ROUND_INTERVAL` that is at most 48,000 a second.
 /// Below that, the replies set the pace.
-const CLAIMS_PER_ROUND: usize = 64;
+const CLAIMS_PER_ROUND: usize = 96;
 const ROUND_INTERVAL: Duration = Duration::from_millis(2);
 /// Undecided claims may fill one part in this many of the work window. Each causes further waits
 /// once it is won, and is retransmitted until then.
