@@ -58,6 +58,7 @@ class Machine:
 
     def close(self):
         nodes = [program for program in self.running if Path(program.args[0]).name == "callring"]
+        self.stop([program for program in self.running if program not in nodes])
         while self.lets_nodes_exit and any(node.poll() is None for node in nodes):
             # The first signal starts a handover, and the second ends it.
             for node in nodes:

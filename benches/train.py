@@ -73,7 +73,10 @@ def register(site: pbx.Site, phone: int) -> None:
 def registrations() -> None:
     with closing(Machine()) as machine:
         users = (f"{phone}:{DOMAIN}:{password_hash(phone)}\n" for phone in range(PHONES))
-        (machine.folder / "users").write_text("".join(users))
+        users_file = machine.folder / "users"
+        users_file.touch(0o600)
+        users_file.write_text("".join(users))
+
         with closing(pbx.Site(machine, servers.Nodes(machine, 3, routes=REGISTRAR))) as site:
             for phone in [*range(PHONES)] * 2:
                 register(site, phone)
