@@ -38,19 +38,23 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn postponed_deadline_causes_no_wake_up() {
-        let (start, metrics) = (Instant::now(), Handle::current().metrics());
-        let mut timer = Timer::new(start + Duration::from_millis(10));
+    /// Counts the parks of a thread whose timer is set to `first` and then to `last`.
+    #[tokio::main(flavor = "current_thread", start_paused = true)]
+    async fn count_parks(first: Duration, last: Duration) -> u64 {
+        let start = Instant::now();
+        let mut timer = Timer::new(start + first);
         let mut cx = Context::from_waker(Waker::noop());
         assert!(timer.poll(&mut cx).is_pending());
-        tokio::task::yield_now().await;
 
-        let parks = metrics.worker_park_count(0);
-        timer.set(start + Duration::from_millis(30));
+        timer.set(start + last);
         poll_fn(|cx| timer.poll(cx)).await;
+        assert_eq!(start.elapsed(), last);
+        Handle::current().metrics().worker_park_count(0)
+    }
 
-        assert_eq!(start.elapsed(), Duration::from_millis(30));
-        assert_eq!(metrics.worker_park_count(0) - parks, 1);
+    #[test]
+    fn postponed_deadline_causes_no_wake_up() {
+        let [early, late] = [10, 30].map(Duration::from_millis);
+        assert_eq!(count_parks(early, late), count_parks(late, late));
     }
 }
