@@ -21,13 +21,13 @@ use std::time::Duration;
 
 use callring_proto::io::{Step, TraceRules};
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use self::buffer::TraceBuffer;
 use self::hep::{HepExporter, HepPassword};
 use crate::node::Node;
 use crate::runtime::TraceEventKind;
-use crate::util::{batch_pause, locked};
+use crate::util::{BatchPacer, locked};
 
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
 pub use self::config::TraceConfig;
@@ -36,7 +36,7 @@ pub use self::failures::{Failure, FailuresResponse};
 
 /// The maximum number of events queued by the shards. Further events are dropped, and counted in
 /// `callring_traces_dropped_total`.
-const QUEUE_MAX: usize = 10_240;
+const QUEUE_MAX: usize = 4_096;
 /// The buffer size for rejected requests, in bytes.
 const REJECTIONS_BYTES: usize = 1 << 20;
 /// The maximum number of traces that can be followed at once.
@@ -170,6 +170,7 @@ impl Tracer {
             node.member_id().incarnation.boot,
         );
         let (mut serials, mut batch) = (0.., Vec::new());
+        let mut pacer = BatchPacer::default();
         let mut hep = HepExporter::new(node.tasks().errors().clone());
         #[cfg(feature = "otlp")]
         let spans = otlp_export::Exporter::start(node.tasks());
@@ -192,7 +193,7 @@ impl Tracer {
                 let password = locked(&self.state).hep_password.clone();
                 hep.set_collector(collector, password).await;
             }
-            let pause = batch_pause(batch.len());
+            let pause = pacer.pause_after(batch.len(), Instant::now().into_std());
             for (event, serial) in batch.drain(..).zip(&mut serials) {
                 if let TraceEventKind::Step(step) = &event.seen
                     && let Step::Dialled { call_ids } = &**step
@@ -219,10 +220,8 @@ impl Tracer {
                 };
                 state.buffers[buffer].push(entry);
             }
-            tokio::select! {
-                () = pause => {}
-                // New rules must apply to the next call, so they end the pause.
-                () = self.changed.notified() => self.changed.notify_one(),
+            if let Some(pause) = pause {
+                sleep(pause).await;
             }
         }
     }

@@ -2,16 +2,18 @@
 //!
 //! A separate task writes the call lines, so shards never wait for logging.
 
+use std::time::Instant;
+
 use callring_proto::base::escape::Escaped;
 use callring_proto::cluster::view::{MemberState, View};
 use callring_proto::io::CallEnd;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::log;
-use crate::util::{batch_pause, spawn};
+use crate::util::{BatchPacer, spawn};
 
 /// The capacity of the queue of ended calls. Entries that do not fit are dropped and counted.
-const QUEUE_MAX: usize = 10_240;
+const QUEUE_MAX: usize = 4_096;
 
 /// A shard's handle to its call log writer.
 #[derive(Debug)]
@@ -32,8 +34,9 @@ impl CallLog {
         let (open, mut closed) = oneshot::channel::<()>();
         spawn(async move {
             let (mut batch, mut is_open) = (Vec::new(), true);
+            let mut pacer = BatchPacer::default();
             while waiting.recv_many(&mut batch, QUEUE_MAX).await > 0 {
-                let pause = batch_pause(batch.len());
+                let pause = pacer.pause_after(batch.len(), Instant::now());
                 for (end, left_out) in batch.drain(..) {
                     if left_out > 0 {
                         log::warn!(
@@ -44,11 +47,8 @@ impl CallLog {
                     }
                     log_call_end(&end);
                 }
-                if is_open {
-                    is_open = tokio::select! {
-                        () = pause => true,
-                        _ = &mut closed => false,
-                    };
+                if is_open && let Some(pause) = pause {
+                    is_open = tokio::time::timeout(pause, &mut closed).await.is_err();
                 }
             }
         });

@@ -4,7 +4,7 @@
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::locked;
 
@@ -12,6 +12,8 @@ use super::locked;
 const BYTES_MAX: usize = 4 << 20;
 /// The pause after a write, so that a busy node needs few system calls and wake-ups.
 const PAUSE: Duration = Duration::from_millis(2);
+/// There is no pause if writes are further apart than this, because its end is a wake-up too.
+const BUSY_INTERVAL: Duration = Duration::from_millis(4);
 
 struct State {
     bytes: Vec<u8>,
@@ -62,6 +64,7 @@ pub fn flush(limit: Duration) -> bool {
 /// Copies the queue to stderr, for ever.
 pub fn run() {
     let (mut bytes, mut reported) = (Vec::new(), 0);
+    let mut written_at = Instant::now();
     loop {
         let mut state = locked(&STATE);
         while state.bytes.is_empty() {
@@ -87,7 +90,10 @@ pub fn run() {
                 "log lines were dropped, because stderr was not read fast enough"
             );
         }
-        std::thread::sleep(PAUSE);
+
+        if std::mem::replace(&mut written_at, Instant::now()).elapsed() < BUSY_INTERVAL {
+            std::thread::sleep(PAUSE);
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Small utilities that depend on nothing else in this crate.
 
+mod batch_pacer;
 mod buffer_io;
 mod checksum;
 mod clock;
@@ -25,6 +26,7 @@ mod timer;
 pub(crate) mod tls;
 pub(crate) mod validity;
 
+pub use self::batch_pacer::BatchPacer;
 pub use self::buffer_io::BufferIo;
 pub use self::checksum::{checksum, octets};
 pub use self::clock::wall;
@@ -40,10 +42,3 @@ pub use self::spawn::{HandleExt, JoinSetExt, spawn, spawn_blocking};
 pub use self::stream::Stream;
 pub use self::time_grid::TimeGrid;
 pub(crate) use self::timer::Timer;
-
-/// Pauses a task that has taken `count` entries from the shards. Waking it costs more than an entry,
-/// so it waits for the next tick of the control task, unless its queue might then fill up.
-pub async fn batch_pause(count: usize) {
-    let period = std::time::Duration::from_millis(if count < 1_024 { 100 } else { 10 });
-    TimeGrid::shared().sleep(period).await;
-}

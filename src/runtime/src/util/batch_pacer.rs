@@ -1,0 +1,43 @@
+//! Paces a task that takes entries from the shards, because waking it costs more than an entry.
+
+use std::time::{Duration, Instant};
+
+/// The pause is short, because a kill loses the entries that wait.
+const PAUSE: Duration = Duration::from_millis(10);
+const PAUSE_UNDER_LOAD: Duration = Duration::from_millis(40);
+
+/// Decides how long a task pauses between two batches.
+#[derive(Debug, Default)]
+pub struct BatchPacer {
+    last_batch_at: Option<Instant>,
+}
+
+impl BatchPacer {
+    /// Returns the pause after a batch of `count` entries. While entries are rare there is none,
+    /// because its end would be one more wake-up.
+    pub fn pause_after(&mut self, count: usize, now: Instant) -> Option<Duration> {
+        let previous = self.last_batch_at.replace(now);
+        match count {
+            1 if previous.is_none_or(|at| now - at >= PAUSE) => None,
+            // With more entries, the queue might fill up during the longer pause.
+            8..512 => Some(PAUSE_UNDER_LOAD),
+            _ => Some(PAUSE),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_frequent_entries_cause_a_pause() {
+        let (mut pacer, start) = (BatchPacer::default(), Instant::now());
+        let mut pause = |count, ms| pacer.pause_after(count, start + Duration::from_millis(ms));
+
+        assert_eq!([pause(1, 0), pause(1, 20)], [None; 2]);
+        assert_eq!([pause(1, 22), pause(3, 32)], [Some(PAUSE); 2]);
+        assert_eq!(pause(20, 42), Some(PAUSE_UNDER_LOAD));
+        assert_eq!(pause(600, 82), Some(PAUSE));
+    }
+}
