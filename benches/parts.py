@@ -99,7 +99,8 @@ def overload(quick: bool) -> Figures:
         peak, p99 = offer(start, rate, quick)
         yield f"{name}, {rate:,} calls/s offered: completed per second", peak
         yield f"{name}, {rate:,} calls/s offered: p99, ms", p99
-        while peak >= 0.99 * rate:
+        # SIPp's start takes a part of the time, so the full rate is never reached.
+        while peak >= 0.95 * rate:
             rate = rate * 4 // 3
             peak = max(peak, offer(start, rate, quick)[0])
         yield f"{name}: capacity, calls/s", peak

@@ -22,10 +22,11 @@ done
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 out=$target/pgo
-# With --target, the flags do not apply to build scripts.
+# With --target, the flags do not apply to build scripts. With a profile, fat LTO takes several
+# times as long as thin LTO to generate code.
 build() {
     cargo build --profile dist --locked --bin callring --target "$host" --target-dir "$out" \
-        --config "build.rustflags=[$1]"
+        --config "build.rustflags=[$1]" --config 'profile.dist.lto="thin"'
 }
 # These variables would override the flags above.
 unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS
