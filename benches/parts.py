@@ -241,8 +241,6 @@ DOCUMENTED = (
     *(rates, wakeups, idle, overload, scaling, held, recovery, redials, deaths),
     *(stores, streams, speech, conferences, twiml, pbx),
 )
-# These take minutes, mostly waiting, and get one round unless more are requested.
-SINGLE_ROUND = ("idle", "scaling", "held")
 PARTS: dict[str, Callable[[bool], Figures]] = {
     part.__name__: part for part in (*DOCUMENTED, baselines, routes, streams_soak, turns)
 }
