@@ -6,6 +6,7 @@ therefore needs a workload here.
 
 import hashlib
 import re
+import shutil
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -91,21 +92,27 @@ def phones_of_a_pbx() -> None:
             site.subscribe(PHONES // pbx.SUBSCRIPTIONS)
 
 
+def audio() -> None:
+    if missing := [name for name in ("rtpengine", "espeak-ng") if not shutil.which(name)]:
+        print(f"train: audio is not trained without {' and '.join(missing)}", file=sys.stderr)
+        return
+
+    conferences.measure(conferences.start_callring, 5, 1)
+    list(voice_agents.measure(150, 4, 1))
+    list(speech.measure(5, 5))
+
+
 def train() -> None:
     calls(1, False, [2000, 6000])
     calls(3, False, [1000])
     calls(3, True, [50, 200, 700, 700])
     registrations()
     phones_of_a_pbx()
-    conferences.measure(conferences.start_callring, 5, 1)
-    for figures in (
-        parts.takeover(12000, 1000),
-        twiml.twiml(quick=True),
-        voice_agents.measure(150, 4, 1),
-        speech.measure(5, 5),
-    ):
-        # A part runs while its figures are read.
-        list(figures)
+
+    # A part of the report runs while its figures are read.
+    list(parts.takeover(12000, 1000))
+    list(twiml.twiml(quick=True))
+    audio()
 
 
 if __name__ == "__main__":

@@ -2,8 +2,8 @@
 # Builds target/pgo/callring: the dist profile with profile-guided optimisation (PGO).
 #
 # It builds an instrumented binary, runs benches/train.py on it over loopback, and builds again with
-# the recorded profile. It needs Python, SIPp, rtpengine, espeak-ng and the llvm-profdata of the
-# compiler's LLVM version. With --check, it only tests for those.
+# the recorded profile. It needs Python, SIPp and the llvm-profdata of the compiler's LLVM version.
+# With --check, it only tests for those. The training of audio also needs rtpengine and espeak-ng.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -11,10 +11,10 @@ host=$(rustc -vV | sed -n 's/^host: //p')
 llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
 profdata=$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata
 [ -x "$profdata" ] || profdata=llvm-profdata-$llvm
-for program in "$profdata" sipp rtpengine espeak-ng python3; do
+for program in "$profdata" sipp python3; do
     if ! command -v "$program" >/dev/null; then
         echo "build-pgo: $program is missing. Run: rustup component add llvm-tools" \
-            "&& apt-get install --no-install-recommends sip-tester rtpengine-daemon espeak-ng python3" >&2
+            "&& apt-get install sip-tester python3" >&2
         exit 1
     fi
 done

@@ -10,7 +10,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: sudo apt-get update -qq && sudo apt-get install -y -qq debootstrap sip-tester espeak-ng
-      # Without rtpengine, the package is built without profile-guided optimisation.
+      # Without rtpengine, the profile-guided optimisation does not train on audio.
       - run: sudo apt-get install -y -qq --no-install-recommends rtpengine-daemon
         continue-on-error: true
       - run: rustup component add llvm-tools
