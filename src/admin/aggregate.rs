@@ -49,10 +49,6 @@ fn add_outcomes(sum: &mut OutcomeSummary, part: &OutcomeSummary) {
     }
 }
 
-#[expect(
-    clippy::too_many_lines,
-    reason = "it names every field on a line of its own"
-)]
 fn add(sum: &mut Summary, part: &Summary) {
     // Destructure exhaustively, so that a new field cannot be forgotten.
     let Summary {

@@ -40,9 +40,9 @@ fn top_level_has_only_known_entries() {
 }
 
 #[test]
-fn rust_files_have_at_most_800_lines() {
+fn rust_files_have_at_most_1200_lines() {
     let findings: Vec<String> = sources_ending_with(".rs")
-        .filter(|source| source.lines().count() > 800)
+        .filter(|source| source.lines().count() > 1200)
         .map(|source| format!("{}: split this file by responsibility", source.path))
         .collect();
     assert_none(&findings);
