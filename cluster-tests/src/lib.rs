@@ -1,5 +1,5 @@
 //! The harness for tests with real node processes: the test cluster, load generators, fault
-//! injection, third-party SIP software, the wire checker and capture replay.
+//! injection, third-party SIP software and capture replay.
 //!
 //! Unless it returns an `Option`, a `Result` or a `bool`, a function of this crate fails the test
 //! by panicking if a wait times out, a program is missing or does not start, or a system call
@@ -13,7 +13,6 @@ pub mod domain;
 pub mod faults;
 pub mod kamailio;
 pub mod load;
-pub mod lossy_relay;
 pub mod manual_ua;
 pub mod namespace;
 pub mod ports;
@@ -24,4 +23,3 @@ pub mod replay;
 pub mod sipp;
 pub mod test_cluster;
 pub mod util;
-pub mod wire_checker;

@@ -8,7 +8,8 @@ use serde_json::Value;
 /// Something that a test observed or did.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A SIP message between an endpoint and the cluster. Other datagrams are ignored.
+    /// A SIP message between an endpoint and the cluster. Keep-alives are ignored, and so is
+    /// anything else that an endpoint sends.
     Sip {
         /// Where the message was observed.
         tap: Tap,

@@ -1,5 +1,6 @@
 //! The messages of one Call-ID, grouped into transactions.
 
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use callring_sip::{HeaderName, Message, Method};
 
 use crate::event::{Cdr, Tap};
+use crate::wire::{Finding, Trace};
 
 /// Timers B, F and H (RFC 3261 17).
 pub(crate) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(32);
@@ -194,6 +196,9 @@ pub(crate) struct Leg {
     /// The indexes of the transactions by sender, branch and method.
     by_branch: HashMap<(bool, String, Method), usize>,
     pub(crate) log: Vec<LogEntry>,
+    pub(crate) trace: Trace,
+    /// The rules that `trace` breaks. They are computed on demand, and reset by the next message.
+    pub(crate) findings: OnceCell<Vec<Finding>>,
     pub(crate) cdrs: Vec<(Duration, Cdr)>,
     /// When each bot connection was opened and closed.
     pub(crate) connections: Vec<(Duration, Option<Duration>)>,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use callring_sip::{Message, Method};
 
 use crate::call::Call;
@@ -10,7 +11,8 @@ use crate::checks::{self, Bindings, Judge};
 use crate::event::{Event, Tap};
 use crate::faults::Faults;
 use crate::leg::Leg;
-use crate::report::Report;
+use crate::report::{Check, Report};
+use crate::wire::{Entry, Finding, Listener, Listeners, Path, Sender};
 
 /// What the observer needs to know about the workload.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +31,13 @@ pub struct Settings {
     /// Whether only one of three nodes fails at a time, and the address follows their readiness.
     /// The exemptions for partitions do not apply then.
     pub is_one_fault: bool,
+    /// If true, no exemption applies, except to the setup of a call. A test sets this if it injects
+    /// its faults at times at which no documented limit is reached.
+    pub is_strict: bool,
+    /// Whether the cluster may send initial requests to the endpoints.
+    pub has_callees: bool,
+    /// Whether the application ends calls by itself, without an [`Event::HangupRequested`].
+    pub application_hangs_up: bool,
 }
 
 impl Default for Settings {
@@ -40,6 +49,9 @@ impl Default for Settings {
             streams_until_hangup: false,
             redials: false,
             is_one_fault: false,
+            is_strict: false,
+            has_callees: true,
+            application_hangs_up: false,
         }
     }
 }
@@ -56,7 +68,7 @@ pub fn by_to_user(invite: &Message) -> Option<String> {
     invite.to().ok()?.uri.user_text()
 }
 
-/// Collects the events of one run. It keeps about 100 bytes for each observed message.
+/// Collects the events of one run. It keeps each message that was sent.
 #[derive(Debug, Default)]
 pub struct Observer {
     settings: Settings,
@@ -71,6 +83,11 @@ pub struct Observer {
     statuses: Vec<(Duration, bool)>,
     /// Whether the test reports the messages that nodes receive.
     taps_nodes: bool,
+    /// Whether the test reports the messages that nodes send, and not only their arrival.
+    taps_senders: bool,
+    listeners: Listeners,
+    /// The findings for datagrams that belong to no leg.
+    invalid_datagrams: Vec<Finding>,
 }
 
 impl Observer {
@@ -83,15 +100,21 @@ impl Observer {
         }
     }
 
+    /// Creates an observer that also checks the addresses of the messages that are recorded with
+    /// [`Observer::record_datagram`]. `listeners` has every listener that may send one.
+    #[must_use]
+    pub fn with_listeners(settings: Settings, listeners: Vec<Listener>) -> Self {
+        Self {
+            listeners: Listeners(listeners),
+            ..Self::new(settings)
+        }
+    }
+
     /// Records an event. The messages of a leg must be recorded in chronological order, and so must
     /// the faults.
     pub fn record(&mut self, at: Duration, event: Event) {
         match event {
-            Event::Sip { tap, bytes } => {
-                if let Ok(message) = Message::parse(bytes) {
-                    self.record_message(at, tap, &message);
-                }
-            }
+            Event::Sip { tap, bytes } => self.record_bytes(at, tap, None, bytes),
             Event::Link { call_id, other } => {
                 let (leg, other) = (self.index_of(&call_id), self.index_of(&other));
                 self.link(leg, other);
@@ -126,14 +149,53 @@ impl Observer {
         }
     }
 
+    /// Like [`Event::Sip`], for a datagram whose addresses are known.
+    pub fn record_datagram(&mut self, at: Duration, tap: Tap, path: Path, bytes: Bytes) {
+        if is_from_cluster(tap) && self.listeners.at(path.node).is_none() {
+            self.invalid_datagrams.push(Finding {
+                check: Check::UnknownSource,
+                at,
+                text: format!("{} is no listener of the cluster", path.node),
+            });
+            return;
+        }
+
+        self.record_bytes(at, tap, Some(path), bytes);
+    }
+
+    fn record_bytes(&mut self, at: Duration, tap: Tap, path: Option<Path>, bytes: Bytes) {
+        let is_keep_alive = bytes.iter().all(|byte| b"\r\n".contains(byte));
+        if is_keep_alive {
+            return;
+        }
+
+        match Message::parse(bytes) {
+            Ok(message) => self.record_parsed(at, tap, path, &message),
+            Err(error) if is_from_cluster(tap) => self.invalid_datagrams.push(Finding {
+                check: Check::NotSip,
+                at,
+                text: error.to_string(),
+            }),
+            Err(_) => {}
+        }
+    }
+
     /// Records a message that is already parsed.
     pub fn record_message(&mut self, at: Duration, tap: Tap, message: &Message) {
+        self.record_parsed(at, tap, None, message);
+    }
+
+    fn record_parsed(&mut self, at: Duration, tap: Tap, path: Option<Path>, message: &Message) {
         self.taps_nodes |= matches!(tap, Tap::NodeReceived(_));
+        self.taps_senders |= matches!(tap, Tap::NodeSent(_));
         if let Tap::NodeReceived(node) | Tap::EndpointReceived(Some(node)) = tap {
             self.faults.on_contact(node);
         }
+
         let leg = self.index_of(message.call_id());
         self.legs[leg].record(at, tap, message);
+        self.trace(leg, at, tap, path, message);
+
         let is_invite = message.is_request() && *message.method() == Method::Invite;
         if is_invite
             && message.to_tag().is_none()
@@ -142,6 +204,27 @@ impl Observer {
             let first = *self.by_name.entry(name).or_insert(leg);
             self.link(leg, first);
         }
+    }
+
+    /// Adds a transmission to the trace of its leg, at the first tap that it passes.
+    fn trace(&mut self, leg: usize, at: Duration, tap: Tap, path: Option<Path>, message: &Message) {
+        let (sender, node) = match tap {
+            Tap::EndpointSent => (Sender::Endpoint, None),
+            Tap::NodeSent(node) => (Sender::Cluster, Some(node)),
+            Tap::EndpointReceived(node) if !self.taps_senders => (Sender::Cluster, node),
+            Tap::EndpointReceived(_) | Tap::NodeReceived(_) => return,
+        };
+
+        let leg = &mut self.legs[leg];
+        leg.findings.take();
+        leg.trace.has_send_order = self.taps_senders;
+        leg.trace.entries.push(Entry {
+            at,
+            sender,
+            node,
+            path,
+            message: message.clone(),
+        });
     }
 
     /// Runs all checks. `listed` has a Call-ID of each call that the cluster shows at `now`. A test
@@ -154,11 +237,26 @@ impl Observer {
         for (index, leg) in self.legs.iter().enumerate() {
             groups.entry(self.root(index)).or_default().push(leg);
         }
-        let mut judge = Judge::new(&self.settings, &self.faults, self.taps_nodes, now);
-        for call in groups.into_values().filter_map(|legs| Call::new(legs, now)) {
+
+        let mut judge = Judge::new(
+            &self.settings,
+            &self.faults,
+            &self.listeners,
+            self.taps_nodes,
+            now,
+        );
+        for legs in groups.into_values() {
+            let Some(call) = Call::new(legs.clone(), now) else {
+                for leg in legs {
+                    checks::check_leg_without_call(&mut judge, leg);
+                }
+                continue;
+            };
+
             let is_listed = call.legs.iter().any(|leg| listed.contains(&*leg.call_id));
             checks::check_call(&mut judge, &call, &bindings, is_listed);
         }
+        checks::check_datagrams(&mut judge, &self.invalid_datagrams);
         checks::check_statuses(&mut judge, &self.statuses);
         judge.into_report()
     }
@@ -201,4 +299,8 @@ impl Observer {
         let (leg, other) = (self.root(leg), self.root(other));
         self.parents[leg.max(other)] = leg.min(other);
     }
+}
+
+const fn is_from_cluster(tap: Tap) -> bool {
+    matches!(tap, Tap::NodeSent(_) | Tap::EndpointReceived(_))
 }

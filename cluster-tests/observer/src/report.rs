@@ -44,6 +44,65 @@ pub enum Check {
     RegistrationLost,
     /// The status is not ok during a fault, and is ok once the cluster has recovered.
     StatusWrong,
+
+    // The rules for messages. They come last, because `is_message_rule` compares variants.
+    /// Every datagram from the cluster is a SIP message or a keep-alive.
+    NotSip,
+    /// Datagrams come from listeners of the cluster.
+    UnknownSource,
+    /// Every response but 100 has a To tag (RFC 3261 8.2.6.2).
+    ToTagMissing,
+    /// The tags of a dialog never change (RFC 3261 8.2.6.2, 12.2).
+    TagChanged,
+    /// The cluster gives each new request of a dialog a higher CSeq number (RFC 3261 12.2.1.1).
+    CSeqReused,
+    /// The RSeq numbers of an INVITE are consecutive, and each has one status (RFC 3262 3, 4).
+    RSeqWrong,
+    /// The `o=` version rises by one if the SDP changes, and otherwise stays (RFC 3264 8).
+    SdpVersionWrong,
+    /// A retransmitted request is byte-identical (RFC 3261 17).
+    RetransmissionDiffers,
+    /// An ACK has the CSeq number of an INVITE of its side (RFC 3261 13.2.2.4).
+    AckCSeqWrong,
+    /// A transaction has one final response, and its retransmissions are byte-identical. Only
+    /// Contact may differ, if another node sends it or its node has failed (`SIP.md` S1.1, S1.2).
+    FinalResponseDiffers,
+    /// No new BYE follows a BYE that has received a response.
+    SecondBye,
+    /// No other new request is sent in a terminated dialog.
+    RequestAfterEnd,
+    /// Contact is present where it is required, and names the listener that sent the message
+    /// (`SIP.md` S1.1).
+    ContactWrong,
+    /// Via sent-by names the listener that sent the request (`SIP.md` S1.1).
+    SentByWrong,
+    /// A response goes to the request's source address, and comes from the request's destination
+    /// unless that node is dead (RFC 3581 4, `SIP.md` S1.3).
+    ResponsePathWrong,
+    /// A response copies Via, From, To, Call-ID and CSeq from the request (RFC 3261 8.2.6.2).
+    FieldNotCopied,
+    /// `rport` and `received` give the request's source address (RFC 3581 4).
+    RportMissing,
+    /// Every message from the cluster belongs to a transaction or dialog of the endpoint, or is an
+    /// initial request that the endpoint expects.
+    Stray,
+    /// The endpoint's offer is answered with as many media lines (RFC 3264 6), at the latest in the
+    /// 2xx, or in the ACK if the offer was in the 2xx (RFC 3261 13.2.1).
+    AnswerMissing,
+    /// Only methods and extensions that the endpoint supports are used (RFC 3261 8.2.1, 8.2.2.3).
+    NotAllowed,
+    /// A redirection or rejection has the header field that its status code requires (RFC 3261 20,
+    /// 21).
+    FieldMissing,
+}
+
+impl Check {
+    /// Whether this is a rule for the messages of one Call-ID. Such a rule holds whatever the
+    /// endpoints do. The other checks expect endpoints that respond and complete their calls.
+    #[must_use]
+    pub fn is_message_rule(self) -> bool {
+        self >= Self::NotSip
+    }
 }
 
 /// One failure of a check that no exemption covers. A call has at most one for each check.
@@ -53,7 +112,7 @@ pub struct Violation {
     pub check: Check,
     /// When it failed.
     pub at: Duration,
-    /// The Call-ID of the call's first leg. It is empty for [`Check::StatusWrong`].
+    /// The Call-ID of the call's first leg. It is empty if the violation belongs to no call.
     pub call: String,
     /// What was observed.
     pub text: String,
@@ -93,6 +152,15 @@ impl Report {
         self.violations.is_empty()
     }
 
+    /// Asserts that there is no violation.
+    ///
+    /// # Panics
+    /// If there is one.
+    #[track_caller]
+    pub fn assert_clean(&self) {
+        assert!(self.is_clean(), "{self}");
+    }
+
     /// The number of violations of each check that failed.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<Check, usize> {
@@ -116,9 +184,12 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = if f.alternate() { Self::HISTORIES } else { 1 };
         for check in self.counts().into_keys() {
-            let violations = self.violations.iter();
-            let mut violations: Vec<_> = violations.filter(|one| one.check == check).collect();
-            violations.sort_by_key(|one| one.history.is_empty());
+            let mut violations: Vec<_> = self
+                .violations
+                .iter()
+                .filter(|violation| violation.check == check)
+                .collect();
+            violations.sort_by_key(|violation| violation.history.is_empty());
             for violation in violations.into_iter().take(shown) {
                 writeln!(f, "{violation}\n{}", violation.history)?;
             }

@@ -81,7 +81,7 @@ pub fn count(options: &Options) -> Report {
         "after {took:.1?}: {counts:?}; 2xx without ACK: {unacked}"
     ));
     report.expect(counts.listed > 0 && counts.agree(), || {
-        format!("the books differ: {counts:?}")
+        format!("the call counts differ: {counts:?}")
     });
     let faults = cluster.faults();
     report.expect(faults.is_empty(), || faults.join("\n"));

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use callring::demo::percentiles::Latencies;
 use callring::demo::phone::{Call, CallState, End, Phone};
 use callring::proto::sip::Method;
+use callring_observer::{Check, Listener};
 
 use super::{Options, Report, wait_recovered};
 use crate::load::{CallLoad, Pace};
 use crate::test_cluster::{NodeSpec, TestCluster};
 use crate::util::wait_until;
-use crate::wire_checker::Rule;
 
 /// The time within which replicas must be restored.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +59,7 @@ pub fn hold(options: &Options) -> Report {
         "copies restored after: {figures} of {}",
         figures.count()
     ));
-    let expected = [options.tolerated(), &[Rule::SecondBye]].concat();
+    let expected = [options.tolerated(), &[Check::SecondBye]].concat();
     let stats = report.check_run(&mut cluster, &load, &expected);
     let twice = stats.double_byes.len();
     let excused = excused_double_byes(&cluster, &load);
@@ -87,8 +87,7 @@ pub fn hold(options: &Options) -> Report {
 /// Counts the calls with a second BYE whose first BYE came from a node that died right afterwards.
 /// The successor cannot know whether that BYE received a response.
 fn excused_double_byes(cluster: &TestCluster, load: &CallLoad) -> usize {
-    let incarnations = cluster.listeners();
-    let excused = |epoch: Instant, call: &Call| {
+    let excused = |incarnations: &[Listener], call: &Call| {
         let mut byes = call.incoming_with(&Method::Bye);
         let (Some(first), Some(_)) = (byes.next(), byes.next()) else {
             return false;
@@ -97,12 +96,15 @@ fn excused_double_byes(cluster: &TestCluster, load: &CallLoad) -> usize {
             .iter()
             .find(|incarnation| incarnation.address == first.source);
         let death = incarnation.and_then(|incarnation| incarnation.down);
-        death.is_some_and(|death| death <= epoch + first.at + BYE_WINDOW)
+        death.is_some_and(|death| death <= first.at + BYE_WINDOW)
     };
     let count = |phone: &Phone| {
         let calls = phone.look(|agent| agent.calls().to_vec());
-        let epoch = phone.epoch();
-        calls.iter().filter(|call| excused(epoch, call)).count()
+        let incarnations = cluster.listeners(phone.epoch());
+        calls
+            .iter()
+            .filter(|call| excused(&incarnations, call))
+            .count()
     };
     load.phones().iter().map(count).sum()
 }
@@ -148,14 +150,14 @@ fn kill_and_restart(
 /// Counts the calls that got 500 because their node was killed between its 100 Trying and its
 /// answer, which a busy machine can delay. Such a caller no longer retransmits (SIP.md S3.3).
 fn excused_rejections(cluster: &TestCluster, load: &CallLoad) -> usize {
-    let incarnations = cluster.listeners();
     let count = |phone: &Phone| {
+        let incarnations = cluster.listeners(phone.epoch());
         let exchanges = phone.look(|agent| agent.exchanges().to_vec());
         let excused = exchanges.iter().filter(|invite| {
             let Some((at, _)) = invite.provisional.first() else {
                 return false;
             };
-            let setup = phone.epoch() + invite.sent_at..phone.epoch() + *at + ANSWER_WINDOW;
+            let setup = invite.sent_at..*at + ANSWER_WINDOW;
             let mut deaths = incarnations.iter().filter_map(|one| one.down);
             phone.call(invite.call).state == CallState::Ended(End::Refused(500))
                 && deaths.any(|death| setup.contains(&death))

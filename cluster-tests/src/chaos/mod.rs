@@ -1,6 +1,7 @@
 //! Chaos tests: experiments that inject faults into real node processes under thousands of calls
 //! and return a verdict. `cargo tools fire` runs them at full size, and the process tests at
-//! reduced size.
+//! reduced size. They inject faults through [`TestCluster`], as the [fault schedules](crate::faults)
+//! do, and the same observer judges them. Unlike those, they measure latencies at high call rates.
 //!
 //! Latency targets count as violations only with [`Options::strict`].
 
@@ -14,17 +15,17 @@ mod rolling;
 mod sites;
 mod takeover;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use callring::admin::api::{Status, StatusResponse};
 use callring::demo::percentiles::Latencies;
+use callring_observer::Check;
 
 use crate::load::{CallLoad, LoadStats};
-use crate::lossy_relay::Impairment;
-use crate::test_cluster::{Network, TestCluster};
+use crate::test_cluster::{Impairment, Network, TestCluster};
 use crate::util::print_note;
-use crate::wire_checker::{Rule, check_capture};
 
 pub use attack::{siege, soak};
 pub use count::count;
@@ -37,7 +38,7 @@ pub use takeover::{mixed, takeover, zones};
 
 /// The wire rules that may be broken on an overloaded machine. There, a member without CPU for tens
 /// of milliseconds counts as silent, and other members send on its behalf from their own addresses.
-pub const BUSY_MACHINE: [Rule; 2] = [Rule::ResponsePath, Rule::Contact];
+pub const BUSY_MACHINE: [Check; 2] = [Check::ResponsePathWrong, Check::ContactWrong];
 
 /// The size and conditions of an experiment.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +63,7 @@ pub struct Options {
 impl Options {
     /// Returns the wire rules that may be broken: none in a strict run.
     #[must_use]
-    pub const fn tolerated(&self) -> &'static [Rule] {
+    pub const fn tolerated(&self) -> &'static [Check] {
         if self.strict { &[] } else { &BUSY_MACHINE }
     }
 
@@ -110,13 +111,13 @@ impl Report {
         assert!(self.violations.is_empty(), "{self}");
     }
 
-    /// Runs the checks common to all experiments: no lost call, no unexpected response, no broken
-    /// wire rule and no ERROR in a log. Rules in `expected` are only counted.
+    /// Runs the checks common to all experiments: no lost call, no unexpected response, no failed
+    /// check of the observer and no ERROR in a log. Checks in `expected` are only counted.
     pub fn check_run(
         &mut self,
         cluster: &mut TestCluster,
         load: &CallLoad,
-        expected: &[Rule],
+        expected: &[Check],
     ) -> LoadStats {
         let stats = load.stats();
         self.note(stats.to_string());
@@ -127,22 +128,20 @@ impl Report {
         self.expect(stats.unexpected.is_empty(), || {
             format!("answers in dialogs: {:?}", stats.unexpected)
         });
-        let listeners = cluster.listeners();
-        let mut broken = std::collections::BTreeMap::<Rule, usize>::new();
-        let mut datagrams = 0;
+
+        let mut failed = BTreeMap::<Check, usize>::new();
         for phone in load.phones() {
-            let mut verdict = check_capture(&phone.capture(), &listeners);
-            datagrams += verdict.datagrams;
-            for violation in &verdict.violations {
-                *broken.entry(violation.rule).or_default() += 1;
+            let mut report = cluster.observe(&phone.capture());
+            for (check, count) in report.counts() {
+                *failed.entry(check).or_default() += count;
             }
-            let is_new = |rule: Rule| !expected.contains(&rule);
-            verdict.violations.retain(|one| is_new(one.rule));
-            self.expect(verdict.violations.is_empty(), || verdict.to_string());
+
+            let violations = &mut report.violations;
+            violations.retain(|violation| !expected.contains(&violation.check));
+            self.expect(report.is_clean(), || report.to_string());
         }
-        self.note(format!(
-            "referee: {datagrams} datagrams, broken: {broken:?}"
-        ));
+        self.note(format!("calls by failed check: {failed:?}"));
+
         self.check_nodes(cluster);
         stats
     }

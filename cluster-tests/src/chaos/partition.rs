@@ -7,13 +7,12 @@ use std::time::{Duration, Instant};
 use callring::admin::api::Call;
 use callring::proto::io::CallState;
 use callring::proto::sip::Method;
+use callring_observer::Check;
 
 use super::{Options, Report};
 use crate::load::{CallLoad, Pace, PlacedCall, SentRequest};
-use crate::lossy_relay::Impairment;
-use crate::test_cluster::{NodeSpec, TestCluster};
+use crate::test_cluster::{Impairment, NodeSpec, TestCluster, Traffic};
 use crate::util::{TIMEOUT, eventually, wait_until};
-use crate::wire_checker::Rule;
 
 /// The time after healing within which each call must have a single owner.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,11 +34,11 @@ pub fn partition(options: &Options) -> Report {
         (load.held_count() >= wanted).then_some(())
     });
     let held = load.held_count();
-    cluster.network().cut(&[0, 1], &[2, 3, 4]);
+    cluster.partition(&[0, 1], Traffic::Fabric);
     let started = Instant::now();
     let requests = send_infos(&load, options.fault);
     let during = load.request_stats(&requests);
-    cluster.network().heal();
+    cluster.heal();
     let healed = Instant::now();
     report.note(format!(
         "{held} calls held, cut for {:.0?}, INFOs: {during}; {} calls held at the end",
@@ -51,9 +50,11 @@ pub fn partition(options: &Options) -> Report {
     let balance = wait_until(CONVERGE_TIMEOUT * 3, || {
         check_counts(&cluster).ok().map(|()| healed.elapsed())
     });
-    report.note(format!("the books agree {balance:.1?} after the healing"));
+    report.note(format!(
+        "the call counts agree {balance:.1?} after the heal"
+    ));
     report.expect(balance.is_some_and(|took| took <= CONVERGE_TIMEOUT), || {
-        format!("the books: {:?}", check_counts(&cluster))
+        format!("the call counts differ: {:?}", check_counts(&cluster))
     });
     let over = wait_until(Duration::from_secs(talk) + TIMEOUT, || {
         std::thread::sleep(Duration::from_millis(100));
@@ -65,7 +66,11 @@ pub fn partition(options: &Options) -> Report {
     report.expect(idle, || format!("calls are left: {:?}", owned()));
     // Neither side knows what the other has sent. It may send a second BYE, or a target refresh
     // (SIP.md S1.2) for a call that has ended.
-    let expected = [options.tolerated(), &[Rule::SecondBye, Rule::AfterEnd]].concat();
+    let expected = [
+        options.tolerated(),
+        &[Check::SecondBye, Check::RequestAfterEnd],
+    ]
+    .concat();
     let stats = report.check_run(&mut cluster, &load, &expected);
     report.note(format!(
         "double effects: {} calls hung up twice",

@@ -1,13 +1,13 @@
 //! Rolling restart under load through two edges: each member in turn drains, leaves and rejoins.
 //! Then an edge is killed and a new process takes over its address.
 
+use callring_observer::Check;
 use std::time::{Duration, Instant};
 
 use super::{Options, Report};
 use crate::load::{CallLoad, Pace};
 use crate::test_cluster::{Network, NodeSpec, TestCluster};
 use crate::util::TIMEOUT;
-use crate::wire_checker::Rule;
 
 /// The time within which a drain must finish.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ pub fn rolling(options: &Options) -> Report {
     let ended = load.wait_ended();
     report.expect(ended, || format!("{} calls are left", load.held_count()));
     // If the edge died during an INVITE, a member responds with the shared address in its Contact.
-    let expected = [options.tolerated(), &[Rule::Contact]].concat();
+    let expected = [options.tolerated(), &[Check::ContactWrong]].concat();
     let stats = report.check_run(&mut cluster, &load, &expected);
     let failed = stats.placed - stats.answered;
     report.expect(failed == 0, || {

@@ -5,8 +5,7 @@ use callring::proto::sip::Method;
 
 use super::{Options, Report};
 use crate::load::{CallLoad, Pace};
-use crate::lossy_relay::Impairment;
-use crate::test_cluster::{NodeSpec, TestCluster};
+use crate::test_cluster::{Impairment, NodeSpec, TestCluster};
 use crate::util::TIMEOUT;
 
 const WEST: [usize; 2] = [0, 1];
@@ -44,10 +43,7 @@ pub fn sites_with(ack: &'static str, options: &Options) -> Report {
         let stats = load.request_stats(&requests);
         report.note(format!("a site lost, {method}: {stats}"));
     }
-    let stats = load.stats();
-    report.note(stats.to_string());
-    report.expect(stats.lost.is_empty(), || format!("lost: {:?}", stats.lost));
-    report.check_nodes(&mut cluster);
+    report.check_run(&mut cluster, &load, options.tolerated());
     report
 }
 

@@ -11,8 +11,8 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::run::{Outcome, Routing, Run, links_between};
-use crate::test_cluster::{NodeSpec, Traffic};
+use super::run::{Outcome, Routing, Run};
+use crate::test_cluster::{NodeSpec, Traffic, links_between};
 
 /// The parameters of a random run.
 #[derive(Clone, Debug)]
@@ -183,7 +183,7 @@ fn inject(
         FaultKind::OneWay => {
             let outbound: bool = rng.random();
             links.retain(|(from, _)| group.contains(from) == outbound);
-            run.impair(run.split(group), &links, Traffic::Fabric, 100);
+            run.impair(run.cluster().split(group), &links, Traffic::Fabric, 100);
         }
         FaultKind::Flap => return flap(run, group, time, rng),
         FaultKind::Loss if rng.random() => run.impair(Fault::Other, &links, Traffic::Fabric, 3),

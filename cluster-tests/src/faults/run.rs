@@ -24,10 +24,6 @@ use crate::util::{TIMEOUT, eventually, print_note};
 
 /// How often the status is requested.
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
-// The IDs of network faults. The fault of a node has the node's index as its ID.
-const IMPAIRED: u64 = 100;
-const UNPLUGGING: u64 = 101;
-const UNPLUGGED: u64 = 102;
 
 /// How the packets of endpoints reach a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +75,6 @@ pub struct Run {
     cluster: TestCluster,
     nodes: usize,
     phones: Arc<Mutex<Phones>>,
-    paused: Vec<usize>,
     statuses: usize,
     problems: Vec<String>,
 }
@@ -133,12 +128,14 @@ impl Run {
         let phones = Arc::new(Mutex::new(phones));
         let weak = Arc::downgrade(&phones);
         std::thread::spawn(move || drive(&weak));
+        let weak = Arc::downgrade(&phones);
+        cluster.subscribe_to_faults(Box::new(move |event| record_fault(&weak, event)));
+
         let mut run = Self {
             _keepalived: keepalived,
             cluster,
             nodes,
             phones,
-            paused: Vec::new(),
             statuses: 0,
             problems: Vec::new(),
         };
@@ -173,7 +170,7 @@ impl Run {
     /// Returns all nodes but these.
     #[must_use]
     pub fn others(&self, nodes: &[usize]) -> Vec<usize> {
-        (0..self.nodes).filter(|at| !nodes.contains(at)).collect()
+        self.cluster.others(nodes)
     }
 
     /// Returns the first node whose host has the virtual IP.
@@ -289,18 +286,9 @@ impl Run {
         self.wait_calls(calls, "complete their requests", Call::has_followed_orders);
     }
 
-    fn begin(&self, id: u64, fault: Fault) {
-        self.phones().record(Event::FaultBegan { id, fault });
-    }
-
-    fn end(&self, id: u64) {
-        self.phones().record(Event::FaultEnded { id });
-    }
-
     /// Kills a node.
     pub fn kill(&mut self, at: usize) {
         self.note(&format!("kill node {at}"));
-        self.begin(at as u64, Fault::Kill);
         self.cluster.kill(at);
         self.phones().set_process_state(at, ProcessState::Dead);
     }
@@ -308,7 +296,6 @@ impl Run {
     /// Makes a node hand over its calls and exit.
     pub fn stop(&mut self, at: usize) {
         self.note(&format!("stop node {at}"));
-        self.begin(at as u64, Fault::Other);
         self.cluster.leave(at);
         self.phones().set_process_state(at, ProcessState::Dead);
     }
@@ -317,68 +304,47 @@ impl Run {
     pub fn restart(&mut self, at: usize) {
         self.note(&format!("restart node {at}"));
         self.cluster.restart(at);
-        self.end_node_fault(at);
+        self.phones().set_process_state(at, ProcessState::Running);
     }
 
     /// Pauses a node.
     pub fn pause(&mut self, at: usize) {
         self.note(&format!("pause node {at}"));
-        self.begin(at as u64, Fault::Pause);
         self.cluster.freeze(at);
-        self.paused.push(at);
         self.phones().set_process_state(at, ProcessState::Paused);
     }
 
     /// Resumes a paused node.
     pub fn resume(&mut self, at: usize) {
         self.note(&format!("resume node {at}"));
-        self.end_node_fault(at);
-        self.paused.retain(|paused| *paused != at);
-        self.cluster.thaw(at);
-    }
-
-    fn end_node_fault(&self, at: usize) {
         self.phones().set_process_state(at, ProcessState::Running);
-        self.end(at as u64);
+        self.cluster.thaw(at);
     }
 
     /// Separates these nodes from the other nodes and from the endpoints.
     pub fn unplug(&self, nodes: &[usize]) {
         self.note(&format!("unplug {nodes:?}"));
-        // The split is recorded only while the rules are in effect. Otherwise a packet that passes
-        // just before or after would count as service by the unplugged side, and excuse failures.
-        self.begin(UNPLUGGING, Fault::Other);
-        self.switch().unplug(nodes);
-        self.phones().poll();
-        self.begin(UNPLUGGED, self.split(nodes));
+        self.cluster.unplug(nodes);
     }
 
     /// Separates these nodes from the other nodes. The endpoints reach all nodes.
     pub fn partition(&self, nodes: &[usize], traffic: Traffic) {
-        let links = links_between(nodes, &self.others(nodes));
-        self.impair(self.split(nodes), &links, traffic, 100);
-    }
-
-    /// Returns the fault that separates these nodes from the others.
-    #[must_use]
-    pub fn split(&self, nodes: &[usize]) -> Fault {
-        Fault::Split(vec![nodes.to_vec(), self.others(nodes)])
+        self.note(&format!(
+            "drop {traffic:?} between {nodes:?} and the others"
+        ));
+        self.cluster.partition(nodes, traffic);
     }
 
     /// Drops `percent` of the traffic on each link (from, to), and records that as `fault`.
     pub fn impair(&self, fault: Fault, links: &[(usize, usize)], traffic: Traffic, percent: u8) {
         self.note(&format!("drop {percent} % of {traffic:?} on {links:?}"));
-        self.begin(IMPAIRED, fault);
-        self.switch().impair(links, traffic, percent);
+        self.cluster.impair(fault, links, traffic, percent);
     }
 
     /// Ends the network fault.
     pub fn heal(&self) {
         self.note("heal");
-        self.end(UNPLUGGED);
-        self.switch().heal();
-        self.end(UNPLUGGING);
-        self.end(IMPAIRED);
+        self.cluster.heal();
     }
 
     /// Leaves everything as it is for this time, and records the status meanwhile.
@@ -387,8 +353,7 @@ impl Run {
         // The status takes a second if a member does not respond.
         while Instant::now() + 2 * STATUS_INTERVAL < until {
             std::thread::sleep(STATUS_INTERVAL);
-            let mut nodes = self.cluster.running();
-            nodes.retain(|at| !self.paused.contains(at));
+            let nodes = self.cluster.responsive();
             self.statuses += 1;
             self.record_status(nodes[self.statuses % nodes.len()]);
         }
@@ -468,10 +433,16 @@ impl Run {
     }
 }
 
-/// Returns the links between two groups of nodes, in both directions.
-pub(super) fn links_between(one: &[usize], other: &[usize]) -> Vec<(usize, usize)> {
-    let pairs = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b)));
-    pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect()
+/// Passes the beginning or end of a fault to the observer.
+fn record_fault(phones: &Weak<Mutex<Phones>>, event: Event) {
+    let Some(phones) = phones.upgrade() else {
+        return;
+    };
+    let mut phones = phones.lock().expect("the endpoints have not panicked");
+
+    // The datagrams that have already arrived precede the event.
+    phones.poll();
+    phones.record(event);
 }
 
 /// Runs the endpoints until their run is dropped.

@@ -12,8 +12,8 @@ use rand_chacha::ChaCha8Rng;
 
 use super::call::CallPlan;
 use super::random::flap;
-use super::run::{Outcome, Routing, Run, links_between};
-use crate::test_cluster::{NodeSpec, Traffic};
+use super::run::{Outcome, Routing, Run};
+use crate::test_cluster::{NodeSpec, Traffic, links_between};
 
 /// A scripted schedule.
 pub type Schedule = fn() -> Outcome;

@@ -2,7 +2,7 @@
 //! INFOs in them. Either the generator or the application ends each call.
 //!
 //! It is built from the demo's user agents, which are independent of the server's core. Each keeps
-//! a capture for the wire checker.
+//! a capture for the observer.
 
 mod stats;
 

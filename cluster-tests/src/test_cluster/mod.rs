@@ -4,8 +4,11 @@
 //! kept if a test fails or `CALLRING_KEEP_LOGS` is set. `CALLRING_TEST_LOG` sets the log level.
 
 mod admin;
+mod faults;
 mod host;
 mod network;
+mod observation;
+mod relay;
 mod spec;
 mod switch;
 
@@ -15,8 +18,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use callring::admin::Client;
-use callring::admin::api::{Call, Draining, State};
-use callring::demo::capture::Capture;
+use callring::admin::api::{Call, State};
 use callring::demo::cluster::TempDir;
 use callring::demo::phone::{AckRule, CallNo, FinalResponse, Phone};
 use callring::demo::process::{NodeProcess, ProcessSet, callring_node};
@@ -24,18 +26,19 @@ use callring::demo::rtpengine::Engine;
 use callring::pki;
 use callring::proto::io::CallState;
 use callring::proto::sip::Method;
-use rustix::process::Signal;
 
+use crate::binary;
 use crate::manual_ua::responds_to_options;
 use crate::util::{TIMEOUT, eventually, final_status, lock_machine, print_note, wait_until};
-use crate::wire_checker::{Listener, check_capture};
-use crate::{binary, program};
+use faults::FaultLog;
 use spec::NodeAddresses;
 
 pub use admin::Admin;
+pub use faults::{StopMode, links_between};
 pub use host::Host;
 pub use network::Network;
 pub(crate) use network::{ADMIN_PORT, SIP_PORT};
+pub use relay::Impairment;
 pub use spec::{B2BUA, NodeSpec};
 pub use switch::{Switch, Traffic};
 
@@ -50,6 +53,7 @@ pub struct TestCluster {
     incarnations: Vec<Incarnation>,
     /// `None` if the nodes listen on ports of 127.0.0.1 that the system chooses.
     network: Option<Network>,
+    fault_log: FaultLog,
     children: ProcessSet,
     dir: TempDir,
     keep: bool,
@@ -64,6 +68,7 @@ struct Node {
     current: usize,
     /// False if the test has killed it or it has left.
     running: bool,
+    is_paused: bool,
 }
 
 #[derive(Debug)]
@@ -75,15 +80,6 @@ struct Incarnation {
     seed: SocketAddr,
     /// When it was paused or killed, or when it left.
     down: Option<Instant>,
-}
-
-/// How a test stops a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopMode {
-    /// The node is killed with SIGKILL.
-    Killed,
-    /// The node hands its calls over and leaves.
-    Leaves,
 }
 
 impl TestCluster {
@@ -115,6 +111,7 @@ impl TestCluster {
             nodes: Vec::new(),
             incarnations: Vec::new(),
             network,
+            fault_log: FaultLog::default(),
             children: ProcessSet::default(),
             dir: TempDir::new().expect("a directory"),
             keep: std::env::var_os("CALLRING_KEEP_LOGS").is_some(),
@@ -158,6 +155,7 @@ impl TestCluster {
         let node = &self.nodes[at];
         assert!(!node.running, "{} is running", self.name(at));
         self.nodes[at] = self.start_incarnation(at, node.spec.clone(), node.restarts + 1);
+        self.fault_log.end(at as u64);
     }
 
     /// Restarts a stopped node and waits until all running nodes see each other.
@@ -187,6 +185,7 @@ impl TestCluster {
             restarts,
             current: self.incarnations.len() - 1,
             running: true,
+            is_paused: false,
         }
     }
 
@@ -272,6 +271,14 @@ impl TestCluster {
         all.filter(|at| self.nodes[*at].running).collect()
     }
 
+    /// Returns the running nodes that are not paused.
+    #[must_use]
+    pub fn responsive(&self) -> Vec<usize> {
+        let mut nodes = self.running();
+        nodes.retain(|at| !self.nodes[*at].is_paused);
+        nodes
+    }
+
     fn current(&self, at: usize) -> &Incarnation {
         &self.incarnations[self.nodes[at].current]
     }
@@ -351,76 +358,6 @@ impl TestCluster {
         self.dir().join("pki")
     }
 
-    /// Kills a node with SIGKILL and returns the time of the signal.
-    pub fn kill(&mut self, at: usize) -> Instant {
-        let process = &mut self.incarnations[self.nodes[at].current].process;
-        let when = process.kill().expect("a child is killed");
-        self.mark_stopped(at, when);
-        when
-    }
-
-    /// Pauses a node with SIGSTOP.
-    pub fn freeze(&mut self, at: usize) {
-        self.incarnations[self.nodes[at].current].down = Some(Instant::now());
-        program::signal(self.node(at).pid(), Signal::STOP).expect("the node is paused");
-        // Its threads keep running until one of them has handled the signal.
-        let is_stopped = |thread: std::fs::DirEntry| {
-            let stat = std::fs::read_to_string(thread.path().join("stat"));
-            stat.is_ok_and(|text| text.contains(") T "))
-        };
-        let all_stopped = || {
-            let threads = std::fs::read_dir(format!("/proc/{}/task", self.node(at).pid()));
-            threads.ok()?.flatten().all(is_stopped).then_some(())
-        };
-        wait_until(TIMEOUT, all_stopped).expect("the node has stopped");
-    }
-
-    /// Resumes a paused node with SIGCONT.
-    pub fn thaw(&self, at: usize) {
-        program::signal(self.node(at).pid(), Signal::CONT).expect("the node is resumed");
-    }
-
-    /// Makes a node hand over its calls and leave, and waits for it to exit.
-    pub fn leave(&mut self, at: usize) {
-        let _: Draining = self.admin(at).post("/v1/leave", "{}");
-        let status = self.node(at).wait(TIMEOUT).expect("a child is waited for");
-        assert!(status.is_some(), "{} does not exit", self.name(at));
-        self.mark_stopped(at, Instant::now());
-    }
-
-    /// Drains a node and then makes it leave. Returns the time until it was drained and the time
-    /// until it exited.
-    pub fn drain_and_leave(&mut self, at: usize) -> (Duration, Duration) {
-        let (started, admin) = (Instant::now(), self.admin(at));
-        let _: Draining = admin.post("/v1/drain", "{}");
-        let drained = wait_until(TIMEOUT, || {
-            let state: Draining = admin.get("/v1/drain")?;
-            (state.calls_owned == 0 && state.shards_mute == 0).then(|| started.elapsed())
-        });
-        self.leave(at);
-        (drained.unwrap_or(TIMEOUT), started.elapsed())
-    }
-
-    fn mark_stopped(&mut self, at: usize, when: Instant) {
-        self.nodes[at].running = false;
-        self.incarnations[self.nodes[at].current].down = Some(when);
-    }
-
-    /// Kills a node or makes it leave.
-    pub fn stop(&mut self, at: usize, how: StopMode) {
-        match how {
-            StopMode::Killed => _ = self.kill(at),
-            StopMode::Leaves => self.leave(at),
-        }
-    }
-
-    /// Stops the owner of the only call and returns its index.
-    pub fn stop_owner(&mut self, how: StopMode) -> usize {
-        let owner = self.owner();
-        self.stop(owner, how);
-        owner
-    }
-
     /// Returns the call list of the first running node.
     #[must_use]
     pub fn calls(&self) -> Vec<Call> {
@@ -494,26 +431,6 @@ impl TestCluster {
         let is_involved = |name| name == line.owner || line.replicas.contains(&name);
         let running = self.running().into_iter();
         running.filter(|at| !is_involved(self.name(*at))).collect()
-    }
-
-    /// Returns the listeners of all incarnations, for the wire checker. The checker attributes a
-    /// reused address to its first incarnation, and so treats it as dead once that one has ended.
-    #[must_use]
-    pub fn listeners(&self) -> Vec<Listener> {
-        let listener = |one: &Incarnation| Listener {
-            node: one.file.replace('-', "/"),
-            address: one.process.sip(),
-            advertised: one.process.sip().to_string(),
-            down: one.down,
-        };
-        self.incarnations.iter().map(listener).collect()
-    }
-
-    /// Asserts that a user agent's capture follows the wire rules.
-    pub fn check_wire(&self, capture: &Capture) {
-        let verdict = check_capture(capture, &self.listeners());
-        print_note(&verdict.to_string());
-        verdict.expect_clean();
     }
 
     /// Returns the unexpected node exits and the first ERROR or panic in each log.

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::host::Host;
+use super::relay::{Impairment, LossyRelay};
 use super::spec::NodeAddresses;
-use super::switch::Switch;
-use crate::lossy_relay::{Impairment, LossyRelay};
+use super::switch::{Switch, Traffic};
 
 /// The fabric port of every node, and of the relay in front of it.
 pub(super) const FABRIC_PORT: u16 = 7060;
@@ -80,24 +80,23 @@ impl Network {
         SocketAddr::new(host(n + 50), SIP_PORT)
     }
 
-    /// Drops the fabric traffic between two groups of nodes.
-    pub fn cut(&self, one: &[usize], other: &[usize]) {
-        self.relay().cut(&hosts(one), &hosts(other));
+    /// Drops `percent` of the traffic on each link (from, to).
+    pub(super) fn impair(&self, links: &[(usize, usize)], traffic: Traffic, percent: u8) {
+        if let Some(switch) = &self.switch {
+            return switch.impair(links, traffic, percent);
+        }
+
+        assert_eq!(traffic, Traffic::Fabric, "a relay carries nothing else");
+        let links = links.iter().map(|(from, to)| (host(*from), host(*to)));
+        self.relay().impair(links, percent);
     }
 
-    /// Drops the fabric traffic from one group of nodes to another, but not the reverse.
-    pub fn cut_one_way(&self, from: &[usize], to: &[usize]) {
-        self.relay().cut_one_way(&hosts(from), &hosts(to));
-    }
-
-    /// Changes the delay and loss of all links.
-    pub fn set_impairment(&self, impairment: Impairment) {
-        self.relay().set_impairment(impairment);
-    }
-
-    /// Removes all cuts.
-    pub fn heal(&self) {
-        self.relay().heal();
+    /// Stops dropping traffic. A relay keeps its initial impairment.
+    pub(super) fn heal(&self) {
+        match &self.switch {
+            Some(switch) => switch.heal(),
+            None => self.relay().heal(),
+        }
     }
 
     fn relay(&self) -> &LossyRelay {
@@ -137,8 +136,4 @@ impl Network {
         let n = if self.relay.is_some() { at + 100 } else { at };
         SocketAddr::new(host(n), FABRIC_PORT)
     }
-}
-
-fn hosts(nodes: &[usize]) -> Vec<IpAddr> {
-    nodes.iter().copied().map(host).collect()
 }

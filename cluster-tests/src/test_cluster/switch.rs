@@ -77,7 +77,7 @@ impl Switch {
     }
 
     /// Drops `percent` of the traffic on each link, which is given as (from, to).
-    pub fn impair(&self, links: &[(usize, usize)], traffic: Traffic, percent: u8) {
+    pub(super) fn impair(&self, links: &[(usize, usize)], traffic: Traffic, percent: u8) {
         let mut action = match traffic {
             Traffic::Fabric => format!("udp dport {FABRIC_PORT}"),
             Traffic::All => String::new(),
@@ -93,7 +93,7 @@ impl Switch {
 
     /// Separates these nodes from the other nodes and from the endpoints. They still reach each
     /// other.
-    pub fn unplug(&self, nodes: &[usize]) {
+    pub(super) fn unplug(&self, nodes: &[usize]) {
         let ports: Vec<String> = nodes.iter().copied().map(port).collect();
         let ports = format!("{{ {} }}", ports.join(", "));
         self.drop_if([
@@ -103,7 +103,7 @@ impl Switch {
     }
 
     /// Forwards all frames again.
-    pub fn heal(&self) {
+    pub(super) fn heal(&self) {
         self.bridge
             .run("nft", &["flush chain bridge faults forward"]);
     }

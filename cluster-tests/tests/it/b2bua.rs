@@ -7,12 +7,12 @@ use std::time::Duration;
 use callring::demo::cluster::TempDir;
 use callring::demo::phone::{AckRule, AdoptedDialog, CallNo, CallState, End, Phone};
 use callring::proto::sip::Method;
+use callring_observer::Check;
 use cluster_tests::manual_ua::{ManualUa, sdp, with_sdp};
 use cluster_tests::ports;
 use cluster_tests::sipp::{ScenarioPair, Sipp, between};
 use cluster_tests::test_cluster::{B2BUA, NodeSpec, StopMode, TestCluster};
 use cluster_tests::util::{eventually, new_phone, print_note, wait_until};
-use cluster_tests::wire_checker::{Rule, check_capture};
 
 const CALLS: usize = 200;
 const SOON: Duration = Duration::from_secs(3);
@@ -271,12 +271,14 @@ mod sipp {
             end_by_halves([&caller, &callee], &cluster, &live);
             cluster.wait_idle(LONG);
             for phone in [&caller, &callee] {
-                let mut verdict = check_capture(&phone.capture(), &cluster.listeners());
+                let mut report = cluster.observe(&phone.capture());
                 // The capture starts after call setup, so it may hold a retransmitted 2xx and its
                 // ACK without the INVITE. No INVITE is sent after that.
-                let broken = &mut verdict.violations;
-                broken.retain(|one| !matches!(one.rule, Rule::Stray | Rule::AckCSeq));
-                verdict.expect_clean();
+                let broken = &mut report.violations;
+                broken.retain(|violation| {
+                    !matches!(violation.check, Check::Stray | Check::AckCSeqWrong)
+                });
+                report.assert_clean();
             }
             let gone = wait_until(LONG * 2, || {
                 let left = |at: &usize| Some(cluster.admin(*at).status()?.calls_owned);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cluster_tests::chaos::{self, Options};
-use cluster_tests::lossy_relay::Impairment;
+use cluster_tests::test_cluster::Impairment;
 
 const SMALL: Options = Options {
     calls: 200,

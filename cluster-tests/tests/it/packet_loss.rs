@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use callring::admin::api::Verdict;
-use cluster_tests::lossy_relay::Impairment;
-use cluster_tests::test_cluster::{Network, NodeSpec, TestCluster};
+use callring_observer::Fault;
+use cluster_tests::test_cluster::{
+    Impairment, Network, NodeSpec, TestCluster, Traffic, links_between,
+};
 use cluster_tests::util::eventually;
 
 /// Twice the window over which loss is measured, and a margin for a busy machine.
@@ -22,7 +24,8 @@ fn status_reports_heavy_loss_until_it_ends() {
     wait_until_ok();
 
     // The cluster is idle, and the queried node is at neither end of this link.
-    cluster.network().set_impairment(Impairment::new(0, 20));
+    let links = [links_between(&[0], &[1, 2]), links_between(&[1], &[2])].concat();
+    cluster.impair(Fault::HeavyLoss, &links, Traffic::Fabric, 18);
     let link = format!("{} to {} (", cluster.name(1), cluster.name(2));
     let is_reported = eventually(DETECTION_TIMEOUT, || {
         status().is_some_and(|it| {
@@ -40,7 +43,7 @@ fn status_reports_heavy_loss_until_it_ends() {
     let ratio: f64 = ratio.expect("a sample").parse().expect("a number");
     assert!((0.05..0.5).contains(&ratio), "{ratio}");
 
-    cluster.network().set_impairment(Impairment::new(0, 2));
+    cluster.heal();
     wait_until_ok();
     cluster.finish();
 }

@@ -6,9 +6,8 @@ use std::time::Duration;
 use callring::admin::api::{CallResponse, Member, State};
 use callring::demo::phone::{AckRule, CallNo, Phone};
 use callring::proto::sip::Method;
-use cluster_tests::lossy_relay::Impairment;
 use cluster_tests::manual_ua::ManualUa;
-use cluster_tests::test_cluster::{Network, NodeSpec, TestCluster};
+use cluster_tests::test_cluster::{Impairment, Network, NodeSpec, TestCluster, Traffic};
 use cluster_tests::util::{TIMEOUT, eventually, final_status, new_phone, print_note};
 
 const CALLS: usize = 12;
@@ -149,7 +148,8 @@ fn isolated_member_neither_blocks_nor_rejects_calls() {
     let call = |_| cluster.call(&phone, 0, AckRule::Same);
     let calls: Vec<CallNo> = (0..CALLS).map(call).collect();
     let (elsewhere, here) = calls.split_at(CALLS / 2);
-    cluster.network().cut_one_way(&[1, 2, 3, 4], &[0]);
+    let inbound = [1, 2, 3, 4].map(|from| (from, 0));
+    cluster.impair(cluster.split(&[0]), &inbound, Traffic::Fabric, 100);
     let began = std::time::Instant::now();
     let held = here
         .iter()
@@ -158,7 +158,7 @@ fn isolated_member_neither_blocks_nor_rejects_calls() {
     send_infos(&phone, elsewhere, cluster.sip(1));
     print_note(&format!("its calls continued after {:?}", began.elapsed()));
     std::thread::sleep(Duration::from_secs(3).saturating_sub(began.elapsed()));
-    cluster.network().heal();
+    cluster.heal();
     for info in held {
         let answer = final_status(&phone, info);
         assert_eq!(answer, Some(200), "an INFO to an isolated member");

@@ -18,7 +18,6 @@ mod shards;
 mod strict_ua;
 pub mod text;
 mod uas;
-mod violations;
 mod world;
 
 use std::time::Duration;
@@ -35,7 +34,6 @@ pub use node::{
 pub use scripted::{LOGIN, USERS, users};
 pub use strict_ua::StrictUa;
 pub use uas::ShardFixture;
-pub use violations::violations;
 pub use world::World;
 
 pub const MS: Duration = Duration::from_millis(1);

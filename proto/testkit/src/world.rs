@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_observer::{Event, Observer, Tap};
 use callring_proto::app::Apps;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::CallId;
@@ -29,7 +30,6 @@ use crate::node::{
     address, cluster_config, link_up, member, member_info, replication, sealer, udp_flow,
 };
 use crate::shards::Shards;
-use crate::violations::violations;
 use crate::{CALLER, MS, SECOND};
 
 struct Node {
@@ -100,6 +100,8 @@ pub struct World {
     /// The DNS zone. In a cluster, it responds after one millisecond.
     pub zone: Zone,
     pub sent: Vec<Sent>,
+    /// The SIP messages of both directions, for the observer.
+    traffic: Vec<(Instant, Tap, Bytes)>,
     /// The labels of the messages sent since the last summary.
     unreported: Vec<String>,
     pub answers: VecDeque<ControlResponse>,
@@ -219,6 +221,7 @@ impl World {
             drops_counts: false,
             zone: Zone::new(""),
             sent: Vec::new(),
+            traffic: Vec::new(),
             unreported: Vec::new(),
             answers: VecDeque::new(),
             resets: Vec::new(),
@@ -257,6 +260,14 @@ impl World {
 /// Inputs, outputs and time.
 impl World {
     pub fn input(&mut self, to: usize, input: Input) {
+        if let Input::Sip { bytes, .. } = &input {
+            let entry = (self.now, Tap::EndpointSent, bytes.clone());
+            self.traffic.push(entry);
+        }
+        self.deliver(to, input);
+    }
+
+    fn deliver(&mut self, to: usize, input: Input) {
         let node = &mut self.nodes[to];
         if !node.up {
             return;
@@ -332,6 +343,9 @@ impl World {
     }
 
     fn record(&mut self, node: usize, flow: Flow, bytes: &Bytes) {
+        let entry = (self.now, Tap::NodeSent(node), bytes.clone());
+        self.traffic.push(entry);
+
         let message = Message::parse(bytes.clone());
         if message.is_err() && self.allows_malformed {
             let status = String::from_utf8_lossy(&bytes[8..11]);
@@ -752,10 +766,27 @@ impl World {
         messages.filter(|message| !message.is_request())
     }
 
+    /// The rules for messages that have been broken so far. The observer's other checks do not
+    /// apply, because a scripted endpoint need not respond or complete its call.
+    pub fn violations(&self) -> Vec<String> {
+        let mut observer = Observer::default();
+        for (at, tap, bytes) in self.traffic.iter().cloned() {
+            observer.record(at.since(Instant::START), Event::Sip { tap, bytes });
+        }
+
+        let report = observer.finish(self.now.since(Instant::START), &[]);
+        report
+            .violations
+            .iter()
+            .filter(|violation| violation.check.is_message_rule())
+            .map(ToString::to_string)
+            .collect()
+    }
+
     /// Checks that the messages sent so far violate no protocol rule.
     #[track_caller]
     pub fn assert_conforms(&self) {
-        assert_eq!(violations(&self.sent), [""; 0]);
+        assert_eq!(self.violations(), [""; 0]);
     }
 
     /// Checks that no more messages are sent and no state remains.

@@ -12,9 +12,7 @@ use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::shard::Scope;
 use callring_proto::sip::Method;
 use callring_test_ua::{Agent, Call, CallNo, CallState, End, Incoming, Outgoing};
-use callring_testkit::{
-    CALLEE, CALLER, MS, OFFER, Request, SECOND, Sent, World, address, request, violations,
-};
+use callring_testkit::{CALLEE, CALLER, MS, OFFER, Request, SECOND, Sent, World, address, request};
 
 /// The behaviour of the two UAs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -232,7 +230,7 @@ fn check(fixture: &mut Fixture, what: &str) {
     let no_response = fixture.scope == Scope::Node && caller.call(CALL).remote_tag.is_none();
     let ended = is_over(caller, CALL) || no_response;
     assert!(ended, "the caller is left hanging, {what}");
-    assert_eq!(violations(&fixture.world.sent), [""; 0], "{what}");
+    assert_eq!(fixture.world.violations(), [""; 0], "{what}");
     for (no, call) in callee.calls().iter().enumerate() {
         // Without an ACK, the callee hangs up (RFC 3261 13.3.1.4).
         let no_ack = call.was_answered() && !call.has_ack(call.incoming[0].cseq);

@@ -8,7 +8,7 @@ use callring_proto::base::limits::CSEQ_LEASE;
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::shard::Scope;
 use callring_proto::sip::HeaderName;
-use callring_testkit::{MS, OFFER, SECOND, StrictUa, World, request, violations};
+use callring_testkit::{MS, OFFER, SECOND, StrictUa, World, request};
 
 /// When the owner dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ fn run_with_crash(world: &mut World, flow: CallFlow, crash: CrashPoint) -> Stric
 fn assert_no_violations(world: &World, phone: &StrictUa, what: &str) {
     let sent = world.labels();
     assert_eq!(phone.violations(world), [""; 0], "{what}: {sent:?}");
-    assert_eq!(violations(&world.sent), [""; 0], "{what}: {sent:?}");
+    assert_eq!(world.violations(), [""; 0], "{what}: {sent:?}");
 }
 
 /// Sends a request and checks the final response that it gets.

@@ -4,7 +4,7 @@
 use callring_proto::cluster::policy::ReplicateFrom;
 use callring_proto::shard::Scope;
 use callring_proto::sip::{HeaderName, Message};
-use callring_testkit::{MS, Request, SECOND, World, assert_has, replication, request, violations};
+use callring_testkit::{MS, Request, SECOND, World, assert_has, replication, request};
 
 const PRESENCE: &str = "Event: presence;id=7\nAccept: text/plain\n";
 
@@ -207,7 +207,7 @@ fn an_owner_may_die_at_any_step() {
         assert_eq!(world.advance(100 * MS), "NOTIFY", "{what}");
         assert_eq!(respond(&mut world, successor, 200).body(), b"closed");
         assert_eq!(world.advance(40 * SECOND), "");
-        assert_eq!(violations(&world.sent), [""; 0], "{what}");
+        assert_eq!(world.violations(), [""; 0], "{what}");
     }
 }
 

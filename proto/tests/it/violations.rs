@@ -1,68 +1,18 @@
-//! The test kit's protocol checks detect each kind of violation.
+//! The test kit's protocol checks detect violations.
 
 use bytes::Bytes;
 use callring_proto::sip::Message;
-use callring_testkit::{
-    CALLER, SECOND, Sent, StrictUa, World, assert_has, request, response, violations,
-};
+use callring_testkit::{SECOND, StrictUa, World, assert_has, request, response};
 
-fn answer(branch: &str, status: u16, extra: &str, body: &str) -> Bytes {
-    let invite = request("INVITE", "c", 1, branch, "").parsed();
-    response(&invite, status, extra, body)
-}
-
-fn ringing(status: u16, rseq: u32) -> Bytes {
-    let extra = format!("To-tag: b\nRequire: 100rel\nRSeq: {rseq}\n");
-    answer("i", status, &extra, "")
-}
-
-fn bye(branch: &str, extra: &str) -> Bytes {
-    request("BYE", "c", 5, branch, extra).to_tag("a").bytes()
-}
-
-fn with_sdp(version: u32, port: u32) -> Bytes {
-    let sdp = format!("v=0\r\no=- 1 {version} IN IP4 h\r\nm=audio {port} RTP/AVP 0\r\n");
-    answer(&format!("{version}{port}"), 200, "To-tag: b\n", &sdp)
-}
-
-// Each rule has a passing and a failing example. Node 0 sends the first message, and `node` the
-// last.
+// The observer's own tests cover each rule.
 #[test]
-fn each_rule_detects_its_violation() {
-    let check = |name: &str, messages: &[Bytes], node, faults| {
-        let sent = |bytes: &Bytes| Sent {
-            node: 0,
-            to: CALLER.parse().unwrap(),
-            conn: None,
-            message: Message::parse(bytes.clone()).unwrap(),
-        };
-        let mut sent: Vec<Sent> = messages.iter().map(sent).collect();
-        sent.last_mut().unwrap().node = node;
-        let found = violations(&sent);
-        assert_eq!(found.len(), faults, "{name}: {found:?}");
-    };
-    let ok = |host| answer("i", 200, &format!("To-tag: b\nContact: <sip:{host}>\n"), "");
-    check("a retransmission", &[ok("h"), ok("h")], 0, 0);
-    check("another Contact of another node", &[ok("h"), ok("k")], 1, 0);
-    check("another Contact of the same", &[ok("h"), ok("k")], 0, 1);
-    let other_tag = answer("j", 200, "To-tag: x\n", "");
-    check("another tag", &[ok("h"), other_tag], 0, 1);
-    let rising = [ringing(180, 7), ringing(183, 8), ringing(183, 8)];
-    check("RSeq rises", &rising, 1, 0);
-    check("RSeq falls", &[ringing(183, 8), ringing(180, 7)], 0, 1);
-    check("RSeq skips", &[ringing(180, 7), ringing(183, 9)], 1, 1);
-    check("RSeq is reused", &[ringing(180, 7), ringing(183, 7)], 1, 1);
-    check("a request again", &[bye("x", ""), bye("x", "")], 1, 0);
-    check(
-        "a changed copy",
-        &[bye("x", ""), bye("x", "X-A: 1\n")],
-        1,
-        1,
-    );
-    check("CSeq is reused", &[bye("x", ""), bye("y", "")], 1, 1);
-    check("o= rises", &[with_sdp(1, 4), with_sdp(2, 6)], 0, 0);
-    check("o= skips", &[with_sdp(1, 4), with_sdp(3, 6)], 0, 1);
-    check("o= is reused", &[with_sdp(1, 4), with_sdp(1, 6)], 0, 1);
+fn a_world_reports_its_traffic_to_the_observer() {
+    let mut world = World::new(1);
+    let tag = world.establish("");
+    world.assert_conforms();
+
+    world.send(0, "ACK", "c", 7, "stray", &tag);
+    assert_has(&world.violations().concat(), &["AckCSeqWrong"]);
 }
 
 /// Adds a message to what node 0 has sent.

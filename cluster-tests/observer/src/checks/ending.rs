@@ -11,7 +11,9 @@ use crate::exemption::Exemption;
 use crate::report::Check;
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, is_listed: bool) {
-    check_cause(judge, call);
+    if !judge.settings.application_hangs_up {
+        check_cause(judge, call);
+    }
     check_legs(judge, call);
     check_list(judge, call, is_listed);
     check_bot_connections(judge, call);

@@ -10,6 +10,7 @@ use crate::faults::Faults;
 use crate::leg::TRANSACTION_TIMEOUT;
 use crate::observer::Settings;
 use crate::report::{Check, Report, Violation};
+use crate::wire::Listeners;
 
 /// A failed check.
 #[derive(Debug)]
@@ -26,6 +27,7 @@ pub(super) struct Failure {
 pub(crate) struct Judge<'a> {
     pub(super) settings: &'a Settings,
     pub(super) faults: &'a Faults,
+    pub(super) listeners: &'a Listeners,
     pub(super) taps_nodes: bool,
     pub(super) now: Duration,
     pub(super) report: Report,
@@ -40,12 +42,14 @@ impl<'a> Judge<'a> {
     pub(crate) fn new(
         settings: &'a Settings,
         faults: &'a Faults,
+        listeners: &'a Listeners,
         taps_nodes: bool,
         now: Duration,
     ) -> Self {
         Self {
             settings,
             faults,
+            listeners,
             taps_nodes,
             now,
             report: Report::default(),
@@ -75,7 +79,8 @@ impl<'a> Judge<'a> {
                 let exemption = self.power_cut(call.began, setup_end);
                 exemption.filter(|_| check != Check::RegistrationLost)
             })
-            .filter(|exemption| !self.settings.is_one_fault || exemption.applies_to_one_fault());
+            .filter(|exemption| self.grants(*exemption, check));
+
         if self.counted.contains(&(check, exemption)) {
             return;
         }
@@ -98,6 +103,14 @@ impl<'a> Judge<'a> {
             text: failure.text,
             history: history.unwrap_or_default(),
         });
+    }
+
+    /// Whether the settings let this exemption excuse a failure of `check`.
+    pub(super) fn grants(&self, exemption: Exemption, check: Check) -> bool {
+        if self.settings.is_strict && check != Check::SetupFailed {
+            return false;
+        }
+        !self.settings.is_one_fault || exemption.applies_to_one_fault()
     }
 
     /// Records a failure after which an endpoint gives up its dialog. The cluster may not learn of

@@ -4,11 +4,13 @@ mod billing;
 mod dialog;
 mod ending;
 mod judge;
+mod messages;
 mod registration;
 mod setup;
 mod status;
 
 pub(crate) use judge::Judge;
+pub(crate) use messages::{check_datagrams, check_leg_without_call};
 pub(crate) use registration::Bindings;
 pub(crate) use status::check_statuses;
 
@@ -28,6 +30,7 @@ pub(crate) fn check_call(
     dialog::check(judge, call);
     setup::check_failure(judge, call);
     ending::check(judge, call, listed);
+    messages::check(judge, call);
     if judge.settings.cdrs {
         billing::check(judge, call);
     }

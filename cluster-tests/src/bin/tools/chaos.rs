@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use cluster_tests::chaos::{self, Options, Report};
-use cluster_tests::lossy_relay::Impairment;
+use cluster_tests::test_cluster::Impairment;
 
 const USAGE: &str = "usage: fire count|hold|slow|takeover|rolling|partition|join|mixed|zones|\
 sites|sites-one|siege|soak [--calls N] [--rate R] [--repeats K] [--fault-s S] [--delay-ms D] \

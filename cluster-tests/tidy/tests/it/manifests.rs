@@ -18,7 +18,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("test-ua", &["base", "sip"]),
     (
         "testkit",
-        &["base", "sip", "cluster", "app", "apps", "proto", "test-ua"],
+        &[
+            "base", "sip", "cluster", "app", "apps", "proto", "test-ua", "observer",
+        ],
     ),
 ];
 

@@ -1,11 +1,12 @@
 //! A single-threaded UDP relay on loopback that delays, drops and partitions traffic between nodes,
-//! using a seeded random generator.
+//! using a seeded random generator. Unlike the [`Switch`](super::Switch), it needs no privileges,
+//! and it can delay traffic on a kernel without netem.
 //!
 //! Each node advertises a relay address, its front, instead of its own. The relay opens one socket
 //! per pair of sender and front, so that replies take the reverse path with the same impairment.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, HashSet};
+use std::collections::{BinaryHeap, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +48,7 @@ impl Impairment {
 
 /// A running relay. Dropping it stops its thread.
 #[derive(Debug)]
-pub struct LossyRelay {
+pub(super) struct LossyRelay {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
@@ -61,7 +62,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Rules {
     impairment: Impairment,
-    cuts: HashSet<(IpAddr, IpAddr)>,
+    /// The percentage of datagrams that is dropped on each link (from, to).
+    link_losses: HashMap<(IpAddr, IpAddr), u8>,
     sites: HashMap<IpAddr, &'static str>,
     /// Fronts that the relay thread has not picked up yet.
     new: Vec<Port>,
@@ -96,7 +98,7 @@ impl LossyRelay {
     ///
     /// # Errors
     /// If its thread cannot be started.
-    pub fn start(seed: u64) -> io::Result<Self> {
+    pub(super) fn start(seed: u64) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let inner = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
@@ -112,7 +114,7 @@ impl LossyRelay {
     ///
     /// # Errors
     /// If the address cannot be bound.
-    pub fn add(&self, front: SocketAddr, home: SocketAddr) -> io::Result<()> {
+    pub(super) fn add(&self, front: SocketAddr, home: SocketAddr) -> io::Result<()> {
         let socket = open(front)?;
         let route = Route::In(home);
         self.rules().new.push(Port { socket, route });
@@ -120,43 +122,31 @@ impl LossyRelay {
     }
 
     /// Sets the impairment for all later datagrams.
-    pub fn set_impairment(&self, impairment: Impairment) {
+    pub(super) fn set_impairment(&self, impairment: Impairment) {
         self.rules().impairment = impairment;
     }
 
     /// Assigns a node to a site. Traffic within a site is not impaired. An empty name is ignored.
-    pub fn set_site(&self, node: IpAddr, site: &'static str) {
+    pub(super) fn set_site(&self, node: IpAddr, site: &'static str) {
         if !site.is_empty() {
             self.rules().sites.insert(node, site);
         }
     }
 
-    /// Drops all traffic between two groups. Earlier cuts remain.
-    pub fn cut(&self, one: &[IpAddr], other: &[IpAddr]) {
-        let mut rules = self.rules();
-        for a in one {
-            for b in other {
-                rules.cuts.insert((*a, *b));
-                rules.cuts.insert((*b, *a));
-            }
-        }
+    /// Drops `percent` of the traffic on each link (from, to), in addition to the impairment.
+    pub(super) fn impair(&self, links: impl IntoIterator<Item = (IpAddr, IpAddr)>, percent: u8) {
+        let losses = links.into_iter().map(|link| (link, percent));
+        self.rules().link_losses.extend(losses);
     }
 
-    /// Drops all traffic from `from` to `to`, but not in the opposite direction.
-    pub fn cut_one_way(&self, from: &[IpAddr], to: &[IpAddr]) {
-        let mut rules = self.rules();
-        let pairs = from.iter().flat_map(|a| to.iter().map(|b| (*a, *b)));
-        rules.cuts.extend(pairs);
-    }
-
-    /// Undoes all cuts.
-    pub fn heal(&self) {
-        self.rules().cuts.clear();
+    /// Undoes all calls of [`LossyRelay::impair`].
+    pub(super) fn heal(&self) {
+        self.rules().link_losses.clear();
     }
 
     /// Returns the numbers of forwarded and dropped datagrams.
-    #[must_use]
-    pub fn counts(&self) -> (u64, u64) {
+    #[cfg(test)]
+    fn counts(&self) -> (u64, u64) {
         let rules = self.rules();
         (rules.forwarded, rules.lost)
     }
@@ -273,7 +263,8 @@ impl Worker {
             rules.impairment
         };
         let lost = self.rng.random_range(0..1_000) < impairment.loss_per_mille;
-        if lost || rules.cuts.contains(&pair) {
+        let link_loss = rules.link_losses.get(&pair);
+        if lost || link_loss.is_some_and(|percent| self.rng.random_range(0..100) < *percent) {
             rules.lost += 1;
             return;
         }
@@ -344,10 +335,8 @@ mod tests {
         let (length, from) = client.recv_from(&mut buffer).unwrap();
         assert_eq!((&buffer[..length], from), (&b"answer"[..], front));
         assert!(started.elapsed() >= Duration::from_millis(40));
-        relay.cut(
-            &[client.local_addr().unwrap().ip()],
-            &[node.local_addr().unwrap().ip()],
-        );
+        let [from, to] = [&client, &node].map(|socket| socket.local_addr().unwrap().ip());
+        relay.impair([(from, to)], 100);
         client.send_to(b"lost", front).unwrap();
         while relay.counts() != (2, 1) {
             std::thread::yield_now();

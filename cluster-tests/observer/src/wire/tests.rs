@@ -1,16 +1,23 @@
-//! Tests of the wire checker. Each test corrupts one detail of a valid call and names the rule that
-//! must catch it.
+//! Each test corrupts one detail of a valid call, and names the rule that must catch it.
+
+use std::time::Duration;
 
 use bytes::Bytes;
-use callring::demo::capture::Direction::{self, Received, Sent};
-use callring::demo::capture::Packet;
 
-use super::*;
+use self::Direction::{Received, Sent};
+use crate::{Check, Event, Listener, Observer, Path, Report, Settings, Tap};
 
 const PHONE: &str = "127.0.0.1:40000";
 const N1: &str = "127.0.0.1:5061";
 const N2: &str = "127.0.0.1:5062";
 const N3: &str = "127.0.0.1:5063";
+
+/// The direction of a datagram, as seen from the phone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Sent,
+    Received,
+}
 
 /// One datagram of a synthetic capture.
 #[derive(Clone)]
@@ -108,34 +115,44 @@ fn ended_by_bye() -> Vec<Line> {
     lines
 }
 
-fn verdict_of(lines: &[Line], n1_down_at_ms: Option<u64>) -> Verdict {
-    let mut capture = Capture::new();
-    let node = |name: &str, address: &str, down: Option<u64>| Listener {
+fn report_of(lines: &[Line], n1_down_at_ms: Option<u64>) -> Report {
+    let listener = |name: &str, address: &str, down: Option<u64>| Listener {
         node: name.into(),
         address: address.parse().unwrap(),
         advertised: address.into(),
-        down: down.map(|ms| capture.epoch + Duration::from_millis(ms)),
+        down: down.map(Duration::from_millis),
     };
-    let nodes = [
-        node("n1", N1, n1_down_at_ms),
-        node("n2", N2, None),
-        node("n3", N3, None),
+    let listeners = vec![
+        listener("n1", N1, n1_down_at_ms),
+        listener("n2", N2, None),
+        listener("n3", N3, None),
     ];
-    let packet = |(n, line): (usize, &Line)| Packet {
-        at: Duration::from_millis(n as u64),
-        direction: line.direction,
-        local: line.local.parse().unwrap(),
-        remote: line.remote.parse().unwrap(),
-        bytes: Bytes::from(line.text.clone()),
-        call: None,
+    let settings = Settings {
+        application_hangs_up: true,
+        has_callees: false,
+        ..Settings::default()
     };
-    capture.packets = lines.iter().enumerate().map(packet).collect();
-    check_capture(&capture, &nodes)
+    let mut observer = Observer::with_listeners(settings, listeners);
+
+    let mut now = Duration::ZERO;
+    for line in lines {
+        let tap = match line.direction {
+            Sent => Tap::EndpointSent,
+            Received => Tap::EndpointReceived(None),
+        };
+        let path = Path {
+            endpoint: line.local.parse().unwrap(),
+            node: line.remote.parse().unwrap(),
+        };
+        observer.record_datagram(now, tap, path, Bytes::from(line.text.clone()));
+        now += Duration::from_millis(1);
+    }
+    observer.finish(now, &[])
 }
 
 /// Corrupts the valid call and asserts that only `rule` is broken.
 #[track_caller]
-fn check(rule: Rule, corrupt: impl FnOnce(&mut Vec<Line>)) {
+fn check(rule: Check, corrupt: impl FnOnce(&mut Vec<Line>)) {
     let mut lines = good();
     corrupt(&mut lines);
     check_lines(rule, &lines);
@@ -143,7 +160,7 @@ fn check(rule: Rule, corrupt: impl FnOnce(&mut Vec<Line>)) {
 
 /// Like `check`, with `from` replaced by `to` in the given lines.
 #[track_caller]
-fn check_edit(rule: Rule, lines: impl IntoIterator<Item = usize>, from: &str, to: &str) {
+fn check_edit(rule: Check, lines: impl IntoIterator<Item = usize>, from: &str, to: &str) {
     check(rule, |all| {
         for at in lines {
             edit(&mut all[at], from, to);
@@ -152,11 +169,12 @@ fn check_edit(rule: Rule, lines: impl IntoIterator<Item = usize>, from: &str, to
 }
 
 #[track_caller]
-fn check_lines(rule: Rule, lines: &[Line]) {
-    let verdict = verdict_of(lines, None);
-    let rules: Vec<Rule> = verdict.violations.iter().map(|found| found.rule).collect();
-    assert!(!rules.is_empty(), "{rule:?} was not found");
-    assert!(rules.iter().all(|found| *found == rule), "{verdict}");
+fn check_lines(rule: Check, lines: &[Line]) {
+    let report = report_of(lines, None);
+    // A message that breaks a rule may break a guarantee as well.
+    let mut found: Vec<Check> = report.counts().into_keys().collect();
+    found.retain(|check| check.is_message_rule() || *check == rule);
+    assert_eq!(found, [rule], "{report}");
 }
 
 fn edit(line: &mut Line, from: &str, to: &str) {
@@ -166,9 +184,9 @@ fn edit(line: &mut Line, from: &str, to: &str) {
 
 #[test]
 fn good_calls_are_clean() {
-    verdict_of(&good(), None).expect_clean();
-    verdict_of(&ended_by_bye(), None).expect_clean();
-    assert_eq!(verdict_of(&good(), None).dialogs, 1);
+    report_of(&good(), None).assert_clean();
+    report_of(&ended_by_bye(), None).assert_clean();
+    assert_eq!(report_of(&good(), None).calls, 1);
 }
 
 #[test]
@@ -179,25 +197,27 @@ fn keep_alives_are_ignored_and_garbage_is_found() {
     };
     let mut lines = good();
     lines.push(blank("\r\n\r\n"));
-    verdict_of(&lines, None).expect_clean();
-    check(Rule::NotSip, |lines| lines.push(blank("SIP?")));
+    report_of(&lines, None).assert_clean();
+    check(Check::NotSip, |lines| lines.push(blank("SIP?")));
 }
 
 #[test]
 fn an_unknown_source_is_found() {
-    check(Rule::UnknownSource, |lines| lines[3].remote = "127.0.0.1:9");
+    check(Check::UnknownSource, |lines| {
+        lines[3].remote = "127.0.0.1:9"
+    });
 }
 
 #[test]
 fn a_response_without_a_to_tag_is_found() {
-    check_edit(Rule::ToTagMissing, [3], ";tag=s", "");
+    check_edit(Check::ToTagMissing, [3], ";tag=s", "");
 }
 
 #[test]
 fn changed_tags_are_found() {
-    check_edit(Rule::TagChanged, [3], ";tag=s", ";tag=t");
-    check_edit(Rule::TagChanged, 9..12, ";tag=s", ";tag=t");
-    check_edit(Rule::TagChanged, 9..12, ";tag=p", ";tag=q");
+    check_edit(Check::TagChanged, [3], ";tag=s", ";tag=t");
+    check_edit(Check::TagChanged, 9..12, ";tag=s", ";tag=t");
+    check_edit(Check::TagChanged, 9..12, ";tag=p", ";tag=q");
 }
 
 #[test]
@@ -206,28 +226,30 @@ fn a_cseq_that_does_not_rise_is_found() {
     for line in &mut lines[12..] {
         edit(line, "11 BYE", "10 BYE");
     }
-    check_lines(Rule::CSeqNotRising, &lines);
+    check_lines(Check::CSeqReused, &lines);
+    let counts = report_of(&lines, None).counts();
+    assert!(counts.contains_key(&Check::CSeqNotRising));
 }
 
 #[test]
 fn a_changed_retransmission_is_found() {
     let mut lines = ended_by_bye();
     edit(&mut lines[14], "Max-Forwards: 70", "Max-Forwards: 69");
-    check_lines(Rule::RetransmitDiffers, &lines);
+    check_lines(Check::RetransmissionDiffers, &lines);
 }
 
 #[test]
 fn an_ack_with_another_cseq_is_found_in_both_directions() {
-    check_edit(Rule::AckCSeq, [6], "1 ACK", "2 ACK");
-    check_edit(Rule::AckCSeq, [11], "10 ACK", "9 ACK");
+    check_edit(Check::AckCSeqWrong, [6], "1 ACK", "2 ACK");
+    check_edit(Check::AckCSeqWrong, [11], "10 ACK", "9 ACK");
 }
 
 #[test]
 fn two_finals_are_found() {
-    check(Rule::TwoFinals, |lines| {
+    check(Check::FinalResponseDiffers, |lines| {
         lines[5] = response(&lines[0], 500);
     });
-    check_edit(Rule::TwoFinals, [5], "200 X", "200 Y");
+    check_edit(Check::FinalResponseDiffers, [5], "200 X", "200 Y");
 }
 
 #[test]
@@ -235,9 +257,9 @@ fn a_final_retransmitted_by_another_node_may_name_that_node() {
     let mut lines = good();
     lines[1].remote = N2;
     lines[5] = response(&lines[1], 200);
-    verdict_of(&lines, None).expect_clean();
+    report_of(&lines, None).assert_clean();
     edit(&mut lines[5], "200 X", "200 Y");
-    check_lines(Rule::TwoFinals, &lines);
+    check_lines(Check::FinalResponseDiffers, &lines);
 }
 
 #[test]
@@ -245,8 +267,10 @@ fn a_final_may_change_its_contact_only_if_its_node_fails_during_the_transaction(
     let mut lines = good();
     edit(&mut lines[5], &format!("x@{N1}"), &format!("x@{N2}"));
     for (down_at_ms, expected) in [(None, true), (Some(0), true), (Some(4), false)] {
-        let violations = verdict_of(&lines, down_at_ms).violations;
-        let is_found = violations.iter().any(|one| one.rule == Rule::TwoFinals);
+        let violations = report_of(&lines, down_at_ms).violations;
+        let is_found = violations
+            .iter()
+            .any(|found| found.check == Check::FinalResponseDiffers);
         assert_eq!(is_found, expected, "{down_at_ms:?}");
     }
 }
@@ -256,26 +280,31 @@ fn a_second_bye_is_found_only_after_a_response() {
     let second = request(Received, N2, "12 BYE", "bye2");
     let mut lines = ended_by_bye();
     lines.push(second.clone());
-    check_lines(Rule::SecondBye, &lines);
+    check_lines(Check::SecondBye, &lines);
     // The first BYE received no response, so the successor may send another.
     lines.remove(13);
-    verdict_of(&lines, None).expect_clean();
+    report_of(&lines, None).assert_clean();
     // Our own BYE received a response.
-    check(Rule::SecondBye, |lines| lines.push(second));
+    check(Check::SecondBye, |lines| lines.push(second));
 }
 
 #[test]
 fn a_request_in_a_terminated_dialog_is_found() {
     let info = request(Received, N2, "12 INFO", "late");
-    check(Rule::AfterEnd, |lines| lines.push(info));
+    check(Check::RequestAfterEnd, |lines| lines.push(info));
 }
 
 #[test]
 fn a_contact_of_another_node_or_none_is_found() {
     let [n1, n2] = [N1, N2].map(|node| format!("x@{node}"));
-    check_edit(Rule::Contact, 4..6, &n1, &n2);
-    check_edit(Rule::Contact, 4..6, &format!("Contact: <sip:{n1}>\r\n"), "");
-    check_edit(Rule::Contact, [9], &n2, &n1);
+    check_edit(Check::ContactWrong, 4..6, &n1, &n2);
+    check_edit(
+        Check::ContactWrong,
+        4..6,
+        &format!("Contact: <sip:{n1}>\r\n"),
+        "",
+    );
+    check_edit(Check::ContactWrong, [9], &n2, &n1);
 }
 
 #[test]
@@ -290,19 +319,19 @@ fn a_response_whose_ingress_died_may_name_any_live_node() {
     for line in &mut lines[2..6] {
         edit(line, &format!("x@{N1}"), &format!("x@{N3}"));
     }
-    check_lines(Rule::Contact, &lines);
-    verdict_of(&lines, Some(2)).expect_clean();
+    check_lines(Check::ContactWrong, &lines);
+    report_of(&lines, Some(2)).assert_clean();
     for line in &mut lines[2..6] {
         edit(line, &format!("x@{N3}"), &format!("x@{N1}"));
     }
-    let found = verdict_of(&lines, Some(2)).violations;
-    assert!(found.iter().any(|found| found.rule == Rule::Contact));
+    let found = report_of(&lines, Some(2)).violations;
+    assert!(found.iter().any(|found| found.check == Check::ContactWrong));
 }
 
 #[test]
 fn a_sent_by_of_another_node_is_found() {
     let [n1, n2] = [N1, N2].map(|node| format!("UDP {node}"));
-    check_edit(Rule::SentBy, [9], &n2, &n1);
+    check_edit(Check::SentByWrong, [9], &n2, &n1);
 }
 
 #[test]
@@ -313,26 +342,26 @@ fn a_bye_may_have_the_sent_by_of_a_previous_owner() {
         edit(&mut lines[12], &from, &to);
         lines.truncate(13);
         lines.push(response(&lines[12], 200));
-        verdict_of(&lines, None)
+        report_of(&lines, None)
     };
-    by(N2).expect_clean();
+    by(N2).assert_clean();
     let found = by("127.0.0.1:5999").violations;
-    assert!(found.iter().any(|found| found.rule == Rule::SentBy));
+    assert!(found.iter().any(|found| found.check == Check::SentByWrong));
 }
 
 #[test]
 fn a_response_on_the_wrong_path_is_found() {
     let elsewhere = |lines: &mut Vec<Line>| lines[8].remote = N1;
-    check(Rule::ResponsePath, elsewhere);
-    check(Rule::ResponsePath, |lines| {
+    check(Check::ResponsePathWrong, elsewhere);
+    check(Check::ResponsePathWrong, |lines| {
         lines[8].local = "127.0.0.1:40001";
     });
     // Another node may respond on behalf of a dead one.
     let mut lines = good();
     lines[5].remote = N2;
     edit(&mut lines[5], &format!("x@{N1}"), &format!("x@{N2}"));
-    check_lines(Rule::ResponsePath, &lines);
-    verdict_of(&lines, Some(5)).expect_clean();
+    check_lines(Check::ResponsePathWrong, &lines);
+    report_of(&lines, Some(5)).assert_clean();
 }
 
 #[test]
@@ -347,24 +376,24 @@ fn a_response_with_changed_header_fields_is_found() {
         let mut lines = good();
         edit(&mut lines[8], from, to);
         if benign {
-            verdict_of(&lines, None).expect_clean();
+            report_of(&lines, None).assert_clean();
         } else {
-            check_lines(Rule::NotCopied, &lines);
+            check_lines(Check::FieldNotCopied, &lines);
         }
     }
-    check_edit(Rule::NotCopied, [8], "2 INFO", "4 INFO");
+    check_edit(Check::FieldNotCopied, [8], "2 INFO", "4 INFO");
 }
 
 #[test]
 fn a_via_without_rport_or_received_is_found() {
-    check_edit(Rule::RportMissing, [8], ";rport=40000", ";rport");
-    check_edit(Rule::RportMissing, [8], ";received=127.0.0.1", "");
+    check_edit(Check::RportMissing, [8], ";rport=40000", ";rport");
+    check_edit(Check::RportMissing, [8], ";received=127.0.0.1", "");
 }
 
 #[test]
 fn stray_responses_and_requests_are_found() {
-    check_edit(Rule::Stray, [8], "z9hG4bKinfo", "z9hG4bKother");
-    check(Rule::Stray, |lines| {
+    check_edit(Check::Stray, [8], "z9hG4bKinfo", "z9hG4bKother");
+    check(Check::Stray, |lines| {
         let mut stray = request(Received, N2, "1 BYE", "stray");
         edit(&mut stray, "Call-ID: c1", "Call-ID: c2");
         lines.push(stray);
@@ -373,19 +402,19 @@ fn stray_responses_and_requests_are_found() {
 
 #[test]
 fn a_481_in_an_established_call_is_found() {
-    check_edit(Rule::Lost, [8], "200 X", "481 X");
+    check_edit(Check::DialogUnknown, [8], "200 X", "481 X");
     // A 481 is correct after the call has ended, or if a BYE overtook the request.
     let mut lines = good();
     let late = request(Sent, N2, "4 INFO", "late");
     lines.extend([late.clone(), response(&late, 481)]);
-    verdict_of(&lines, None).expect_clean();
+    report_of(&lines, None).assert_clean();
     let mut overtaken = good();
     edit(&mut overtaken[8], "200 X", "481 X");
     overtaken[8..=12].rotate_left(1);
-    verdict_of(&overtaken, None).expect_clean();
+    report_of(&overtaken, None).assert_clean();
     let mut lines = vec![request(Sent, N2, "2 BYE", "adopted")];
     lines.push(response(&lines[0], 481));
-    check_lines(Rule::Lost, &lines);
+    check_lines(Check::DialogUnknown, &lines);
 }
 
 /// Adds an SDP body with `media` media lines to a message.
@@ -409,12 +438,12 @@ fn an_offer_without_its_answer_is_found() {
         }
         lines
     };
-    verdict_of(&with([1, 1], [1, 1], 0), None).expect_clean();
-    verdict_of(&with([2, 0], [2, 1], 1), None).expect_clean();
-    check_lines(Rule::NoAnswer, &with([2, 1], [1, 1], 0));
+    report_of(&with([1, 1], [1, 1], 0), None).assert_clean();
+    report_of(&with([2, 0], [2, 1], 1), None).assert_clean();
+    check_lines(Check::AnswerMissing, &with([2, 1], [1, 1], 0));
     // The cluster's INVITE has no offer, the 200 has one, and the ACK lacks the answer.
-    check_lines(Rule::NoAnswer, &with([1, 0], [1, 1], 0));
-    check(Rule::NoAnswer, |lines| {
+    check_lines(Check::AnswerMissing, &with([1, 0], [1, 1], 0));
+    check(Check::AnswerMissing, |lines| {
         add_sdp(&mut lines[0], 1);
         add_sdp(&mut lines[1], 1);
     });
@@ -430,12 +459,12 @@ fn an_unsupported_method_or_extension_is_found() {
         let update = request(Received, N2, "11 UPDATE", "update");
         lines.splice(12..12, [update.clone(), response(&update, 200)]);
     };
-    check(Rule::NotAllowed, |lines| allow(lines, "INVITE, ACK, BYE"));
+    check(Check::NotAllowed, |lines| allow(lines, "INVITE, ACK, BYE"));
     let mut lines = good();
     allow(&mut lines, "INVITE, ACK, BYE, UPDATE");
-    verdict_of(&lines, None).expect_clean();
+    report_of(&lines, None).assert_clean();
     check_edit(
-        Rule::NotAllowed,
+        Check::NotAllowed,
         [3],
         "Content-Length",
         "Require: 100rel\r\nContent-Length",
@@ -444,10 +473,66 @@ fn an_unsupported_method_or_extension_is_found() {
 
 #[test]
 fn a_rejection_without_its_required_field_is_found() {
-    check_edit(Rule::FieldMissing, [8], "200 X", "405 X");
+    check_edit(Check::FieldMissing, [8], "200 X", "405 X");
     let mut lines = good();
     edit(&mut lines[8], "200 X", "405 X");
     let allowed = "Allow: BYE\r\nContent-Length";
     edit(&mut lines[8], "Content-Length", allowed);
-    verdict_of(&lines, None).expect_clean();
+    report_of(&lines, None).assert_clean();
+}
+
+#[test]
+fn rseq_numbers_are_consecutive_and_keep_their_status() {
+    let ringing = |responses: &[(u16, u32)]| {
+        let mut lines = good();
+        let reliable = responses.iter().map(|(status, rseq)| {
+            let mut line = response(&good()[0], *status);
+            let fields = format!("RSeq: {rseq}\r\nContent-Length");
+            edit(&mut line, "Content-Length", &fields);
+            line
+        });
+        lines.splice(3..4, reliable);
+        lines
+    };
+
+    report_of(&ringing(&[(180, 7), (183, 8), (183, 8)]), None).assert_clean();
+    check_lines(Check::RSeqWrong, &ringing(&[(183, 8), (180, 7)]));
+    check_lines(Check::RSeqWrong, &ringing(&[(180, 7), (183, 9)]));
+    check_lines(Check::RSeqWrong, &ringing(&[(180, 7), (183, 7)]));
+}
+
+#[test]
+fn the_sdp_version_rises_by_one_exactly_if_the_sdp_changes() {
+    // The 200 to the phone's INVITE has version 1 and port 4. The cluster's re-INVITE follows.
+    let reinvite = |version: u32, port: u32| {
+        let mut lines = good();
+        for (at, version, port) in [(4, 1, 4), (5, 1, 4), (9, version, port)] {
+            let sdp = format!("v=0\r\no=- 1 {version} IN IP4 h\r\nm=audio {port} RTP/AVP 0\r\n");
+            let end = format!("Content-Length: {}\r\n\r\n{sdp}", sdp.len());
+            edit(&mut lines[at], "Content-Length: 0\r\n\r\n", &end);
+        }
+        lines
+    };
+
+    report_of(&reinvite(1, 4), None).assert_clean();
+    report_of(&reinvite(2, 6), None).assert_clean();
+    check_lines(Check::SdpVersionWrong, &reinvite(3, 6));
+    check_lines(Check::SdpVersionWrong, &reinvite(1, 6));
+    check_lines(Check::SdpVersionWrong, &reinvite(2, 4));
+}
+
+#[test]
+fn a_lower_cseq_is_found_only_in_the_order_of_sending() {
+    let is_found = |tap: Tap| {
+        let mut observer = Observer::default();
+        for (method, branch) in [("12 INFO", "first"), ("11 INFO", "second")] {
+            let bytes = request(Received, N1, method, branch).text.into();
+            observer.record(Duration::ZERO, Event::Sip { tap, bytes });
+        }
+        let counts = observer.finish(Duration::ZERO, &[]).counts();
+        counts.contains_key(&Check::CSeqReused)
+    };
+
+    assert!(is_found(Tap::NodeSent(0)));
+    assert!(!is_found(Tap::EndpointReceived(None)));
 }

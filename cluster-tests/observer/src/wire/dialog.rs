@@ -1,0 +1,134 @@
+//! Checks tags, retransmissions, ACK and BYE (RFC 3261 8.2.6.2, 12.2, 13.2.2.4, 15).
+
+use std::collections::{HashMap, HashSet};
+
+use callring_sip::Method;
+
+use super::Finding;
+use super::trace::Sender::{self, Cluster, Endpoint};
+use super::trace::Trace;
+use crate::report::Check;
+
+pub(super) fn check(trace: &Trace, findings: &mut Vec<Finding>) {
+    check_cluster_tag(trace, findings);
+    check_endpoint_tag(trace, findings);
+    for sender in Sender::BOTH {
+        check_retransmissions(trace, sender, findings);
+        check_acks(trace, sender, findings);
+    }
+    check_termination(trace, findings);
+}
+
+/// Checks that the cluster keeps the tag of its first message that has one.
+fn check_cluster_tag(trace: &Trace, findings: &mut Vec<Finding>) {
+    let mut first_tag = None;
+    for entry in trace.sent_by(Cluster) {
+        let Some(tag) = entry.tag_of(Cluster) else {
+            continue;
+        };
+
+        let first_tag = *first_tag.get_or_insert(tag);
+        if tag != first_tag {
+            let problem = format!("has the tag {tag} instead of {first_tag}");
+            findings.push(entry.finding(Check::TagChanged, problem));
+        }
+    }
+}
+
+/// Checks that the cluster addresses the endpoint with a tag that the endpoint has chosen. An
+/// endpoint that forks has several.
+fn check_endpoint_tag(trace: &Trace, findings: &mut Vec<Finding>) {
+    let mut chosen = HashSet::new();
+    for entry in &trace.entries {
+        let Some(tag) = entry.tag_of(Endpoint) else {
+            continue;
+        };
+
+        let is_new = chosen.insert(tag.to_ascii_lowercase());
+        if is_new && entry.sender == Cluster && chosen.len() > 1 {
+            let problem = format!("has the tag {tag}, which the endpoint has not chosen");
+            findings.push(entry.finding(Check::TagChanged, problem));
+        }
+    }
+}
+
+fn check_retransmissions(trace: &Trace, sender: Sender, findings: &mut Vec<Finding>) {
+    let mut first_copies = HashMap::new();
+    for entry in &trace.entries {
+        if !entry.is_request_of(sender) {
+            continue;
+        }
+
+        let first = first_copies.entry(entry.transaction()).or_insert(entry);
+        if first.message.bytes() != entry.message.bytes() {
+            let problem = "differs from its first transmission";
+            findings.push(entry.finding(Check::RetransmissionDiffers, problem));
+        }
+    }
+}
+
+fn check_acks(trace: &Trace, sender: Sender, findings: &mut Vec<Finding>) {
+    if sender == Endpoint && trace.initial_request().is_none() {
+        return;
+    }
+
+    let mut invites = HashSet::new();
+    for request in trace.new_requests(sender) {
+        let cseq = request.message.cseq_number();
+        match request.message.method() {
+            Method::Invite => _ = invites.insert(cseq),
+            Method::Ack if !invites.contains(&cseq) => {
+                findings.push(request.finding(Check::AckCSeqWrong, "acknowledges no INVITE"));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Checks that the cluster sends no new request in a dialog in which a BYE has been answered.
+fn check_termination(trace: &Trace, findings: &mut Vec<Finding>) {
+    let mut ended_dialogs = HashSet::new();
+    let mut transactions = HashSet::new();
+    for entry in &trace.entries {
+        let method = entry.message.method();
+        let dialog = Sender::BOTH.map(|side| entry.tag_of(side));
+
+        if let Some(status) = entry.message.status() {
+            let is_final = match entry.sender {
+                Cluster => (200..300).contains(&status),
+                // The BYE is repeated with credentials after a challenge.
+                Endpoint => status >= 200 && !matches!(status, 401 | 407),
+            };
+            if *method == Method::Bye && is_final {
+                ended_dialogs.insert(dialog);
+            }
+            continue;
+        }
+
+        let is_new = entry.sender == Cluster && transactions.insert(entry.transaction());
+        if !is_new || !ended_dialogs.contains(&dialog) {
+            continue;
+        }
+        let check = match method {
+            Method::Ack | Method::Cancel => continue,
+            Method::Bye => Check::SecondBye,
+            _ => Check::RequestAfterEnd,
+        };
+        findings.push(entry.finding(check, "follows a BYE that was answered"));
+    }
+}
+
+/// Reports the cluster's requests if the endpoint has sent none with this Call-ID.
+pub(super) fn check_unsolicited(trace: &Trace, findings: &mut Vec<Finding>) {
+    if trace.new_requests(Endpoint).next().is_some() {
+        return;
+    }
+
+    for request in trace.new_requests(Cluster) {
+        // A node that has lost the others probes for contact (`PROTOCOL.md` rule 36).
+        let is_probe = *request.message.method() == Method::Options && request.is_initial_request();
+        if !is_probe {
+            findings.push(request.finding(Check::Stray, "belongs to no dialog"));
+        }
+    }
+}
