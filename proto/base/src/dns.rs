@@ -48,12 +48,14 @@ impl Name {
     #[must_use]
     pub fn read(written: &str) -> Option<Self> {
         let text = written.strip_suffix('.').unwrap_or(written);
-        let is_good = |label: &str| {
-            let known = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            (1..=63).contains(&label.len()) && label.bytes().all(known)
+        let is_valid_label = |label: &str| {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+            (1..=63).contains(&label.len()) && label.bytes().all(is_allowed)
         };
-        let good = text.is_empty() || text.len() <= 253 && text.split('.').all(is_good);
-        good.then(|| Self(Arc::from(written.to_ascii_lowercase())))
+
+        let is_root = text.is_empty();
+        let is_valid = is_root || text.len() <= 253 && text.split('.').all(is_valid_label);
+        is_valid.then(|| Self(Arc::from(written.to_ascii_lowercase())))
     }
 
     fn identity(&self) -> &str {

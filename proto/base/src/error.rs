@@ -94,9 +94,9 @@ impl SignalError {
             Self::Refused(SignalRejection::Full),
             Self::Refused(SignalRejection::Forbidden),
         ];
-        let mut known = known.into_iter();
         known
-            .find(|one| one.to_string() == text)
+            .into_iter()
+            .find(|error| error.to_string() == text)
             .unwrap_or(Self::Other(text))
     }
 }

@@ -17,10 +17,12 @@ impl fmt::Display for Escaped<'_> {
         if self.0.len() <= CHARS_MAX && self.0.bytes().all(plain) {
             return f.write_str(self.0);
         }
+
         for (index, character) in self.0.chars().enumerate() {
             if index == CHARS_MAX {
                 return write!(f, "..({} bytes)", self.0.len());
             }
+
             // `escape_debug` would escape quotes too, which do no harm here.
             if matches!(character, '"' | '\'') {
                 f.write_char(character)?;

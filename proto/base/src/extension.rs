@@ -59,6 +59,7 @@ impl Extensions {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
+
         match Self::decode_prefix(bytes)? {
             (fields, []) => Ok(fields),
             (_, rest) => Err(ExtensionError::Trailing(rest.len())),
@@ -89,10 +90,10 @@ impl Extensions {
     /// Encodes the fields.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        match self.is_empty() {
-            true => Vec::new(),
-            false => to_vec(&self.0),
+        if self.is_empty() {
+            return Vec::new();
         }
+        to_vec(&self.0)
     }
 
     /// Returns the value of a field, or `None` if the field is absent.
@@ -152,8 +153,9 @@ impl<'a> Suffix<'a> {
         if self.0.is_empty() {
             return Ok(None);
         }
-        let value;
-        (value, *self) = Self::split(self.0)?;
+
+        let (value, rest) = Self::split(self.0)?;
+        *self = rest;
         Ok(Some(value))
     }
 
@@ -174,13 +176,13 @@ impl<'a> Suffix<'a> {
 ///
 /// # Errors
 /// If the section is truncated or malformed.
-pub fn last_section<'de, D, T>(from: D) -> Result<Option<Vec<T>>, D::Error>
+pub fn last_section<'de, D, T>(deserializer: D) -> Result<Option<Vec<T>>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
 {
     // postcard does not encode the length of a tuple, so the visitor reads as much as it needs.
-    from.deserialize_tuple(usize::MAX, ListVisitor(PhantomData))
+    deserializer.deserialize_tuple(usize::MAX, ListVisitor(PhantomData))
 }
 
 struct ListVisitor<T>(PhantomData<T>);
@@ -197,12 +199,14 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for ListVisitor<T> {
         let Ok(Some(first)) = input.next_element::<u8>() else {
             return Ok(None);
         };
+
         let truncated = || A::Error::custom("truncated section");
         // The length is a varint, and the bytes after its first are a varint too.
         let mut length = u64::from(first & 0x7f);
         if first > 0x7f {
             length |= u64::from(input.next_element::<u32>()?.ok_or_else(truncated)?) << 7;
         }
+
         let items = (0..length).map(|_| input.next_element()?.ok_or_else(truncated));
         items.collect::<Result<_, _>>().map(Some)
     }

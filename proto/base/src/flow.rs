@@ -49,9 +49,9 @@ impl Transport {
     /// Parses a URI's `transport` parameter or the scheme of a listener's URL.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        let all = [Self::Udp, Self::Tcp, Self::Tls, Self::Ws, Self::Wss];
-        let matches_name = |one: &Self| one.uri_name().eq_ignore_ascii_case(name);
-        all.into_iter().find(matches_name)
+        [Self::Udp, Self::Tcp, Self::Tls, Self::Ws, Self::Wss]
+            .into_iter()
+            .find(|transport| transport.uri_name().eq_ignore_ascii_case(name))
     }
 
     /// The value of a URI's `transport` parameter.
@@ -146,11 +146,12 @@ pub struct FlowId {
 }
 
 impl Connection {
-    /// Computes the number of the `count`-th connection of shard `shard` out of `shards`. Accepted
-    /// connections (numbered by the runtime) are even and outbound ones (numbered by the core) are
-    /// odd, so the two never collide.
+    /// Computes the number of the `count`-th connection of a shard. `shard` is its index and the
+    /// number of shards. Accepted connections (numbered by the runtime) are even and outbound ones
+    /// (numbered by the core) are odd, so the two never collide.
     #[must_use]
-    pub const fn number(count: u64, (shard, shards): (u16, u16), accepted: bool) -> u64 {
+    pub const fn number(count: u64, shard: (u16, u16), accepted: bool) -> u64 {
+        let (shard, shards) = shard;
         let index = count.wrapping_mul(shards as u64).wrapping_add(shard as u64);
         index.wrapping_mul(2).wrapping_add(!accepted as u64)
     }
@@ -182,20 +183,22 @@ impl FlowId {
 }
 
 impl Flow {
-    /// Creates the flow of an outbound connection from `member` to `remote`, using the transport of
-    /// `listener`. `name` is the domain that was resolved, which the server's certificate must
-    /// match (RFC 5922 7.2).
+    /// Creates the flow of an outbound connection from `member` to `remote`. `listener` is a
+    /// listener's index, transport and advertised address. `name` is the domain that was resolved,
+    /// which the server's certificate must match (RFC 5922 7.2).
     #[must_use]
     pub fn ours(
         member: MemberId,
-        (listener, transport, advertise): (u16, Transport, Arc<str>),
+        listener: (u16, Transport, Arc<str>),
         remote: SocketAddr,
         name: &str,
     ) -> Self {
+        let (listener, transport, advertise) = listener;
         let tls_name = transport.is_secure().then(|| name.to_ascii_lowercase());
         let proven = TlsIdentity {
             tls_names: tls_name.into_iter().collect(),
         };
+
         // Connections that look identical to the remote end share a number. Hashing only the
         // address would make two domains share a connection.
         let mut hasher = SipHasher13::new();
@@ -208,6 +211,7 @@ impl Flow {
             proxied: false,
             proven,
         };
+
         Self {
             connection: Some(connection.into()),
             ingress: member.node,
@@ -220,8 +224,9 @@ impl Flow {
     /// Whether this is an outbound connection.
     #[must_use]
     pub fn is_ours(&self) -> bool {
-        let connection = self.connection.as_ref();
-        connection.is_some_and(|connection| connection.is_ours())
+        self.connection
+            .as_ref()
+            .is_some_and(|connection| connection.is_ours())
     }
 
     /// Returns this flow with another remote address. An inbound connection still leads to its
@@ -248,8 +253,9 @@ impl Flow {
     /// The flow's transport.
     #[must_use]
     pub fn transport(&self) -> Transport {
-        let connection = self.connection.as_ref();
-        connection.map_or(Transport::Udp, |connection| connection.transport)
+        self.connection
+            .as_ref()
+            .map_or(Transport::Udp, |connection| connection.transport)
     }
 
     /// Whether the flow is a connection rather than UDP.
@@ -312,7 +318,9 @@ mod tests {
         for shards in [1, 3] {
             let mut seen = std::collections::BTreeSet::new();
             for count in 0..10 {
-                for (shard, accepted) in (0..shards).flat_map(|one| [(one, true), (one, false)]) {
+                for (shard, accepted) in
+                    (0..shards).flat_map(|shard| [(shard, true), (shard, false)])
+                {
                     let number = Connection::number(count, (shard, shards), accepted);
                     assert!(seen.insert(number), "{count} {shard} {accepted}");
                     let connection = Connection {

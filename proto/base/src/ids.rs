@@ -156,11 +156,11 @@ impl CallId {
     /// The inverse of [`CallId::to_bytes`].
     #[must_use]
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
-        let both = u128::from_be_bytes(bytes);
+        let bits = u128::from_be_bytes(bytes);
         let low = |value: u128| u64::try_from(value & u128::from(u64::MAX)).unwrap_or_default();
         Self {
-            position: low(both >> 64),
-            nonce: low(both),
+            position: low(bits >> 64),
+            nonce: low(bits),
         }
     }
 
@@ -176,9 +176,11 @@ impl CallId {
 pub fn shard_of(position: u64, shards: u16) -> u16 {
     // Use the low bits, because the high bits determine the place on the ring.
     let shards = u64::from(shards.max(1));
-    let shard = match shards.is_power_of_two() {
-        true => position & (shards - 1), // The same result without a division.
-        false => position % shards,
+    let shard = if shards.is_power_of_two() {
+        // The same result without a division.
+        position & (shards - 1)
+    } else {
+        position % shards
     };
     u16::try_from(shard).unwrap_or_default()
 }
@@ -211,8 +213,9 @@ impl FromStr for CallId {
         if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(BadCallId);
         }
-        let both = u128::from_str_radix(text, 16).map_err(|_| BadCallId)?;
-        Ok(Self::from_bytes(both.to_be_bytes()))
+
+        let bits = u128::from_str_radix(text, 16).map_err(|_| BadCallId)?;
+        Ok(Self::from_bytes(bits.to_be_bytes()))
     }
 }
 

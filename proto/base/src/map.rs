@@ -197,16 +197,16 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
     pub fn get(&self, key: &K) -> Option<&V> {
         let hash = key.hash_in(&self.state);
         let part = self.parts.get(key.part(hash))?;
-        let found = part.find(hash, |(other, _)| other == key);
-        found.map(|(_, slot)| slot.value())
+        let (_, slot) = part.find(hash, |(other, _)| other == key)?;
+        Some(slot.value())
     }
 
     /// Returns the value for `key` mutably.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let hash = key.hash_in(&self.state);
         let part = self.parts.get_mut(key.part(hash))?;
-        let found = part.find_mut(hash, |(other, _)| other == key);
-        found.map(|(_, slot)| slot.value_mut())
+        let (_, slot) = part.find_mut(hash, |(other, _)| other == key)?;
+        Some(slot.value_mut())
     }
 
     /// Whether the map contains `key`.
@@ -224,10 +224,12 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
 
     /// Returns the value for `key`, first inserting `make()` if there is none.
     pub fn get_or_insert_with(&mut self, key: K, make: impl FnOnce() -> V) -> &mut V {
-        let (state, hash) = (self.state, key.hash_in(&self.state));
-        let at = key.part(hash);
+        let state = self.state;
+        let hash = key.hash_in(&state);
+        let index = key.part(hash);
         #[expect(clippy::indexing_slicing, reason = "the index is less than PARTS")]
-        let part = &mut self.parts[at];
+        let part = &mut self.parts[index];
+
         let entry = part.entry(
             hash,
             |(other, _)| *other == key,
@@ -240,28 +242,34 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
                 entry.insert((key, P::put(make())))
             }
         };
-        entry.into_mut().1.value_mut()
+        let (_, slot) = entry.into_mut();
+        slot.value_mut()
     }
 
     /// Removes and returns the value for `key`.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let (state, hash) = (self.state, key.hash_in(&self.state));
+        let state = self.state;
+        let hash = key.hash_in(&state);
         let part = self.parts.get_mut(key.part(hash))?;
         let found = part.find_entry(hash, |(other, _)| other == key).ok()?;
         let ((_, slot), _) = found.remove();
         self.len = self.len.saturating_sub(1);
+
         let capacity = part.capacity();
         if capacity > SHRINK_FLOOR && part.len().saturating_mul(SHRINK_FACTOR) < capacity {
-            let enough = part.len().saturating_mul(2);
-            part.shrink_to(enough, |(other, _)| other.hash_in(&state));
+            let new_capacity = part.len().saturating_mul(2);
+            part.shrink_to(new_capacity, |(other, _)| other.hash_in(&state));
         }
+
         Some(slot.take())
     }
 
     /// All keys and values.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> + Clone {
-        let all = self.parts.iter().flat_map(HashTable::iter);
-        all.map(|(key, slot)| (key, slot.value()))
+        self.parts
+            .iter()
+            .flat_map(HashTable::iter)
+            .map(|(key, slot)| (key, slot.value()))
     }
 
     /// Iterates over the `number`-th of `stretches` equal groups of partitions. For call keys, this
@@ -269,15 +277,20 @@ impl<K: Key, V, P: Storage<V>> Map<K, V, P> {
     pub fn stretch(&self, number: u8, stretches: u8) -> impl Iterator<Item = (&K, &V)> + Clone {
         let parts = PARTS / usize::from(stretches.max(1));
         let skipped = parts.saturating_mul(usize::from(number));
-        let near = self.parts.iter().skip(skipped).take(parts);
-        let all = near.flat_map(HashTable::iter);
-        all.map(|(key, slot)| (key, slot.value()))
+        self.parts
+            .iter()
+            .skip(skipped)
+            .take(parts)
+            .flat_map(HashTable::iter)
+            .map(|(key, slot)| (key, slot.value()))
     }
 
     /// All keys and values, with the values borrowed mutably.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
-        let all = self.parts.iter_mut().flat_map(HashTable::iter_mut);
-        all.map(|(key, slot)| (&*key, slot.value_mut()))
+        self.parts
+            .iter_mut()
+            .flat_map(HashTable::iter_mut)
+            .map(|(key, slot)| (&*key, slot.value_mut()))
     }
 
     /// Keeps only the entries for which the predicate returns true.

@@ -109,8 +109,8 @@ impl PeerName {
     #[must_use]
     pub fn host(&self) -> &str {
         let rest = self.uri.split_once(':').map_or("", |(_, rest)| rest);
-        let place = rest.rsplit_once('@').map_or(rest, |(_, place)| place);
-        place.split([':', ';', '?']).next().unwrap_or_default()
+        let hostport = rest.rsplit_once('@').map_or(rest, |(_, hostport)| hostport);
+        hostport.split([':', ';', '?']).next().unwrap_or_default()
     }
 
     /// Whether the URI's host is `host`, ignoring case.
@@ -268,10 +268,10 @@ pub fn merge_reports<'n>(parts: impl IntoIterator<Item = &'n PeerReportMap>) -> 
             }
             // One member's observation is enough.
             Some(known) if ADDRESS_SETS.contains(&&**name) => {
-                let all = known.down.get_or_insert_default();
-                all.extend(report.down.iter().flatten());
-                all.sort_unstable();
-                all.dedup();
+                let down = known.down.get_or_insert_default();
+                down.extend(report.down.iter().flatten());
+                down.sort_unstable();
+                down.dedup();
             }
             Some(known) => known.add(report),
             None => {

@@ -92,8 +92,8 @@ impl Net {
     /// The source that an address counts as: the address itself for IPv4, its /64 for IPv6.
     #[must_use]
     pub fn source(address: IpAddr) -> Self {
-        let whole = address.to_canonical().is_ipv4() || address.is_loopback();
-        Self::around(address, if whole { 128 } else { 64 })
+        let is_single_host = address.to_canonical().is_ipv4() || address.is_loopback();
+        Self::around(address, if is_single_host { 128 } else { 64 })
     }
 
     #[doc(hidden)]
@@ -102,9 +102,23 @@ impl Net {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
             IpAddr::V6(address) => address,
         };
-        let host = u128::MAX.checked_shr(length.into()).unwrap_or(0);
-        let octets = (address.to_bits() & !host).to_be_bytes();
+        let host_mask = u128::MAX.checked_shr(length.into()).unwrap_or(0);
+        let octets = (address.to_bits() & !host_mask).to_be_bytes();
         Self { length, octets }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let Some((address, length)) = text.split_once('/') else {
+            return text.parse().ok().map(Self::source);
+        };
+        let address: IpAddr = address.parse().ok()?;
+        let length: u8 = length.parse().ok()?;
+
+        let mapped_length = length.checked_add(if address.is_ipv4() { MAPPED } else { 0 })?;
+        if length < 8 || mapped_length > 128 {
+            return None;
+        }
+        Some(Self::around(address, mapped_length))
     }
 
     /// Whether this network contains all of `other`.
@@ -148,15 +162,7 @@ impl FromStr for Net {
     type Err = BadNet;
 
     fn from_str(text: &str) -> Result<Self, BadNet> {
-        let read = || {
-            let Some((address, length)) = text.split_once('/') else {
-                return text.parse().ok().map(Self::source);
-            };
-            let (address, length): (IpAddr, u8) = (address.parse().ok()?, length.parse().ok()?);
-            let whole = length.checked_add(if address.is_ipv4() { MAPPED } else { 0 })?;
-            (length >= 8 && whole <= 128).then(|| Self::around(address, whole))
-        };
-        read().ok_or_else(|| BadNet(text.chars().take(64).collect()))
+        Self::parse(text).ok_or_else(|| BadNet(text.chars().take(64).collect()))
     }
 }
 

@@ -91,8 +91,11 @@ impl Reason {
     /// Returns the reason with this code, or [`Reason::Other`] if there is none.
     #[must_use]
     pub fn from_code(code: &str) -> Self {
-        let found = Self::ALL.iter().find(|one| one.code() == code);
-        found.copied().unwrap_or(Self::Other)
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|reason| reason.code() == code)
+            .unwrap_or(Self::Other)
     }
 
     /// Returns whether an operator may have to act on it. Hanging up, cancelling, being busy,
@@ -112,14 +115,14 @@ impl Reason {
 }
 
 impl Serialize for Reason {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(self.code())
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.code())
     }
 }
 
 impl<'de> Deserialize<'de> for Reason {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Ok(Self::from_code(&String::deserialize(from)?))
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self::from_code(&String::deserialize(deserializer)?))
     }
 }
 
@@ -168,7 +171,9 @@ impl Reason {
     /// Combines this reason with the party that caused it.
     #[must_use]
     pub const fn by(self, ended_by: EndedBy) -> Outcome {
-        let reason = self;
-        Outcome { reason, ended_by }
+        Outcome {
+            reason: self,
+            ended_by,
+        }
     }
 }

@@ -30,6 +30,7 @@ impl<T> DynSort<T> for [T] {
         if self.len() < 2 {
             return;
         }
+
         let order = sorted_indexes(self.len(), &|left, right| {
             compare(&self[left], &self[right])
         });
