@@ -15,5 +15,6 @@ pub const EVENTS: &str = "refer";
 /// The event package that an Event value names (RFC 6665 8.2.1).
 #[must_use]
 pub fn package(event: &str) -> &str {
-    scan::trim(scan::cut_before(event, b';').0)
+    let (package, _) = scan::cut_before(event, b';');
+    scan::trim(package)
 }

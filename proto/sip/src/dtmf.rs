@@ -14,24 +14,26 @@ impl Message {
         if *self.method() != Method::Info {
             return None;
         }
-        let kind = self.content_type()?.split(';').next()?.trim();
+
+        let media_type = self.content_type()?.split(';').next()?.trim();
         let body = std::str::from_utf8(self.body()).ok()?;
-        let signal = if kind.eq_ignore_ascii_case("application/dtmf-relay") {
+        let signal = if media_type.eq_ignore_ascii_case("application/dtmf-relay") {
             body.lines().find_map(|line| {
                 let (name, value) = line.split_once('=')?;
                 name.trim().eq_ignore_ascii_case("Signal").then_some(value)
             })?
-        } else if kind.eq_ignore_ascii_case("application/dtmf") {
+        } else if media_type.eq_ignore_ascii_case("application/dtmf") {
             body
         } else {
             return None;
         };
-        key(signal.trim())
+
+        parse_digit(signal.trim())
     }
 }
 
 /// Parses a digit given as a character or as an event code (RFC 4733 3.2).
-fn key(signal: &str) -> Option<char> {
+fn parse_digit(signal: &str) -> Option<char> {
     let mut chars = signal.chars();
     match (chars.next()?, chars.next(), signal) {
         (digit @ ('0'..='9' | '*' | '#'), None, _) => Some(digit),

@@ -11,13 +11,13 @@ use super::simd::{qdtext_len, visible_len};
 use super::uri::{NAME, USER};
 use callring_base::limits;
 
-/// A cursor over a header value. `rest` extends to the end of the head, and its last `behind` bytes
-/// follow the value. The value is followed by a CR, white space or nothing, and no byte set here
-/// includes CR, so the final position check detects any overrun.
+/// A cursor over a header value. `rest` extends to the end of the head, and its last `trailing`
+/// bytes follow the value. The value is followed by a CR, white space or nothing, and no byte set
+/// here includes CR, so the final position check detects any overrun.
 pub(super) struct FastParser<'a> {
     rest: &'a [u8],
     head_len: usize,
-    behind: usize,
+    trailing: usize,
 }
 
 /// The bytes allowed in a parameter value, excluding parameter and list delimiters.
@@ -49,14 +49,14 @@ impl<'a> FastParser<'a> {
         Self {
             rest: head.get(value.start..).unwrap_or_default(),
             head_len: head.len(),
-            behind: head.len().wrapping_sub(value.end),
+            trailing: head.len().wrapping_sub(value.end),
         }
     }
 
     /// Whether the whole value has been consumed.
     #[inline]
     const fn is_done(&self) -> bool {
-        self.rest.len() == self.behind
+        self.rest.len() == self.trailing
     }
 
     /// The unconsumed part of the value.
@@ -66,7 +66,7 @@ impl<'a> FastParser<'a> {
         reason = "a head has at most 65,535 bytes"
     )]
     const fn value(&self) -> Span {
-        let end = self.head_len.wrapping_sub(self.behind);
+        let end = self.head_len.wrapping_sub(self.trailing);
         Span::between(self.at(), end as u16)
     }
 
@@ -127,7 +127,8 @@ impl<'a> FastParser<'a> {
     /// Consumes a number of up to nine digits.
     #[inline(always)]
     fn number(&mut self) -> Option<u32> {
-        let (mut sum, mut length) = (0_u32, 0_usize);
+        let mut sum = 0_u32;
+        let mut length = 0_usize;
         while let Some((byte, rest)) = self.rest.split_first()
             && byte.is_ascii_digit()
         {
@@ -135,6 +136,7 @@ impl<'a> FastParser<'a> {
             length = length.wrapping_add(1);
             self.rest = rest;
         }
+
         scan::scanned(length);
         (1..10).contains(&length).then_some(sum)
     }
@@ -162,6 +164,7 @@ impl<'a> FastParser<'a> {
         if host.is_empty() {
             return None;
         }
+
         if !self.eat(b':') {
             return Some((host, None));
         }
@@ -179,37 +182,42 @@ impl<'a> FastParser<'a> {
 
     /// Parses a Via (RFC 3261 20.42) into `found`, and returns whether the fast path matched.
     pub(super) fn via(head: &'a [u8], raw: Span, found: &mut Option<TopVia>) -> bool {
-        let mut this = Self::new(head, raw);
-        if !this.skip(b"SIP/2.0/") {
+        let mut parser = Self::new(head, raw);
+        if !parser.skip(b"SIP/2.0/") {
             return false;
         }
-        let transport = this.span(&TOKEN);
-        if transport.is_empty() || !this.eat(b' ') {
+
+        let transport = parser.span(&TOKEN);
+        if transport.is_empty() || !parser.eat(b' ') {
             return false;
         }
-        let Some((host, port)) = this.host() else {
+        let Some((host, port)) = parser.host() else {
             return false;
         };
+
         let mut via = TopVia {
             raw,
             transport,
             host,
-            params: this.value(),
+            params: parser.value(),
             branch: None,
             received: None,
             maddr: None,
             port,
             rport: None,
         };
-        while !this.is_done() {
-            if !this.eat(b';') || !this.via_param(&mut via) {
+
+        while !parser.is_done() {
+            if !parser.eat(b';') || !parser.via_param(&mut via) {
                 return false;
             }
         }
+
         let fits = |branch: Span| branch.len() <= limits::SIP_TOKEN_BYTES_MAX;
         if !via.branch.is_none_or(fits) {
             return false;
         }
+
         *found = Some(via);
         true
     }
@@ -221,14 +229,17 @@ impl<'a> FastParser<'a> {
             via.branch = via.branch.or(Some(value));
             return true;
         }
+
         if let [b'r', b'p', b'o', b'r', b't', b';' | b'\r', ..] = self.rest {
             via.rport = via.rport.or(Some(None));
             return self.skip(b"rport");
         }
+
         let Some((name, text)) = self.param() else {
             return false;
         };
         let value = text.map(|text| self.span_of(text));
+
         match name.len() {
             6 if name.eq_ignore_ascii_case(b"branch") => via.branch = via.branch.or(value),
             8 if name.eq_ignore_ascii_case(b"received") => via.received = via.received.or(value),
@@ -249,12 +260,14 @@ impl<'a> FastParser<'a> {
         if !self.skip(b"sip:") {
             return None;
         }
+
         let start = self.rest;
         // Most telephone numbers start with a plus.
         self.eat(b'+');
         if self.run(&USER).is_empty() || !self.eat(b'@') {
             self.rest = start;
         }
+
         self.host()?;
         if self.rest.first() == Some(&b';') {
             self.run(&TAIL);
@@ -264,74 +277,79 @@ impl<'a> FastParser<'a> {
 
     /// Whether `value` is a simple `sip:` URI without headers.
     pub(super) fn is_uri(head: &'a [u8], value: Span) -> bool {
-        let mut this = Self::new(head, value);
-        this.uri().is_some() && this.is_done()
+        let mut parser = Self::new(head, value);
+        parser.uri().is_some() && parser.is_done()
     }
 
     /// Parses a name-addr. Returns its optional tag, or `None` if the fast path does not match.
     pub(super) fn address(head: &'a [u8], value: Span) -> Option<Option<Span>> {
-        let mut this = Self::new(head, value);
-        if this.eat(b'"') {
-            if !this.skip_quoted() {
+        let mut parser = Self::new(head, value);
+        if parser.eat(b'"') {
+            if !parser.skip_quoted() {
                 return None;
             }
-            this.eat(b' ');
-        } else if this.rest.first() != Some(&b'<') {
-            this.run(&DISPLAY);
+            parser.eat(b' ');
+        } else if parser.rest.first() != Some(&b'<') {
+            parser.run(&DISPLAY);
         }
-        if !this.eat(b'<') {
+
+        if !parser.eat(b'<') {
             return None;
         }
-        this.uri()?;
-        if !this.eat(b'>') {
+        parser.uri()?;
+        if !parser.eat(b'>') {
             return None;
         }
+
         let mut tag = None;
-        while this.eat(b';') {
-            let value = if this.skip(b"tag=") {
-                this.run(&VALUE)
+        while parser.eat(b';') {
+            let value = if parser.skip(b"tag=") {
+                parser.run(&VALUE)
             } else {
-                let (name, value) = this.param()?;
+                let (name, value) = parser.param()?;
                 if !name.eq_ignore_ascii_case(b"tag") {
                     continue;
                 }
                 value?
             };
+
             if value.is_empty() {
                 return None;
             }
-            tag = tag.or(Some(this.span_of(value)));
+            tag = tag.or(Some(parser.span_of(value)));
         }
-        this.is_done().then_some(tag)
+
+        parser.is_done().then_some(tag)
     }
 
     /// Whether `value` has no white space or control characters.
     pub(super) fn is_word(head: &'a [u8], value: Span) -> bool {
-        let mut this = Self::new(head, value);
-        while let Some((window, rest)) = this.rest.split_first_chunk() {
+        let mut parser = Self::new(head, value);
+        while let Some((window, rest)) = parser.rest.split_first_chunk() {
             let length = visible_len(window);
             scan::scanned(length);
             if length < window.len() {
-                return this.rest.len().wrapping_sub(length) == this.behind;
+                return parser.rest.len().wrapping_sub(length) == parser.trailing;
             }
-            this.rest = rest;
+            parser.rest = rest;
         }
         false
     }
 
     /// Parses a value that is a single decimal number.
     pub(super) fn whole_number(head: &'a [u8], value: Span) -> Option<u32> {
-        let mut this = Self::new(head, value);
-        this.number().filter(|_| this.is_done())
+        let mut parser = Self::new(head, value);
+        let number = parser.number()?;
+        parser.is_done().then_some(number)
     }
 
     /// Parses a CSeq whose method is `method`, and returns its number (RFC 3261 20.16).
     pub(super) fn cseq(head: &'a [u8], value: Span, method: &[u8]) -> Option<u32> {
-        let mut this = Self::new(head, value);
-        let number = this.number()?;
-        let spaced = this.eat(b' ');
-        let length = this.rest.len().checked_sub(this.behind)?;
-        (spaced && this.rest.get(..length) == Some(method)).then_some(number)
+        let mut parser = Self::new(head, value);
+        let number = parser.number()?;
+        let spaced = parser.eat(b' ');
+        let length = parser.rest.len().checked_sub(parser.trailing)?;
+        (spaced && parser.rest.get(..length) == Some(method)).then_some(number)
     }
 }
 
@@ -439,7 +457,7 @@ mod tests {
         // Follow the value with more lines, to detect overruns.
         let head = format!("{text}\r\nVia: SIP/2.0/UDP h\r\n\r\n");
         let head = head.as_bytes();
-        let one = || ListValues::new(text).eq([text]);
+        let is_one_value = || ListValues::new(text).eq([text]);
         let mut via = None;
         if FastParser::via(head, whole, &mut via) {
             matches[0] += 1;
@@ -447,14 +465,14 @@ mod tests {
                 Via::parse_checked(text).unwrap_or_else(|bad| panic!("{text}: {bad}"));
             assert_eq!(via.map(|via| via.to_via(text)), Some(read), "{text}");
             assert!(whole, "{text}");
-            assert!(one(), "{text}");
+            assert!(is_one_value(), "{text}");
         }
         if let Some(tag) = FastParser::address(head, whole) {
             matches[1] += 1;
             let read = NameAddr::parse_with_tag(text).unwrap_or_else(|bad| panic!("{text}: {bad}"));
             let tag = tag.and_then(|tag| text.get(tag.range()));
             assert_eq!(tag, read.1, "{text}");
-            assert!(one(), "{text}");
+            assert!(is_one_value(), "{text}");
         }
         if FastParser::is_uri(head, whole) {
             matches[2] += 1;

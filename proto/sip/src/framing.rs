@@ -50,6 +50,7 @@ impl StreamFault {
         let Self::Unframed { reason, head } = self else {
             return None;
         };
+
         let request = match Message::parse(head.clone()) {
             Ok(message) => message,
             Err(malformed) => *malformed.partial?,
@@ -57,6 +58,7 @@ impl StreamFault {
         if !request.is_request() || *request.method() == Method::Ack {
             return None;
         }
+
         // The connection is about to close, so any To tag will do (RFC 3261 8.2.6.2).
         let response = ResponseBuilder::new(&request, 400).reason(*reason);
         response.to_tag("unframed").build().ok()
@@ -66,8 +68,8 @@ impl StreamFault {
 /// The framing state of the message at the start of the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Between messages. `blank` is set after a CRLF that may be the first half of a ping.
-    Between { blank: bool },
+    /// Between messages. `half_ping` is set after a CRLF that may be the first half of a ping.
+    Between { half_ping: bool },
     /// In the head, of which `searched` bytes have been searched for its end.
     Head { searched: usize },
     /// The head is complete, and the whole message is `length` bytes long.
@@ -91,7 +93,7 @@ impl StreamFramer {
     pub fn new(now: Instant) -> Self {
         Self {
             buffer: BytesMut::new(),
-            stage: Stage::Between { blank: false },
+            stage: Stage::Between { half_ping: false },
             started: None,
             last_received: now,
         }
@@ -111,16 +113,18 @@ impl StreamFramer {
     pub fn poll(&mut self) -> Result<Option<Framed>, StreamFault> {
         loop {
             match self.stage {
-                Stage::Between { blank } => {
+                Stage::Between { half_ping } => {
                     if self.buffer.starts_with(b"\r\n") {
                         self.buffer.advance(2);
                         self.started = None;
-                        self.stage = Stage::Between { blank: !blank };
-                        if blank {
+                        self.stage = Stage::Between {
+                            half_ping: !half_ping,
+                        };
+                        if half_ping {
                             return Ok(Some(Framed::Ping));
                         }
                     } else if self.buffer.is_empty() {
-                        // release the last message's allocation
+                        // Release the last message's allocation.
                         self.buffer = BytesMut::new();
                         return Ok(None);
                     } else {
@@ -132,7 +136,7 @@ impl StreamFramer {
                     }
                 }
                 Stage::Head { searched } => {
-                    let Some(length) = self.head(searched)? else {
+                    let Some(length) = self.message_length(searched)? else {
                         return Ok(None);
                     };
                     self.stage = Stage::Body { length };
@@ -141,7 +145,8 @@ impl StreamFramer {
                     if self.buffer.len() < length {
                         return Ok(None);
                     }
-                    self.stage = Stage::Between { blank: false };
+
+                    self.stage = Stage::Between { half_ping: false };
                     self.started = None;
                     let message = self.buffer.split_to(length).freeze();
                     return Ok(Some(Framed::Message(message)));
@@ -151,17 +156,19 @@ impl StreamFramer {
     }
 
     /// Searches for the end of the head. Once it is found, returns the length of the whole message.
-    fn head(&mut self, searched: usize) -> Result<Option<usize>, StreamFault> {
+    fn message_length(&mut self, searched: usize) -> Result<Option<usize>, StreamFault> {
         let rest = self.buffer.get(searched..).unwrap_or_default();
         let Some(at) = memmem::find(rest, b"\r\n\r\n") else {
             if self.buffer.len() > SIP_MESSAGE_BYTES_MAX {
                 return Err(StreamFault::TooLarge);
             }
+
             // The terminator may start in the last three bytes.
             let searched = self.buffer.len().saturating_sub(3);
             self.stage = Stage::Head { searched };
             return Ok(None);
         };
+
         let head_len = searched.saturating_add(at).saturating_add(4);
         let head = self.buffer.get(..head_len).unwrap_or_default();
         let head = Bytes::copy_from_slice(head);
@@ -169,11 +176,13 @@ impl StreamFramer {
             reason,
             head: head.clone(),
         };
+
         // Content-Length is mandatory on streams (RFC 3261 18.3).
-        let body = parse::declared_length(&head)
+        let body_len = parse::declared_length(&head)
             .map_err(|error| unframed(error.reason))?
             .ok_or_else(|| unframed("Content-Length is missing"))?;
-        let length = head_len.saturating_add(body);
+
+        let length = head_len.saturating_add(body_len);
         if length > SIP_MESSAGE_BYTES_MAX {
             return Err(StreamFault::TooLarge);
         }
@@ -190,7 +199,7 @@ impl StreamFramer {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
-        self.started.map(|begun| begun + STREAM_ASSEMBLY)
+        self.started.map(|started| started + STREAM_ASSEMBLY)
     }
 
     /// Checks the deadline of an incomplete message. It counts from the first byte, so trickling

@@ -23,7 +23,8 @@ pub struct Users {
     domains: Vec<String>,
     /// The hashes, keyed by `user:realm`.
     known: BTreeMap<String, UserHashes>,
-    most_have: [bool; 2],
+    /// Whether at least half of the users have an MD5 hash, and a SHA-256 hash.
+    common_algorithms: [bool; 2],
     fingerprint: u64,
     warnings: Vec<BadUsers>,
 }
@@ -61,30 +62,41 @@ impl Users {
     /// [`BadUsers`] for the first invalid line.
     pub fn read(text: &str, domains: &[String]) -> Result<Self, BadUsers> {
         let mut users = Self {
-            domains: domains.iter().map(|one| one.to_ascii_lowercase()).collect(),
+            domains: domains
+                .iter()
+                .map(|domain| domain.to_ascii_lowercase())
+                .collect(),
             ..Self::default()
         };
+
         for (line, entry) in (1..).zip(text.lines()) {
             let entry = entry.trim();
             if entry.is_empty() || entry.starts_with('#') {
                 continue;
             }
-            let added = users.add_line(entry);
-            added.map_err(|fault| BadUsers { line, fault })?;
-            if let Some(fault) =
-                probable_mistake(entry).filter(|_| users.warnings.len() < WARNINGS_MAX)
+
+            users
+                .add_line(entry)
+                .map_err(|fault| BadUsers { line, fault })?;
+            if users.warnings.len() < WARNINGS_MAX
+                && let Some(fault) = probable_mistake(entry)
             {
                 let fault = fault.to_owned();
                 users.warnings.push(BadUsers { line, fault });
             }
         }
-        users.most_have = users.common_algorithms();
-        let mut hasher = SipHasher13::new();
-        for (name, known) in &users.known {
-            (name, &known.md5, &known.sha256).hash(&mut hasher);
-        }
-        users.fingerprint = hasher.finish();
+
+        users.common_algorithms = users.find_common_algorithms();
+        users.fingerprint = users.compute_fingerprint();
         Ok(users)
+    }
+
+    fn compute_fingerprint(&self) -> u64 {
+        let mut hasher = SipHasher13::new();
+        for (name, hashes) in &self.known {
+            (name, &hashes.md5, &hashes.sha256).hash(&mut hasher);
+        }
+        hasher.finish()
     }
 
     fn add_line(&mut self, entry: &str) -> Result<(), String> {
@@ -93,6 +105,7 @@ impl Users {
         let [Some(user), Some(realm), Some(secret), None] = parts else {
             return Err("expected `user:realm:HA1` (htdigest format)".to_owned());
         };
+
         let forbidden = |c: char| c.is_control() || matches!(c, '"' | '\\');
         if user.is_empty() || user.len() > NAME_MAX || user.contains(forbidden) {
             return Err(format!(
@@ -100,17 +113,21 @@ impl Users {
                  control characters"
             ));
         }
+
         let realm = realm.to_ascii_lowercase();
         if !self.domains.contains(&realm) {
-            let ours = self.domains.join(", ");
+            let domains = self.domains.join(", ");
             let escaped = realm.escape_debug();
-            return Err(format!("realm \"{escaped}\" is not in `domains`: {ours}"));
+            return Err(format!(
+                "realm \"{escaped}\" is not in `domains`: {domains}"
+            ));
         }
+
         let is_hash = secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let known = self.known.entry(format!("{user}:{realm}")).or_default();
+        let hashes = self.known.entry(format!("{user}:{realm}")).or_default();
         let slot = match secret.len() {
-            32 if is_hash => &mut known.md5,
-            64 if is_hash => &mut known.sha256,
+            32 if is_hash => &mut hashes.md5,
+            64 if is_hash => &mut hashes.sha256,
             length => {
                 return Err(format!(
                     "HA1 has {length} characters; expected 32 hexadecimal digits for MD5 or 64 \
@@ -118,6 +135,7 @@ impl Users {
                 ));
             }
         };
+
         if slot.is_some() {
             return Err(format!(
                 "{} has two passwords for the same algorithm",
@@ -162,22 +180,34 @@ impl Users {
     /// two is always true.
     #[must_use]
     pub const fn most_have(&self) -> [bool; 2] {
-        self.most_have
+        self.common_algorithms
     }
 
-    fn common_algorithms(&self) -> [bool; 2] {
+    fn find_common_algorithms(&self) -> [bool; 2] {
         let half = self.known.len().div_ceil(2);
-        let sha256 = self.known.values().filter(|one| one.sha256.is_some());
-        let sha256 = sha256.count() >= half && half > 0;
-        let md5 = self.known.values().filter(|one| one.md5.is_some());
-        [md5.count() >= half || !sha256, sha256]
+        let md5_users = self
+            .known
+            .values()
+            .filter(|hashes| hashes.md5.is_some())
+            .count();
+        let sha256_users = self
+            .known
+            .values()
+            .filter(|hashes| hashes.sha256.is_some())
+            .count();
+
+        let sha256 = sha256_users >= half && half > 0;
+        let md5 = md5_users >= half || !sha256;
+        [md5, sha256]
     }
 }
 
 /// Describes why the HA1 of a valid line probably differs from the one that a phone computes.
 fn probable_mistake(entry: &str) -> Option<&'static str> {
     let mut fields = entry.split(':');
-    let (user, realm) = (fields.next()?, fields.next()?);
+    let user = fields.next()?;
+    let realm = fields.next()?;
+
     if user.contains('@') {
         Some(
             "the user name contains @; phones authenticate with the part before it, so \
@@ -251,7 +281,11 @@ mod tests {
             "d:Example.com",
         ];
         let users = read(&users.map(|user| format!("{user}:{MD5}\n")).concat()).unwrap();
-        let lines: Vec<usize> = users.warnings().iter().map(|one| one.line).collect();
+        let lines: Vec<usize> = users
+            .warnings()
+            .iter()
+            .map(|warning| warning.line)
+            .collect();
         assert_eq!((users.count(), lines), (4, vec![2, 3, 4]));
     }
 

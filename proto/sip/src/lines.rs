@@ -29,7 +29,7 @@ pub(super) struct PlainLines<'a> {
     /// The end offset of the current block.
     end: usize,
     /// A bit mask of the block's unprocessed control characters.
-    marks: u64,
+    controls_left: u64,
 }
 
 impl<'a> PlainLines<'a> {
@@ -38,19 +38,20 @@ impl<'a> PlainLines<'a> {
             scope: head.as_bytes(),
             begin: 0,
             end: 0,
-            marks: 0,
+            controls_left: 0,
         }
     }
 
     #[inline(always)]
     fn next_block(&mut self) -> Option<()> {
         let end = self.end.wrapping_add(BLOCK);
-        let marks = match self.scope.get(self.end..end).and_then(<[u8]>::first_chunk) {
+        let mask = match self.scope.get(self.end..end).and_then(<[u8]>::first_chunk) {
             Some(block) => controls(block),
             None => last_controls(self.scope, self.end)?,
         };
+
         // Skip the LF of a CRLF that started in the previous block.
-        self.marks = marks & u64::MAX << u32::from(self.begin > self.end);
+        self.controls_left = mask & u64::MAX << u32::from(self.begin > self.end);
         self.end = end;
         Some(())
     }
@@ -71,15 +72,15 @@ impl Iterator for PlainLines<'_> {
     #[inline(always)]
     fn next(&mut self) -> Option<Line> {
         loop {
-            while self.marks == 0 {
+            while self.controls_left == 0 {
                 self.next_block()?;
             }
-            let offset = self.marks.trailing_zeros() as usize;
-            let (begin, at) = (
-                self.begin,
-                self.end.wrapping_sub(BLOCK).wrapping_add(offset),
-            );
-            self.marks &= self.marks.wrapping_sub(1);
+
+            let offset = self.controls_left.trailing_zeros() as usize;
+            let begin = self.begin;
+            let at = self.end.wrapping_sub(BLOCK).wrapping_add(offset);
+            self.controls_left &= self.controls_left.wrapping_sub(1);
+
             // Match the line's last byte and its CRLF together. An empty line never matches.
             let from = at.wrapping_sub(1);
             let around = self.scope.get(from..from.wrapping_add(3));
@@ -91,7 +92,9 @@ impl Iterator for PlainLines<'_> {
                     None => continue,
                 },
             };
-            self.marks &= self.marks.wrapping_sub(1);
+
+            // Skip the LF too.
+            self.controls_left &= self.controls_left.wrapping_sub(1);
             self.begin = at.wrapping_add(2);
             return Some(line);
         }
@@ -134,22 +137,36 @@ impl Iterator for NormalisedLines<'_> {
         if end == begin {
             return Some(Line::End(self.head.len()));
         }
+
         self.begin = end.saturating_add(2).min(self.head.len());
         Some(Line::Untrimmed(begin, end))
     }
 }
 
-/// Slow path for a head that is not plain. Returns the message with its head normalised, the head's
-/// length and any fault.
-pub(super) fn normalise_head(bytes: Bytes) -> (Bytes, usize, Option<Fault>) {
+/// The result of [`normalise_head`].
+pub(super) struct Normalised {
+    /// The whole message, with its head normalised.
+    pub(super) bytes: Bytes,
+    pub(super) head_len: usize,
+    pub(super) fault: Option<Fault>,
+}
+
+/// Slow path for a head that is not plain: removes its folds and stray control characters.
+pub(super) fn normalise_head(bytes: Bytes) -> Normalised {
     let scope = bytes.get(..limits::SIP_MESSAGE_BYTES_MAX).unwrap_or(&bytes);
     let (head_len, fault) = match head_len(scope) {
         Some(len) => (len, None),
         None => (scope.len(), Some(bad_request("the head does not end"))),
     };
+
     scan::scanned(head_len);
-    let (bytes, control) = normalise(bytes, head_len);
-    (bytes, head_len, fault.or(control))
+
+    let (bytes, control_fault) = normalise(bytes, head_len);
+    Normalised {
+        bytes,
+        head_len,
+        fault: fault.or(control_fault),
+    }
 }
 
 /// Replaces line folds and stray control characters with spaces, so that no offsets change. A stray
@@ -159,15 +176,18 @@ fn normalise(bytes: Bytes, head_len: usize) -> (Bytes, Option<Fault>) {
     scan::scanned(head.len());
     let mut fault = None;
     let mut blanks: SmallVec<[usize; 8]> = SmallVec::new();
+
     for at in memchr3_iter(b'\r', b'\n', 0, head) {
         let byte_at = |index: Option<usize>| index.and_then(|index| head.get(index)).copied();
-        let (before, after) = (byte_at(at.checked_sub(1)), byte_at(at.checked_add(1)));
+        let before = byte_at(at.checked_sub(1));
+        let after = byte_at(at.checked_add(1));
         let paired = match byte_at(Some(at)) {
             Some(b'\r') => after == Some(b'\n'),
             Some(b'\n') => before == Some(b'\r'),
             // RFC 3261 25.1: a NUL is allowed as a quoted pair, and nowhere else.
             _ => before == Some(b'\\'),
         };
+
         if !paired {
             fault = Some(bad_request(
                 "a control character stands outside a quoted pair",
@@ -178,9 +198,11 @@ fn normalise(bytes: Bytes, head_len: usize) -> (Bytes, Option<Fault>) {
             blanks.extend([at.saturating_sub(1), at]);
         }
     }
+
     if blanks.is_empty() {
         return (bytes, fault);
     }
+
     let mut copy = bytes.to_vec();
     for at in blanks {
         if let Some(byte) = copy.get_mut(at) {

@@ -94,6 +94,13 @@ pub struct SealKey {
     pub key: [u8; 32],
 }
 
+impl SealKey {
+    /// The first byte of everything that this key seals: the format version and the key ID.
+    const fn head(&self) -> u8 {
+        (FORMAT << 4) | self.id
+    }
+}
+
 impl fmt::Debug for SealKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SealKey #{} (secret)", self.id)
@@ -165,7 +172,8 @@ impl Sealer {
     /// # Errors
     /// If a key ID is above 15, or both keys have the same ID.
     pub fn new(keys: SealKeys) -> Result<Self, BadSealKeys> {
-        let (current, previous) = (keys.current.id, keys.previous.as_ref().map(|key| key.id));
+        let current = keys.current.id;
+        let previous = keys.previous.as_ref().map(|key| key.id);
         if let Some(id) = [current]
             .into_iter()
             .chain(previous)
@@ -176,6 +184,7 @@ impl Sealer {
         if previous == Some(current) {
             return Err(BadSealKeys::SameId(current));
         }
+
         Ok(Self { keys })
     }
 
@@ -259,6 +268,7 @@ impl Sealer {
             hash.write(&u64::try_from(part.len()).unwrap_or(u64::MAX).to_be_bytes());
             hash.write(part);
         }
+
         let digest = u128::from(hash.finish128()).to_be_bytes();
         format!("{STATELESS_FLAG}{}", to_text(&digest)).into_boxed_str()
     }
@@ -277,17 +287,19 @@ impl Sealer {
     fn seal(&self, purpose: Purpose, leg: &[u8], locator: Locator, rng: &mut Rng) -> String {
         let mut nonce = [0; NONCE_BYTES];
         rng.fill_bytes(&mut nonce);
+
         let mut body = [0; PLAIN_BYTES];
         let plain = locator
             .call
             .to_bytes()
             .into_iter()
             .chain(locator.hint.to_be_bytes());
-        for (to, from) in body.iter_mut().zip(plain.chain(nonce)) {
-            *to = from;
+        for (slot, byte) in body.iter_mut().zip(plain.chain(nonce)) {
+            *slot = byte;
         }
+
         let key = &self.keys.current;
-        let head = (FORMAT << 4) | key.id;
+        let head = key.head();
         #[expect(
             clippy::expect_used,
             reason = "RFC 5297 2.4 allows 126 headers, these are two"
@@ -298,6 +310,7 @@ impl Sealer {
                 body.as_mut_slice().into(),
             )
             .expect("two headers are few enough");
+
         let mut token = Vec::with_capacity(TOKEN_BYTES);
         token.push(head);
         token.extend_from_slice(&siv);
@@ -310,11 +323,9 @@ impl Sealer {
         let ([head], rest) = token.split_first_chunk::<1>()?;
         let (siv, rest) = rest.split_first_chunk::<SIV_BYTES>()?;
         let mut body = <[u8; PLAIN_BYTES]>::try_from(rest).ok()?;
-        let keys = [Some(&self.keys.current), self.keys.previous.as_ref()];
-        let key = keys
-            .into_iter()
-            .flatten()
-            .find(|key| (FORMAT << 4) | key.id == *head)?;
+
+        let key = self.key_for(*head)?;
+
         Aes128Siv::new(&key.key.into())
             .decrypt_inout_detached(
                 [&[purpose.byte(), *head][..], leg],
@@ -322,6 +333,7 @@ impl Sealer {
                 &(*siv).into(),
             )
             .ok()?;
+
         let (call, rest) = body.split_first_chunk::<CALL_BYTES>()?;
         let (hint, _nonce) = rest.split_first_chunk::<HINT_BYTES>()?;
         Some(Locator {
@@ -336,8 +348,9 @@ impl Sealer {
     #[must_use]
     pub fn seal_secret(&self, context: &[u8], plain: &[u8], salt: [u8; SALT_BYTES]) -> Vec<u8> {
         let key = &self.keys.current;
-        let head = (FORMAT << 4) | key.id;
+        let head = key.head();
         let mut body = plain.to_vec();
+
         #[expect(
             clippy::expect_used,
             reason = "RFC 5297 2.4 allows 126 headers, these are three"
@@ -348,6 +361,7 @@ impl Sealer {
                 body.as_mut_slice().into(),
             )
             .expect("three headers are few enough");
+
         [&[head][..], &salt, &siv, &body].concat()
     }
 
@@ -359,9 +373,8 @@ impl Sealer {
         let (salt, rest) = rest.split_first_chunk::<SALT_BYTES>()?;
         let (siv, body) = rest.split_first_chunk::<SIV_BYTES>()?;
         let mut body = body.to_vec();
-        let keys = [Some(&self.keys.current), self.keys.previous.as_ref()];
-        let mut keys = keys.into_iter().flatten();
-        let key = keys.find(|key| (FORMAT << 4) | key.id == *head)?;
+
+        let key = self.key_for(*head)?;
         Aes128Siv::new(&key.key.into())
             .decrypt_inout_detached(
                 [&[SECRET_PURPOSE, *head][..], context, salt],
@@ -370,6 +383,13 @@ impl Sealer {
             )
             .ok()?;
         Some(body)
+    }
+
+    /// The key that sealed data whose first byte is `head`.
+    fn key_for(&self, head: u8) -> Option<&SealKey> {
+        std::iter::once(&self.keys.current)
+            .chain(&self.keys.previous)
+            .find(|key| key.head() == head)
     }
 }
 
@@ -394,8 +414,10 @@ fn from_text<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != BASE32.encode_len(N) {
         return None;
     }
+
     let mut bytes = [0; N];
-    (BASE32.decode_mut(text.as_bytes(), &mut bytes).ok()? == N).then_some(bytes)
+    let decoded_len = BASE32.decode_mut(text.as_bytes(), &mut bytes).ok()?;
+    (decoded_len == N).then_some(bytes)
 }
 
 // The names of earlier releases.

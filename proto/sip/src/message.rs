@@ -221,8 +221,8 @@ impl Message {
     pub fn headers(&self, name: HeaderName) -> impl Iterator<Item = &str> + Clone {
         self.fields
             .iter()
-            .filter(move |f| f.name == name)
-            .map(|f| self.text(f.value))
+            .filter(move |field| field.name == name)
+            .map(|field| self.text(field.value))
     }
 
     /// The values of all fields called `name` in order, with comma-separated lists split. Do not
@@ -247,11 +247,11 @@ impl Message {
     #[must_use]
     pub fn header_named(&self, name: &str) -> Option<&str> {
         let known = HeaderName::from_bytes(name.as_bytes());
-        let same = |field: &Field<'_>| match known {
+        let has_name = |field: &Field<'_>| match known {
             HeaderName::Other => field.name_text.eq_ignore_ascii_case(name),
             known => field.name == known,
         };
-        self.fields().find(same).map(|field| field.value)
+        self.fields().find(has_name).map(|field| field.value)
     }
 
     /// Whether the list header `name` (Require, Supported, Allow, ...) contains `token`, ignoring
@@ -330,8 +330,9 @@ impl Message {
     #[must_use]
     #[inline]
     pub fn branch(&self) -> Option<&str> {
-        let branch = self.core_fields.via.and_then(|via| via.branch);
-        branch
+        self.core_fields
+            .via
+            .and_then(|via| via.branch)
             .map(|span| self.text(span))
             .filter(|branch| !branch.is_empty())
     }
@@ -403,8 +404,10 @@ impl Message {
 
     /// The raw values of all fields called `name`.
     pub(super) fn raw_values(&self, name: HeaderName) -> impl Iterator<Item = &[u8]> {
-        let values = self.fields.iter().filter(move |field| field.name == name);
-        values.map(|field| self.bytes().get(field.value.range()).unwrap_or_default())
+        self.fields
+            .iter()
+            .filter(move |field| field.name == name)
+            .map(|field| self.bytes().get(field.value.range()).unwrap_or_default())
     }
 
     #[inline]
@@ -435,6 +438,7 @@ impl fmt::Debug for Message {
             }
             StartLine::Response { status, .. } => write!(f, "{status}")?,
         }
+
         write!(f, " cseq {} {}", self.core_fields.cseq, self.method)?;
         write!(
             f,

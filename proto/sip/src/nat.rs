@@ -31,20 +31,28 @@ impl Reachability {
         if other_host.is_some_and(|ip| is_unroutable(ip, source_ip)) {
             return Self::Nat;
         }
+
         let Some(via) = via else {
-            return other_host.map_or(Self::Direct, |_| Self::OtherHost);
+            return match other_host {
+                Some(_) => Self::OtherHost,
+                None => Self::Direct,
+            };
         };
+
         let via_ip = via.host.ip().map(|ip| ip.to_canonical());
         // An endpoint that requests `rport` listens on the port from which it sends (RFC 3581 3).
         let symmetric = via.rport.is_some();
         let port_differs = via.sent_by_port() != source.port();
+
         if let Some(ip) = other_host {
             let translated = symmetric && port_differs || ip.is_ipv4() != source_ip.is_ipv4();
-            return match translated && via_ip == other_host {
-                true => Self::Nat,
-                false => Self::OtherHost,
+            return if translated && via_ip == other_host {
+                Self::Nat
+            } else {
+                Self::OtherHost
             };
         }
+
         let other_port = udp_port(contact).filter(|port| *port != source.port());
         match other_port {
             Some(port) if port_differs && !symmetric => Self::ListeningPort(port),
@@ -59,8 +67,11 @@ impl Reachability {
 
 /// The Via of a request that has passed no proxy.
 pub(crate) fn endpoint_via(request: &Message) -> Option<Via<'_>> {
-    let direct = request.values(HeaderName::Via).nth(1).is_none();
-    request.top_via().ok().filter(|_| direct)
+    let is_proxied = request.values(HeaderName::Via).nth(1).is_some();
+    if is_proxied {
+        return None;
+    }
+    request.top_via().ok()
 }
 
 /// Whether a callee must be reached at the `dialled` address instead of the Contact of its
@@ -74,6 +85,7 @@ pub(crate) fn is_callee_behind_nat(
     let Some(ip) = contact.host.ip().map(|ip| ip.to_canonical()) else {
         return false;
     };
+
     let dialled_ip = dialled.ip().to_canonical();
     match registered {
         Some(_) if ip == dialled_ip => udp_port(contact).is_some_and(|port| port != dialled.port()),
@@ -85,8 +97,9 @@ pub(crate) fn is_callee_behind_nat(
 
 /// The port of a URI with an IP address that is reached over UDP.
 fn udp_port(uri: &Uri<'_>) -> Option<u16> {
-    let target = target_of(uri).filter(|target| target.transport == Transport::Udp);
-    target.map(|target| target.address.port())
+    target_of(uri)
+        .filter(|target| target.transport == Transport::Udp)
+        .map(|target| target.address.port())
 }
 
 /// Whether `address` is private and outside the subnet of `source`. One in the same subnet may be a

@@ -35,6 +35,7 @@ pub fn late_ack(response: &Message) -> Option<Bytes> {
     if response.status()? < 200 || response.cseq().method != Method::Invite {
         return None;
     }
+
     let contact = response.contact().map(|contact| contact.uri);
     // The response lacks the Request-URI, so fall back to the To URI. The UAS matches by branch.
     let to = response.header(HeaderName::To)?;
@@ -55,10 +56,14 @@ pub fn late_cancel(response: &Message) -> Option<Bytes> {
     if !is_ringing || response.cseq().method != Method::Invite {
         return None;
     }
+
     let to = without_tag(response.header(HeaderName::To)?);
     let mut routes: Vec<&str> = response.values(HeaderName::Route).collect();
     let target = routes.pop().filter(|last| last.ends_with(TARGET_PARAMETER));
-    routes.retain(|_| target.is_some());
+    if target.is_none() {
+        routes.clear();
+    }
+
     let uri = NameAddr::parse(target.unwrap_or(&to)).ok()?.uri;
     let cancel = RequestBuilder::new(Method::Cancel, uri.without_headers());
     request_for_response(response, cancel.routes(routes).to(&*to))
@@ -92,9 +97,13 @@ pub fn request_in(
 ) -> Option<(Flow, Bytes)> {
     let hop = next_hop(dialog);
     let flow = request_flow(base_flow, dialog, &hop);
+
     let request = dialog.request(method, hop, &flow, branch);
-    let request = request.cseq(dialog.local_seq.checked_add(1)?).build();
-    Some((flow, request.ok()?))
+    let bytes = request
+        .cseq(dialog.local_seq.checked_add(1)?)
+        .build()
+        .ok()?;
+    Some((flow, bytes))
 }
 
 /// Rebuilds the BYE of an [`AckAndBye`] with credentials after a challenge (RFC 3261 22.2).
@@ -111,6 +120,7 @@ pub fn bye_with_credentials(
         body: b"",
     };
     let credentials = client.show(&signed, branch);
+
     RequestBuilder::new(Method::Bye, bye.request_uri())
         .via(flow.transport(), flow.advertise.as_ref(), branch)
         .from(bye.header(HeaderName::From)?)
@@ -131,14 +141,16 @@ pub fn ack_and_bye(response: &Message, flow: &Flow, branches: [&str; 2]) -> Opti
     if !success || response.cseq().method != Method::Invite {
         return None;
     }
+
     let contact = response.contact()?;
     // RFC 3261 12.1.2: the route set of a UAC is Record-Route in reverse order.
     let mut routes = response.owned_values(HeaderName::RecordRoute);
     routes.reverse();
     let hop = next_hop_of(contact.uri.as_str(), &routes);
-    let nat = routes.is_empty() && is_callee_behind_nat(&contact.uri, None, flow.remote);
-    let number = response.cseq_number();
-    let [ack, bye] = branches;
+    let behind_nat = routes.is_empty() && is_callee_behind_nat(&contact.uri, None, flow.remote);
+
+    let invite_cseq = response.cseq_number();
+    let [ack_branch, bye_branch] = branches;
     let write = |method: Method, branch: &str, cseq: u32| {
         RequestBuilder::new(method, hop.uri.as_str())
             .via(flow.transport(), flow.advertise.as_ref(), branch)
@@ -150,10 +162,11 @@ pub fn ack_and_bye(response: &Message, flow: &Flow, branches: [&str; 2]) -> Opti
             .build()
             .ok()
     };
+
     Some(AckAndBye {
-        ack: write(Method::Ack, ack, number)?,
-        bye: write(Method::Bye, bye, number.checked_add(1)?)?,
-        next_hop: hop.address().filter(|_| !nat),
+        ack: write(Method::Ack, ack_branch, invite_cseq)?,
+        bye: write(Method::Bye, bye_branch, invite_cseq.checked_add(1)?)?,
+        next_hop: if behind_nat { None } else { hop.address() },
     })
 }
 

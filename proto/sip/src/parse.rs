@@ -10,7 +10,7 @@ use super::message::{CoreFields, FieldSpan, Message, StartLine};
 use super::method::Method;
 use super::scan::{self, Fault, Span, SyntaxError, bad_request};
 use super::utf8::MessageText;
-use super::validate::{DeclaredLength, REPEATED_FIELD, SINGLE, Validator, marks};
+use super::validate::{DeclaredLength, REPEATED_FIELD, SINGLE, Validator, header_flags};
 use callring_base::limits;
 
 pub use super::scan::head_len;
@@ -32,6 +32,18 @@ pub struct Malformed {
 const KEEP_ALIVE: &str = "keep-alive";
 
 const NO_START: &str = "this is no start line of SIP";
+
+/// The number of header fields that a message stores without allocating.
+const INLINE_FIELDS: usize = 24;
+
+/// Whether the lines of a head may be folded (RFC 3261 7.3.1).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Folds {
+    /// The head is as received. If it has a fold, it must be normalised and parsed again.
+    Possible,
+    /// The head has been normalised.
+    Removed,
+}
 
 impl Malformed {
     /// Whether the datagram was only a CRLF keep-alive rather than an error.
@@ -60,7 +72,8 @@ impl Message {
         if bytes.iter().all(is_blank) {
             return Err(Malformed::dropped(400, KEEP_ALIVE));
         }
-        read(bytes)
+
+        parse_message(bytes)
     }
 
     /// Parses a request whose first fault is a repeated field. It may have further faults.
@@ -85,49 +98,52 @@ impl Message {
 
 /// Parses `bytes` directly into the returned value, because moving a freshly written message costs
 /// more than parsing it.
-fn read(bytes: Bytes) -> Result<Message, Malformed> {
-    let mut read = Ok(Message::unparsed(MessageText::new(bytes)));
-    if let Ok(message) = &mut read
+fn parse_message(bytes: Bytes) -> Result<Message, Malformed> {
+    let mut result = Ok(Message::unparsed(MessageText::new(bytes)));
+    if let Ok(message) = &mut result
         && let Some(fault) = parse_in_place(message)
     {
-        read = read.and_then(|message| Err(malformed(message, fault)));
+        result = result.and_then(|message| Err(malformed(message, fault)));
     }
-    read
+    result
 }
 
 /// Parses the text of `message` in place. Returns the fault, if any.
 #[inline(always)]
 fn parse_in_place(message: &mut Message) -> Option<Fault> {
-    match read_head(message, true, PlainLines::new) {
-        Some(found) => finish(message, &found, None),
+    match read_head(message, Folds::Possible, PlainLines::new) {
+        Some(summary) => finish(message, &summary, None),
         None => parse_normalised(message),
     }
 }
 
 #[cold]
 fn parse_normalised(message: &mut Message) -> Option<Fault> {
-    let (bytes, head_len, fault) = normalise_head(message.text.bytes().clone());
-    *message = Message::unparsed(MessageText::new(bytes));
-    match read_head(message, false, |head| NormalisedLines::new(head, head_len)) {
-        Some(found) => finish(message, &found, fault),
+    let normalised = normalise_head(message.text.bytes().clone());
+    *message = Message::unparsed(MessageText::new(normalised.bytes));
+
+    let lines = |head| NormalisedLines::new(head, normalised.head_len);
+    match read_head(message, Folds::Removed, lines) {
+        Some(summary) => finish(message, &summary, normalised.fault),
         None => Some(bad_request(NO_START)),
     }
 }
 
 /// Truncates the body to Content-Length. Returns the message's fault, if any.
 #[inline(always)]
-fn finish(message: &mut Message, found: &HeadSummary, fault: Option<Fault>) -> Option<Fault> {
+fn finish(message: &mut Message, summary: &HeadSummary, fault: Option<Fault>) -> Option<Fault> {
     let size = message.bytes().len();
     let too_large = (size > limits::SIP_MESSAGE_BYTES_MAX).then_some(Fault {
         status: 513,
         reason: "the message is too large",
     });
-    let fault = too_large.or(fault).or(found.syntax_fault);
-    match body_length(found.declared, size.saturating_sub(message.body_start)) {
+    let fault = too_large.or(fault).or(summary.syntax_fault);
+
+    match body_length(summary.declared, size.saturating_sub(message.body_start)) {
         Ok(length) => {
             let end = message.body_start.saturating_add(length);
             message.text.truncate(end);
-            fault.or(found.invalid)
+            fault.or(summary.invalid)
         }
         Err(short) => fault.or(Some(short)),
     }
@@ -149,14 +165,12 @@ fn without_blank_lines(datagram: Bytes) -> Bytes {
     if !datagram.starts_with(b"\r\n") {
         return datagram;
     }
-    let blank = datagram
-        .as_chunks::<2>()
-        .0
-        .iter()
-        .take_while(|pair| *pair == b"\r\n")
-        .count();
+
+    let (pairs, _) = datagram.as_chunks::<2>();
+    let blank_lines = pairs.iter().take_while(|pair| *pair == b"\r\n").count();
+
     let mut bytes = datagram;
-    bytes.split_off(blank.saturating_mul(2).min(bytes.len()))
+    bytes.split_off(blank_lines.saturating_mul(2).min(bytes.len()))
 }
 
 /// The Content-Length of a complete head, or `None` if it has none, for framing streams. Folds,
@@ -167,51 +181,55 @@ fn without_blank_lines(datagram: Bytes) -> Bytes {
 /// start of the next message is then unknown.
 pub fn declared_length(head: &Bytes) -> Result<Option<usize>, SyntaxError> {
     let text = MessageText::new(head.clone());
-    let all = text.scope();
-    if let Some(Ok(found)) = length_in(all, true, PlainLines::new(all)) {
-        return Ok(found);
+    let plain = text.scope();
+    if let Some(Ok(length)) = length_in(plain, Folds::Possible, PlainLines::new(plain)) {
+        return Ok(length);
     }
-    let (bytes, head_len, _) = normalise_head(head.clone());
-    let text = MessageText::new(bytes);
-    let all = text.scope();
-    length_in(all, false, NormalisedLines::new(all, head_len))
-        .unwrap_or(Err(SyntaxError::new(NO_START)))
+
+    let normalised = normalise_head(head.clone());
+    let text = MessageText::new(normalised.bytes);
+    let unfolded = text.scope();
+    let lines = NormalisedLines::new(unfolded, normalised.head_len);
+    length_in(unfolded, Folds::Removed, lines).unwrap_or(Err(SyntaxError::new(NO_START)))
 }
 
+/// Finds the Content-Length in `lines`. Returns `None` if the start line is not SIP or the head
+/// needs normalising first.
 fn length_in(
     head: &str,
-    folds: bool,
+    folds: Folds,
     mut lines: impl Iterator<Item = Line>,
 ) -> Option<Result<Option<usize>, SyntaxError>> {
-    start_line(
-        head,
-        lines.next(),
-        &mut { StartLine::NONE },
-        &mut Method::Invite,
-    )?;
-    let mut found = None;
+    let mut start = StartLine::NONE;
+    let mut method = Method::Invite;
+    start_line(head, lines.next(), &mut start, &mut method)?;
+
+    let mut declared = None;
     for line in lines {
         let (Line::Text(at, end) | Line::Untrimmed(at, end)) = line else {
-            return Some(Ok(found));
+            return Some(Ok(declared));
         };
-        if folds && is_continuation(head, at) {
+        if folds == Folds::Possible && is_continuation(head, at) {
             return None;
         }
-        let Ok(field) = field(head, at, end) else {
+
+        let Ok(field) = parse_field(head, at, end) else {
             continue;
         };
         if field.name != HeaderName::ContentLength {
             continue;
         }
+
         let length = scan::number(head.get(field.value.range()).unwrap_or_default())
             .and_then(|length| usize::try_from(length).ok());
         if length.is_none() {
             return Some(Err(SyntaxError::new("Content-Length is no number")));
         }
-        if found.is_some() && found != length {
+        if declared.is_some() && declared != length {
             return Some(Err(SyntaxError::new("there are several Content-Lengths")));
         }
-        found = length;
+
+        declared = length;
     }
     None
 }
@@ -232,102 +250,120 @@ struct HeadSummary {
 }
 
 /// Parses the start line and all header fields into `message`. Returns `None` if the start line is
-/// not SIP or the head needs normalising first. `folds` enables the check for folded lines.
+/// not SIP or the head needs normalising first.
 #[inline(always)]
 fn read_head<'a, L: Iterator<Item = Line>>(
     message: &'a mut Message,
-    folds: bool,
+    folds: Folds,
     lines: impl FnOnce(&'a str) -> L,
 ) -> Option<HeadSummary> {
     let head = message.text.scope();
     let mut lines = lines(head);
     let mut syntax_fault = start_line(head, lines.next(), &mut message.start, &mut message.method)?;
-    let (start, method, known) = (message.start, &mut message.method, &mut message.core_fields);
-    let mut reader = Validator::new(head, start, method, known);
-    message.fields = SmallVec::from_buf_and_len([FieldSpan::NONE; 24], 24);
+    let mut validator = Validator::new(
+        head,
+        message.start,
+        &mut message.method,
+        &mut message.core_fields,
+    );
+    let mut seen = validator.initial_mask();
+
+    // The inline slots are overwritten in order, and the unused ones are cut off at the end.
+    message.fields = SmallVec::from_buf_and_len([FieldSpan::NONE; INLINE_FIELDS], INLINE_FIELDS);
     let mut slots = message.fields.iter_mut();
     let mut overflow = Vec::new();
-    let mut seen = reader.initial_mask();
+
     for line in lines {
         let (at, end) = match line {
             Line::Text(at, end) | Line::Untrimmed(at, end) => (at, end),
             Line::End(head_len) => {
                 message.body_start = head_len;
                 let unused = slots.len();
-                message.fields.truncate(24_usize.saturating_sub(unused));
+                message
+                    .fields
+                    .truncate(INLINE_FIELDS.saturating_sub(unused));
                 if !overflow.is_empty() {
                     message.fields.extend(overflow);
                 }
+
                 return Some(HeadSummary {
                     syntax_fault,
-                    invalid: reader.fault(seen).map(Fault::from),
-                    declared: reader.content_length,
+                    invalid: validator.fault(seen).map(Fault::from),
+                    declared: validator.content_length,
                 });
             }
         };
+
         let fast = match line {
             Line::Text(..) => fast_field(head.as_bytes(), at, end),
             _ => None,
         };
-        let found = match fast {
-            Some(found) => found,
-            None if folds && is_continuation(head, at) => return None,
-            None => match field(head, at, end) {
-                Ok(found) => found,
+        let field = match fast {
+            Some(field) => field,
+            None if folds == Folds::Possible && is_continuation(head, at) => return None,
+            None => match parse_field(head, at, end) {
+                Ok(field) => field,
                 Err(reason) => {
                     syntax_fault = syntax_fault.or(Some(bad_request(reason)));
                     continue;
                 }
             },
         };
+
         match slots.next() {
-            Some(slot) => *slot = found,
-            None if overflow.len() < OVERFLOW_MAX => overflow.push(found),
+            Some(slot) => *slot = field,
+            None if overflow.len() < OVERFLOW_MAX => overflow.push(field),
             None => {
                 syntax_fault =
                     syntax_fault.or(Some(bad_request("there are too many header fields")));
                 continue;
             }
         }
-        let marks = marks(found.name);
-        if marks & seen != 0 {
-            reader.check_field(found.name, found.value, marks & seen);
+
+        let flags = header_flags(field.name);
+        if flags & seen != 0 {
+            validator.check_field(field.name, field.value, flags & seen);
         }
-        seen |= marks & SINGLE;
+        seen |= flags & SINGLE;
     }
     None
 }
 
-/// The maximum number of header fields beyond the 24 that a message stores inline.
-const OVERFLOW_MAX: usize = limits::SIP_HEADERS_MAX.saturating_sub(24);
+/// The maximum number of header fields beyond those that a message stores inline.
+const OVERFLOW_MAX: usize = limits::SIP_HEADERS_MAX.saturating_sub(INLINE_FIELDS);
 
-fn field(head: &str, at: usize, end: usize) -> Result<FieldSpan, &'static str> {
+/// Parses the line `at..end` of `head` as a header field.
+fn parse_field(head: &str, at: usize, end: usize) -> Result<FieldSpan, &'static str> {
     const NO_COLON: &str = "a header field has no colon";
     let line = head.get(at..end).ok_or(NO_COLON)?;
     let bytes = line.as_bytes();
-    let mut length = scan::TOKEN.span(bytes);
-    let mut colon = length;
-    if bytes.get(length) != Some(&b':') {
+
+    let mut name_len = scan::TOKEN.span(bytes);
+    let mut colon = name_len;
+    if bytes.get(name_len) != Some(&b':') {
         // RFC 3261 25.1 HCOLON allows white space before the colon.
         colon = scan::find(line, b':').ok_or(NO_COLON)?;
         let name = scan::trim(line.get(..colon).unwrap_or_default());
         if !scan::is_token(name) || !line.starts_with(name) {
             return Err("a header field's name is no token");
         }
-        length = name.len();
+        name_len = name.len();
     }
-    let name = bytes.get(..length).unwrap_or_default();
+
+    let name = bytes.get(..name_len).unwrap_or_default();
     if name.is_empty() {
         return Err("a header field's name is no token");
     }
+
     let text = line.get(colon.saturating_add(1)..).unwrap_or_default();
     let value = scan::trim(text.strip_prefix(' ').unwrap_or(text));
     if value.len() > limits::SIP_HEADER_BYTES_MAX {
         return Err("a header field is too long");
     }
+
     Ok(FieldSpan {
         name: HeaderName::from_bytes(name),
-        name_text: Span::new(at..at.saturating_add(length)),
+        name_text: Span::new(at..at.saturating_add(name_len)),
         value: Span::of(head.as_bytes(), value),
     })
 }
@@ -342,12 +378,14 @@ fn field(head: &str, at: usize, end: usize) -> Result<FieldSpan, &'static str> {
 fn fast_field(head: &[u8], at: usize, end: usize) -> Option<FieldSpan> {
     let (name, length) = HeaderName::match_canonical(head.get(at..)?)?;
     scan::scanned(length);
+
     let colon = at.wrapping_add(length);
     // Names contain no CR, so the line cannot end before the colon, or at a byte above space.
     let [_, space, first] = head.get(colon..colon.wrapping_add(3))?.first_chunk()?;
+
     let fits = end.wrapping_sub(colon) <= limits::SIP_HEADER_BYTES_MAX;
-    let fast = *space == b' ' && *first > b' ' && fits;
-    fast.then_some(FieldSpan {
+    let is_canonical = *space == b' ' && *first > b' ' && fits;
+    is_canonical.then_some(FieldSpan {
         name,
         name_text: Span::between(at as u16, colon as u16),
         value: Span::between(colon.wrapping_add(2) as u16, end as u16),
@@ -365,17 +403,20 @@ fn start_line(
     let Some(Line::Text(_, end) | Line::Untrimmed(_, end)) = line else {
         return None;
     };
+
     let line = head.get(..end).unwrap_or_default();
     if let Some(status) = fast_status_line(line.as_bytes()) {
         *start = status;
         return Some(None);
     }
+
     if line
         .get(..4)
         .is_some_and(|start| start.eq_ignore_ascii_case("SIP/"))
     {
         return status_line(head.as_bytes(), line, start);
     }
+
     let (name, rest) = scan::cut(line, b' ')?;
     *method = Method::from_bytes(name.as_bytes())?;
     let (uri, fault) = match rest.strip_suffix(" SIP/2.0") {
@@ -385,6 +426,7 @@ fn start_line(
             (uri, version_fault(version).or(uri_fault(uri)))
         }
     };
+
     *start = StartLine::Request {
         uri: Span::of(head.as_bytes(), uri),
     };
@@ -392,20 +434,19 @@ fn start_line(
 }
 
 fn version_fault(version: &str) -> Option<Fault> {
-    let number = version
-        .get(..4)
-        .filter(|name| name.eq_ignore_ascii_case("SIP/"));
-    let number = number.and_then(|_| version.get(4..));
-    let Some((major, minor)) = number.and_then(|number| number.split_once('.')) else {
-        return Some(bad_request(
-            "the request line does not end in a SIP version",
-        ));
+    const NO_VERSION: Fault = bad_request("the request line does not end in a SIP version");
+
+    let number = match version.split_at_checked(4) {
+        Some((name, number)) if name.eq_ignore_ascii_case("SIP/") => number,
+        _ => return Some(NO_VERSION),
+    };
+    let Some((major, minor)) = number.split_once('.') else {
+        return Some(NO_VERSION);
     };
     if scan::number(major).is_none() || scan::number(minor).is_none() {
-        return Some(bad_request(
-            "the request line does not end in a SIP version",
-        ));
+        return Some(NO_VERSION);
     }
+
     // RFC 3261 21.5.6.
     if (major, minor) != ("2", "0") {
         return Some(Fault {
@@ -418,7 +459,11 @@ fn version_fault(version: &str) -> Option<Fault> {
 
 /// RFC 3261 21.4.12.
 fn uri_fault(uri: &str) -> Option<Fault> {
-    (uri.len() > limits::SIP_URI_BYTES_MAX).then_some(Fault {
+    if uri.len() <= limits::SIP_URI_BYTES_MAX {
+        return None;
+    }
+
+    Some(Fault {
         status: 414,
         reason: "the Request-URI is too long",
     })
@@ -437,6 +482,7 @@ fn fast_status_line(line: &[u8]) -> Option<StartLine> {
     else {
         return None;
     };
+
     let add = |sum: u16, digit: &u8| sum.wrapping_mul(10).wrapping_add(u16::from(digit & 15));
     Some(StartLine::Response {
         status: [first, second, third].into_iter().fold(0, add),
@@ -444,6 +490,7 @@ fn fast_status_line(line: &[u8]) -> Option<StartLine> {
     })
 }
 
+/// Parses a status line into `start`. The result is as for [`start_line`].
 fn status_line(head: &[u8], line: &str, start: &mut StartLine) -> Option<Option<Fault>> {
     let (version, rest) = scan::cut(line, b' ')?;
     // The space after the code is mandatory, but is often trimmed when the reason is empty.
@@ -454,6 +501,7 @@ fn status_line(head: &[u8], line: &str, start: &mut StartLine) -> Option<Option<
         None
     };
     let status = code.and_then(|code| u16::try_from(code).ok());
+
     let fault = if !version.eq_ignore_ascii_case("SIP/2.0") {
         Some(Fault {
             status: 505,
@@ -464,6 +512,7 @@ fn status_line(head: &[u8], line: &str, start: &mut StartLine) -> Option<Option<
     } else {
         None
     };
+
     *start = StartLine::Response {
         status: status.unwrap_or_default(),
         reason: Span::of(head, reason),

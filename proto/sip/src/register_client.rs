@@ -19,10 +19,23 @@ use callring_base::flow::Flow;
 use callring_base::peer::Registration;
 use callring_base::time::{Duration, Instant};
 
-/// The minimum and maximum backoff after a rejection that needs operator action.
-const REJECTED_BACKOFF: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(3_600)];
-/// The minimum and maximum backoff after a timeout or transient failure.
-const TRANSIENT_BACKOFF: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(1_800)];
+/// The range within which the backoff doubles.
+#[derive(Clone, Copy)]
+struct BackoffRange {
+    min: Duration,
+    max: Duration,
+}
+
+/// The backoff after a rejection that needs operator action.
+const REJECTED_BACKOFF: BackoffRange = BackoffRange {
+    min: Duration::from_secs(600),
+    max: Duration::from_secs(3_600),
+};
+/// The backoff after a timeout or transient failure.
+const TRANSIENT_BACKOFF: BackoffRange = BackoffRange {
+    min: Duration::from_secs(30),
+    max: Duration::from_secs(1_800),
+};
 /// The longest Retry-After that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_hours(24);
 /// The delay before registering again after a connection closes, long enough for a restart.
@@ -119,19 +132,23 @@ fn granted_expiry(own: &[u32], others: &[u32], header: Option<u32>, requested: u
 
 impl RegisterClient {
     /// Creates a client whose first REGISTER is due immediately. `former` lists the `host:port` of
-    /// departed members, whose contacts that request also removes.
+    /// departed members, whose contacts that request also removes. `identity` is the login and the
+    /// Call-ID.
     #[must_use]
     pub fn new(
         config: &Registration,
-        (login, call_id): (Option<Arc<Login>>, String),
+        identity: (Option<Arc<Login>>, String),
         former: &[String],
         now: Instant,
     ) -> Self {
-        let user = config.user().to_owned();
-        let former = former.iter().take(STALE_MAX);
+        let (login, call_id) = identity;
+        let user = config.user();
+
         Self {
             handover: Handover::NotStarted,
             stale: former
+                .iter()
+                .take(STALE_MAX)
                 .map(|address| format!("<sip:{user}@{address}>"))
                 .collect(),
             expires_s: config.expires_s,
@@ -153,7 +170,8 @@ impl RegisterClient {
     /// time.
     pub fn leave(&mut self, at: Instant) {
         if self.handover == Handover::NotStarted {
-            (self.handover, self.requests) = (Handover::Pending, 0);
+            self.handover = Handover::Pending;
+            self.requests = 0;
             self.due = at;
         }
     }
@@ -241,18 +259,24 @@ impl RegisterClient {
         let domain = self.config.domain();
         let uri = format!("sip:{domain}");
         self.cseq = self.cseq.saturating_add(1);
+
         let signed = SignedRequest {
             method: Method::Register.as_str(),
             uri: &uri,
             body: b"",
         };
-        let credentials = self.digest.as_mut().map(|one| one.show(&signed, branch));
+        let credentials = self
+            .digest
+            .as_mut()
+            .map(|digest| digest.show(&signed, branch));
+
         let aor = format!("<{}>", self.config.aor);
         let own = self.contact(flow);
         let expires = if self.is_leaving() { 0 } else { self.expires_s };
         if self.is_leaving() {
             self.handover = Handover::Sent;
         }
+
         let mut request = RequestBuilder::new(Method::Register, uri.as_str())
             .via(flow.transport(), flow.advertise.as_ref(), branch)
             .routes(route)
@@ -261,31 +285,37 @@ impl RegisterClient {
             .call_id(self.call_id.as_str())
             .cseq(self.cseq)
             .header("Contact", format!("{own};expires={expires}"));
-        let stale = self.stale.iter().filter(|_| !self.is_leaving());
-        for stale in stale.filter(|stale| **stale != own) {
-            request = request.header("Contact", format!("{stale};expires=0"));
+        if !self.is_leaving() {
+            for stale in self.stale.iter().filter(|stale| **stale != own) {
+                request = request.header("Contact", format!("{stale};expires=0"));
+            }
         }
+
         request.headers(credentials.iter().flatten()).build().ok()
     }
 
     /// Handles the final response to a request sent on `flow`. `is_member` tests whether a
-    /// `host:port` belongs to a cluster member. `random` supplies the refresh jitter.
+    /// `host:port` belongs to a cluster member. `timing` is a random number for the refresh jitter,
+    /// and the current time.
     pub fn on_answer(
         &mut self,
         response: &Message,
         flow: &Flow,
         is_member: impl Fn(&str) -> bool,
-        (random, now): (u64, Instant),
+        timing: (u64, Instant),
     ) -> RegisterAction {
+        let (random, now) = timing;
         self.requests = self.requests.saturating_add(1);
         let status = response.status().unwrap_or_default();
         let may_retry = self.requests < REQUESTS_MAX;
+
         if matches!(status, 401 | 407) && self.requests == 1 {
             // A challenge to the first request only means that the previous nonce has expired.
-            self.digest.iter_mut().for_each(DigestClient::reset);
+            self.reset_digest();
         }
+
         match status {
-            200..=299 => self.on_success(response, flow, is_member, (random, now)),
+            200..=299 => self.on_success(response, flow, is_member, random, now),
             401 | 407 if may_retry => {
                 match self.digest.as_mut().map(|digest| digest.hear(response)) {
                     Some(ChallengeOutcome::Asked) => RegisterAction::Again,
@@ -306,9 +336,10 @@ impl RegisterClient {
             400 | 403
                 if may_retry
                     && !self.is_leaving()
-                    && self.stale.iter().any(|one| *one != self.contact(flow)) =>
+                    && self.stale.iter().any(|stale| *stale != self.contact(flow)) =>
             {
-                (self.single_contact, self.stale) = (true, Vec::new());
+                self.single_contact = true;
+                self.stale = Vec::new();
                 match status {
                     400 => RegisterAction::Again,
                     // This includes a wrong password.
@@ -334,18 +365,27 @@ impl RegisterClient {
         response: &Message,
         flow: &Flow,
         is_member: impl Fn(&str) -> bool,
-        (random, now): (u64, Instant),
+        random: u64,
+        now: Instant,
     ) -> RegisterAction {
         if self.is_leaving() {
             self.state = RegistrationState::Registered(now);
             return RegisterAction::Rest;
         }
-        self.digest.iter_mut().for_each(DigestClient::on_accepted);
-        let contacts = response.values(HeaderName::Contact);
+
+        if let Some(digest) = &mut self.digest {
+            digest.on_accepted();
+        }
+
         let aor = Uri::parse(&self.config.aor).ok();
         let user = aor.as_ref().and_then(Uri::user_text);
-        let (mut own, mut others, mut stale) = (Vec::new(), Vec::new(), Vec::new());
-        for contact in contacts.filter_map(|value| NameAddr::parse(value).ok()) {
+        let mut own = Vec::new();
+        let mut others = Vec::new();
+        let mut stale = Vec::new();
+        for contact in response
+            .values(HeaderName::Contact)
+            .filter_map(|value| NameAddr::parse(value).ok())
+        {
             let address = host_port(&contact.uri);
             let is_our_user = contact.uri.user_text() == user;
             let expires = contact.params.value("expires");
@@ -358,8 +398,10 @@ impl RegisterClient {
                 stale.push(format!("<{}>", contact.uri.as_str()));
             }
         }
+
         stale.truncate(if self.single_contact { 0 } else { STALE_MAX });
         self.stale = stale;
+
         let granted = granted_expiry(&own, &others, response.expires(), self.expires_s);
         if granted == 0 {
             let reason = "registration granted with an expiry of 0".to_owned();
@@ -367,21 +409,26 @@ impl RegisterClient {
             self.back_off(TRANSIENT_BACKOFF, now);
             return RegisterAction::Rest;
         }
+
         self.state = RegistrationState::Registered(after(now, Duration::from_secs(granted.into())));
         if !self.stale.is_empty() && self.requests < REQUESTS_MAX {
             return RegisterAction::Again; // remove another member's binding
         }
+
         // Refresh after 75 to 90 % of the granted time (N24).
-        let part = u32::try_from(random % 151).unwrap_or(0).saturating_add(750);
-        (self.requests, self.backoff) = (0, Duration::ZERO);
-        let part = Duration::from_millis(u64::from(granted.saturating_mul(part)));
-        self.due = after(now, part);
+        let permille = u32::try_from(random % 151).unwrap_or(0).saturating_add(750);
+        let refresh_in = Duration::from_millis(u64::from(granted.saturating_mul(permille)));
+        self.requests = 0;
+        self.backoff = Duration::ZERO;
+        self.due = after(now, refresh_in);
         RegisterAction::Rest
     }
 
     /// Handles a timeout or an unreachable registrar.
     pub fn on_silence(&mut self, now: Instant) -> RegisterAction {
-        self.digest.iter_mut().for_each(DigestClient::reset); // another server may be next
+        // The next request may go to another server.
+        self.reset_digest();
+
         // While the registration is still valid, retry before it expires.
         if let RegistrationState::Registered(until) = self.state
             && until.since(now) > EXPIRY_MARGIN
@@ -391,6 +438,7 @@ impl RegisterClient {
             self.due = after(now, wait);
             return RegisterAction::Elsewhere;
         }
+
         self.state = RegistrationState::Refused(0, "no response".to_owned());
         self.back_off(TRANSIENT_BACKOFF, now);
         RegisterAction::Elsewhere
@@ -399,20 +447,27 @@ impl RegisterClient {
     fn on_rejection(
         &mut self,
         response: &Message,
-        pauses: [Duration; 2],
+        backoff: BackoffRange,
         now: Instant,
     ) -> RegisterAction {
         let status = response.status().unwrap_or_default();
         self.state = RegistrationState::Refused(status, response.reason().to_owned());
-        self.digest.iter_mut().for_each(DigestClient::reset); // start with a fresh challenge
-        self.back_off(pauses, now);
+        self.reset_digest();
+        self.back_off(backoff, now);
         RegisterAction::Rest
     }
 
+    /// Discards the nonces, so that the next request starts with a fresh challenge.
+    fn reset_digest(&mut self) {
+        if let Some(digest) = &mut self.digest {
+            digest.reset();
+        }
+    }
+
     /// Doubles the backoff, within the given bounds, and schedules the next attempt.
-    fn back_off(&mut self, [min, max]: [Duration; 2], now: Instant) {
+    fn back_off(&mut self, range: BackoffRange, now: Instant) {
         self.requests = 0;
-        self.backoff = self.backoff.saturating_mul(2).clamp(min, max);
+        self.backoff = self.backoff.saturating_mul(2).clamp(range.min, range.max);
         self.due = after(now, self.backoff);
     }
 }
@@ -449,7 +504,7 @@ mod tests {
             let now = Instant::from_nanos(5);
             let login = Login::new("acct", "secret").unwrap();
             let named = (Some(Arc::new(login)), "id".to_owned());
-            let former: Vec<String> = former.iter().map(|one| (*one).to_owned()).collect();
+            let former: Vec<String> = former.iter().map(|address| (*address).to_owned()).collect();
             let mut client = RegisterClient::new(&config, named, &former, now);
             let request = next_request(&mut client);
             Self {

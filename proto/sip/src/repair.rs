@@ -20,6 +20,7 @@ pub fn repair(bytes: &Bytes) -> Option<Message> {
     if bytes.len() > limits::SIP_MESSAGE_BYTES_MAX {
         return None;
     }
+
     let text = bytes.trim_ascii_start();
     let repaired = if text.starts_with(b"SIP/2.0 ") {
         repair_response(text)?
@@ -32,6 +33,7 @@ pub fn repair(bytes: &Bytes) -> Option<Message> {
 /// Returns `None` if the copies of a single-valued field differ, or if it identifies the request.
 fn without_repeated_fields(request: &Message) -> Option<Vec<u8>> {
     use HeaderName::{CSeq, CallId, From, To};
+
     let mut head = format!("{} {} SIP/2.0\r\n", request.method(), request.request_uri());
     let mut singles = Vec::new();
     for field in request.fields() {
@@ -52,15 +54,20 @@ fn repair_response(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut lines = unfolded.lines();
     let status_line: Vec<&str> = lines.next()?.split_ascii_whitespace().collect();
     let mut head = status_line.join(" ") + "\r\n";
+
     let mut singles = Vec::new();
-    for (text, value) in lines.filter_map(|line| scan::cut(line, b':')) {
-        let (text, value) = (scan::trim(text), scan::trim(value));
-        let name = HeaderName::from_bytes(text.as_bytes());
-        let readable = scan::is_token(text) && value.len() <= limits::SIP_HEADER_BYTES_MAX;
+    for (name_text, value) in lines.filter_map(|line| scan::cut(line, b':')) {
+        let name_text = scan::trim(name_text);
+        let value = scan::trim(value);
+        let name = HeaderName::from_bytes(name_text.as_bytes());
+        let readable = scan::is_token(name_text) && value.len() <= limits::SIP_HEADER_BYTES_MAX;
         if !readable || singles.contains(&name) {
             continue;
         }
-        singles.extend(name.is_single().then_some(name));
+        if name.is_single() {
+            singles.push(name);
+        }
+
         let value = match name {
             HeaderName::ContentLength => {
                 let length = value.parse::<usize>().ok();
@@ -71,8 +78,9 @@ fn repair_response(bytes: &[u8]) -> Option<Vec<u8>> {
             HeaderName::Via => repair_vias(value)?.into(),
             _ => value.into(),
         };
-        head.extend([text, ": ", &value, "\r\n"]);
+        head.extend([name_text, ": ", &value, "\r\n"]);
     }
+
     head.extend(["Content-Length: ", &body.len().to_string(), "\r\n\r\n"]);
     Some([head.as_bytes(), body].concat())
 }
@@ -80,7 +88,8 @@ fn repair_response(bytes: &[u8]) -> Option<Vec<u8>> {
 /// Returns the unfolded head, with LF between its lines, and the body. A line may end without CR,
 /// and the empty line may be missing.
 fn split_head(bytes: &[u8]) -> (String, &[u8]) {
-    let (mut head, mut rest) = (String::new(), bytes);
+    let mut head = String::new();
+    let mut rest = bytes;
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
         rest = rest.get(line.len()..).unwrap_or_default();
         match line {
@@ -99,23 +108,28 @@ fn repair_address(value: &str) -> Option<Cow<'_, str>> {
     if NameAddr::parse(value).is_ok_and(|address| address.tag() != Some("")) {
         return Some(value.into());
     }
+
     let (uri, params) = match value.rsplit_once('<') {
         Some((_, rest)) => scan::cut(rest, b'>')?,
         None => scan::cut_before(value, b';'),
     };
     let uri = scan::trim(uri).replace(' ', "%20");
-    Some(format!("<{uri}>{}", well_formed(Params::new(params))).into())
+    Some(format!("<{uri}>{}", well_formed_params(Params::new(params))).into())
 }
 
+/// Removes the malformed parameters from each value of a Via field.
 fn repair_vias(list: &str) -> Option<String> {
-    let vias = scan::ListValues::new(list).map(|value| {
-        let params = well_formed(Via::parse(value).ok()?.params);
-        Some(format!("{}{params}", scan::cut_before(value, b';').0))
-    });
-    Some(vias.collect::<Option<Vec<_>>>()?.join(", "))
+    let mut vias = Vec::new();
+    for value in scan::ListValues::new(list) {
+        let params = well_formed_params(Via::parse(value).ok()?.params);
+        let (without_params, _) = scan::cut_before(value, b';');
+        vias.push(format!("{without_params}{params}"));
+    }
+    Some(vias.join(", "))
 }
 
-fn well_formed(params: Params<'_>) -> String {
+/// The text of `params` without malformed parameters and empty tags.
+fn well_formed_params(params: Params<'_>) -> String {
     let kept = params.iter().filter(|param| {
         let empty_tag = param.is("tag") && param.text().is_empty();
         param.is_well_formed() && !empty_tag

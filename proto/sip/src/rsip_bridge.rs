@@ -74,6 +74,7 @@ impl TryFrom<&Uri<'_>> for rsip::Uri {
         if uri.has_headers() {
             return Err(NotInRsip("a URI's headers"));
         }
+
         let auth = uri.user.map(|user| Auth {
             user: user.to_owned(),
             password: uri.password.map(str::to_owned),
@@ -87,6 +88,7 @@ impl TryFrom<&Uri<'_>> for rsip::Uri {
             host,
             port: uri.port.map(Into::into),
         };
+
         let params = uri
             .params()
             .map(|(name, value)| param(name, value))
@@ -191,19 +193,22 @@ impl From<rsip::Response> for Reply {
         if let rsip::StatusCode::Other(_, reason) = response.status_code {
             reply.reason = Some(reason);
         }
-        let mut kind = None;
+
+        let mut content_type = None;
         for header in response.headers {
             match header {
                 H::Via(_) | H::From(_) | H::To(_) | H::CallId(_) | H::CSeq(_) => {}
                 H::RecordRoute(_) | H::ContentLength(_) | H::MaxForwards(_) => {}
                 H::Contact(_) if reply.status < 300 => {}
-                H::ContentType(value) => kind = Some(String::from(value)),
+                H::ContentType(value) => content_type = Some(String::from(value)),
                 header => reply = reply.typed(header),
             }
         }
+
         if !response.body.is_empty() {
-            let kind = kind.unwrap_or_else(|| "application/octet-stream".to_owned());
-            reply.body = Some((kind, response.body.into()));
+            let content_type =
+                content_type.unwrap_or_else(|| "application/octet-stream".to_owned());
+            reply.body = Some((content_type, response.body.into()));
         }
         reply
     }

@@ -112,8 +112,8 @@ impl ByteSet {
     pub(super) fn contains_all(&self, text: &str) -> bool {
         scanned(text.len());
         // No early exit: the branch would cost more than scanning the rest of the text.
-        let all = |all: bool, byte: u8| all & self.contains(byte);
-        text.bytes().fold(true, all)
+        text.bytes()
+            .fold(true, |all, byte| all & self.contains(byte))
     }
 
     /// The number of leading bytes of `bytes` that are in the set.
@@ -121,12 +121,13 @@ impl ByteSet {
     pub(super) fn span(&self, bytes: &[u8]) -> usize {
         // Skip common bytes with SIMD first, which usually covers the whole run.
         let length = bytes.first_chunk().map_or(0, common_len);
-        let ends = bytes.get(length).is_none_or(|byte| !self.contains(*byte));
-        let length = if ends {
+        let run_ends = bytes.get(length).is_none_or(|byte| !self.contains(*byte));
+        let length = if run_ends {
             length
         } else {
             self.span_from(bytes, length)
         };
+
         scanned(length);
         length
     }
@@ -167,8 +168,8 @@ pub(super) const TOKEN: ByteSet = byte_set!(is_token_byte);
 /// The number of leading digits in `bytes`.
 #[inline]
 pub(super) fn digits(bytes: &[u8]) -> usize {
-    let other = |byte: &u8| !byte.is_ascii_digit();
-    let length = bytes.iter().position(other).unwrap_or(bytes.len());
+    let is_not_digit = |byte: &u8| !byte.is_ascii_digit();
+    let length = bytes.iter().position(is_not_digit).unwrap_or(bytes.len());
     scanned(length);
     length
 }
@@ -207,6 +208,7 @@ fn trim_slow(text: &str) -> &str {
         scanned(bytes.len());
         return "";
     };
+
     let last = bytes.iter().rposition(is_not_blank).unwrap_or(first);
     scanned(bytes.len().saturating_add(first).saturating_sub(last));
     text.get(first..=last).unwrap_or_default()
@@ -217,9 +219,9 @@ fn trim_slow(text: &str) -> &str {
 #[inline]
 pub(super) fn find(text: &str, byte: u8) -> Option<usize> {
     let bytes = text.as_bytes();
-    let near = bytes.first_chunk().map(|window| position(window, byte));
-    let found = match near {
-        Some(at) if at < 16 => near,
+    let in_window = bytes.first_chunk().map(|window| position(window, byte));
+    let found = match in_window {
+        Some(at) if at < 16 => in_window,
         _ => memchr(byte, bytes),
     };
     count_search(bytes, found)
@@ -263,17 +265,19 @@ pub(super) fn number(text: &str) -> Option<u64> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    let step = |sum: u64, byte: u8| {
+
+    let append_digit = |sum: u64, byte: u8| {
         sum.saturating_mul(10)
             .saturating_add(u64::from(byte.saturating_sub(b'0')))
     };
-    Some(text.bytes().fold(0, step))
+    Some(text.bytes().fold(0, append_digit))
 }
 
 /// Splits at the first `separator` outside quoted strings (and, if `ANGLES`, outside `<...>`).
 pub(super) fn split_outside<const ANGLES: bool>(text: &str, separator: u8) -> (&str, Option<&str>) {
     let open = if ANGLES { b'<' } else { b'"' };
     let bytes = text.as_bytes();
+
     let mut at = 0_usize;
     while let Some(found) = find_from(bytes, at, |rest| memchr3(separator, b'"', open, rest)) {
         let next = found.saturating_add(1);
@@ -292,6 +296,7 @@ pub(super) fn split_outside<const ANGLES: bool>(text: &str, separator: u8) -> (&
     (text, None)
 }
 
+/// Runs `find` on the bytes from offset `from`, and returns an index into all of `bytes`.
 fn find_from(bytes: &[u8], from: usize, find: impl Fn(&[u8]) -> Option<usize>) -> Option<usize> {
     let rest = bytes.get(from..)?;
     let found = count_search(rest, find(rest));

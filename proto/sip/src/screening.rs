@@ -61,6 +61,7 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
         Method::Refer => return ScreenResult::bare(403),
         _ => return ScreenResult::with(405, "Allow", ALLOW),
     }
+
     // RFC 3261 8.2.2.1.
     let scheme = request.uri().map(|uri| uri.scheme);
     if !matches!(
@@ -69,10 +70,12 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
     ) {
         return ScreenResult::bare(416);
     }
+
     // RFC 3261 8.2.2.3.
-    if let Some(unknown) = unsupported(request).filter(|_| !forwarded) {
+    if !forwarded && let Some(unknown) = unsupported(request) {
         return ScreenResult::with(420, "Unsupported", unknown);
     }
+
     // Without a Contact, there would be no remote target for a BYE (RFC 3261 8.1.1.8).
     if request.method().may_begin() && request.contact().is_none() {
         return ScreenResult::bare(400);
@@ -80,10 +83,12 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
     if *request.method() == Method::Subscribe {
         return screen_subscribe(request, events);
     }
+
     // RFC 4028 9.
     if *request.method() == Method::Invite && is_too_small(request) {
         return ScreenResult::with(422, "Min-SE", MIN_SE.to_string());
     }
+
     if *request.method() == Method::Options {
         return ScreenResult::Answer {
             status: 200,
@@ -94,6 +99,7 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
             ],
         };
     }
+
     screen_content(request, forwarded)
 }
 
@@ -108,9 +114,13 @@ pub fn is_keep_alive(notify: &Message) -> bool {
 /// Rejects an unknown event package with 489 (RFC 6665 4.2.1.1, 8.3.2).
 fn screen_subscribe(request: &Message, events: &[&str]) -> ScreenResult {
     let requested = package(request.header(HeaderName::Event).unwrap_or_default());
-    if events.iter().any(|one| one.eq_ignore_ascii_case(requested)) {
+    if events
+        .iter()
+        .any(|event| event.eq_ignore_ascii_case(requested))
+    {
         return ScreenResult::Call;
     }
+
     let known: Vec<&str> = [EVENTS].iter().chain(events).copied().collect();
     ScreenResult::with(489, "Allow-Events", known.join(", "))
 }
@@ -119,25 +129,31 @@ fn screen_subscribe(request: &Message, events: &[&str]) -> ScreenResult {
 /// none (RFC 3261 8.2.2.3).
 #[must_use]
 pub fn unsupported(request: &Message) -> Option<String> {
-    let known = |tag: &&str| SUPPORTED.iter().any(|one| one.eq_ignore_ascii_case(tag));
-    let unknown: Vec<&str> = request.require().filter(|tag| !known(tag)).collect();
+    let is_supported = |tag: &str| {
+        SUPPORTED
+            .iter()
+            .any(|supported| supported.eq_ignore_ascii_case(tag))
+    };
+    let unknown: Vec<&str> = request.require().filter(|tag| !is_supported(tag)).collect();
     (!unknown.is_empty()).then(|| unknown.join(", "))
 }
 
 /// Checks an INVITE's content type, content encoding and Accept (RFC 3261 8.2.3, 21.4.7).
 fn screen_content(invite: &Message, forwarded: bool) -> ScreenResult {
-    let kind = invite.content_type().unwrap_or_default();
-    let kind = media_type(kind);
+    let content_type = media_type(invite.content_type().unwrap_or_default());
     let disposition = invite.header(HeaderName::ContentDisposition);
     let handling = disposition.and_then(|value| Params::new(value).get("handling"));
     let optional = handling.is_some_and(|param| param.text().eq_ignore_ascii_case("optional"));
-    let known = matches!(kind.as_str(), "" | "application/sdp") || invite.body().is_empty();
+    let known = matches!(content_type.as_str(), "" | "application/sdp") || invite.body().is_empty();
     // Other parts of a multipart body may accompany the SDP (RFC 5621).
     if !known && !optional && !forwarded && !has_sdp(invite) {
         return ScreenResult::with(415, "Accept", ACCEPT);
     }
-    let mut codings = invite.values(HeaderName::ContentEncoding);
-    if codings.any(|coding| !coding.eq_ignore_ascii_case("identity")) {
+
+    let is_encoded = invite
+        .values(HeaderName::ContentEncoding)
+        .any(|coding| !coding.eq_ignore_ascii_case("identity"));
+    if is_encoded {
         return ScreenResult::Answer {
             status: 415,
             headers: vec![
@@ -146,16 +162,16 @@ fn screen_content(invite: &Message, forwarded: bool) -> ScreenResult {
             ],
         };
     }
-    let accepts = invite.header(HeaderName::Accept);
-    let sdp_accepted = accepts.is_none_or(|_| {
-        invite.values(HeaderName::Accept).any(|range| {
+
+    let sdp_accepted = invite.header(HeaderName::Accept).is_none()
+        || invite.values(HeaderName::Accept).any(|range| {
             let range = media_type(range);
             matches!(range.as_str(), "application/sdp" | "application/*" | "*/*")
-        })
-    });
+        });
     if !sdp_accepted && !forwarded {
         return ScreenResult::bare(406);
     }
+
     ScreenResult::Call
 }
 

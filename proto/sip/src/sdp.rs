@@ -189,6 +189,7 @@ impl Media {
             [] => &silent,
             codecs => codecs,
         };
+
         self.write_audio(&mut text, "RTP/AVP", codecs, self.direction);
         text
     }
@@ -201,20 +202,27 @@ impl Media {
     /// [`SdpError`] if the offer is malformed or has no acceptable stream.
     pub fn answer(&self, offer: &[u8]) -> Result<String, SdpError> {
         let offer = SessionDescription::parse(offer)?;
-        let (selected, section) = self.select_audio(&offer)?;
+        let (selected, _) = self.select_audio(&offer)?;
+
         let mut text = self.head(offer.origin.as_bytes(), offer.time());
-        for (index, one) in offer.sections.iter().enumerate() {
+        for (index, section) in offer.sections.iter().enumerate() {
             if index != selected {
-                let (kind, protocol, formats) = (one.kind, one.protocol, one.formats);
+                let MediaSection {
+                    kind,
+                    protocol,
+                    formats,
+                    ..
+                } = section;
                 let _ = write!(text, "m={kind} 0 {protocol} {formats}\r\n");
                 continue;
             }
+
             let direction = self.negotiate_direction(&offer, section);
-            match self.common(section) {
-                codecs if !codecs.is_empty() => {
-                    self.write_audio(&mut text, one.protocol, &codecs, direction);
-                }
-                _ => self.write_first(&mut text, one),
+            let codecs = self.common_codecs(section);
+            if codecs.is_empty() {
+                self.write_inactive(&mut text, section);
+            } else {
+                self.write_audio(&mut text, section.protocol, &codecs, direction);
             }
         }
         Ok(text)
@@ -233,7 +241,7 @@ impl Media {
             remote: address
                 .filter(|address| !address.is_unspecified())
                 .map(|address| SocketAddr::new(address, section.port)),
-            codecs: self.common(section),
+            codecs: self.common_codecs(section),
             direction: self.negotiate_direction(&peer, section),
         })
     }
@@ -243,23 +251,32 @@ impl Media {
         &self,
         offer: &'a SessionDescription<'o>,
     ) -> Result<(usize, &'a MediaSection<'o>), SdpError> {
-        let sections = offer.sections.iter().enumerate();
-        let mut audio = sections.filter(|(_, one)| one.is_usable_audio()).peekable();
-        audio.peek().ok_or(SdpError::NoAudio)?;
-        let fits = |section: &MediaSection<'_>| match &self.codecs[..] {
+        let mut audio = offer
+            .sections
+            .iter()
+            .enumerate()
+            .filter(|(_, section)| section.is_usable_audio())
+            .peekable();
+        if audio.peek().is_none() {
+            return Err(SdpError::NoAudio);
+        }
+
+        let is_acceptable = |section: &MediaSection<'_>| match &self.codecs[..] {
             [] => section.formats().next().is_some(),
-            _ => self.common(section).iter().any(Codec::is_audio),
+            _ => self.common_codecs(section).iter().any(Codec::is_audio),
         };
-        audio.find(|(_, one)| fits(one)).ok_or(SdpError::NoCodec)
+        audio
+            .find(|(_, section)| is_acceptable(section))
+            .ok_or(SdpError::NoCodec)
     }
 
     /// The common codecs, with the peer's payload types.
-    fn common(&self, section: &MediaSection<'_>) -> Vec<Codec> {
+    fn common_codecs(&self, section: &MediaSection<'_>) -> Vec<Codec> {
         let mut common: Vec<Codec> = Vec::new();
         for (payload, map) in section.formats() {
-            let same = self.codecs.iter().find(|codec| codec.matches_rtpmap(map));
-            if let Some(codec) = same
-                && common.iter().all(|one| !one.matches_rtpmap(map))
+            let supported = self.codecs.iter().find(|codec| codec.matches_rtpmap(map));
+            if let Some(codec) = supported
+                && common.iter().all(|listed| !listed.matches_rtpmap(map))
             {
                 common.push(Codec { payload, ..*codec });
             }
@@ -277,7 +294,8 @@ impl Media {
         // An unspecified address is the legacy way to signal hold (RFC 3264 8.4).
         let on_hold = peer
             .address(section)
-            .is_some_and(|one| one.is_unspecified());
+            .is_some_and(|address| address.is_unspecified());
+
         Direction::of(
             self.direction.sends() && theirs.receives() && !on_hold,
             self.direction.receives() && theirs.sends(),
@@ -287,12 +305,13 @@ impl Media {
     /// The session-level lines. The session ID is a hash of the offerer's origin and the local RTP
     /// address, a combination that no two calls share.
     fn head(&self, offerer: &[u8], time: &str) -> String {
-        let ip = self.address.ip();
-        let mut name = SipHasher24::new();
-        name.write(offerer);
-        let _ = write!(HashText(&mut name), "{}", self.address);
+        let mut hasher = SipHasher24::new();
+        hasher.write(offerer);
+        let _ = write!(HashText(&mut hasher), "{}", self.address);
         // Keep the ID to 48 bits: endpoints parse it as a signed integer or a double.
-        let id = name.finish() >> 16;
+        let id = hasher.finish() >> 16;
+
+        let ip = self.address.ip();
         let family = if ip.is_ipv4() { "IP4" } else { "IP6" };
         format!(
             "v=0\r\no=callring {id} 1 IN {family} {ip}\r\ns=-\r\nc=IN {family} {ip}\r\nt={time}\r\n"
@@ -311,6 +330,7 @@ impl Media {
             let _ = write!(text, " {}", codec.payload);
         }
         text.push_str("\r\n");
+
         for codec in codecs {
             codec.write(text);
         }
@@ -318,9 +338,11 @@ impl Media {
     }
 
     /// Writes an inactive stream with the offer's first codec.
-    fn write_first(&self, text: &mut String, section: &MediaSection<'_>) {
-        let (port, protocol) = (self.address.port(), section.protocol);
+    fn write_inactive(&self, text: &mut String, section: &MediaSection<'_>) {
+        let port = self.address.port();
+        let protocol = section.protocol;
         let (payload, map) = section.formats().next().unwrap_or_default();
+
         let _ = write!(text, "m=audio {port} {protocol} {payload}\r\n");
         if !map.is_empty() {
             let _ = write!(text, "a=rtpmap:{payload} {map}\r\n");
@@ -329,6 +351,7 @@ impl Media {
     }
 }
 
+/// Hashes formatted text without allocating it.
 struct HashText<'a>(&'a mut SipHasher24);
 
 impl std::fmt::Write for HashText<'_> {
@@ -342,10 +365,9 @@ impl Message {
     /// The SDP in the body or in one part of a multipart body, or an empty slice if there is none.
     #[must_use]
     pub fn sdp(&self) -> &[u8] {
-        let kind = self.content_type().unwrap_or_default();
-        let found = find_sdp(kind, self.body());
-        found
-            .and_then(|index| self.body().get(index))
+        let content_type = self.content_type().unwrap_or_default();
+        find_sdp(content_type, self.body())
+            .and_then(|range| self.body().get(range))
             .unwrap_or_default()
     }
 }
@@ -375,6 +397,7 @@ impl Reply {
             ([], _) => return Self::new(200),
             (offer, _) => media.answer(offer),
         };
+
         match sdp {
             Ok(description) => Self::new(200).body("application/sdp", description),
             Err(error) => {

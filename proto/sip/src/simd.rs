@@ -10,12 +10,13 @@ pub(super) const BLOCK: usize = 64;
 #[inline(always)]
 pub(super) fn controls(block: &[u8; BLOCK]) -> u64 {
     let last = u8x16::splat(b'\r');
-    let marks = |bytes: &[u8; 16]| {
+    let mask = |bytes: &[u8; 16]| {
         let bytes = u8x16::new(*bytes);
         u64::from(bytes.min(last).simd_eq(bytes).to_bitmask())
     };
+
     match block.as_chunks().0 {
-        [a, b, c, d] => marks(a) | marks(b) << 16 | marks(c) << 32 | marks(d) << 48,
+        [a, b, c, d] => mask(a) | mask(b) << 16 | mask(c) << 32 | mask(d) << 48,
         _ => 0,
     }
 }
@@ -48,6 +49,7 @@ pub(super) fn common_len(window: &[u8; 16]) -> usize {
         let nearest = bytes.max(u8x16::splat(first)).min(u8x16::splat(last));
         nearest.simd_eq(bytes)
     };
+
     let letters = within(bytes | u8x16::splat(0x20), b'a', b'z');
     // The one byte between the dot and the digits is the slash.
     let slash = bytes.simd_eq(u8x16::splat(b'/'));
@@ -59,8 +61,8 @@ pub(super) fn common_len(window: &[u8; 16]) -> usize {
 #[inline(always)]
 pub(super) fn visible_len(window: &[u8; 16]) -> usize {
     let bytes = u8x16::new(*window);
-    let hidden = bytes.min(u8x16::splat(b' ')).simd_eq(bytes);
-    (hidden.to_bitmask() | 1 << 16).trailing_zeros() as usize
+    let invisible = bytes.min(u8x16::splat(b' ')).simd_eq(bytes);
+    (invisible.to_bitmask() | 1 << 16).trailing_zeros() as usize
 }
 
 /// The number of leading bytes of `window` that are not quotes, backslashes or control characters.

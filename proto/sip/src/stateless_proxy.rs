@@ -38,6 +38,7 @@ pub fn forward_request(
     // Reuse the response builder to add `received` and `rport` to the top Via.
     let echo = ResponseBuilder::new(request, 100).source(source).build()?;
     let echo = Message::parse(echo).map_err(|_| BuildError::Missing("Via"))?;
+
     let Forwarding {
         target,
         routes,
@@ -45,12 +46,14 @@ pub fn forward_request(
         branch,
         headers,
     } = forwarding;
-    let (transport, sent_by) = (flow.transport().via_name(), &flow.advertise);
+    let transport = flow.transport().via_name();
+    let sent_by = &flow.advertise;
     let mut vias = format!("SIP/2.0/{transport} {sent_by};branch={branch};rport");
     for via in echo.values(HeaderName::Via) {
         vias += ", ";
         vias += via;
     }
+
     let field = |name| request.header(name).unwrap_or_default();
     let hops = request.max_forwards().unwrap_or(70).saturating_sub(1);
     let mut builder = RequestBuilder::new(request.method().clone(), *target)
@@ -60,10 +63,10 @@ pub fn forward_request(
         .to(field(HeaderName::To))
         .call_id(request.call_id())
         .cseq(request.cseq_number())
-        .max_forwards(hops);
-    builder = builder.headers(*headers);
-    if let Some(kind) = request.content_type() {
-        builder = builder.body(kind, request.body());
+        .max_forwards(hops)
+        .headers(*headers);
+    if let Some(content_type) = request.content_type() {
+        builder = builder.body(content_type, request.body());
     }
     builder.build()
 }
@@ -75,10 +78,15 @@ pub fn with_field(request: &Message, name: &str, value: &str) -> Bytes {
         .bytes()
         .trim_ascii_start()
         .splitn(2, |byte| *byte == b'\n');
-    let [line, rest] = [(); 2].map(|()| parts.next().unwrap_or_default());
-    [line, format!("\n{name}: {value}\r\n").as_bytes(), rest]
-        .concat()
-        .into()
+    let request_line = parts.next().unwrap_or_default();
+    let rest = parts.next().unwrap_or_default();
+    [
+        request_line,
+        format!("\n{name}: {value}\r\n").as_bytes(),
+        rest,
+    ]
+    .concat()
+    .into()
 }
 
 /// The second Via of `response`, which identifies the sender of the original request.
@@ -103,21 +111,24 @@ pub fn forward_response_with<'m>(
     let via = upstream_via(response)?;
     let port = via.port.unwrap_or(5060);
     let host = via.received_ip().or_else(|| via.host.ip())?;
-    let to = response_target(&via, SocketAddr::new(host, port));
+    let upstream = response_target(&via, SocketAddr::new(host, port));
+
     let status = response.status()?;
     let mut text = format!("SIP/2.0 {status} {}\r\n", response.reason());
     for via in response.values(HeaderName::Via).skip(1) {
         text += &format!("Via: {via}\r\n");
     }
+
     for field in response.fields() {
         // Always strip trust-domain headers: no state records whether both ends are trusted.
-        let own = matches!(field.name, HeaderName::Via | HeaderName::ContentLength);
-        if !own && !is_trust_domain_header(field.name_text) {
+        let is_generated = matches!(field.name, HeaderName::Via | HeaderName::ContentLength);
+        if !is_generated && !is_trust_domain_header(field.name_text) {
             text += &format!("{}: {}\r\n", field.name_text, rewrite(&field));
         }
     }
+
     text += &format!("Content-Length: {}\r\n\r\n", response.body().len());
-    Some((to, [text.as_bytes(), response.body()].concat().into()))
+    Some((upstream, [text.as_bytes(), response.body()].concat().into()))
 }
 
 /// Whether a header is valid only within a trust domain (RFC 3325, 5502, 5806, 7044, 7315, 8496).
@@ -141,7 +152,7 @@ pub fn is_trust_domain_header(name: &str) -> bool {
         "Remote-Party-ID",
         "Service-Route",
     ];
-    NAMES.iter().any(|one| one.eq_ignore_ascii_case(name))
+    NAMES.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
 // The names of earlier releases.

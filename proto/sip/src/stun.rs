@@ -19,23 +19,25 @@ pub fn binding_response(datagram: &[u8], source: SocketAddr) -> Option<Bytes> {
     let (length, rest) = rest.split_first_chunk::<2>()?;
     let (cookie, rest) = rest.split_first_chunk::<4>()?;
     let (transaction, attributes) = rest.split_first_chunk::<12>()?;
-    let whole = usize::from(u16::from_be_bytes(*length)) == attributes.len();
-    if *kind != BINDING_REQUEST || *cookie != COOKIE || !whole || !are_optional(attributes) {
+    let is_complete = usize::from(u16::from_be_bytes(*length)) == attributes.len();
+    if *kind != BINDING_REQUEST || *cookie != COOKIE || !is_complete || !are_optional(attributes) {
         return None;
     }
+
     let port = source.port() ^ 0x2112;
     let (family, address) = match source.ip().to_canonical() {
         IpAddr::V4(address) => (1, masked(&address.octets(), transaction)),
         IpAddr::V6(address) => (2, masked(&address.octets(), transaction)),
     };
-    let value = u8::try_from(address.len()).ok()?.checked_add(4)?;
+
+    let value_len = u8::try_from(address.len()).ok()?.checked_add(4)?;
     let parts: [&[u8]; 9] = [
         &BINDING_SUCCESS,
-        &[0, value.checked_add(4)?],
+        &[0, value_len.checked_add(4)?],
         &COOKIE,
         transaction,
         &XOR_MAPPED_ADDRESS,
-        &[0, value],
+        &[0, value_len],
         &[0, family],
         &port.to_be_bytes(),
         &address,
@@ -59,10 +61,14 @@ fn are_optional(mut attributes: &[u8]) -> bool {
     attributes.is_empty()
 }
 
+/// XORs an address with the magic cookie and the transaction ID.
 fn masked(address: &[u8], transaction: &[u8; 12]) -> Vec<u8> {
     let mask = COOKIE.iter().chain(transaction);
-    let pairs = address.iter().zip(mask);
-    pairs.map(|(byte, mask)| byte ^ mask).collect()
+    address
+        .iter()
+        .zip(mask)
+        .map(|(byte, mask)| byte ^ mask)
+        .collect()
 }
 
 // The names of earlier releases.

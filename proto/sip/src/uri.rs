@@ -60,10 +60,11 @@ impl<'a> Host<'a> {
         if let Some(plain) = Self::plain(text) {
             return Ok(plain);
         }
-        let bad = SyntaxError::new("a host is no name and no address");
+
+        let error = SyntaxError::new("a host is no name and no address");
         let (host, rest) = if text.starts_with('[') {
-            let at = scan::find(text, b']').ok_or(bad)?;
-            text.split_at_checked(at.saturating_add(1)).ok_or(bad)?
+            let at = scan::find(text, b']').ok_or(error)?;
+            text.split_at_checked(at.saturating_add(1)).ok_or(error)?
         } else {
             scan::cut_before(text, b':')
         };
@@ -71,15 +72,17 @@ impl<'a> Host<'a> {
             text: scan::trim(host),
         };
         if !host.is_well_formed() {
-            return Err(bad);
+            return Err(error);
         }
+
         let rest = scan::trim(rest);
         if rest.is_empty() {
             return Ok((host, None));
         }
-        let bad = SyntaxError::new("a port is no number below 65536");
-        let port = scan::number(scan::trim(rest.strip_prefix(':').ok_or(bad)?)).ok_or(bad)?;
-        Ok((host, Some(u16::try_from(port).map_err(|_| bad)?)))
+
+        let error = SyntaxError::new("a port is no number below 65536");
+        let port = scan::number(scan::trim(rest.strip_prefix(':').ok_or(error)?)).ok_or(error)?;
+        Ok((host, Some(u16::try_from(port).map_err(|_| error)?)))
     }
 
     /// Fast path: a name or IPv4 address with an optional port and no white space.
@@ -87,6 +90,7 @@ impl<'a> Host<'a> {
         let length = NAME.span(text.as_bytes());
         let (host, rest) = text.split_at_checked(length)?;
         let host = Self { text: host };
+
         if rest.is_empty() {
             return (length > 0).then_some((host, None));
         }
@@ -112,6 +116,7 @@ impl<'a> Host<'a> {
         if let Ok(address) = text.parse() {
             return Some(address);
         }
+
         // RFC 5118 4.10: the grammar of RFC 3261 leads to three colons before an IPv4 tail.
         text.replacen(":::", "::", 1)
             .parse::<Ipv6Addr>()
@@ -120,17 +125,15 @@ impl<'a> Host<'a> {
     }
 
     fn is_well_formed(&self) -> bool {
-        match self
-            .text
-            .strip_prefix('[')
-            .map(|text| text.strip_suffix(']'))
-        {
-            None => !self.text.is_empty() && NAME.contains_all(self.text),
-            Some(inner) => inner.is_some_and(|inner| {
-                let allowed = |byte: u8| byte.is_ascii_hexdigit() || matches!(byte, b':' | b'.');
-                inner.contains(':') && inner.bytes().all(allowed)
-            }),
-        }
+        let Some(bracketed) = self.text.strip_prefix('[') else {
+            return !self.text.is_empty() && NAME.contains_all(self.text);
+        };
+        let Some(address) = bracketed.strip_suffix(']') else {
+            return false;
+        };
+
+        let is_ipv6_byte = |byte: u8| byte.is_ascii_hexdigit() || matches!(byte, b':' | b'.');
+        address.contains(':') && address.bytes().all(is_ipv6_byte)
     }
 }
 
@@ -155,24 +158,25 @@ impl<'a> Uri<'a> {
     /// # Errors
     /// If the scheme is missing, a character is not allowed, or the host or port is invalid.
     pub fn parse(text: &'a str) -> Result<Self, SyntaxError> {
-        let bad = SyntaxError::new("a URI has no scheme");
+        let no_scheme = SyntaxError::new("a URI has no scheme");
         let (scheme, rest) = match text.strip_prefix("sip:") {
             Some(rest) => (Scheme::Sip, rest),
             None => {
-                let (scheme, rest) = scan::cut(text, b':').ok_or(bad)?;
+                let (scheme, rest) = scan::cut(text, b':').ok_or(no_scheme)?;
                 if !is_scheme(scheme) {
-                    return Err(bad);
+                    return Err(no_scheme);
                 }
                 (Scheme::parse(scheme), rest)
             }
         };
-        let bad = SyntaxError::new("a URI is empty or has characters that no URI has");
-        // Fast path for the common `user@host` form.
-        let user = USER.span(rest.as_bytes());
-        let (user, after_user) = match rest.as_bytes().get(user) {
-            Some(b'@') => rest.split_at_checked(user).ok_or(bad)?,
+
+        let invalid = SyntaxError::new("a URI is empty or has characters that no URI has");
+        let user_len = USER.span(rest.as_bytes());
+        let (user, after_user) = match rest.as_bytes().get(user_len) {
+            Some(b'@') => rest.split_at_checked(user_len).ok_or(invalid)?,
             _ => ("", rest),
         };
+
         let mut uri = Self {
             scheme,
             user: None,
@@ -184,17 +188,23 @@ impl<'a> Uri<'a> {
             headers: None,
             raw: text,
         };
-        if let (Scheme::Sip | Scheme::Sips, false, Some(host)) =
-            (scheme, user.is_empty(), after_user.strip_prefix('@'))
-            && let Some(host) = Host::plain(host)
+
+        // Fast path for the common `user@host` form.
+        if uri.is_sip()
+            && !user.is_empty()
+            && let Some(hostport) = after_user.strip_prefix('@')
+            && let Some((host, port)) = Host::plain(hostport)
         {
             uri.user = Some(user);
-            (uri.host, uri.port) = host;
+            uri.host = host;
+            uri.port = port;
             return Ok(uri);
         }
+
         if rest.is_empty() || !ALLOWED.contains_all(after_user) {
-            return Err(bad);
+            return Err(invalid);
         }
+
         match uri.scheme {
             Scheme::Sip | Scheme::Sips if !user.is_empty() => {
                 let host = after_user.strip_prefix('@').unwrap_or(after_user);
@@ -225,18 +235,22 @@ impl<'a> Uri<'a> {
         password: Option<&'a str>,
         hostport: &'a str,
     ) -> Result<Self, SyntaxError> {
-        (self.user, self.password) = (user, password);
+        self.user = user;
+        self.password = password;
         if let Some((host, port)) = Host::plain(hostport) {
-            (self.host, self.port) = (host, port);
+            self.host = host;
+            self.port = port;
             return Ok(self);
         }
+
         let (hostport, headers) = match scan::cut(hostport, b'?') {
             Some((before, headers)) => (before, Some(headers)),
             None => (hostport, None),
         };
         let (hostport, params) = scan::cut_before(hostport, b';');
         (self.host, self.port) = Host::with_port(hostport)?;
-        (self.params, self.headers) = (params, headers);
+        self.params = params;
+        self.headers = headers;
         Ok(self)
     }
 
@@ -284,9 +298,10 @@ impl<'a> Uri<'a> {
     /// has no value.
     #[must_use]
     pub fn param(&self, name: &str) -> Option<&'a str> {
-        let mut params = self.params();
-        let found = params.find(|(found, _)| found.eq_ignore_ascii_case(name))?;
-        Some(found.1.unwrap_or_default())
+        let (_, value) = self
+            .params()
+            .find(|(param, _)| param.eq_ignore_ascii_case(name))?;
+        Some(value.unwrap_or_default())
     }
 
     /// Whether the URI has the parameter `lr` (RFC 3261 19.1.1: a loose router).
@@ -307,10 +322,10 @@ impl<'a> Uri<'a> {
     /// The URI without its headers, for use as a Request-URI.
     #[must_use]
     pub fn without_headers(&self) -> &'a str {
-        let headers = self
+        let headers_len = self
             .headers
             .map_or(0, |headers| headers.len().saturating_add(1));
-        let length = self.raw.len().saturating_sub(headers);
+        let length = self.raw.len().saturating_sub(headers_len);
         self.raw.get(..length).unwrap_or(self.raw)
     }
 
@@ -363,7 +378,7 @@ fn is_scheme(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphabetic())
         && text
             .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'-' | b'.'))
+            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.'))
 }
 
 /// Percent-encodes all of the decoded `text` except letters, digits and the bytes in `plain`. This
@@ -426,10 +441,8 @@ pub fn escaped_byte(text: &[u8]) -> Option<(u8, &[u8])> {
             .to_digit(16)
             .and_then(|digit| u8::try_from(digit).ok())
     };
-    Some((
-        digit(high)?.checked_mul(16)?.checked_add(digit(low)?)?,
-        rest,
-    ))
+    let byte = digit(high)?.checked_mul(16)?.checked_add(digit(low)?)?;
+    Some((byte, rest))
 }
 
 impl fmt::Display for Uri<'_> {
@@ -537,11 +550,11 @@ impl Uri<'_> {
     }
 }
 
+/// The bytes of a telephone number in lower case, without visual separators.
 fn digits(number: &str) -> impl Iterator<Item = u8> {
-    let separator = |byte: &u8| !matches!(byte, b'-' | b'.' | b'(' | b')');
     number
         .bytes()
-        .filter(separator)
+        .filter(|byte| !matches!(byte, b'-' | b'.' | b'(' | b')'))
         .map(|byte| byte.to_ascii_lowercase())
 }
 
@@ -577,18 +590,20 @@ const fn is_reserved(byte: u8) -> bool {
 }
 
 fn same_text(mine: &str, theirs: &str) -> bool {
-    let fold = |(byte, escaped): (u8, bool)| (byte.to_ascii_lowercase(), escaped);
-    canonical(mine).map(fold).eq(canonical(theirs).map(fold))
+    let lowercase =
+        |text| canonical(text).map(|(byte, escaped)| (byte.to_ascii_lowercase(), escaped));
+    lowercase(mine).eq(lowercase(theirs))
 }
 
 fn same_params(mine: &Uri<'_>, theirs: &Uri<'_>) -> bool {
     if mine.params().nth(PARTS_MAX).is_some() || theirs.params().nth(PARTS_MAX).is_some() {
         return false;
     }
-    agrees(mine, theirs) && agrees(theirs, mine)
+    params_match(mine, theirs) && params_match(theirs, mine)
 }
 
-fn agrees(one: &Uri<'_>, other: &Uri<'_>) -> bool {
+/// Whether each parameter of `one` has the same value in `other`, or may be missing from it.
+fn params_match(one: &Uri<'_>, other: &Uri<'_>) -> bool {
     one.params().all(|(name, value)| {
         let value = value.unwrap_or_default();
         match other.params().find(|(found, _)| same_text(found, name)) {
@@ -603,12 +618,17 @@ fn same_headers(mine: &Uri<'_>, theirs: &Uri<'_>) -> bool {
     if count != theirs.headers().take(PARTS_MAX).count() || count == PARTS_MAX {
         return false;
     }
-    let has = |uri: &Uri<'_>, (name, value): (&str, &str)| {
-        let same = |(n, v): (&str, &str)| same_text(n, name) && canonical(v).eq(canonical(value));
-        uri.headers().any(same)
+
+    let has_header = |uri: &Uri<'_>, name: &str, value: &str| {
+        uri.headers().any(|(other_name, other_value)| {
+            same_text(other_name, name) && canonical(other_value).eq(canonical(value))
+        })
     };
-    mine.headers().all(|header| has(theirs, header))
-        && theirs.headers().all(|header| has(mine, header))
+    mine.headers()
+        .all(|(name, value)| has_header(theirs, name, value))
+        && theirs
+            .headers()
+            .all(|(name, value)| has_header(mine, name, value))
 }
 
 #[cfg(test)]

@@ -19,10 +19,10 @@ impl MessageText {
     /// Wraps `bytes`, replacing invalid UTF-8 in the head with `?`.
     pub(super) fn new(bytes: Bytes) -> Self {
         scan::scanned(bytes.len());
-        ByteString::from_utf8(bytes).map_or_else(
-            |error| Self::repaired(error.utf8_error().valid_up_to(), error.into_bytes()),
-            Self::Whole,
-        )
+        match ByteString::from_utf8(bytes) {
+            Ok(text) => Self::Whole(text),
+            Err(error) => Self::repaired(error.utf8_error().valid_up_to(), error.into_bytes()),
+        }
     }
 
     #[cold]
@@ -32,10 +32,13 @@ impl MessageText {
         if valid_len >= head_len {
             return Self::Head(bytes);
         }
+
         let mut copy = bytes.to_vec();
         replace_invalid(&mut copy, head_len);
-        ByteString::from_utf8(Bytes::from(copy))
-            .map_or_else(|error| Self::Head(error.into_bytes()), Self::Whole)
+        match ByteString::from_utf8(Bytes::from(copy)) {
+            Ok(text) => Self::Whole(text),
+            Err(error) => Self::Head(error.into_bytes()),
+        }
     }
 
     /// A valid UTF-8 prefix that includes the head, whose length is at most `len`.
@@ -54,6 +57,7 @@ impl MessageText {
         if text.len() <= limits::SIP_MESSAGE_BYTES_MAX {
             return text;
         }
+
         let end = text.floor_char_boundary(limits::SIP_MESSAGE_BYTES_MAX);
         text.get(..end).unwrap_or_default()
     }

@@ -36,42 +36,46 @@ pub(super) struct Validator<'a> {
 }
 
 /// The flag for headers whose values are always validated.
-const READ: u32 = 1 << 31;
+const VALIDATE: u32 = 1 << 31;
 
 /// The flag for headers that are validated only in requests, because routing and dialog creation
 /// need them. A response is not dropped for these; code that uses one handles the parse error.
-const READ_IN_REQUESTS: u32 = 1 << 30;
+const VALIDATE_IN_REQUESTS: u32 = 1 << 30;
 
 /// The mask of the flags for single-valued headers, one bit per header.
-pub(super) const SINGLE: u32 = READ_IN_REQUESTS - 1;
+pub(super) const SINGLE: u32 = VALIDATE_IN_REQUESTS - 1;
 
 /// The flags of each header: its own bit if it is single-valued, and whether its value is
 /// validated.
 #[expect(clippy::indexing_slicing, reason = "the compiler runs it")]
-const MARKS: [u32; 256] = {
-    let (mut marks, mut next, mut names) = ([0; 256], 1_u32, HeaderName::KNOWN);
-    while let Some((name, more)) = names.split_first() {
+const HEADER_FLAGS: [u32; 256] = {
+    let mut flags = [0; 256];
+    let mut next_bit = 1_u32;
+    let mut names = HeaderName::KNOWN;
+    while let Some((name, rest)) = names.split_first() {
         use HeaderName::{
             CSeq, CallId, Contact, ContentLength, From, MaxForwards, RecordRoute, Route, To, Via,
         };
+
         if name.is_single() {
-            marks[*name as usize] = next;
-            next <<= 1;
+            flags[*name as usize] = next_bit;
+            next_bit <<= 1;
         }
-        marks[*name as usize] |= match name {
-            CSeq | CallId | ContentLength | From | To | Via => READ,
-            Contact | MaxForwards | RecordRoute | Route => READ_IN_REQUESTS,
+        flags[*name as usize] |= match name {
+            CSeq | CallId | ContentLength | From | To | Via => VALIDATE,
+            Contact | MaxForwards | RecordRoute | Route => VALIDATE_IN_REQUESTS,
             _ => 0,
         };
-        names = more;
+        names = rest;
     }
-    assert!(next <= READ_IN_REQUESTS);
-    marks
+
+    assert!(next_bit <= VALIDATE_IN_REQUESTS);
+    flags
 };
 
 #[inline(always)]
-pub(super) fn marks(name: HeaderName) -> u32 {
-    MARKS.get(name as usize).copied().unwrap_or_default()
+pub(super) fn header_flags(name: HeaderName) -> u32 {
+    HEADER_FLAGS.get(name as usize).copied().unwrap_or_default()
 }
 
 impl<'a> Validator<'a> {
@@ -79,13 +83,13 @@ impl<'a> Validator<'a> {
         head: &'a str,
         start: StartLine,
         method: &'a mut Method,
-        known: &'a mut CoreFields,
+        core_fields: &'a mut CoreFields,
     ) -> Self {
         Self {
             head,
             start,
             method,
-            core_fields: known,
+            core_fields,
             content_length: DeclaredLength::Absent,
             fault: None,
             hops: 0,
@@ -97,31 +101,33 @@ impl<'a> Validator<'a> {
 
     /// The initial `seen` mask, which selects the headers to validate.
     pub(super) const fn initial_mask(&self) -> u32 {
-        if self.is_request() { !SINGLE } else { READ }
+        if self.is_request() { !SINGLE } else { VALIDATE }
     }
 
-    /// Validates a field that `marks` flags as a duplicate or as needing validation.
-    pub(super) fn check_field(&mut self, name: HeaderName, value: Span, marks: u32) {
+    /// Validates a field that `flags` marks as a duplicate or as needing validation.
+    pub(super) fn check_field(&mut self, name: HeaderName, value: Span, flags: u32) {
         // Only list headers may occur more than once (RFC 3261 7.3.1).
-        let found = if marks & SINGLE != 0 {
+        let result = if flags & SINGLE != 0 {
             Err(SyntaxError::new(REPEATED_FIELD))
         } else {
             self.check_value(name, value)
         };
-        if let Err(found) = found {
-            self.fault = self.fault.or(Some(found));
+
+        if let Err(error) = result {
+            self.fault = self.fault.or(Some(error));
         }
     }
 
     /// The first fault, given the `seen` mask after all fields.
     pub(super) fn fault(&self, seen: u32) -> Option<SyntaxError> {
-        let fault = self.fault.or(self.missing(seen));
-        fault.or_else(|| self.request_uri().err())
+        self.fault
+            .or(self.missing(seen))
+            .or_else(|| self.check_request_uri().err())
     }
 
     /// The first missing mandatory field (RFC 3261 8.1.1).
     fn missing(&self, seen: u32) -> Option<SyntaxError> {
-        let has = |name| seen & marks(name) & SINGLE != 0;
+        let has = |name| seen & header_flags(name) & SINGLE != 0;
         if self.hops == 0 {
             Some(SyntaxError::new("Via is missing"))
         } else if !has(HeaderName::CallId) {
@@ -138,12 +144,12 @@ impl<'a> Validator<'a> {
     #[inline(always)]
     fn check_value(&mut self, name: HeaderName, value: Span) -> Result<(), SyntaxError> {
         match name {
-            HeaderName::Via => self.vias(value),
+            HeaderName::Via => self.check_vias(value),
             HeaderName::CallId => {
                 self.core_fields.call_id = value;
-                self.call_id(value)
+                self.check_call_id(value)
             }
-            HeaderName::CSeq => self.cseq(value),
+            HeaderName::CSeq => self.check_cseq(value),
             HeaderName::From => {
                 self.core_fields.from_tag = self.tag(value)?;
                 Ok(())
@@ -164,16 +170,15 @@ impl<'a> Validator<'a> {
                 .map(|_| ())
                 .ok_or(SyntaxError::new("Max-Forwards is no number")),
             HeaderName::Route => {
-                self.routes = self.addresses(value, self.routes, false)?;
+                self.routes = self.check_addresses(name, value, self.routes)?;
                 Ok(())
             }
             HeaderName::RecordRoute => {
-                self.record_routes = self.addresses(value, self.record_routes, false)?;
+                self.record_routes = self.check_addresses(name, value, self.record_routes)?;
                 Ok(())
             }
-            // A REGISTER's Contact may be `*` (RFC 3261 10.2.2).
             HeaderName::Contact => {
-                self.contacts = self.addresses(value, self.contacts, true)?;
+                self.contacts = self.check_addresses(name, value, self.contacts)?;
                 Ok(())
             }
             _ => Ok(()),
@@ -193,11 +198,10 @@ impl<'a> Validator<'a> {
     }
 
     fn number(&self, value: Span) -> Option<u64> {
-        let fast = FastParser::whole_number(self.head(), value);
-        fast.map_or_else(
-            || scan::number(self.text(value)),
-            |number| Some(number.into()),
-        )
+        match FastParser::whole_number(self.head(), value) {
+            Some(number) => Some(number.into()),
+            None => scan::number(self.text(value)),
+        }
     }
 
     fn span(&self, part: &str) -> Span {
@@ -205,11 +209,12 @@ impl<'a> Validator<'a> {
     }
 
     /// RFC 3261 20.42.
-    fn vias(&mut self, value: Span) -> Result<(), SyntaxError> {
+    fn check_vias(&mut self, value: Span) -> Result<(), SyntaxError> {
         if self.hops == 0 && FastParser::via(self.head(), value, &mut self.core_fields.via) {
             self.hops = 1;
             return Ok(());
         }
+
         for value in ListValues::new(self.text(value)) {
             let first = self.hops == 0;
             self.hops = self.hops.saturating_add(1);
@@ -217,6 +222,7 @@ impl<'a> Validator<'a> {
             if first {
                 self.core_fields.via = Some(TopVia::of(self.head(), &via));
             }
+
             if !well_formed {
                 return Err(SyntaxError::new("a Via's parameters are torn"));
             }
@@ -234,27 +240,29 @@ impl<'a> Validator<'a> {
     }
 
     /// RFC 3261 20.8.
-    fn call_id(&self, value: Span) -> Result<(), SyntaxError> {
+    fn check_call_id(&self, value: Span) -> Result<(), SyntaxError> {
         if value.is_empty() {
             return Err(SyntaxError::new("Call-ID is missing"));
         }
         if value.len() > limits::SIP_TOKEN_BYTES_MAX {
             return Err(SyntaxError::new("Call-ID is too long"));
         }
-        let several = |text: &str| memchr::memchr3(b' ', b'\t', 0, text.as_bytes()).is_some();
-        if !FastParser::is_word(self.head(), value) && several(self.text(value)) {
+
+        let has_separator = |text: &str| memchr::memchr3(b' ', b'\t', 0, text.as_bytes()).is_some();
+        if !FastParser::is_word(self.head(), value) && has_separator(self.text(value)) {
             return Err(SyntaxError::new("Call-ID is more than one word"));
         }
         Ok(())
     }
 
     /// RFC 3261 8.1.1.5 and 20.16.
-    fn cseq(&mut self, value: Span) -> Result<(), SyntaxError> {
+    fn check_cseq(&mut self, value: Span) -> Result<(), SyntaxError> {
         if let Some(number) = FastParser::cseq(self.head(), value, self.method.as_str().as_bytes())
         {
             self.core_fields.cseq = number;
             return Ok(());
         }
+
         let cseq = CSeq::parse(self.text(value))?;
         self.core_fields.cseq = cseq.number;
         if !self.is_request() {
@@ -265,13 +273,16 @@ impl<'a> Validator<'a> {
         Ok(())
     }
 
+    /// Validates a From or To value, and returns the span of its tag.
     fn tag(&self, value: Span) -> Result<Option<Span>, SyntaxError> {
         if let Some(tag) = FastParser::address(self.head(), value)
             && tag.is_none_or(|tag| tag.len() <= limits::SIP_TOKEN_BYTES_MAX)
         {
             return Ok(tag);
         }
-        match NameAddr::parse_with_tag(self.text(value))?.1 {
+
+        let (_, tag) = NameAddr::parse_with_tag(self.text(value))?;
+        match tag {
             Some("") => Err(SyntaxError::new("a tag is empty")),
             Some(tag) if tag.len() > limits::SIP_TOKEN_BYTES_MAX => {
                 Err(SyntaxError::new("a tag is too long"))
@@ -280,13 +291,14 @@ impl<'a> Validator<'a> {
         }
     }
 
-    fn request_uri(&self) -> Result<(), SyntaxError> {
+    fn check_request_uri(&self) -> Result<(), SyntaxError> {
         let StartLine::Request { uri } = self.start else {
             return Ok(());
         };
         if FastParser::is_uri(self.head(), uri) {
             return Ok(());
         }
+
         let uri = Uri::parse(self.text(uri))?;
         // RFC 3261 19.1.1: a Request-URI has no headers.
         if uri.is_sip() && uri.has_headers() {
@@ -296,15 +308,23 @@ impl<'a> Validator<'a> {
     }
 
     /// Validates a list of addresses that follows `count` earlier ones, and returns the new total.
-    fn addresses(&self, value: Span, count: usize, star: bool) -> Result<usize, SyntaxError> {
-        let mut count = count;
+    fn check_addresses(
+        &self,
+        name: HeaderName,
+        value: Span,
+        mut count: usize,
+    ) -> Result<usize, SyntaxError> {
         if count < limits::SIP_HOPS_MAX && FastParser::address(self.head(), value).is_some() {
             return Ok(count.saturating_add(1));
         }
+
         for value in ListValues::new(self.text(value)) {
-            if !star || value != "*" {
+            // A REGISTER's Contact may be `*` (RFC 3261 10.2.2).
+            let is_wildcard = name == HeaderName::Contact && value == "*";
+            if !is_wildcard {
                 NameAddr::parse(value)?;
             }
+
             count = count.saturating_add(1);
             if count > limits::SIP_HOPS_MAX {
                 return Err(SyntaxError::new("there are too many routes or contacts"));

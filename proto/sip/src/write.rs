@@ -83,6 +83,7 @@ impl<'a> Extra<'a> {
                 _ => check_value("a header", value)?,
             }
         }
+
         check_value(
             "Content-Type",
             self.content_type.as_deref().unwrap_or_default(),
@@ -96,6 +97,7 @@ impl<'a> Extra<'a> {
         if let Some(content_type) = &self.content_type {
             line(out, "Content-Type", content_type);
         }
+
         out.put("Content-Length: ");
         out.number(self.body.len());
         out.put("\r\n\r\n");
@@ -124,14 +126,15 @@ trait Sink {
                 break;
             }
         }
+
         let from = digits.len().saturating_sub(used);
         self.bytes(digits.get(from..).unwrap_or_default());
     }
 }
 
-fn check_value(what: &'static str, value: &str) -> Result<(), BuildError> {
+fn check_value(field: &'static str, value: &str) -> Result<(), BuildError> {
     if memchr::memchr3(b'\r', b'\n', 0, value.as_bytes()).is_some() {
-        return Err(BuildError::LineBreak(what));
+        return Err(BuildError::LineBreak(field));
     }
     Ok(())
 }
@@ -160,6 +163,7 @@ macro_rules! render {
         if size.0 > callring_base::limits::SIP_MESSAGE_BYTES_MAX {
             return Err(BuildError::TooLarge);
         }
+
         let mut bytes = Vec::with_capacity(size.0);
         {
             let $out = &mut bytes;
@@ -171,6 +175,7 @@ macro_rules! render {
 }
 use render;
 
+/// A sink that only counts bytes.
 struct Size(usize);
 
 impl Sink for Size {

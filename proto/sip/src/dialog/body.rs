@@ -24,40 +24,45 @@ pub fn map_sdp(
     body: &[u8],
     change: impl FnOnce(&[u8]) -> Bytes,
 ) -> Option<Bytes> {
-    let at = find_sdp(content_type, body)?;
-    let (before, rest) = body.split_at_checked(at.start)?;
-    let (sdp, after) = rest.split_at_checked(at.len())?;
-    let new = change(sdp);
+    let range = find_sdp(content_type, body)?;
+    let (before, rest) = body.split_at_checked(range.start)?;
+    let (sdp, after) = rest.split_at_checked(range.len())?;
+
+    let new_sdp = change(sdp);
     if before.is_empty() && after.is_empty() {
-        return Some(new);
+        return Some(new_sdp);
     }
-    Some(Bytes::from([before, &new, after].concat()))
+    Some(Bytes::from([before, &new_sdp, after].concat()))
 }
 
 /// Returns the Content-Type and body for the SDP, as `multipart/mixed` if there is other content.
 #[must_use]
 pub fn combine_with_sdp(sdp: Bytes, others: Option<(String, Bytes)>) -> (String, Bytes) {
-    let Some((kind, body)) = others else {
+    let Some((content_type, body)) = others else {
         return ("application/sdp".to_owned(), sdp);
     };
-    let has = |body: &[u8], word: &str| {
-        let mut parts = body.windows(word.len());
-        parts.any(|part| part == word.as_bytes())
+
+    let contains = |content: &[u8], word: &str| {
+        content
+            .windows(word.len())
+            .any(|window| window == word.as_bytes())
     };
     let mut boundary = "part".to_owned();
-    while has(&sdp, &boundary) || has(&body, &boundary) {
+    while contains(&sdp, &boundary) || contains(&body, &boundary) {
         boundary.push('-');
     }
-    let mut all = Vec::new();
-    for (kind, content) in [("application/sdp", &sdp), (kind.as_str(), &body)] {
-        let head = format!("--{boundary}\r\nContent-Type: {kind}\r\n\r\n");
-        all.extend_from_slice(head.as_bytes());
-        all.extend_from_slice(content);
-        all.extend_from_slice(b"\r\n");
+
+    let mut multipart = Vec::new();
+    for (content_type, content) in [("application/sdp", &sdp), (content_type.as_str(), &body)] {
+        let head = format!("--{boundary}\r\nContent-Type: {content_type}\r\n\r\n");
+        multipart.extend_from_slice(head.as_bytes());
+        multipart.extend_from_slice(content);
+        multipart.extend_from_slice(b"\r\n");
     }
-    all.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
-    let kind = format!("multipart/mixed;boundary=\"{boundary}\"");
-    (kind, all.into())
+    multipart.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
+
+    let content_type = format!("multipart/mixed;boundary=\"{boundary}\"");
+    (content_type, multipart.into())
 }
 
 /// Returns the Content-Type and content of the single part besides the SDP, or `None` if the body
@@ -65,46 +70,56 @@ pub fn combine_with_sdp(sdp: Bytes, others: Option<(String, Bytes)>) -> (String,
 #[must_use]
 pub fn strip_sdp(content_type: &str, body: &Bytes) -> Option<(String, Bytes)> {
     let whole = (content_type.to_owned(), body.clone());
-    let Some(at) = find_sdp(content_type, body) else {
+    let Some(sdp) = find_sdp(content_type, body) else {
         return Some(whole);
     };
-    if at.len() == body.len() {
+    if sdp.len() == body.len() {
         return None;
     }
+
     let boundary = boundary(content_type)?;
-    let mut others = parts(boundary.as_bytes(), body).filter(|part| !part.contains(&at.start));
+    let mut others = parts(boundary.as_bytes(), body).filter(|part| !part.contains(&sdp.start));
     let (Some(part), None) = (others.next(), others.next()) else {
         return Some(whole);
     };
-    let (kind, content) = parse_part(body.get(part.clone())?)?;
-    let start = part.start.checked_add(content)?;
-    Some((kind, body.slice(start..part.end)))
+
+    let (part_type, content_offset) = parse_part(body.get(part.clone())?)?;
+    let start = part.start.checked_add(content_offset)?;
+    Some((part_type, body.slice(start..part.end)))
 }
 
+/// Finds the SDP, descending into at most `depth` levels of multipart bodies.
 fn search(content_type: &str, body: &[u8], depth: u8) -> Option<Range<usize>> {
     if body.is_empty() {
         return None;
     }
-    let kind = content_type.split(';').next().unwrap_or_default().trim();
-    if kind.eq_ignore_ascii_case("application/sdp") {
+
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    if media_type.eq_ignore_ascii_case("application/sdp") {
         return Some(0..body.len());
     }
-    let family = kind.get(..10)?;
+
+    let family = media_type.get(..10)?;
     if !family.eq_ignore_ascii_case("multipart/") || depth == 0 {
         return None;
     }
+
     let boundary = boundary(content_type)?;
     parts(boundary.as_bytes(), body).find_map(|part| {
-        let (kind, content) = parse_part(body.get(part.clone())?)?;
-        let start = part.start.checked_add(content)?;
-        let inner = search(&kind, body.get(start..part.end)?, depth.checked_sub(1)?)?;
+        let (part_type, content_offset) = parse_part(body.get(part.clone())?)?;
+        let start = part.start.checked_add(content_offset)?;
+        let inner = search(
+            &part_type,
+            body.get(start..part.end)?,
+            depth.checked_sub(1)?,
+        )?;
         Some(start.checked_add(inner.start)?..start.checked_add(inner.end)?)
     })
 }
 
 /// Returns the `boundary` parameter, which may contain separators if quoted.
 fn boundary(content_type: &str) -> Option<String> {
-    let mut rest = content_type.split_once(';')?.1;
+    let (_, mut rest) = content_type.split_once(';')?;
     loop {
         let (name, value) = rest.split_once('=')?;
         let value = value.trim_start();
@@ -112,11 +127,12 @@ fn boundary(content_type: &str) -> Option<String> {
             Some(quoted) => quoted.split_once('"')?,
             None => value.split_at(value.find(';').unwrap_or(value.len())),
         };
+
         if name.trim().eq_ignore_ascii_case("boundary") {
             let value = value.trim_end();
             return (!value.is_empty()).then(|| value.to_owned());
         }
-        rest = after.split_once(';')?.1;
+        (_, rest) = after.split_once(';')?;
     }
 }
 
@@ -130,14 +146,16 @@ fn parts<'b>(boundary: &'b [u8], body: &'b [u8]) -> impl Iterator<Item = Range<u
             at = at.saturating_add(line.len());
             (start..at, line)
         });
-    let delimiters = lines.filter_map(move |(at, line)| {
+
+    let delimiters = lines.filter_map(move |(range, line)| {
         let rest = line.strip_prefix(b"--")?.strip_prefix(boundary)?;
         let rest = rest.trim_ascii_end();
-        (rest.is_empty() || rest == b"--").then_some(at)
+        (rest.is_empty() || rest == b"--").then_some(range)
     });
-    let mut before: Option<usize> = None;
+
+    let mut previous_end: Option<usize> = None;
     delimiters.filter_map(move |delimiter| {
-        let from = before.replace(delimiter.end)?;
+        let from = previous_end.replace(delimiter.end)?;
         let part = body.get(from..delimiter.start)?;
         let part = part.strip_suffix(b"\n").unwrap_or(part);
         let part = part.strip_suffix(b"\r").unwrap_or(part);
@@ -148,18 +166,19 @@ fn parts<'b>(boundary: &'b [u8], body: &'b [u8]) -> impl Iterator<Item = Range<u
 /// Returns a part's Content-Type and the offset of its content.
 fn parse_part(part: &[u8]) -> Option<(String, usize)> {
     let mut at = 0_usize;
-    let mut kind = None;
+    let mut content_type = None;
     for line in part.split_inclusive(|byte| *byte == b'\n') {
         at = at.saturating_add(line.len());
         let line = line.trim_ascii_end();
         if line.is_empty() {
-            return Some((kind?, at));
+            return Some((content_type?, at));
         }
+
         let line = std::str::from_utf8(line).unwrap_or_default();
         if let Some((name, value)) = line.split_once(':')
             && name.trim().eq_ignore_ascii_case("content-type")
         {
-            kind = Some(value.trim().to_owned());
+            content_type = Some(value.trim().to_owned());
         }
     }
     None

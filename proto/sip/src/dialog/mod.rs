@@ -67,6 +67,13 @@ pub enum CSeqOrder {
     Stale,
 }
 
+/// Whether a request changed the dialog's remote target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RemoteTarget {
+    Changed,
+    Unchanged,
+}
+
 /// One dialog. Peers' tags and URIs are kept byte for byte (SIP.md S2, S4).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dialog {
@@ -138,7 +145,8 @@ impl Dialog {
                 remote: sdp_of(invite),
             },
         };
-        dialog.detect_nat(invite, false);
+
+        dialog.detect_nat(invite, RemoteTarget::Changed);
         dialog
     }
 
@@ -156,18 +164,23 @@ impl Dialog {
 
     /// Detects a NAT from a request that passed no proxy. A remote target that was found
     /// unreachable stays so, even if the peer has since corrected its Via.
-    fn detect_nat(&mut self, request: &Message, same_target: bool) {
-        if self.flow.is_stream() || !self.route_set.is_empty() && !self.is_behind_nat() {
-            return; // the connection or the route set is used anyway
+    fn detect_nat(&mut self, request: &Message, remote_target: RemoteTarget) {
+        // A connection or a route set is used whether or not there is a NAT.
+        let has_proxy = !self.route_set.is_empty() && !self.is_behind_nat();
+        if self.flow.is_stream() || has_proxy {
+            return;
         }
+
         let (Some(via), Ok(contact)) = (endpoint_via(request), Uri::parse(&self.remote_target))
         else {
             return;
         };
+
         match Reachability::of(&contact, Some(&via), self.flow.remote) {
             Reachability::Nat => self.go_as_before(),
             _ if target::is_gruu(&contact) => self.go_as_before(),
-            Reachability::Direct | Reachability::OtherHost if same_target => {}
+            Reachability::Direct | Reachability::OtherHost
+                if remote_target == RemoteTarget::Unchanged => {}
             _ => self.route_set.clear(),
         }
     }
@@ -185,17 +198,15 @@ impl Dialog {
         }
     }
 
-    /// Creates the state for an outgoing INVITE to `target`. It becomes a dialog when a response
-    /// carries a To tag. `local_uri` and `remote_uri` are From and To without tags; `routes` are
-    /// the INVITE's Route values (RFC 3261 8.1.1, 12.1.2).
+    /// Creates the state for an outgoing INVITE. It becomes a dialog when a response
+    /// carries a To tag. `uris` are From and To without tags, then the target. `routes` are the
+    /// INVITE's Route values, and `ids` are the Call-ID and our tag (RFC 3261 8.1.1, 12.1.2).
     #[must_use]
-    pub fn outgoing(
-        [local_uri, remote_uri, target]: [&str; 3],
-        routes: &[String],
-        [call_id, local_tag]: [&str; 2],
-        flow: &Flow,
-    ) -> Self {
+    pub fn outgoing(uris: [&str; 3], routes: &[String], ids: [&str; 2], flow: &Flow) -> Self {
+        let [local_uri, remote_uri, target] = uris;
+        let [call_id, local_tag] = ids;
         let secure = target.starts_with("sips:");
+
         Self {
             call_id: call_id.to_owned(),
             orientation: DialogRole::Uac,
@@ -222,14 +233,17 @@ impl Dialog {
     pub fn establish(&mut self, response: &Message) {
         let tag = response.to_tag().unwrap_or_default();
         tag.clone_into(&mut self.remote_tag);
+
         let uses_flow = self.is_behind_nat() && !self.flow.is_stream();
         let registered = uses_flow.then(|| self.remote_target.clone());
+
         self.route_set = response.owned_values(HeaderName::RecordRoute);
         self.route_set.reverse();
         if let Some(target) = contact_uri(response) {
             self.remote_target = target;
         }
         self.detect_nat_of_callee(registered.as_deref());
+
         self.peer_allow = response
             .joined(HeaderName::Allow)
             .or_else(|| self.peer_allow.take());
@@ -248,12 +262,14 @@ impl Dialog {
     /// Whether a received request has this dialog's Call-ID and tags (RFC 3261 12.2.2).
     #[must_use]
     pub fn matches(&self, request: &Message) -> bool {
-        let (Some(to), from) = (request.to_tag(), request.from_tag().unwrap_or_default()) else {
+        let Some(to_tag) = request.to_tag() else {
             return false;
         };
+        let from_tag = request.from_tag().unwrap_or_default();
+
         request.call_id() == self.call_id
-            && to.eq_ignore_ascii_case(&self.local_tag)
-            && from.eq_ignore_ascii_case(&self.remote_tag)
+            && to_tag.eq_ignore_ascii_case(&self.local_tag)
+            && from_tag.eq_ignore_ascii_case(&self.remote_tag)
     }
 
     /// Checks that the request's CSeq has increased. Gaps are allowed (RFC 3261 12.2.2).
@@ -269,17 +285,22 @@ impl Dialog {
     pub fn on_request(&mut self, request: &Message, flow: &Flow) {
         self.remote_seq = Some(request.cseq_number());
         self.flow = flow.clone();
-        let mut same_target = true;
+
+        let mut remote_target = RemoteTarget::Unchanged;
         if is_target_refresh(request.method()) {
             if let Some(target) = contact_uri(request) {
-                same_target = self.remote_target == target;
+                if self.remote_target != target {
+                    remote_target = RemoteTarget::Changed;
+                }
                 self.remote_target = target; // RFC 3261 12.2.2
             }
             if let Some(allow) = request.joined(HeaderName::Allow) {
                 self.peer_allow = Some(allow);
             }
         }
-        self.detect_nat(request, same_target);
+
+        self.detect_nat(request, remote_target);
+
         // An offer takes effect only when accepted (RFC 3264 4), and a PRACK is always accepted.
         if *request.method() == Method::Prack {
             self.take_remote_session(request);
@@ -293,9 +314,11 @@ impl Dialog {
             self.remote_target = target;
             self.detect_nat_of_callee(None);
         }
+
         if let Some(allow) = response.joined(HeaderName::Allow) {
             self.peer_allow = Some(allow);
         }
+
         self.take_remote_session(response);
     }
 
@@ -303,13 +326,13 @@ impl Dialog {
     /// accepted the call handles them.
     #[must_use]
     pub fn has_required(&self, tags: &str) -> bool {
-        let before = self.peer_supported.as_deref().unwrap_or_default();
-        let known = |tag: &str| {
-            before
+        let capabilities = self.peer_supported.as_deref().unwrap_or_default();
+        let was_required = |tag: &str| {
+            capabilities
                 .split(", ")
-                .any(|one| one.strip_prefix('+') == Some(tag))
+                .any(|entry| entry.strip_prefix('+') == Some(tag))
         };
-        tags.split(", ").all(known)
+        tags.split(", ").all(was_required)
     }
 
     /// Removes a method that the peer rejected from its Allow list (RFC 3261 21.4.6).
@@ -318,8 +341,12 @@ impl Dialog {
         let Some(allow) = listed.as_deref().or(self.peer_allow.as_deref()) else {
             return;
         };
-        let others = allow.split(',').map(str::trim);
-        let others: Vec<&str> = others.filter(|one| *one != method.as_str()).collect();
+
+        let others: Vec<&str> = allow
+            .split(',')
+            .map(str::trim)
+            .filter(|name| *name != method.as_str())
+            .collect();
         self.peer_allow = Some(others.join(", "));
     }
 
@@ -327,7 +354,7 @@ impl Dialog {
     /// are assumed to be supported (RFC 3311 4).
     pub(crate) fn allows(&self, method: &Method) -> bool {
         match self.peer_allow.as_deref() {
-            Some(allow) => allow.split(',').any(|one| one.trim() == method.as_str()),
+            Some(allow) => allow.split(',').any(|name| name.trim() == method.as_str()),
             None => *method != Method::Update,
         }
     }
@@ -374,8 +401,11 @@ impl Dialog {
     /// Whether the Contact that we last sent matches this transport and advertised address.
     #[must_use]
     pub fn names(&self, transport: &str, advertise: &str) -> bool {
-        let mut parts = contact_parts(transport, advertise, self.secure).into_iter();
-        parts.try_fold(self.contact.as_str(), str::strip_prefix) == Some("")
+        // This compares the Contact with its parts, to avoid allocating.
+        let rest = contact_parts(transport, advertise, self.secure)
+            .into_iter()
+            .try_fold(self.contact.as_str(), str::strip_prefix);
+        rest == Some("")
     }
 
     /// Stores the message's SDP, if any, as the remote SDP.
@@ -405,19 +435,30 @@ const NEEDS_REINVITE: &str = ", -target-by-update";
 /// quirks.
 fn peer_capabilities(message: &Message) -> Option<String> {
     let supported = message.joined(HeaderName::Supported);
-    let product = [HeaderName::UserAgent, HeaderName::Server];
-    let product = product.iter().find_map(|name| message.header(*name));
+
     // belle-sip (linphone and its derivatives) allows UPDATE and responds 200, but keeps using the
     // old remote target.
-    let belle = |name: &str| name.contains("linphone") || name.contains("belle-sip");
-    let belle = product.is_some_and(|name| belle(&name.to_ascii_lowercase()));
-    let required = message.require().filter(|tag| !SUPPORTED.contains(tag));
-    let required: String = required.map(|tag| format!(", +{tag}")).collect();
-    let more = required + if belle { NEEDS_REINVITE } else { "" };
-    if !more.is_empty() {
-        return Some(format!("{}{more}", supported.unwrap_or_default()));
+    let product = [HeaderName::UserAgent, HeaderName::Server]
+        .iter()
+        .find_map(|name| message.header(*name));
+    let is_belle_sip = product.is_some_and(|product| {
+        let product = product.to_ascii_lowercase();
+        product.contains("linphone") || product.contains("belle-sip")
+    });
+
+    let mut suffix: String = message
+        .require()
+        .filter(|tag| !SUPPORTED.contains(tag))
+        .map(|tag| format!(", +{tag}"))
+        .collect();
+    if is_belle_sip {
+        suffix.push_str(NEEDS_REINVITE);
     }
-    supported
+
+    if suffix.is_empty() {
+        return supported;
+    }
+    Some(format!("{}{suffix}", supported.unwrap_or_default()))
 }
 
 /// Whether a method refreshes the session: it may carry an offer and restarts the session timer
@@ -431,22 +472,25 @@ pub fn is_session_refresh(method: &Method) -> bool {
 /// 5.1, RFC 3515 2.2, RFC 6665 8.1).
 #[must_use]
 pub fn is_target_refresh(method: &Method) -> bool {
-    let others = matches!(method, Method::Subscribe | Method::Notify | Method::Refer);
-    others || is_session_refresh(method)
+    matches!(method, Method::Subscribe | Method::Notify | Method::Refer)
+        || is_session_refresh(method)
 }
 
 /// Whether a message contains SDP.
 #[must_use]
 pub fn has_sdp(message: &Message) -> bool {
-    let kind = message.content_type();
-    kind.is_some_and(|kind| find_sdp(kind, message.body()).is_some())
+    message
+        .content_type()
+        .is_some_and(|content_type| find_sdp(content_type, message.body()).is_some())
 }
 
 /// Returns a message's SDP, or empty bytes if it has none.
 #[must_use]
 pub fn sdp_of(message: &Message) -> Bytes {
-    let (kind, body) = (message.content_type().unwrap_or_default(), message.body());
-    let sdp = find_sdp(kind, body).and_then(|at| body.get(at));
+    let content_type = message.content_type().unwrap_or_default();
+    let body = message.body();
+    let sdp = find_sdp(content_type, body).and_then(|range| body.get(range));
+
     // Copy it: a slice would keep the whole datagram alive for the duration of the call.
     sdp.map(Bytes::copy_from_slice).unwrap_or_default()
 }

@@ -73,7 +73,10 @@ impl Negotiation {
     /// Marks the last sent SDP as agreed, and returns it if it differs from the previous one.
     pub fn settle_sent(&mut self) -> Option<Bytes> {
         self.unsettled = false;
-        (!self.sent.is_empty()).then(|| std::mem::take(&mut self.sent))
+        if self.sent.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.sent))
     }
 
     /// Decides whether an INVITE, or another request with SDP, may be processed.
@@ -138,11 +141,11 @@ impl Negotiation {
     /// response carried an offer. The exchange then counts as complete, even if the peer omitted
     /// the answer (RFC 3261 13.2.1).
     pub fn on_their_ack(&mut self, cseq: u32) -> bool {
-        let ours = self.open == Some(PendingOffer::OursInResponse(cseq));
-        if ours {
+        let carried_offer = self.open == Some(PendingOffer::OursInResponse(cseq));
+        if carried_offer {
             self.close(Some(cseq));
         }
-        ours
+        carried_offer
     }
 
     /// Discards our offer in a response that will not be acknowledged.
@@ -191,13 +194,14 @@ impl Negotiation {
     /// Completes the exchange if our PRACK or ACK for the INVITE `cseq` must carry an answer, and
     /// returns whether it must.
     pub fn on_our_ack(&mut self, cseq: u32) -> bool {
-        let theirs = self.open == Some(PendingOffer::TheirsInResponse(cseq));
-        if theirs {
+        let needs_answer = self.open == Some(PendingOffer::TheirsInResponse(cseq));
+        if needs_answer {
             self.close(None);
         }
-        theirs
+        needs_answer
     }
 
+    /// Completes the pending exchange. `invite` is the CSeq of the peer's INVITE, if it had one.
     fn close(&mut self, invite: Option<u32>) {
         self.open = None;
         self.agreed = true;
@@ -221,12 +225,15 @@ mod tests {
     #[test]
     fn all_six_offer_answer_patterns_complete() {
         // 1: INVITE, 2xx. 3: INVITE, reliable 1xx; the 2xx then adds nothing.
-        let mut one = fresh();
-        one.on_their_offer(1);
-        assert_eq!(one.admits(), OfferAdmission::Busy);
-        assert!(one.on_our_response(1));
-        assert_eq!((one.open(), one.admits()), (None, OfferAdmission::Take));
-        assert!(!one.on_our_response(1));
+        let mut negotiation = fresh();
+        negotiation.on_their_offer(1);
+        assert_eq!(negotiation.admits(), OfferAdmission::Busy);
+        assert!(negotiation.on_our_response(1));
+        assert_eq!(
+            (negotiation.open(), negotiation.admits()),
+            (None, OfferAdmission::Take)
+        );
+        assert!(!negotiation.on_our_response(1));
         // 2: 2xx, ACK. 4: reliable 1xx, PRACK.
         let mut two = fresh();
         assert!(two.on_our_response(1));
@@ -282,15 +289,15 @@ mod tests {
     #[test]
     fn sent_sdp_is_kept_only_until_agreed() {
         let (old, new) = (Bytes::from_static(b"old"), Bytes::from_static(b"new"));
-        let mut one = fresh();
-        one.sends(&new, &old);
-        assert_eq!(one.sent(), &new);
-        assert_eq!(one.unsettled(), None, "it may have been rejected");
-        one.on_our_offer(1);
-        one.forget_ours();
-        assert_eq!(one.unsettled(), Some(&new));
-        assert_eq!(one.settle_sent(), Some(new));
-        one.sends(&old, &old);
-        assert_eq!(one.settle_sent(), None);
+        let mut negotiation = fresh();
+        negotiation.sends(&new, &old);
+        assert_eq!(negotiation.sent(), &new);
+        assert_eq!(negotiation.unsettled(), None, "it may have been rejected");
+        negotiation.on_our_offer(1);
+        negotiation.forget_ours();
+        assert_eq!(negotiation.unsettled(), Some(&new));
+        assert_eq!(negotiation.settle_sent(), Some(new));
+        negotiation.sends(&old, &old);
+        assert_eq!(negotiation.settle_sent(), None);
     }
 }

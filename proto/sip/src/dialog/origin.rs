@@ -27,14 +27,18 @@ impl<'a> SplitSdp<'a> {
         let (before, rest) = body.split_at_checked(start)?;
         let end = rest.iter().position(|byte| matches!(byte, b'\r' | b'\n'));
         let (line, after) = rest.split_at_checked(end.unwrap_or(rest.len()))?;
+
         // o=<username> <sess-id> <sess-version> <nettype> <addrtype> <unicast-address>
         let mut spaces = line.iter().enumerate().filter(|(_, byte)| **byte == b' ');
         let (second, _) = spaces.by_ref().nth(1)?;
         let (third, _) = spaces.next()?;
         let head = line.get(..=second)?;
         let number = line.get(second.checked_add(1)?..third)?;
-        let digits = number.iter().all(u8::is_ascii_digit) && !number.is_empty();
-        let version = std::str::from_utf8(number).ok().filter(|_| digits)?;
+        if number.is_empty() || !number.iter().all(u8::is_ascii_digit) {
+            return None;
+        }
+        let version = std::str::from_utf8(number).ok()?;
+
         Some(Self {
             before,
             head,
@@ -68,17 +72,20 @@ pub fn same_except_origin(one: &[u8], other: &[u8]) -> bool {
 /// version incremented if anything else differs.
 #[must_use]
 pub fn with_next_version(last: &[u8], sdp: &[u8]) -> Bytes {
-    let whole = || Bytes::copy_from_slice(sdp);
+    let unchanged = || Bytes::copy_from_slice(sdp);
     let (Some(old), Some(new)) = (SplitSdp::parse(last), SplitSdp::parse(sdp)) else {
-        return whole();
+        return unchanged();
     };
+
     if old.eq_ignoring_origin(&new) {
         return Bytes::copy_from_slice(last);
     }
+
     let version = old.version.saturating_add(1);
     if (old.head, version, old.tail) == (new.head, new.version, new.tail) {
-        return whole();
+        return unchanged();
     }
+
     let version = version.to_string();
     let parts: [&[u8]; 5] = [
         new.before,

@@ -30,32 +30,58 @@ pub struct SessionTimer<T = Instant> {
     ends: Option<T>,
 }
 
-/// Parses Session-Expires into seconds and the refresher (`true` for the request's UAC).
-pub(crate) fn session_expires(message: &Message) -> Option<(u32, Option<bool>)> {
+/// The value of a Session-Expires header field.
+struct SessionExpires {
+    seconds: u32,
+    refresher: Option<Refresher>,
+}
+
+/// The side that refreshes the session, named by its role in the transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Refresher {
+    Uac,
+    Uas,
+}
+
+/// Parses a message's Session-Expires (RFC 4028 4).
+fn parse_session_expires(message: &Message) -> Option<SessionExpires> {
     let value = message.header(HeaderName::SessionExpires)?;
     let (seconds, params) = scan::cut_before(value, b';');
     let seconds = scan::number(scan::trim(seconds))?;
-    let refresher = Params::new(params).value("refresher");
-    let uac = refresher.and_then(|role| match role {
-        _ if role.eq_ignore_ascii_case("uac") => Some(true),
-        _ if role.eq_ignore_ascii_case("uas") => Some(false),
+
+    let refresher = match Params::new(params).value("refresher") {
+        Some(role) if role.eq_ignore_ascii_case("uac") => Some(Refresher::Uac),
+        Some(role) if role.eq_ignore_ascii_case("uas") => Some(Refresher::Uas),
         _ => None,
-    });
-    Some((u32::try_from(seconds).unwrap_or(u32::MAX), uac))
+    };
+    Some(SessionExpires {
+        seconds: u32::try_from(seconds).unwrap_or(u32::MAX),
+        refresher,
+    })
+}
+
+/// The seconds in Session-Expires, and whether it names the request's UAC as the refresher.
+pub(crate) fn session_expires(message: &Message) -> Option<(u32, Option<bool>)> {
+    let SessionExpires { seconds, refresher } = parse_session_expires(message)?;
+    Some((
+        seconds,
+        refresher.map(|refresher| refresher == Refresher::Uac),
+    ))
 }
 
 /// Whether the request came over a WebSocket. A browser ends the call if its refresh hits a dead
 /// connection (FLOWS.md F3.4).
 fn is_from_browser(request: &Message) -> bool {
-    let by = request.top_via().map_or("", |via| via.transport);
-    by.eq_ignore_ascii_case("WS") || by.eq_ignore_ascii_case("WSS")
+    let transport = request.top_via().map_or("", |via| via.transport);
+    transport.eq_ignore_ascii_case("WS") || transport.eq_ignore_ascii_case("WSS")
 }
 
 /// Whether to reject a request with 422: its interval is below our minimum and it supports timers
 /// (RFC 4028 9).
 #[must_use]
 pub fn is_too_small(request: &Message) -> bool {
-    session_expires(request).is_some_and(|(seconds, _)| seconds < MIN_SE) && supports_timer(request)
+    parse_session_expires(request).is_some_and(|expires| expires.seconds < MIN_SE)
+        && supports_timer(request)
 }
 
 /// Whether a request's sender supports session timers.
@@ -75,13 +101,18 @@ impl SessionTimer {
     /// requested.
     #[must_use]
     pub fn answer(request: &Message) -> Option<Self> {
-        let (seconds, uac) = session_expires(request)?;
-        let supported = supports_timer(request);
+        let expires = parse_session_expires(request)?;
+
+        // RFC 4028 9, table 2: a UAC without timer support cannot refresh; an explicit refresher is
+        // honoured.
+        let ours = match expires.refresher {
+            _ if !supports_timer(request) => true,
+            Some(refresher) => refresher == Refresher::Uas,
+            None => is_from_browser(request),
+        };
         Some(Self {
-            interval: seconds.max(MIN_SE),
-            // RFC 4028 9, table 2: a UAC without timer support cannot refresh; an explicit
-            // refresher is honoured.
-            ours: !supported || uac.map_or(is_from_browser(request), |uac| !uac),
+            interval: expires.seconds.max(MIN_SE),
+            ours,
             ends: None,
         })
     }
@@ -107,16 +138,19 @@ impl SessionTimer {
         } else {
             CONNECTED_SE
         };
-        let free = supports_timer(request)
-            && session_expires(request).is_none_or(|(_, uac)| uac.is_none());
+
+        let may_choose_refresher = supports_timer(request)
+            && parse_session_expires(request).is_none_or(|expires| expires.refresher.is_none());
+        let ours = if may_choose_refresher {
+            registered || is_from_browser(request)
+        } else {
+            self.ours
+        };
+
         Self {
             // RFC 4028 9: a UAS may shorten it, down to the request's Min-SE.
             interval: self.interval.min(max_se.max(min_se)),
-            ours: if free {
-                registered || is_from_browser(request)
-            } else {
-                self.ours
-            },
+            ours,
             ..self
         }
     }
@@ -124,17 +158,17 @@ impl SessionTimer {
     /// The timer requested in one of our own requests.
     #[must_use]
     pub fn asked(request: &Message) -> Option<Self> {
-        session_expires(request).map(|(seconds, _)| Self::wanted(seconds))
+        parse_session_expires(request).map(|expires| Self::wanted(expires.seconds))
     }
 
     /// The started timer from the 2xx to our refresh (RFC 4028 7.2), or `None` if it has no
     /// Session-Expires.
     #[must_use]
     pub fn accepted(response: &Message, now: Instant) -> Option<Self> {
-        let (seconds, uac) = session_expires(response)?;
+        let expires = parse_session_expires(response)?;
         let timer = Self {
-            interval: seconds.max(MIN_SE),
-            ours: uac != Some(false),
+            interval: expires.seconds.max(MIN_SE),
+            ours: expires.refresher != Some(Refresher::Uas),
             ends: None,
         };
         Some(timer.started(now))
@@ -165,6 +199,7 @@ impl SessionTimer {
         self.ends.map(|ends| ends - self.margin())
     }
 
+    /// How long before expiry the BYE is sent.
     fn margin(&self) -> Duration {
         Duration::from_secs(u64::from(self.interval / 3).min(32))
     }
@@ -177,10 +212,12 @@ impl SessionTimer {
     /// RFC 4028 10: when we are to refresh, at half the interval.
     #[must_use]
     pub fn refresh_at(&self) -> Option<Instant> {
+        if !self.ours {
+            return None;
+        }
+
         #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
-        self.ends
-            .filter(|_| self.ours)
-            .map(|ends| ends - self.span() / 2)
+        self.ends.map(|ends| ends - self.span() / 2)
     }
 
     /// The Session-Expires value for our 2xx.

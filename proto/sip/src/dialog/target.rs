@@ -38,7 +38,7 @@ pub(super) fn is_gruu(contact: &Uri<'_>) -> bool {
 
 /// Whether a route set marks a peer behind a NAT.
 pub(super) fn is_nat_route(route_set: &[String]) -> bool {
-    matches!(route_set, [one] if one == NAT_ROUTE)
+    matches!(route_set, [route] if route == NAT_ROUTE)
 }
 
 /// Returns the Request-URI, routes and target for the dialog's next request; see [`dialog_target`].
@@ -55,9 +55,7 @@ pub fn next_hop(dialog: &Dialog) -> NextHop {
 /// if it has one (SIP.md S6), otherwise those in the first route or remote target.
 #[must_use]
 pub fn dialog_target(dialog: &Dialog) -> Target {
-    let first = dialog.route_set.first();
-    let first = first.and_then(|route| NameAddr::parse(route).ok());
-    let named = match first {
+    let named = match first_route(&dialog.route_set) {
         Some(route) => target_of(&route.uri),
         None => target_at(&dialog.remote_target),
     };
@@ -68,12 +66,11 @@ pub fn dialog_target(dialog: &Dialog) -> Target {
 /// is used unchanged.
 pub(crate) fn request_flow(egress: &Flow, dialog: &Dialog, hop: &NextHop) -> Flow {
     let reconnected = egress.is_ours() && dialog.flow.is_stream() && !dialog.flow.is_ours();
-    let to = hop.address().unwrap_or(dialog.flow.remote);
     if reconnected {
-        egress.clone()
-    } else {
-        egress.toward(to)
+        return egress.clone();
     }
+
+    egress.toward(hop.address().unwrap_or(dialog.flow.remote))
 }
 
 /// Chooses between the current flow and the target `named` by the peer. An IP address has no
@@ -84,10 +81,12 @@ fn choose_target(dialog: &Dialog, named: Option<Target>) -> Target {
         transport: flow.transport(),
         address: flow.remote,
     };
-    let connected = flow.is_stream() && !flow.is_ours();
-    if dialog.is_behind_nat() || connected || current.transport.is_secure() {
+
+    let is_inbound_connection = flow.is_stream() && !flow.is_ours();
+    if dialog.is_behind_nat() || is_inbound_connection || current.transport.is_secure() {
         return current;
     }
+
     match named {
         Some(named) if named.transport == Transport::Tcp => named,
         // The same address without a transport parameter keeps the current transport.
@@ -103,10 +102,8 @@ fn choose_target(dialog: &Dialog, named: Option<Target>) -> Target {
 pub fn next_hop_of(remote_target: &str, route_set: &[String]) -> NextHop {
     // A Contact URI may have headers; a Request-URI may not (RFC 3261 19.1.1).
     let remote_target = without_headers(remote_target);
-    let first = route_set
-        .first()
-        .and_then(|route| NameAddr::parse(route).ok());
-    match first {
+
+    match first_route(route_set) {
         None => NextHop {
             uri: remote_target.to_owned(),
             routes: Vec::new(),
@@ -134,18 +131,22 @@ pub fn next_hop_of(remote_target: &str, route_set: &[String]) -> NextHop {
 /// Returns the next hop's address if it is an IP address that is reached over UDP.
 #[must_use]
 pub fn udp_destination(target: &str, routes: &[String]) -> Option<SocketAddr> {
-    let hop = next_hop_of(target, routes).target;
-    let plain = hop.filter(|hop| hop.transport == Transport::Udp);
-    plain.map(|hop| hop.address)
+    next_hop_of(target, routes)
+        .target
+        .filter(|hop| hop.transport == Transport::Udp)
+        .map(|hop| hop.address)
 }
 
 /// Returns the next hop's URI: the first Route, or else the remote target.
 #[must_use]
 pub fn next_hop_uri(remote_target: &str, route_set: &[String]) -> String {
-    let first = route_set.first();
-    let first = first.and_then(|route| NameAddr::parse(route).ok());
-    let hop = first.map_or(remote_target, |route| route.uri.as_str());
+    let hop = first_route(route_set).map_or(remote_target, |route| route.uri.as_str());
     without_headers(hop).to_owned()
+}
+
+/// The first Route value, if there is one and it is well formed.
+fn first_route(route_set: &[String]) -> Option<NameAddr<'_>> {
+    NameAddr::parse(route_set.first()?).ok()
 }
 
 fn without_headers(uri: &str) -> &str {

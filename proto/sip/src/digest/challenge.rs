@@ -23,6 +23,7 @@ impl Challenge {
     pub(super) fn parse(value: &str) -> Option<Self> {
         let fields = DigestParams::parse(value)?;
         let algorithm = Algorithm::parse(fields.get("algorithm"))?;
+
         let offered = fields
             .get("qop")
             .map(scan::trim)
@@ -36,6 +37,7 @@ impl Challenge {
             None if algorithm.session => return None, // there would be no `cnonce` to hash
             None => None,
         };
+
         Some(Self {
             realm: fields.get("realm")?.to_owned(),
             nonce: fields.get("nonce")?.to_owned(),
@@ -73,7 +75,8 @@ mod tests {
             (", algorithm=AKAv1-MD5, qop=\"auth\"", None),
         ] {
             let read = Challenge::parse(&format!("Digest realm=\"r\", nonce=\"n\"{params}"));
-            let chosen = read.map(|one| format!("{} {:?}", one.algorithm.name(), one.qop));
+            let chosen =
+                read.map(|challenge| format!("{} {:?}", challenge.algorithm.name(), challenge.qop));
             assert_eq!(chosen.as_deref(), expected, "{params}");
         }
         for bad in [

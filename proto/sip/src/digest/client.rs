@@ -51,6 +51,7 @@ impl Login {
         if user.is_empty() || user.contains(forbidden) {
             return Err(BadLogin);
         }
+
         Ok(Self {
             user: user.into(),
             password: password.into(),
@@ -145,24 +146,31 @@ impl DigestClient {
         if challenges.is_empty() {
             return ChallengeOutcome::Unanswerable;
         }
+
         self.challenges = self.challenges.saturating_add(1);
         if self.challenges > CHALLENGES_MAX {
             return ChallengeOutcome::Refused;
         }
+
         for (field, challenge) in challenges {
-            let same = |one: &&mut RealmState| {
-                one.field == field && one.challenge.realm == challenge.realm
-            };
-            let fresh = |renewed| RealmState {
+            let new_state = |renewed| RealmState {
                 field,
                 challenge: challenge.clone(),
                 count: 0,
                 renewed,
             };
-            let full = self.realms.len() >= REALMS_MAX;
-            match self.realms.iter_mut().find(same) {
-                Some(one) if one.is_outdated_by(&challenge) => *one = fresh(one.count <= 1),
-                None if !full => self.realms.push(fresh(false)),
+            let is_full = self.realms.len() >= REALMS_MAX;
+            let known = self
+                .realms
+                .iter_mut()
+                .find(|state| state.field == field && state.challenge.realm == challenge.realm);
+
+            match known {
+                Some(state) if state.is_outdated_by(&challenge) => {
+                    let was_first_use = state.count <= 1;
+                    *state = new_state(was_first_use);
+                }
+                None if !is_full => self.realms.push(new_state(false)),
                 _ => return ChallengeOutcome::Refused,
             }
         }
@@ -180,11 +188,14 @@ impl DigestClient {
     pub fn show(&mut self, request: &SignedRequest<'_>, branch: &str) -> Vec<(String, String)> {
         self.needs_retry = false;
         let cnonce = Hash::Md5.of(&[branch.as_bytes()]);
-        let credentials = self.realms.iter_mut().map(|one| {
-            let value = one.credentials(&self.login, request, &cnonce);
-            (one.field.as_str().to_owned(), value)
-        });
-        credentials.collect()
+
+        self.realms
+            .iter_mut()
+            .map(|state| {
+                let value = state.credentials(&self.login, request, &cnonce);
+                (state.field.as_str().to_owned(), value)
+            })
+            .collect()
     }
 }
 
@@ -199,16 +210,19 @@ impl RealmState {
             qop,
             stale: _,
         } = &self.challenge;
+
         let count = format!("{:08x}", self.count);
-        let exchange = DigestInput {
+        let input = DigestInput {
             algorithm: *algorithm,
             qop: *qop,
             nonce,
             cnonce,
             count: &count,
         };
+
         let secret = algorithm.hash.secret(&login.user, realm, &login.password);
-        let response = exchange.response(&secret, request);
+        let response = input.response(&secret, request);
+
         let mut text = format!(
             "Digest username=\"{}\", realm=\"{realm}\", nonce=\"{nonce}\", uri=\"{}\", \
              response=\"{response}\", algorithm={}",
@@ -216,6 +230,7 @@ impl RealmState {
             request.uri,
             algorithm.name()
         );
+
         if let Some(qop) = qop {
             let qop = qop.as_str();
             text += &format!(", qop={qop}, cnonce=\"{cnonce}\", nc={count}");
@@ -236,13 +251,17 @@ fn challenges(response: &Message) -> Vec<(HeaderName, Challenge)> {
             .headers(challenge_header)
             .filter_map(Challenge::parse)
         {
-            let full = found.len() > REALMS_MAX; // already too many to succeed
-            let mut known = found.iter_mut();
-            let same = known
-                .find(|(field, one)| *field == credentials_header && one.realm == challenge.realm);
-            match same {
-                Some((_, one)) if one.algorithm.hash < challenge.algorithm.hash => *one = challenge,
-                None if !full => found.push((credentials_header, challenge)),
+            // With more realms than the maximum, the request already fails.
+            let is_full = found.len() > REALMS_MAX;
+            let same_realm = found.iter_mut().find(|(field, known)| {
+                *field == credentials_header && known.realm == challenge.realm
+            });
+
+            match same_realm {
+                Some((_, known)) if known.algorithm.hash < challenge.algorithm.hash => {
+                    *known = challenge
+                }
+                None if !is_full => found.push((credentials_header, challenge)),
                 _ => {}
             }
         }
@@ -340,8 +359,8 @@ mod tests {
         ] {
             let mut client = DigestClient::new(login());
             let mut credentials = Vec::new();
-            for one in responses {
-                assert_eq!(client.hear(&unauthorized(one)), Asked, "{one}");
+            for response in responses {
+                assert_eq!(client.hear(&unauthorized(response)), Asked, "{response}");
                 assert!(client.is_wanted());
                 credentials = next_credentials(&mut client);
                 assert!(!client.is_wanted());

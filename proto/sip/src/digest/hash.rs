@@ -68,19 +68,21 @@ impl Algorithm {
     /// Returns `None` if the algorithm is unsupported.
     pub(super) fn parse(text: Option<&str>) -> Option<Self> {
         let text = text.unwrap_or(Hash::Md5.as_str()); // RFC 7616 3.3
-        let end = text.len().saturating_sub("-sess".len());
-        let (name, session) = match text.split_at_checked(end) {
-            Some((name, end)) if end.eq_ignore_ascii_case("-sess") => (name, true),
+        let suffix_start = text.len().saturating_sub("-sess".len());
+        let (name, session) = match text.split_at_checked(suffix_start) {
+            Some((name, suffix)) if suffix.eq_ignore_ascii_case("-sess") => (name, true),
             _ => (text, false),
         };
-        let same = |hash: &Hash| hash.as_str().eq_ignore_ascii_case(name);
-        let hash = Hash::ALL.into_iter().find(same)?;
+
+        let hash = Hash::ALL
+            .into_iter()
+            .find(|hash| hash.as_str().eq_ignore_ascii_case(name))?;
         Some(Self { hash, session })
     }
 
     pub(super) fn name(self) -> String {
-        let end = if self.session { "-sess" } else { "" };
-        format!("{}{end}", self.hash.as_str())
+        let suffix = if self.session { "-sess" } else { "" };
+        format!("{}{suffix}", self.hash.as_str())
     }
 }
 
@@ -102,8 +104,9 @@ impl Qop {
     }
 
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let same = |one: &Self| one.as_str().eq_ignore_ascii_case(text);
-        [Self::Auth, Self::AuthInt].into_iter().find(same)
+        [Self::Auth, Self::AuthInt]
+            .into_iter()
+            .find(|qop| qop.as_str().eq_ignore_ascii_case(text))
     }
 }
 
@@ -135,11 +138,17 @@ impl DigestInput<'_> {
     /// [`Hash::secret`]).
     pub(super) fn response(&self, secret: &str, request: &SignedRequest<'_>) -> String {
         let hash = self.algorithm.hash;
-        let [nonce, cnonce] = [self.nonce.as_bytes(), self.cnonce.as_bytes()];
-        let session = self.algorithm.session;
-        let session = session.then(|| hash.of(&[secret.as_bytes(), nonce, cnonce]));
-        let secret = session.as_deref().unwrap_or(secret).as_bytes();
-        let [method, uri] = [request.method.as_bytes(), request.uri.as_bytes()];
+        let nonce = self.nonce.as_bytes();
+        let cnonce = self.cnonce.as_bytes();
+
+        let session_ha1 = self
+            .algorithm
+            .session
+            .then(|| hash.of(&[secret.as_bytes(), nonce, cnonce]));
+        let ha1 = session_ha1.as_deref().unwrap_or(secret).as_bytes();
+
+        let method = request.method.as_bytes();
+        let uri = request.uri.as_bytes();
         let ha2 = match self.qop {
             Some(Qop::AuthInt) => {
                 let body = hash.of(&[request.body]);
@@ -148,12 +157,14 @@ impl DigestInput<'_> {
             Some(Qop::Auth) | None => hash.of(&[method, uri]),
         };
         let ha2 = ha2.as_bytes();
+
         match self.qop {
             Some(qop) => {
-                let (count, qop) = (self.count.as_bytes(), qop.as_str().as_bytes());
-                hash.of(&[secret, nonce, count, cnonce, qop, ha2])
+                let count = self.count.as_bytes();
+                let qop = qop.as_str().as_bytes();
+                hash.of(&[ha1, nonce, count, cnonce, qop, ha2])
             }
-            None => hash.of(&[secret, nonce, ha2]),
+            None => hash.of(&[ha1, nonce, ha2]),
         }
     }
 }

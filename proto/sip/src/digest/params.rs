@@ -21,6 +21,7 @@ impl<'a> DigestParams<'a> {
         if !scheme.eq_ignore_ascii_case("Digest") {
             return None;
         }
+
         let mut fields = Self(SmallVec::new());
         let mut rest = Some(parameters);
         while let Some(text) = rest {
@@ -30,15 +31,18 @@ impl<'a> DigestParams<'a> {
             if field.is_empty() {
                 continue;
             }
+
             let (name, value) = scan::cut(field, b'=')?;
-            let (name, value) = (scan::trim(name), scan::trim(value));
+            let name = scan::trim(name);
+            let value = scan::trim(value);
             let value = match scan::quoted_string(value) {
                 Some((content, "")) => content,
                 None if !value.contains('"') => value,
                 _ => return None,
             };
-            let twice = fields.get(name).is_some() || fields.0.len() == FIELDS_MAX;
-            if twice || !scan::is_token(name) {
+
+            let is_duplicate = fields.get(name).is_some();
+            if is_duplicate || fields.0.len() == FIELDS_MAX || !scan::is_token(name) {
                 return None;
             }
             fields.0.push((name, value));
@@ -48,8 +52,10 @@ impl<'a> DigestParams<'a> {
 
     /// The value of the parameter `name`, ignoring case.
     pub(super) fn get(&self, name: &str) -> Option<&'a str> {
-        let same = |(known, _): &&(&str, &str)| known.eq_ignore_ascii_case(name);
-        self.0.iter().find(same).map(|(_, value)| *value)
+        self.0
+            .iter()
+            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .map(|(_, value)| *value)
     }
 }
 

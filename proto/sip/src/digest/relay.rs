@@ -29,19 +29,26 @@ const RECENT_MIN: usize = 16_384;
 
 /// The server of each recent challenge, by a keyed hash of the nonce and the expected retry.
 #[derive(Clone, Debug, Default)]
-pub struct RecentChallenges([BTreeMap<u64, u32>; 2]);
+pub struct RecentChallenges {
+    current: BTreeMap<u64, u32>,
+    /// What `current` held when it last reached [`RECENT_MIN`] entries.
+    previous: BTreeMap<u64, u32>,
+}
 
 impl RecentChallenges {
     /// Adds a key from [`DigestRelay::retry_keys`].
     pub fn insert(&mut self, key: u64, server: u32) {
-        if self.0[0].len() >= RECENT_MIN {
-            self.0[1] = std::mem::take(&mut self.0[0]);
+        if self.current.len() >= RECENT_MIN {
+            self.previous = std::mem::take(&mut self.current);
         }
-        self.0[0].insert(key, server);
+        self.current.insert(key, server);
     }
 
     fn server(&self, key: u64) -> Option<u32> {
-        self.0.iter().find_map(|one| one.get(&key)).copied()
+        self.current
+            .get(&key)
+            .or_else(|| self.previous.get(&key))
+            .copied()
     }
 }
 
@@ -77,11 +84,13 @@ const fn is_credentials(name: HeaderName) -> bool {
 pub fn rejects_login(response: &Message) -> bool {
     let is_stale = |value| {
         let stale = DigestParams::parse(value).and_then(|params| params.get("stale"));
-        stale.is_some_and(|one| one.eq_ignore_ascii_case("true"))
+        stale.is_some_and(|stale| stale.eq_ignore_ascii_case("true"))
     };
-    let mut challenges = response.fields().filter(|one| is_challenge(one.name));
+
     match response.status() {
-        Some(401 | 407) => !challenges.any(|one| is_stale(one.value)),
+        Some(401 | 407) => !response
+            .fields()
+            .any(|field| is_challenge(field.name) && is_stale(field.value)),
         status => status == Some(403) && *response.method() == Method::Register,
     }
 }
@@ -118,16 +127,20 @@ fn with_param(value: &str, name: &str, text: Option<&str>) -> String {
     let (scheme, params) = scan::trim(value)
         .split_once([' ', '\t'])
         .unwrap_or_default();
-    let added = text.map(|text| format!("{name}={text}"));
-    let (mut kept, mut rest) = (Vec::new(), Some(params));
+
+    let mut kept = Vec::new();
+    let mut rest = Some(params);
     while let Some(params) = rest {
-        let param;
-        (param, rest) = scan::split_outside::<false>(params, b',');
-        let own = scan::cut(param, b'=').map(|(own, _)| scan::trim(own));
-        if own.is_some_and(|own| !own.eq_ignore_ascii_case(name)) {
+        let (param, after) = scan::split_outside::<false>(params, b',');
+        rest = after;
+        if let Some((param_name, _)) = scan::cut(param, b'=')
+            && !scan::trim(param_name).eq_ignore_ascii_case(name)
+        {
             kept.push(scan::trim(param));
         }
     }
+
+    let added = text.map(|text| format!("{name}={text}"));
     kept.extend(added.as_deref());
     format!("{scheme} {}", kept.join(", "))
 }
@@ -141,6 +154,15 @@ pub struct MarkedCredentials {
     pub is_retry: bool,
     /// A hash of the claimed identity.
     pub login: u64,
+}
+
+/// The origin of a challenge, from its mark or from [`RecentChallenges`].
+struct ChallengeOrigin<'a> {
+    server: u32,
+    /// Whether the request directly follows the one that was challenged.
+    is_retry: bool,
+    /// The server's own `opaque`.
+    opaque: Option<&'a str>,
 }
 
 /// Marks the challenges to one request, and reads the marks in its credentials.
@@ -157,14 +179,14 @@ pub struct DigestRelay<'a> {
 }
 
 impl DigestRelay<'_> {
+    /// The mark for a challenge of `server` whose retry will have the CSeq `cseq`.
     fn mark(&self, server: u32, nonce: &str, cseq: u32) -> String {
-        let (call_id, source) = (
-            self.request.call_id(),
-            self.source.to_canonical().to_string(),
-        );
+        let call_id = self.request.call_id();
         let retry = self
             .sealer
             .fingerprint(&[call_id.as_bytes(), &cseq.to_be_bytes()]);
+
+        let source = self.source.to_canonical().to_string();
         let parts = [
             b"challenge",
             source.as_bytes(),
@@ -172,11 +194,13 @@ impl DigestRelay<'_> {
             &server.to_be_bytes(),
         ];
         let mac = self.sealer.fingerprint(&parts);
+
         format!("{server:08x}{:08x}{:016x}", retry >> 96, mac >> 64)
     }
 
     fn retry_key(&self, nonce: &str, cseq: u32) -> u64 {
-        let (source, cseq) = (self.source.to_canonical().to_string(), cseq.to_be_bytes());
+        let source = self.source.to_canonical().to_string();
+        let cseq = cseq.to_be_bytes();
         let parts = [
             source.as_bytes(),
             nonce.as_bytes(),
@@ -189,34 +213,53 @@ impl DigestRelay<'_> {
     /// Returns the key in [`RecentChallenges`] of each challenge in the request's response.
     #[must_use]
     pub fn retry_keys(&self, response: &Message) -> Vec<u64> {
-        let challenges = response.fields().filter(|one| is_challenge(one.name));
-        let nonces = challenges.filter_map(|one| DigestParams::parse(one.value)?.get("nonce"));
         let cseq = self.request.cseq_number().wrapping_add(1);
-        nonces.map(|nonce| self.retry_key(nonce, cseq)).collect()
+        response
+            .fields()
+            .filter(|field| is_challenge(field.name))
+            .filter_map(|field| DigestParams::parse(field.value)?.get("nonce"))
+            .map(|nonce| self.retry_key(nonce, cseq))
+            .collect()
     }
 
-    /// Returns the server of a valid mark, whether this is its retry, and the server's own
-    /// `opaque`.
-    fn read_mark<'v>(&self, opaque: &'v str, nonce: &str) -> Option<(u32, bool, Option<&'v str>)> {
+    /// Reads the mark at the start of `opaque`. Returns `None` unless its MAC is valid.
+    fn read_mark<'v>(&self, opaque: &'v str, nonce: &str) -> Option<ChallengeOrigin<'v>> {
         let (mark, rest) = opaque.split_at_checked(MARK_CHARS)?;
         let server = u32::from_str_radix(mark.get(..8)?, 16).ok()?;
         let expected = self.mark(server, nonce, self.request.cseq_number());
-        let is_valid = mark.get(16..) == expected.get(16..);
-        is_valid.then(|| (server, mark == expected, rest.strip_prefix('.')))
+        if mark.get(16..) != expected.get(16..) {
+            return None;
+        }
+
+        Some(ChallengeOrigin {
+            server,
+            is_retry: mark == expected,
+            opaque: rest.strip_prefix('.'),
+        })
     }
 
     /// Returns what credentials for a marked challenge show, and the server's own `opaque`.
     fn read<'v>(&self, value: &'v str) -> Option<(MarkedCredentials, Option<&'v str>)> {
         let params = DigestParams::parse(value)?;
         let nonce = params.get("nonce")?;
+
         let marked = params
             .get("opaque")
-            .and_then(|one| self.read_mark(one, nonce));
-        let (server, is_retry, opaque) = marked.or_else(|| {
+            .and_then(|opaque| self.read_mark(opaque, nonce));
+        let ChallengeOrigin {
+            server,
+            is_retry,
+            opaque,
+        } = marked.or_else(|| {
             let key = self.retry_key(nonce, self.request.cseq_number());
-            Some((self.recent.server(key)?, true, None))
+            Some(ChallengeOrigin {
+                server: self.recent.server(key)?,
+                is_retry: true,
+                opaque: None,
+            })
         })?;
-        let from = self.request.from().ok().and_then(|one| one.uri.user);
+
+        let from = self.request.from().ok().and_then(|from| from.uri.user);
         let names = [from.unwrap_or_default(), params.get("username")?].map(str::as_bytes);
         let credentials = MarkedCredentials {
             server,
@@ -226,31 +269,37 @@ impl DigestRelay<'_> {
         Some((credentials, opaque))
     }
 
-    fn values(&self) -> impl Iterator<Item = &str> {
-        let fields = self.request.fields();
-        fields
-            .filter(|one| is_credentials(one.name))
-            .map(|one| one.value)
+    /// The values of the request's Authorization and Proxy-Authorization fields.
+    fn credential_values(&self) -> impl Iterator<Item = &str> {
+        self.request
+            .fields()
+            .filter(|field| is_credentials(field.name))
+            .map(|field| field.value)
+    }
+
+    fn all_marked(&self) -> impl Iterator<Item = MarkedCredentials> {
+        self.credential_values()
+            .filter_map(|value| self.read(value))
+            .map(|(credentials, _)| credentials)
     }
 
     /// Returns the request's marked credentials. It prefers those of a retry.
     #[must_use]
     pub fn credentials(&self) -> Option<MarkedCredentials> {
-        let all = self.values().filter_map(|value| Some(self.read(value)?.0));
-        all.min_by_key(|one| !one.is_retry)
+        self.all_marked()
+            .min_by_key(|credentials| !credentials.is_retry)
     }
 
     /// Returns the login of each of the request's marked credentials.
     pub fn logins(&self) -> impl Iterator<Item = u64> {
-        self.values()
-            .filter_map(|value| Some(self.read(value)?.0.login))
+        self.all_marked().map(|credentials| credentials.login)
     }
 
     /// Returns the request's credentials for `server`.
     #[must_use]
     pub fn credentials_for(&self, server: u32) -> Option<MarkedCredentials> {
-        let mut all = self.values().filter_map(|value| Some(self.read(value)?.0));
-        all.find(|one| one.server == server)
+        self.all_marked()
+            .find(|credentials| credentials.server == server)
     }
 
     /// Prepares the header fields that go to `server`. It removes the marks, and the credentials
@@ -264,7 +313,8 @@ impl DigestRelay<'_> {
             let Some((credentials, opaque)) = self.read(value) else {
                 return !is_strict;
             };
-            let opaque = opaque.map(|one| format!("\"{one}\""));
+
+            let opaque = opaque.map(|opaque| format!("\"{opaque}\""));
             *value = with_param(value, "opaque", opaque.as_deref());
             credentials.server == server
         });
@@ -274,22 +324,25 @@ impl DigestRelay<'_> {
     /// credentials, so that the endpoint does not take its password for wrong.
     #[must_use]
     pub fn mark_challenge(&self, value: &str, server: u32) -> String {
-        let params = DigestParams::parse(value);
-        let Some((params, nonce)) = params
-            .as_ref()
-            .and_then(|all| Some((all, all.get("nonce")?)))
-        else {
+        let Some(params) = DigestParams::parse(value) else {
             return value.to_owned();
         };
+        let Some(nonce) = params.get("nonce") else {
+            return value.to_owned();
+        };
+
         let mark = self.mark(server, nonce, self.request.cseq_number().wrapping_add(1));
         let opaque = match params.get("opaque") {
             Some(own) => format!("\"{mark}.{own}\""),
             None => format!("\"{mark}\""),
         };
         let marked = with_param(value, "opaque", Some(&opaque));
-        match self.values().next().is_some() && self.credentials_for(server).is_none() {
-            true => with_param(&marked, "stale", Some("true")),
-            false => marked,
+
+        let has_credentials = self.credential_values().next().is_some();
+        if has_credentials && self.credentials_for(server).is_none() {
+            with_param(&marked, "stale", Some("true"))
+        } else {
+            marked
         }
     }
 }

@@ -111,12 +111,15 @@ impl DigestServer<'_> {
         rng: &mut Rng,
     ) -> Vec<String> {
         let nonce = self.sealer.seal_nonce(Nonce::of(self, source), rng);
+
         let mut hashes = hashes.to_vec();
-        hashes.sort_unstable_by(|one, other| other.cmp(one));
+        hashes.sort_unstable_by(|left, right| right.cmp(left));
         hashes.dedup();
+
         let stale = if stale { ", stale=true" } else { "" };
         let value = |hash: Hash| {
-            let (realm, name) = (self.realm, hash.as_str());
+            let realm = self.realm;
+            let name = hash.as_str();
             format!(
                 "Digest realm=\"{realm}\", nonce=\"{nonce}\", algorithm={name}, \
                  qop=\"auth\"{stale}"
@@ -133,6 +136,7 @@ impl DigestServer<'_> {
         let nonce = self
             .sealer
             .open_nonce(fields.get("nonce").unwrap_or_default());
+
         Some(ClaimedIdentity {
             user: fields.get("username")?.to_owned(),
             hash: Algorithm::parse(fields.get("algorithm"))?.hash,
@@ -148,12 +152,14 @@ impl DigestServer<'_> {
         request: &'m Message,
         field: HeaderName,
     ) -> Option<DigestParams<'m>> {
-        let mut credentials = request.headers(field).filter_map(DigestParams::parse);
-        credentials.find(|fields| {
-            let empty =
-                fields.get("nonce").is_none_or(str::is_empty) || fields.get("response") == Some("");
-            fields.get("realm") == Some(self.realm) && !empty
-        })
+        request
+            .headers(field)
+            .filter_map(DigestParams::parse)
+            .find(|fields| {
+                let names_only_user = fields.get("nonce").is_none_or(str::is_empty)
+                    || fields.get("response") == Some("");
+                fields.get("realm") == Some(self.realm) && !names_only_user
+            })
     }
 
     /// Verifies the credentials in `field`, which is Authorization or Proxy-Authorization. `secret`
@@ -170,34 +176,38 @@ impl DigestServer<'_> {
         let Some(user) = fields.get("username") else {
             return AuthResult::Nothing;
         };
+
         let wrong = || AuthResult::Wrong {
             user: user.to_owned(),
         };
-        let Some(hash) = Algorithm::parse(fields.get("algorithm")).map(|one| one.hash) else {
+        let Some(hash) = Algorithm::parse(fields.get("algorithm")).map(|algorithm| algorithm.hash)
+        else {
             return wrong();
         };
-        let known = secret(user, hash);
-        let expected = expected_response(
-            &fields,
-            known.as_deref().unwrap_or("nobody"),
-            source.request,
-        );
+
+        let ha1 = secret(user, hash);
+        let expected =
+            expected_response(&fields, ha1.as_deref().unwrap_or("nobody"), source.request);
         let Some((expected, received)) = expected.zip(fields.get("response")) else {
             return wrong();
         };
+
         // Compare keyed hashes, so that the timing reveals nothing.
         let received = received.to_ascii_lowercase();
         let fingerprint = |text: &str| self.sealer.fingerprint(&[text.as_bytes()]);
-        if fingerprint(&expected) != fingerprint(&received) || known.is_none() {
+        if fingerprint(&expected) != fingerprint(&received) || ha1.is_none() {
             return wrong();
         }
-        let text = fields.get("nonce").unwrap_or_default();
-        let nonce = self.sealer.open_nonce(text);
+
+        let nonce_text = fields.get("nonce").unwrap_or_default();
+        let nonce = self.sealer.open_nonce(nonce_text);
         let uri_matches = digest_uri_matches(source.request, fields.get("uri").unwrap_or_default());
-        if uri_matches && nonce.is_some_and(|nonce| nonce.is_valid_for(Nonce::of(self, source))) {
+        let is_nonce_valid =
+            || nonce.is_some_and(|nonce| nonce.is_valid_for(Nonce::of(self, source)));
+        if uri_matches && is_nonce_valid() {
             return AuthResult::Known {
                 user: user.to_owned(),
-                nonce: high_bits(fingerprint(text)),
+                nonce: high_bits(fingerprint(nonce_text)),
             };
         }
         AuthResult::Stale
@@ -210,12 +220,13 @@ impl DigestServer<'_> {
 /// only a domain.
 fn digest_uri_matches(request: &Message, uri: &str) -> bool {
     let user = |uri: &Uri<'_>| uri.user_text();
-    let Some(wanted) = Uri::parse(uri).ok().as_ref().and_then(user) else {
+    let Some(signed_user) = Uri::parse(uri).ok().as_ref().and_then(user) else {
         return true;
     };
+
     let target = request.uri().ok().as_ref().and_then(user);
     let to = || request.to().ok().and_then(|to| user(&to.uri));
-    target.as_ref() == Some(&wanted) || to() == Some(wanted)
+    target.as_ref() == Some(&signed_user) || to() == Some(signed_user)
 }
 
 /// Computes the expected `response` parameter from the HA1 `secret`. `uri` may differ from the
@@ -226,19 +237,20 @@ fn expected_response(fields: &DigestParams<'_>, secret: &str, request: &Message)
         Some(qop) => Some(Qop::parse(qop)?),
         None => None, // RFC 2069 clients
     };
-    let exchange = DigestInput {
+    let input = DigestInput {
         algorithm: Algorithm::parse(fields.get("algorithm"))?,
         qop,
         nonce: fields.get("nonce")?,
         cnonce: fields.get("cnonce").unwrap_or_default(),
         count: fields.get("nc").unwrap_or_default(),
     };
+
     let signed = SignedRequest {
         method: request.method().as_str(),
         uri: fields.get("uri")?,
         body: request.body(),
     };
-    Some(exchange.response(secret, &signed))
+    Some(input.response(secret, &signed))
 }
 
 #[cfg(test)]

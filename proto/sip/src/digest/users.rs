@@ -15,8 +15,10 @@ impl UserHashes {
     }
 
     fn hashes(&self) -> Vec<Hash> {
-        let all = [Hash::Md5, Hash::Sha256].into_iter();
-        all.filter(|hash| self.secret(*hash).is_some()).collect()
+        [Hash::Md5, Hash::Sha256]
+            .into_iter()
+            .filter(|hash| self.secret(*hash).is_some())
+            .collect()
     }
 }
 
@@ -28,14 +30,18 @@ impl Users {
     pub fn realm(&self, request: &Message) -> Option<&str> {
         let local_domain = |uri: &Uri<'_>| {
             let host = uri.host.as_str();
-            let mut domains = self.domains().iter();
-            domains.find(|domain| domain.eq_ignore_ascii_case(host))
+            self.domains()
+                .iter()
+                .find(|domain| domain.eq_ignore_ascii_case(host))
         };
-        let from = request.from().ok();
-        let from = from.as_ref().and_then(|from| local_domain(&from.uri));
-        let target = || request.uri().ok().as_ref().and_then(local_domain);
-        let found = from.or_else(target).or(self.domains().first());
-        found.map(String::as_str)
+
+        request
+            .from()
+            .ok()
+            .and_then(|from| local_domain(&from.uri))
+            .or_else(|| request.uri().ok().as_ref().and_then(local_domain))
+            .or(self.domains().first())
+            .map(String::as_str)
     }
 
     /// The HA1 of `user` in `realm` for `hash`.
@@ -54,9 +60,13 @@ impl Users {
         if let Some(known) = known {
             return known.hashes();
         }
-        let all = [Hash::Md5, Hash::Sha256].into_iter();
-        let usual = all.zip(self.most_have()).filter(|(_, has)| *has);
-        usual.map(|(hash, _)| hash).collect()
+
+        [Hash::Md5, Hash::Sha256]
+            .into_iter()
+            .zip(self.most_have())
+            .filter(|(_, is_common)| *is_common)
+            .map(|(hash, _)| hash)
+            .collect()
     }
 }
 

@@ -21,15 +21,16 @@ impl CSeq {
     /// # Errors
     /// If the text is malformed or the number is 2^31 or more.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
-        let bad = SyntaxError::new("CSeq is not a number and a method");
+        let malformed = SyntaxError::new("CSeq is not a number and a method");
         let text = scan::trim(text);
         let digits = scan::digits(text.as_bytes());
-        let (number, method) = text.split_at_checked(digits).ok_or(bad)?;
+        let (number, method) = text.split_at_checked(digits).ok_or(malformed)?;
         if !method.starts_with([' ', '\t']) {
-            return Err(bad);
+            return Err(malformed);
         }
-        let number = scan::number(number).ok_or(bad)?;
-        let method = Method::from_bytes(scan::trim(method).as_bytes()).ok_or(bad)?;
+
+        let number = scan::number(number).ok_or(malformed)?;
+        let method = Method::from_bytes(scan::trim(method).as_bytes()).ok_or(malformed)?;
         match u32::try_from(number) {
             Ok(number) if number <= CSEQ_MAX => Ok(Self { number, method }),
             _ => Err(SyntaxError::new("CSeq number is too large")),

@@ -137,13 +137,14 @@ const TABLE: [u8; SLOTS] = {
     let mut table = [0_u8; SLOTS];
     let mut index = 0;
     while index < HeaderName::SPELLINGS.len() {
-        let name = HeaderName::SPELLINGS[index].0;
+        let (name, _) = HeaderName::SPELLINGS[index];
         let at = slot(
             name.len(),
             name[0],
             name[name.len() / 2],
             name[name.len() - 1],
         );
+
         assert!(table[at] == 0, "two names in one slot");
         index += 1;
         table[at] = index as u8;
@@ -173,10 +174,10 @@ const fn canonical_slot(first: u64, length: u64) -> usize {
 /// For each name length, the mask that selects the name's part of the first eight bytes.
 #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
 const PREFIX_MASKS: [u64; 17] = {
-    let bytes = u64::MAX;
-    let (mut masks, mut length) = ([bytes; 17], 0);
+    let mut masks = [u64::MAX; 17];
+    let mut length = 0;
     while length < 8 {
-        masks[length] = !(bytes << (length * 8));
+        masks[length] = !(u64::MAX << (length * 8));
         length += 1;
     }
     masks
@@ -190,27 +191,33 @@ static CANONICAL: CanonicalNames = {
         texts: [[0; 16]; CANONICAL_SLOTS],
         names: [HeaderName::Other; CANONICAL_SLOTS],
     };
+
     let mut index = 0;
     while index < HeaderName::SPELLINGS.len() {
         let (spelling, name) = HeaderName::SPELLINGS[index];
         let full = name.as_str().as_bytes();
         let text = if spelling.len() == 1 { spelling } else { full };
         index += 1;
+
         let length = if text.len() < 16 { text.len() } else { 16 };
-        let (mut written, mut first, mut at) = ([b':'; 16], 0, length);
+        let mut padded = [b':'; 16];
+        let mut first = 0;
+        let mut at = length;
         while at > 0 {
             at -= 1;
-            written[at] = text[at];
+            padded[at] = text[at];
             if at < 8 {
                 first = first << 8 | text[at] as u64;
             }
         }
-        let at = canonical_slot(first, length as u64);
-        if table.texts[at][0] != 0 {
+
+        let slot = canonical_slot(first, length as u64);
+        if table.texts[slot][0] != 0 {
             assert!(length == 16, "two names in one slot");
             continue;
         }
-        (table.texts[at], table.names[at]) = (written, name);
+        table.texts[slot] = padded;
+        table.names[slot] = name;
     }
     table
 };
@@ -224,15 +231,17 @@ impl HeaderName {
         let length = simd::position(window, b':');
         let first = u64::from_le_bytes(*window.first_chunk()?) & PREFIX_MASKS.get(length)?;
         let index = canonical_slot(first, length as u64);
+
         let name = *CANONICAL.names.get(index)?;
         match simd::matching_len(window, CANONICAL.texts.get(index)?) {
             // The colon matches too.
-            same if same > length => Some((name, length)),
+            matching if matching > length => Some((name, length)),
             16 => name.match_long(bytes),
             _ => None,
         }
     }
 
+    /// Completes [`Self::match_canonical`] for a name of 16 bytes or more.
     #[cold]
     fn match_long(self, bytes: &[u8]) -> Option<(Self, usize)> {
         let text = self.as_str().as_bytes();
@@ -247,10 +256,12 @@ impl HeaderName {
     }
 
     fn lookup(bytes: &[u8]) -> Option<Self> {
-        let (first, last) = (bytes.first()?, bytes.last()?);
+        let first = bytes.first()?;
+        let last = bytes.last()?;
         let middle = bytes.get(bytes.len() / 2)?;
         let index = TABLE.get(slot(bytes.len().min(SLOTS), *first, *middle, *last))?;
         let (spelling, name) = Self::SPELLINGS.get(usize::from(index.checked_sub(1)?))?;
+
         // Try the canonical spelling first, since it is the most common.
         let same = bytes == name.as_str().as_bytes() || bytes.eq_ignore_ascii_case(spelling);
         same.then_some(*name)

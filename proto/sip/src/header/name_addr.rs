@@ -32,20 +32,24 @@ impl<'a> NameAddr<'a> {
     pub(crate) fn parse_with_tag(text: &'a str) -> Result<(Self, Option<&'a str>), SyntaxError> {
         let text = scan::trim(text);
         if text.starts_with('"') {
-            let bad = SyntaxError::new("a display name's quotes do not close");
-            let (display, rest) = scan::quoted_string(text).ok_or(bad)?;
+            let malformed = SyntaxError::new("a display name's quotes do not close");
+            let (display, rest) = scan::quoted_string(text).ok_or(malformed)?;
             return Self::bracketed(Some(display), scan::trim(rest));
         }
+
         match scan::find(text, b'<') {
             Some(0) => Self::bracketed(None, text),
             Some(at) => {
-                let bad = SyntaxError::new("an address has no display name before its brackets");
-                let (display, rest) = text.split_at_checked(at).ok_or(bad)?;
+                let malformed =
+                    SyntaxError::new("an address has no display name before its brackets");
+                let (display, rest) = text.split_at_checked(at).ok_or(malformed)?;
                 let display = scan::trim(display);
+
                 // The `<` may be inside a quoted parameter of a URI without brackets.
                 if display.contains('"') {
                     return Self::bare(text);
                 }
+
                 // Be lenient: user agents put parentheses and UTF-8 in unquoted names. A comma or
                 // semicolon would make the value ambiguous.
                 if display.contains([',', ';', '>']) {
@@ -57,15 +61,17 @@ impl<'a> NameAddr<'a> {
         }
     }
 
+    /// Parses `<uri>` and its parameters.
     fn bracketed(
         display: Option<&'a str>,
         rest: &'a str,
     ) -> Result<(Self, Option<&'a str>), SyntaxError> {
-        let bad = SyntaxError::new("an address's angle brackets do not close");
+        let malformed = SyntaxError::new("an address's angle brackets do not close");
         let (uri, params) = rest
             .strip_prefix('<')
             .and_then(|rest| scan::cut(rest, b'>'))
-            .ok_or(bad)?;
+            .ok_or(malformed)?;
+
         Self {
             display,
             uri: Uri::parse(uri)?,
@@ -74,6 +80,7 @@ impl<'a> NameAddr<'a> {
         .checked()
     }
 
+    /// Parses a URI without angle brackets, and its parameters.
     fn bare(text: &'a str) -> Result<(Self, Option<&'a str>), SyntaxError> {
         // RFC 3261 20.10: without brackets, parameters belong to the header, and the URI must not
         // contain a comma or question mark.
@@ -84,6 +91,7 @@ impl<'a> NameAddr<'a> {
                 "a URI with a comma or question mark needs brackets",
             ));
         }
+
         Self {
             display: None,
             uri,
@@ -92,15 +100,17 @@ impl<'a> NameAddr<'a> {
         .checked()
     }
 
+    /// Checks the parameters, and returns the address with its tag.
     fn checked(self) -> Result<(Self, Option<&'a str>), SyntaxError> {
         let mut tag = None;
         let mut well_formed = self.params.has_valid_start();
-        for (param, good) in self.params.walk() {
-            well_formed &= good;
+        for (param, is_well_formed) in self.params.walk() {
+            well_formed &= is_well_formed;
             if param.name.len() == 3 && param.is("tag") {
                 tag = tag.or(Some(param.value.unwrap_or_default()));
             }
         }
+
         if well_formed {
             Ok((self, tag))
         } else {
@@ -130,15 +140,14 @@ pub fn without_tag(value: &str) -> Cow<'_, str> {
     if address.tag().is_none() {
         return Cow::Borrowed(value);
     }
+
     let params = address.params.as_str();
     let value = value.trim_end_matches([' ', '\t']);
-    let kept = value.len().saturating_sub(params.len());
-    let mut text = String::from(
-        value
-            .get(..kept)
-            .unwrap_or(value)
-            .trim_end_matches([' ', '\t']),
-    );
+    let address_len = value.len().saturating_sub(params.len());
+    let without_params = value.get(..address_len).unwrap_or(value);
+
+    let mut text = String::from(without_params.trim_end_matches([' ', '\t']));
+
     for param in address.params.iter().filter(|param| !param.is("tag")) {
         text.push(';');
         text.push_str(param.raw);

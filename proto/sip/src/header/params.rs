@@ -69,14 +69,14 @@ impl<'a> Param<'a> {
     }
 
     pub(crate) fn is_well_formed(&self) -> bool {
-        let value = match self.value {
+        let is_valid_value = match self.value {
             None => true,
             Some(value) if value.starts_with('"') => {
                 matches!(scan::quoted_string(value), Some((_, "")))
             }
             Some(value) => VALUE.contains_all(value),
         };
-        scan::is_token(self.name) && value
+        scan::is_token(self.name) && is_valid_value
     }
 }
 
@@ -125,15 +125,19 @@ impl<'a> Params<'a> {
     /// Iterates over all parameters, including empty ones, each with whether it is well formed.
     pub(super) fn walk(&self) -> impl Iterator<Item = (Param<'a>, bool)> + Clone + use<'a> {
         let text = scan::trim(self.text);
-        let mut rest = text
-            .strip_prefix(';')
-            .or(if text.is_empty() { None } else { Some(text) });
+        let mut rest = if text.is_empty() {
+            None
+        } else {
+            Some(text.strip_prefix(';').unwrap_or(text))
+        };
+
         std::iter::from_fn(move || {
             let text = rest?;
             if let Some((param, after)) = parse_plain(text) {
                 rest = after;
                 return Some((param, true));
             }
+
             let (piece, after) = scan::split_outside::<false>(text, b';');
             rest = after;
             let param = Param::parse(scan::trim(piece));
@@ -146,24 +150,26 @@ impl<'a> Params<'a> {
 /// text after its `;`.
 fn parse_plain(text: &str) -> Option<(Param<'_>, Option<&str>)> {
     let bytes = text.as_bytes();
-    let name = scan::TOKEN.span(bytes);
-    let (end, value) = match bytes.get(name) {
-        None | Some(b';') => (name, None),
+    let name_len = scan::TOKEN.span(bytes);
+    let (end, value) = match bytes.get(name_len) {
+        None | Some(b';') => (name_len, None),
         Some(b'=') => {
-            let at = name.saturating_add(1);
+            let at = name_len.saturating_add(1);
             let length = PLAIN.span(bytes.get(at..)?);
             let end = at.saturating_add(length);
             (end, Some(text.get(at..end)?))
         }
         Some(_) => return None,
     };
+
     let after = match bytes.get(end) {
         None => None,
         Some(b';') => Some(text.get(end.saturating_add(1)..)?),
         Some(_) => return None,
     };
+
     let param = Param {
-        name: text.get(..name).filter(|name| !name.is_empty())?,
+        name: text.get(..name_len).filter(|name| !name.is_empty())?,
         value,
         raw: text.get(..end)?,
     };
@@ -175,6 +181,7 @@ pub(super) fn unescape(content: &str) -> Cow<'_, str> {
     if !content.contains('\\') {
         return Cow::Borrowed(content);
     }
+
     let mut text = String::with_capacity(content.len());
     let mut characters = content.chars();
     while let Some(character) = characters.next() {

@@ -18,14 +18,15 @@ impl RAck {
     /// # Errors
     /// If the text is malformed or a number is out of range.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
-        let bad = SyntaxError::new("RAck is not two numbers and a method");
+        let malformed = SyntaxError::new("RAck is not two numbers and a method");
         let text = scan::trim(text);
         let digits = scan::digits(text.as_bytes());
-        let (number, rest) = text.split_at_checked(digits).ok_or(bad)?;
+        let (number, rest) = text.split_at_checked(digits).ok_or(malformed)?;
         if !rest.starts_with([' ', '\t']) {
-            return Err(bad);
+            return Err(malformed);
         }
-        let rseq = rseq(number).ok_or(bad)?;
+
+        let rseq = rseq(number).ok_or(malformed)?;
         let cseq = CSeq::parse(rest)?;
         Ok(Self { rseq, cseq })
     }

@@ -43,6 +43,7 @@ fn protocol(raw: &str) -> Option<(&str, &str)> {
             return Some((transport, rest));
         }
     }
+
     let (name, rest) = scan::cut(raw, b'/')?;
     let (version, rest) = scan::cut(rest, b'/')?;
     let rest = rest.trim_start_matches([' ', '\t']);
@@ -68,6 +69,7 @@ impl<'a> Via<'a> {
         let (transport, rest) = protocol(raw).ok_or(NO_PROTOCOL)?;
         let (sent_by, params) = scan::cut_before(rest, b';');
         let (host, port) = Host::with_port(scan::trim(sent_by))?;
+
         let mut via = Self {
             transport,
             host,
@@ -79,9 +81,10 @@ impl<'a> Via<'a> {
             params: Params::new(params),
             raw,
         };
+
         let mut well_formed = via.params.has_valid_start();
-        for (param, good) in via.params.walk() {
-            well_formed &= good;
+        for (param, is_well_formed) in via.params.walk() {
+            well_formed &= is_well_formed;
             via.apply_param(param);
         }
         Ok((via, well_formed))
@@ -110,11 +113,11 @@ impl<'a> Via<'a> {
     /// cookie followed by at least one character.
     #[must_use]
     pub fn has_unique_branch(&self) -> bool {
-        let after = self.branch.and_then(|branch| {
-            let (cookie, rest) = branch.split_at_checked(MAGIC_COOKIE.len())?;
-            cookie.eq_ignore_ascii_case(MAGIC_COOKIE).then_some(rest)
-        });
-        after.is_some_and(|rest| !rest.is_empty())
+        self.branch
+            .and_then(|branch| branch.split_at_checked(MAGIC_COOKIE.len()))
+            .is_some_and(|(cookie, rest)| {
+                cookie.eq_ignore_ascii_case(MAGIC_COOKIE) && !rest.is_empty()
+            })
     }
 
     /// The sent-by port, or the transport's default port (RFC 3261 18.2.2).

@@ -49,7 +49,7 @@ pub struct Bindings {
     pub untold: bool,
     /// Whether a registration was dropped on deserialisation because its retention time had passed.
     #[serde(skip)]
-    faded: bool,
+    dropped_expired: bool,
     /// The registrations at the servers of a PBX. Earlier releases drop them, so
     /// [`Bindings::has_all`] ignores them.
     #[doc(hidden)]
@@ -81,7 +81,8 @@ pub struct Binding {
     /// The User-Agent header.
     pub agent: String,
     /// Hashes of its previous flows.
-    before: Vec<u64>,
+    #[serde(rename = "before")]
+    previous_flows: Vec<u64>,
     /// Whether the contact is reachable, as far as the calling member knows.
     pub is_there: bool,
     /// The task that sends a push notification for this call, so that the user agent registers
@@ -103,16 +104,18 @@ impl Binding {
     /// `rport`.
     #[must_use]
     pub fn listens(&self) -> bool {
+        if self.flow.transport() != Transport::Tcp || self.reg_id.is_some() {
+            return false;
+        }
+
+        let source = self.flow.remote;
         let uri = Uri::parse(&self.uri)
             .ok()
             .filter(|uri| uri.param("ob").is_none());
-        let (from, plain) = (self.flow.remote, self.flow.transport() == Transport::Tcp);
         uri.as_ref().and_then(target_of).is_some_and(|target| {
-            plain
-                && self.reg_id.is_none()
-                && target.transport == Transport::Tcp
-                && target.address.ip().to_canonical() == from.ip().to_canonical()
-                && target.address.port() != from.port()
+            target.transport == Transport::Tcp
+                && target.address.ip().to_canonical() == source.ip().to_canonical()
+                && target.address.port() != source.port()
         })
     }
 
@@ -120,18 +123,21 @@ impl Binding {
     /// restarted or another one uses the same identity (FLOWS.md F3.2).
     #[must_use]
     pub fn succeeds(&self, flow: &Flow) -> bool {
-        self.before.contains(&!flow_hash(flow)) && flow_hash(flow) != flow_hash(&self.flow)
+        self.previous_flows.contains(&!flow_hash(flow)) && flow_hash(flow) != flow_hash(&self.flow)
     }
 
     /// Whether [`Binding::came_by`] or [`Binding::succeeds`] holds for the flow with this hash.
     pub(super) fn has_replaced(&self, hash: u64) -> bool {
-        self.before.iter().any(|one| *one == hash || *one == !hash) && flow_hash(&self.flow) != hash
+        self.previous_flows
+            .iter()
+            .any(|previous| *previous == hash || *previous == !hash)
+            && flow_hash(&self.flow) != hash
     }
 
     /// Whether the user agent previously registered on `flow` and has since moved to another flow.
     #[must_use]
     pub fn came_by(&self, flow: &Flow) -> bool {
-        self.before.contains(&flow_hash(flow))
+        self.previous_flows.contains(&flow_hash(flow))
     }
 }
 
@@ -172,6 +178,7 @@ impl Bindings {
         if head.first() != Some(&VERSION) {
             return None;
         }
+
         let (mut bindings, mut suffix) = Suffix::split::<Self>(body).ok()?;
         bindings.untold = suffix.section().ok()? == Some(UNREPORTED);
         CSeqTrailer::read(&mut suffix, &mut bindings.entries).ok()?;
@@ -179,26 +186,38 @@ impl Bindings {
         bindings.at_servers = at_servers.unwrap_or_default();
 
         bindings.at_servers.age_by(age_ms);
-        bindings
+        for entry in &mut bindings.entries {
+            entry.age_by(age_ms);
+        }
+        for expired in bindings
             .entries
-            .iter_mut()
-            .for_each(|one| one.age_by(age_ms));
-        let removed = bindings.entries.extract_if(.., |one| one.kept_ms == 0);
-        bindings.faded = removed.filter(|one| one.bound.is_some()).count() > 0;
+            .extract_if(.., |entry| entry.retention_ms == 0)
+        {
+            bindings.dropped_expired |= expired.registration.is_some();
+        }
         Some(bindings)
     }
 
     /// Serialises the bindings.
     #[must_use]
     pub fn write(&self) -> Bytes {
-        let retention = self.entries.iter().map(|one| one.kept_ms);
-        let retention = retention.chain(self.untold.then_some(UNREPORTED_MS)).max();
+        let mut retention = self
+            .entries
+            .iter()
+            .map(|entry| entry.retention_ms)
+            .max()
+            .unwrap_or(0);
+        if self.untold {
+            retention = retention.max(UNREPORTED_MS);
+        }
+
         let mut out = Vec::with_capacity(256);
         out.push(VERSION);
-        out.extend_from_slice(&retention.unwrap_or(0).to_le_bytes());
+        out.extend_from_slice(&retention.to_le_bytes());
         let mut written = postcard::to_extend(self, out).unwrap_or_default();
         written.push(if self.untold { UNREPORTED } else { 0 });
         let mut written = CSeqTrailer::write(&self.entries, written);
+
         if self.at_servers.version > 0 {
             let mut extensions = Extensions::default();
             extensions.set(AT_SERVERS, &self.at_servers);
@@ -218,24 +237,27 @@ impl Bindings {
     #[must_use]
     pub fn join(self, other: Self) -> Self {
         let aor = self.aor.max(other.aor);
+
         let mut lost = self.lost;
         lost.extend(other.lost.into_iter().take(LOST_MAX));
         lost.sort_unstable();
         lost.dedup();
-        let mut all: BTreeMap<u64, Entry> = BTreeMap::new();
+
+        let mut entries_by_id: BTreeMap<u64, Entry> = BTreeMap::new();
         for entry in self.entries.into_iter().chain(other.entries) {
-            let joined = match all.remove(&entry.id) {
+            let joined = match entries_by_id.remove(&entry.id) {
                 Some(known) => known.merge(entry),
                 None => entry,
             };
-            all.insert(joined.id, joined);
+            entries_by_id.insert(joined.id, joined);
         }
+
         Self {
             aor,
-            entries: all.into_values().collect(),
+            entries: entries_by_id.into_values().collect(),
             lost,
             untold: self.untold || other.untold,
-            faded: self.faded || other.faded,
+            dropped_expired: self.dropped_expired || other.dropped_expired,
             at_servers: self.at_servers.max(other.at_servers),
         }
     }
@@ -243,36 +265,45 @@ impl Bindings {
     /// Whether merging `other` would add nothing. Entries that are about to expire are ignored.
     #[must_use]
     pub fn has_all(&self, other: &Self) -> bool {
-        let lasting = |one: &&Entry| one.kept_ms > EXPIRY_SLACK_MS;
-        other.entries.iter().filter(lasting).all(|entry| {
-            let known = self.entries.iter().find(|one| one.id == entry.id);
-            known.is_some_and(|known| known.subsumes(entry))
-        })
+        other
+            .entries
+            .iter()
+            .filter(|entry| entry.retention_ms > EXPIRY_SLACK_MS)
+            .all(|entry| {
+                let own = self.entries.iter().find(|own| own.id == entry.id);
+                own.is_some_and(|own| own.subsumes(entry))
+            })
     }
 
     /// Extends every contact to its entry's retention time after a takeover, because the previous
     /// owner may have granted refreshes that it did not replicate (NAMES.md N10).
     pub fn inherit(&mut self) {
         for entry in &mut self.entries {
-            let kept = entry.kept_ms;
-            let contacts = entry.bound.iter_mut().flat_map(|bound| &mut bound.contacts);
-            contacts.for_each(|one| one.left_ms = kept);
+            let retention_ms = entry.retention_ms;
+            for contact in entry.contacts_mut() {
+                contact.remaining_ms = retention_ms;
+            }
         }
     }
 
     /// Records that a connection has closed. Returns false if no binding uses it, it is already
     /// recorded, or the list is full.
     pub fn lose(&mut self, flow: FlowId) -> bool {
-        let flows = self.registrations().flat_map(|bound| {
-            let others = bound.contacts.iter().filter_map(|one| one.flow.as_deref());
-            others.chain([&bound.flow])
+        let flows = self.registrations().flat_map(|registration| {
+            let others = registration
+                .contacts
+                .iter()
+                .filter_map(|contact| contact.flow.as_deref());
+            others.chain([&registration.flow])
         });
         let used: Vec<FlowId> = flows.filter_map(Flow::id).collect();
-        self.lost.retain(|one| used.contains(one));
-        let known =
-            used.contains(&flow) && !self.lost.contains(&flow) && self.lost.len() < LOST_MAX;
-        self.lost.extend(known.then_some(flow));
-        known
+        self.lost.retain(|lost| used.contains(lost));
+
+        if !used.contains(&flow) || self.lost.contains(&flow) || self.lost.len() >= LOST_MAX {
+            return false;
+        }
+        self.lost.push(flow);
+        true
     }
 
     pub(super) fn has_lost(&self, flow: &Flow) -> bool {
@@ -281,71 +312,83 @@ impl Bindings {
 
     /// The registrations, without tombstones.
     fn registrations(&self) -> impl Iterator<Item = &Registered> {
-        self.entries.iter().flat_map(|one| &one.bound)
+        self.entries.iter().flat_map(|entry| &entry.registration)
     }
 
     /// The unexpired contacts, by descending `q` and then descending remaining time.
     pub(super) fn ranked_contacts(&self) -> Vec<(&Entry, &Registered, &Contact)> {
-        let entries = self.entries.iter();
-        let all =
-            entries.flat_map(|entry| entry.live().map(move |(bound, one)| (entry, bound, one)));
-        let mut all: Vec<_> = all.collect();
-        all.dyn_sort_by_key(|(_, _, contact)| (Reverse(contact.weight), Reverse(contact.left_ms)));
-        all
+        let mut ranked: Vec<_> = self
+            .entries
+            .iter()
+            .flat_map(|entry| {
+                entry
+                    .live()
+                    .map(move |(registration, contact)| (entry, registration, contact))
+            })
+            .collect();
+        ranked.dyn_sort_by_key(|(_, _, contact)| {
+            (Reverse(contact.weight), Reverse(contact.remaining_ms))
+        });
+        ranked
     }
 
     /// The current bindings, most preferred first.
     #[must_use]
     pub fn phones(&self) -> Vec<Binding> {
-        let all = self.ranked_contacts().into_iter();
-        all.filter_map(|(entry, bound, contact)| {
-            let flow = contact.flow.as_deref().unwrap_or(&bound.flow);
-            // Any member can reach a UDP contact, so the ingress is not part of the ID.
-            let route = (flow.remote, flow.id(), &contact.value, &bound.path);
-            // Without an instance ID, one Call-ID may register several user agents.
-            let one = bound.instance.is_none().then_some(&contact.value);
-            Some(Binding {
-                id: entry.id ^ stable_hash(&route),
-                phone: entry.id ^ stable_hash(&one),
-                uri: uri_of(&contact.value)?,
-                weight: contact.weight,
-                expires_s: contact.left_ms.div_ceil(1_000),
-                routes: bound.path.clone(),
-                flow: flow.clone(),
-                instance: bound.instance.clone(),
-                reg_id: bound.reg_id,
-                agent: bound.agent.clone(),
-                before: bound.before.clone(),
-                is_there: !bound.path.is_empty() || !self.has_lost(flow),
-                wake: None,
+        self.ranked_contacts()
+            .into_iter()
+            .filter_map(|(entry, registration, contact)| {
+                let flow = contact.flow.as_deref().unwrap_or(&registration.flow);
+                // Any member can reach a UDP contact, so the ingress is not part of the ID.
+                let route = (flow.remote, flow.id(), &contact.value, &registration.path);
+                // Without an instance ID, one Call-ID may register several user agents.
+                let user_agent = registration.instance.is_none().then_some(&contact.value);
+
+                Some(Binding {
+                    id: entry.id ^ stable_hash(&route),
+                    phone: entry.id ^ stable_hash(&user_agent),
+                    uri: uri_of(&contact.value)?,
+                    weight: contact.weight,
+                    expires_s: contact.remaining_ms.div_ceil(1_000),
+                    routes: registration.path.clone(),
+                    flow: flow.clone(),
+                    instance: registration.instance.clone(),
+                    reg_id: registration.reg_id,
+                    agent: registration.agent.clone(),
+                    previous_flows: registration.previous_flows.clone(),
+                    is_there: !registration.path.is_empty() || !self.has_lost(flow),
+                    wake: None,
+                })
             })
-        })
-        .collect()
+            .collect()
     }
 
     /// Removes expired contacts, so that a successor does not treat them as refreshed. Returns
     /// whether there were any.
     pub fn sweep(&mut self) -> bool {
-        let mut any = std::mem::take(&mut self.faded);
+        let mut any_expired = std::mem::take(&mut self.dropped_expired);
         for entry in &mut self.entries {
-            any |= entry.remove(|one| one.left_ms == 0) > 0;
+            any_expired |= entry.remove(|contact| contact.remaining_ms == 0) > 0;
         }
-        any
+        any_expired
     }
 
     /// Whether this instance has registered a `reg-id` above 1, and so uses several flows (RFC 5626
     /// 4.2).
     #[must_use]
     pub fn has_ways(&self, instance: &str) -> bool {
-        let mut bound = self.registrations();
-        bound.any(|one| one.instance.as_deref() == Some(instance) && one.reg_id > Some(1))
+        self.registrations().any(|registration| {
+            registration.instance.as_deref() == Some(instance) && registration.reg_id > Some(1)
+        })
     }
 
     /// A hash of the current contacts and their addresses, ignoring expiry times.
     #[must_use]
     pub fn print(&self) -> u64 {
-        let each = self.entries.iter().flat_map(Entry::live);
-        each.map(|(bound, one)| stable_hash(&(&one.value, bound.flow.remote)))
+        self.entries
+            .iter()
+            .flat_map(Entry::live)
+            .map(|(registration, contact)| stable_hash(&(&contact.value, registration.flow.remote)))
             .fold(0, u64::wrapping_add)
     }
 
@@ -367,27 +410,35 @@ impl Bindings {
     /// Removes the registration on `old`, because its user agent restarted and registered on `new`.
     /// Returns false unless both exist with the same instance ID.
     pub fn replace(&mut self, old: &Flow, new: &Flow) -> bool {
-        let Some(successor) = self.registrations().find(|one| one.flow == *new) else {
+        let Some(successor) = self
+            .registrations()
+            .find(|registration| registration.flow == *new)
+        else {
             return false;
         };
-        let is_old = |one: &Registered| one.flow == *old && one.instance == successor.instance;
+
+        let is_old = |registration: &Registered| {
+            registration.flow == *old && registration.instance == successor.instance
+        };
         let entry = self
             .entries
             .iter()
-            .find(|one| one.bound.as_ref().is_some_and(is_old));
-        let Some(removed) = entry.map(|one| one.id) else {
+            .find(|entry| entry.registration.as_ref().is_some_and(is_old));
+        let Some(removed) = entry.map(|entry| entry.id) else {
             return false;
         };
+
         self.remove_where(|id, _| id == removed) > 0
     }
 
     /// Removes the contacts that match a predicate over entry ID and contact. Returns how many were
     /// removed.
     pub(super) fn remove_where(&mut self, matches: impl Fn(u64, &Contact) -> bool) -> usize {
-        let each = self.entries.iter_mut().map(|entry| {
+        let mut removed = 0_usize;
+        for entry in &mut self.entries {
             let id = entry.id;
-            entry.remove(|one| matches(id, one))
-        });
-        each.sum()
+            removed = removed.saturating_add(entry.remove(|contact| matches(id, contact)));
+        }
+        removed
     }
 }

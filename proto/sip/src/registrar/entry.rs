@@ -30,13 +30,14 @@ pub(super) struct Contact {
     /// `q` in thousandths.
     pub(super) weight: u16,
     /// The milliseconds left of the expiry that was granted to the user agent.
-    pub(super) left_ms: u32,
+    #[serde(rename = "left_ms")]
+    pub(super) remaining_ms: u32,
     /// The contact's flow, if it differs from that of the latest REGISTER.
     pub(super) flow: Option<Box<Flow>>,
     /// The CSeq of the latest REGISTER that listed this contact. It is serialised in
     /// [`CSeqTrailer`].
     #[serde(skip)]
-    pub(super) order: u32,
+    pub(super) cseq: u32,
 }
 
 /// The contacts and path registered under one Call-ID.
@@ -53,7 +54,8 @@ pub(super) struct Registered {
     pub(super) agent: String,
     /// Hashes of its previous flows, oldest first; see `Binding::came_by`. The flows of
     /// registrations that it replaced are stored with their bits inverted.
-    pub(super) before: Vec<u64>,
+    #[serde(rename = "before")]
+    pub(super) previous_flows: Vec<u64>,
 }
 
 /// The registration or tombstone for one Call-ID.
@@ -62,11 +64,14 @@ pub(super) struct Entry {
     /// A hash of the Call-ID and `reg-id`, plus the number of restarts with that Call-ID.
     pub(super) id: u64,
     /// CSeq of the latest REGISTER.
-    pub(super) order: u32,
+    #[serde(rename = "order")]
+    pub(super) cseq: u32,
     /// The milliseconds for which replicas retain the entry, longer than any granted expiry.
-    pub(super) kept_ms: u32,
+    #[serde(rename = "kept_ms")]
+    pub(super) retention_ms: u32,
     /// The registration, or `None` for a tombstone.
-    pub(super) bound: Option<Registered>,
+    #[serde(rename = "bound")]
+    pub(super) registration: Option<Registered>,
     /// Removed contacts, which a merge must not restore. They are serialised in [`CSeqTrailer`].
     #[serde(skip)]
     pub(super) removed: Removals,
@@ -115,17 +120,15 @@ impl Removals {
     /// Records a REGISTER's removals: contacts with a zero expiry, even if unknown here, and old
     /// contacts that are different spellings of listed ones.
     pub(super) fn record(&mut self, requested: &[Contact], old: Option<&Registered>, cseq: u32) {
-        let old = old.into_iter().flat_map(|old| &old.contacts);
-        let respelt = old.filter(|old| {
-            let mut requested = requested.iter();
-            requested.any(|one| one.value != old.value && same_uri(&one.value, &old.value))
+        let unregistered = requested.iter().filter(|contact| contact.remaining_ms == 0);
+        let respelt = old.into_iter().flat_map(|old| &old.contacts).filter(|old| {
+            requested
+                .iter()
+                .any(|new| new.value != old.value && same_uri(&new.value, &old.value))
         });
-        for one in requested
-            .iter()
-            .filter(|one| one.left_ms == 0)
-            .chain(respelt)
-        {
-            self.add(one.key(), cseq.saturating_sub(1));
+
+        for contact in unregistered.chain(respelt) {
+            self.add(contact.key(), cseq.saturating_sub(1));
         }
     }
 
@@ -138,8 +141,8 @@ impl Removals {
             let below = upto.saturating_add(1).min(cseq);
             self.single.remove(&key);
             self.remove_below(below.into());
-            for one in &mut *remaining {
-                one.order = one.order.max(below);
+            for contact in &mut *remaining {
+                contact.cseq = contact.cseq.max(below);
             }
         }
     }
@@ -159,16 +162,22 @@ impl Registered {
         for mut other in earlier.contacts {
             let flow = other.flow.unwrap_or_else(|| Box::new(earlier.flow.clone()));
             other.flow = Some(flow).filter(|flow| **flow != self.flow);
+
             let key = other.key();
-            let mut own = self.contacts.iter_mut().zip(&keys);
-            match own.find_map(|(own, known)| (*known == key).then_some(own)) {
-                Some(own) if own.order > other.order => {}
-                Some(own) if own.order < other.order => *own = other,
-                Some(own) => own.left_ms = own.left_ms.max(other.left_ms),
+            let same_contact = self
+                .contacts
+                .iter_mut()
+                .zip(&keys)
+                .find_map(|(own, own_key)| (*own_key == key).then_some(own));
+            match same_contact {
+                Some(own) if own.cseq > other.cseq => {}
+                Some(own) if own.cseq < other.cseq => *own = other,
+                Some(own) => own.remaining_ms = own.remaining_ms.max(other.remaining_ms),
                 None => self.contacts.push(other),
             }
         }
-        self.contacts.dyn_sort_by_key(|one| one.order);
+
+        self.contacts.dyn_sort_by_key(|contact| contact.cseq);
     }
 }
 
@@ -177,53 +186,73 @@ impl Entry {
     pub(super) fn new(id: u64) -> Self {
         Self {
             id,
-            order: 0,
-            kept_ms: 0,
-            bound: None,
+            cseq: 0,
+            retention_ms: 0,
+            registration: None,
             removed: Removals::default(),
             last: None,
         }
     }
 
-    fn contacts(&self) -> impl Iterator<Item = &Contact> {
-        self.bound.iter().flat_map(|bound| &bound.contacts)
+    pub(super) fn contacts(&self) -> impl Iterator<Item = &Contact> {
+        self.registration
+            .iter()
+            .flat_map(|registration| &registration.contacts)
+    }
+
+    pub(super) fn contacts_mut(&mut self) -> impl Iterator<Item = &mut Contact> {
+        self.registration
+            .iter_mut()
+            .flat_map(|registration| &mut registration.contacts)
     }
 
     pub(super) fn age_by(&mut self, ms: u32) {
-        self.kept_ms = self.kept_ms.saturating_sub(ms);
+        self.retention_ms = self.retention_ms.saturating_sub(ms);
         if let Some(last) = &mut self.last {
             last.recent_ms = last.recent_ms.saturating_sub(ms);
         }
-        let contacts = self.bound.iter_mut().flat_map(|bound| &mut bound.contacts);
-        contacts.for_each(|one| one.left_ms = one.left_ms.saturating_sub(ms));
+        for contact in self.contacts_mut() {
+            contact.remaining_ms = contact.remaining_ms.saturating_sub(ms);
+        }
     }
 
     /// The contacts that have not expired.
     pub(super) fn live(&self) -> impl Iterator<Item = (&Registered, &Contact)> {
-        let bound = self.bound.iter();
-        let all = bound.flat_map(|bound| bound.contacts.iter().map(move |one| (bound, one)));
-        all.filter(|(_, contact)| contact.left_ms > 0)
+        self.registration
+            .iter()
+            .flat_map(|registration| {
+                registration
+                    .contacts
+                    .iter()
+                    .map(move |contact| (registration, contact))
+            })
+            .filter(|(_, contact)| contact.remaining_ms > 0)
     }
 
     /// Removes all contacts, leaving a tombstone that outlives every replica of the entry.
-    pub(super) fn make_tombstone(&mut self, kept_ms: u32) {
+    pub(super) fn make_tombstone(&mut self, retention_ms: u32) {
         self.removed
-            .remove_below(u64::from(self.order).saturating_add(1));
-        self.bound = None;
-        self.kept_ms = kept_ms.saturating_add(TOMBSTONE_MS);
+            .remove_below(u64::from(self.cseq).saturating_add(1));
+        self.registration = None;
+        self.retention_ms = retention_ms.saturating_add(TOMBSTONE_MS);
     }
 
     /// Removes the matching contacts and returns how many there were.
     pub(super) fn remove(&mut self, mut matches: impl FnMut(&Contact) -> bool) -> usize {
-        let Some(bound) = &mut self.bound else {
+        let Some(registration) = &mut self.registration else {
             return 0;
         };
-        let removed: Vec<Contact> = bound.contacts.extract_if(.., |one| matches(one)).collect();
-        for one in &removed {
-            self.removed.add(one.key(), self.order);
+
+        let removed: Vec<Contact> = registration
+            .contacts
+            .extract_if(.., |contact| matches(contact))
+            .collect();
+        for contact in &removed {
+            self.removed.add(contact.key(), self.cseq);
         }
-        if bound.contacts.is_empty() {
-            self.make_tombstone(self.kept_ms);
+
+        if registration.contacts.is_empty() {
+            self.make_tombstone(self.retention_ms);
         }
         removed.len()
     }
@@ -231,20 +260,23 @@ impl Entry {
     /// Restores the contacts and CSeqs of `old`, keeping the longer of the two lifetimes for each
     /// contact.
     pub(super) fn keep_only_extensions(&mut self, old: &Self) {
-        let longer = old.contacts().map(|old| {
-            let new = self.contacts().find(|one| same_uri(&one.value, &old.value));
-            Contact {
-                left_ms: old.left_ms.max(new.map_or(0, |new| new.left_ms)),
-                flow: new.unwrap_or(old).flow.clone(),
-                ..old.clone()
-            }
-        });
-        let contacts = longer.collect();
-        self.bound = self
-            .bound
-            .take()
-            .map(|bound| Registered { contacts, ..bound });
-        (self.order, self.removed) = (old.order, old.removed.clone());
+        let contacts = old
+            .contacts()
+            .map(|old| {
+                let new = self.contacts().find(|new| same_uri(&new.value, &old.value));
+                Contact {
+                    remaining_ms: old.remaining_ms.max(new.map_or(0, |new| new.remaining_ms)),
+                    flow: new.unwrap_or(old).flow.clone(),
+                    ..old.clone()
+                }
+            })
+            .collect();
+
+        if let Some(registration) = &mut self.registration {
+            registration.contacts = contacts;
+        }
+        self.cseq = old.cseq;
+        self.removed = old.removed.clone();
         self.last = old.last;
     }
 
@@ -252,32 +284,40 @@ impl Entry {
     pub(super) fn merge(self, other: Self) -> Self {
         fn rank(entry: &Entry) -> (u32, Vec<&str>) {
             (
-                entry.order,
-                entry.contacts().map(|one| &*one.value).collect(),
+                entry.cseq,
+                entry.contacts().map(|contact| &*contact.value).collect(),
             )
         }
+
         let (mut later, earlier) = if rank(&self) >= rank(&other) {
             (self, other)
         } else {
             (other, self)
         };
-        if later.order == earlier.order {
+
+        if later.cseq == earlier.cseq {
             later.last = later.last.max(earlier.last);
         }
-        later.kept_ms = later.kept_ms.max(earlier.kept_ms);
+        later.retention_ms = later.retention_ms.max(earlier.retention_ms);
+
         let removed = &mut later.removed;
         removed.remove_below(earlier.removed.below);
         for (key, upto) in earlier.removed.single {
             removed.add(key, upto);
         }
-        let both = later.bound.take().into_iter().chain(earlier.bound);
-        let left = both.filter_map(|mut bound| {
-            bound
+
+        let both = later
+            .registration
+            .take()
+            .into_iter()
+            .chain(earlier.registration);
+        let remaining = both.filter_map(|mut registration| {
+            registration
                 .contacts
-                .retain(|one| !removed.covers(one.key(), one.order));
-            (!bound.contacts.is_empty()).then_some(bound)
+                .retain(|contact| !removed.covers(contact.key(), contact.cseq));
+            (!registration.contacts.is_empty()).then_some(registration)
         });
-        later.bound = left.reduce(|mut later, earlier| {
+        later.registration = remaining.reduce(|mut later, earlier| {
             later.merge_earlier(earlier);
             later
         });
@@ -287,22 +327,43 @@ impl Entry {
     /// Whether merging `other` would add nothing, ignoring contacts that are about to expire.
     pub(super) fn subsumes(&self, other: &Self) -> bool {
         let removed = &self.removed;
-        if self.order >= other.order && removed.below > u64::from(other.order) {
+        if self.cseq >= other.cseq && removed.below > u64::from(other.cseq) {
             return true;
         }
+
         // Both sides of a partition can have granted one REGISTER, with different expiries.
-        let rank = |one: &Contact| (one.order, one.left_ms.saturating_add(EXPIRY_SLACK_MS));
-        let own: Vec<_> = self.contacts().map(|one| (one.key(), rank(one))).collect();
-        let knows = |one: &Contact| {
-            let (key, theirs) = (one.key(), (one.order, one.left_ms));
-            removed.covers(key, one.order) || own.iter().any(|own| own.0 == key && own.1 >= theirs)
+        let rank = |contact: &Contact| {
+            (
+                contact.cseq,
+                contact.remaining_ms.saturating_add(EXPIRY_SLACK_MS),
+            )
         };
-        self.order >= other.order
-            && removed.below >= other.removed.below
-            && (other.removed.single.iter()).all(|(key, upto)| removed.covers(*key, *upto))
+        let own: Vec<_> = self
+            .contacts()
+            .map(|contact| (contact.key(), rank(contact)))
+            .collect();
+        let is_known = |contact: &Contact| {
+            let key = contact.key();
+            let their_rank = (contact.cseq, contact.remaining_ms);
+            removed.covers(key, contact.cseq)
+                || own
+                    .iter()
+                    .any(|(own_key, own_rank)| *own_key == key && *own_rank >= their_rank)
+        };
+        let has_all_removals = || {
+            removed.below >= other.removed.below
+                && other
+                    .removed
+                    .single
+                    .iter()
+                    .all(|(key, upto)| removed.covers(*key, *upto))
+        };
+
+        self.cseq >= other.cseq
+            && has_all_removals()
             && other
                 .contacts()
-                .all(|one| one.left_ms <= EXPIRY_SLACK_MS || knows(one))
+                .all(|contact| contact.remaining_ms <= EXPIRY_SLACK_MS || is_known(contact))
     }
 }
 
@@ -312,14 +373,15 @@ impl Entry {
 pub(super) struct CSeqTrailer(Vec<u32>, Removals);
 
 impl CSeqTrailer {
-    pub(super) fn write(entries: &[Entry], out: Vec<u8>) -> Vec<u8> {
-        let out = entries.iter().fold(out, |out, entry| {
-            let orders = entry.contacts().map(|one| one.order).collect();
-            postcard::to_extend(&Self(orders, entry.removed.clone()), out).unwrap_or_default()
-        });
-        entries.iter().fold(out, |out, entry| {
-            postcard::to_extend(&entry.last, out).unwrap_or_default()
-        })
+    pub(super) fn write(entries: &[Entry], mut out: Vec<u8>) -> Vec<u8> {
+        for entry in entries {
+            let cseqs = entry.contacts().map(|contact| contact.cseq).collect();
+            out = postcard::to_extend(&Self(cseqs, entry.removed.clone()), out).unwrap_or_default();
+        }
+        for entry in entries {
+            out = postcard::to_extend(&entry.last, out).unwrap_or_default();
+        }
+        out
     }
 
     /// Reads the trailers. Earlier releases write none, and the entry's CSeq then applies to all of
@@ -329,18 +391,20 @@ impl CSeqTrailer {
         entries: &mut [Entry],
     ) -> Result<(), ExtensionError> {
         for entry in &mut *entries {
-            let mut orders = Vec::new();
+            let mut cseqs = Vec::new();
             if let Some(trailer) = suffix.section()? {
-                Self(orders, entry.removed) = trailer;
+                Self(cseqs, entry.removed) = trailer;
             } else {
-                let tombstone = u64::from(entry.bound.is_none());
-                entry.removed.below = tombstone.saturating_add(entry.order.into());
+                let tombstone = u64::from(entry.registration.is_none());
+                entry.removed.below = tombstone.saturating_add(entry.cseq.into());
             }
-            let contacts = entry.bound.iter_mut().flat_map(|bound| &mut bound.contacts);
-            for (nth, one) in contacts.enumerate() {
-                one.order = orders.get(nth).copied().unwrap_or(entry.order);
+
+            let entry_cseq = entry.cseq;
+            for (index, contact) in entry.contacts_mut().enumerate() {
+                contact.cseq = cseqs.get(index).copied().unwrap_or(entry_cseq);
             }
         }
+
         for entry in entries {
             entry.last = suffix.section()?.unwrap_or_default();
         }

@@ -25,28 +25,43 @@ impl<'a> Callee<'a> {
     #[must_use]
     pub fn of(target: &'a str) -> Option<Self> {
         let named = target.strip_prefix(SCHEME)?;
-        let parts = named.rsplit_once(";gr=");
-        let parts = parts.filter(|(_, instance)| !instance.contains('@'));
-        Some(Self {
-            user: parts.map_or(named, |(user, _)| user),
-            instance: parts.map(|(_, instance)| instance),
+
+        Some(match named.rsplit_once(";gr=") {
+            Some((user, instance)) if !instance.contains('@') => Self {
+                user,
+                instance: Some(instance),
+            },
+            _ => Self {
+                user: named,
+                instance: None,
+            },
         })
     }
 
     /// Whether the target selects this binding of the user.
     #[must_use]
     pub fn means(&self, binding: &Binding) -> bool {
-        let own = binding.instance.as_deref().map(urn);
-        let is = |wanted| own.is_some_and(|own| own.eq_ignore_ascii_case(&unescape(wanted)));
-        self.instance
-            .is_none_or(|one| proxied::selects(one, binding).unwrap_or_else(|| is(one)))
+        let Some(instance) = self.instance else {
+            return true;
+        };
+        if let Some(is_selected) = proxied::selects(instance, binding) {
+            return is_selected;
+        }
+
+        binding
+            .instance
+            .as_deref()
+            .is_some_and(|own| urn(own).eq_ignore_ascii_case(&unescape(instance)))
     }
 }
 
 impl fmt::Display for Callee<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{SCHEME}{}", self.user)?;
-        self.instance.map_or(Ok(()), |one| write!(f, ";gr={one}"))
+        if let Some(instance) = self.instance {
+            write!(f, ";gr={instance}")?;
+        }
+        Ok(())
     }
 }
 
@@ -57,6 +72,11 @@ fn urn(instance: &str) -> &str {
 /// The public GRUU for an instance of an address-of-record such as `sip:alice@example.com`.
 pub(super) fn public(aor: &str, instance: &str) -> Option<String> {
     let (user, domain) = aor.strip_prefix("sip:")?.rsplit_once('@')?;
-    let (user, gr) = (escape(user, b"-_.+*"), escape(urn(instance), b"-_.:"));
-    (!gr.is_empty() && !proxied::is_proxied(aor)).then(|| format!("sip:{user}@{domain};gr={gr}"))
+    let user = escape(user, b"-_.+*");
+    let gr = escape(urn(instance), b"-_.:");
+    if gr.is_empty() || proxied::is_proxied(aor) {
+        return None;
+    }
+
+    Some(format!("sip:{user}@{domain};gr={gr}"))
 }

@@ -36,10 +36,10 @@ pub fn user_at(aor: &str, peer: &str) -> String {
 /// Returns `name@domain` of a user, without its peer.
 #[must_use]
 pub fn bare_user(user: &str) -> &str {
-    let split = user.rsplit_once(PEER_PARAM);
-    split
-        .filter(|(_, peer)| !peer.contains('@'))
-        .map_or(user, |(bare, _)| bare)
+    match user.rsplit_once(PEER_PARAM) {
+        Some((bare, peer)) if !peer.contains('@') => bare,
+        _ => user,
+    }
 }
 
 /// Returns the peer at whose servers this user is registered.
@@ -76,8 +76,12 @@ pub fn selected_id(instance: &str) -> Option<&str> {
 pub fn token(aor: &str, contact: &NameAddr<'_>) -> String {
     let name = aor.trim_start_matches("sip:");
     let (user, host) = name.rsplit_once('@').unwrap_or_default();
-    let instance = contact.params.get("+sip.instance").map(|one| one.text());
+    let instance = contact
+        .params
+        .get("+sip.instance")
+        .map(|param| param.text());
     let id = contact_id(instance.as_deref(), contact.uri.without_headers());
+
     let [user, host] = [user, host].map(|text| escape(text, b"-_.+"));
     format!("{user}~{host}~{id}")
 }
@@ -135,6 +139,7 @@ fn push_hash(binding: &Binding) -> Option<u64> {
     PushParams::of(&binding.uri).map(|push| stable_hash(&(push.provider, push.prid, push.param)))
 }
 
+/// Whether `binding` belongs to the endpoint that had one of [`endpoint_hashes`] equal to `hash`.
 fn continues(binding: &Binding, hash: u64) -> bool {
     binding.has_replaced(hash) || push_hash(binding) == Some(hash)
 }
@@ -178,9 +183,15 @@ pub fn follow(callee: Callee<'_>, bindings: &[Binding], followed: &mut Vec<u64>)
 pub fn read_token(token: &str, peer: &str) -> Option<(String, String)> {
     let (rest, id) = token.rsplit_once('~')?;
     let (user, host) = rest.rsplit_once('~')?;
-    let is_id = id.len() == 16 && id.bytes().all(|one| one.is_ascii_hexdigit());
-    let user = user_at(&format!("{user}@{host}"), peer);
-    (is_id && !host.contains('@')).then(|| (user, format!("{BY_TOKEN}{id}")))
+    let is_id = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !is_id || host.contains('@') {
+        return None;
+    }
+
+    Some((
+        user_at(&format!("{user}@{host}"), peer),
+        format!("{BY_TOKEN}{id}"),
+    ))
 }
 
 /// Returns the `Callee::instance` that selects the binding of an endpoint that has left `flow`.
@@ -194,6 +205,7 @@ pub(super) fn selects(instance: &str, binding: &Binding) -> Option<bool> {
     if let Some(id) = instance.strip_prefix(BY_TOKEN) {
         return Some(id == endpoint_id(binding));
     }
+
     let hash = u64::from_str_radix(instance.strip_prefix(BY_FORMER_FLOW)?, 16).ok()?;
     Some(binding.has_replaced(hash))
 }

@@ -22,7 +22,11 @@ impl PushParams {
     #[must_use]
     pub fn of(uri: &str) -> Option<Self> {
         let uri = Uri::parse(uri).ok()?;
-        let param = |name| uri.param(name).filter(|one| !one.is_empty()).map(unescape);
+        let param = |name| {
+            uri.param(name)
+                .filter(|value| !value.is_empty())
+                .map(unescape)
+        };
         Some(Self {
             provider: param("pn-provider")?,
             prid: param("pn-prid")?,
@@ -48,12 +52,13 @@ pub(super) fn without_push_params(value: &str) -> String {
     let Some((uri, rest)) = value.split_once('>') else {
         return value.to_owned();
     };
-    let secret = |part: &&str| {
+
+    let is_push_param = |part: &&str| {
         part.get(..3)
             .is_some_and(|name| name.eq_ignore_ascii_case("pn-"))
     };
     let parts = uri
         .split(';')
-        .filter(|part| !secret(part) || part.contains('@'));
+        .filter(|part| !is_push_param(part) || part.contains('@'));
     format!("{}>{rest}", parts.collect::<Vec<_>>().join(";"))
 }

@@ -105,15 +105,26 @@ pub fn aor_in(request: &Message, domains: &[String]) -> Option<String> {
 #[must_use]
 pub fn aor_among(uri: &Uri<'_>, domains: &[String]) -> Option<String> {
     let aor = aor_of(uri)?;
-    let ours = |one: &String| one.eq_ignore_ascii_case(uri.host.as_str());
-    if domains.iter().any(ours) {
+    let host = uri.host.as_str();
+    if domains
+        .iter()
+        .any(|domain| domain.eq_ignore_ascii_case(host))
+    {
         return Some(aor);
     }
+
     let (user, _) = aor.rsplit_once('@')?;
     // A trailing dot does not change the name (RFC 1034 3.1).
-    let rooted = uri.host.as_str().strip_suffix('.');
-    let same = rooted.and_then(|host| domains.iter().find(|one| one.eq_ignore_ascii_case(host)));
-    let domain = same.or(domains.first().filter(|_| uri.host.ip().is_some()))?;
+    let without_dot = host.strip_suffix('.').and_then(|host| {
+        domains
+            .iter()
+            .find(|domain| domain.eq_ignore_ascii_case(host))
+    });
+    let domain = match without_dot {
+        Some(domain) => domain,
+        None if uri.host.ip().is_some() => domains.first()?,
+        None => return None,
+    };
     Some(format!("{user}@{}", domain.to_ascii_lowercase()))
 }
 
@@ -122,14 +133,17 @@ pub fn aor_among(uri: &Uri<'_>, domains: &[String]) -> Option<String> {
 /// # Errors
 /// 420 for an unsupported extension, or 404 for a domain that is not local.
 pub fn screen(request: &Message, domains: &[String]) -> Result<String, RegisterRejection> {
-    let unknown = request.require();
-    let unknown =
-        unknown.filter(|tag| !OPTION_TAGS.iter().any(|one| one.eq_ignore_ascii_case(tag)));
-    let unknown: Vec<&str> = unknown.collect();
+    let is_supported = |tag: &str| {
+        OPTION_TAGS
+            .iter()
+            .any(|supported| supported.eq_ignore_ascii_case(tag))
+    };
+    let unknown: Vec<&str> = request.require().filter(|tag| !is_supported(tag)).collect();
     if !unknown.is_empty() {
         let rejection = RegisterRejection::new(420, "Bad Extension");
         return Err(rejection.with("Unsupported", unknown.join(", ")));
     }
+
     aor_in(request, domains).ok_or_else(|| RegisterRejection::new(404, "Not Our Domain"))
 }
 
@@ -159,12 +173,13 @@ impl RegisterRequest {
     /// Parses a REGISTER, or returns the 400 response if its contacts are invalid.
     pub(super) fn parse(request: &Message, source: &Flow) -> Result<Self, RegisterRejection> {
         let contacts: Vec<&str> = request.values(HeaderName::Contact).collect();
-        let all = |value: &&str| value.trim() == "*";
         if contacts.len() > CONTACTS_MAX {
             return Err(RegisterRejection::new(400, "Too Many Contacts"));
         }
-        let (mut instance, mut reg_id) = (None, None);
-        let operation = if contacts.iter().any(all) {
+
+        let mut instance = None;
+        let mut reg_id = None;
+        let operation = if contacts.iter().any(|value| value.trim() == "*") {
             // `*` must be the only contact and requires a zero expiry (RFC 3261 10.3).
             if contacts.len() > 1 || request.expires() != Some(0) {
                 return Err(RegisterRejection::new(400, "Contact * Needs Expires 0"));
@@ -173,11 +188,10 @@ impl RegisterRequest {
         } else {
             let mut updates = Vec::new();
             for value in &contacts {
-                let (update, contact_instance, contact_reg_id) =
-                    parse_contact(value, request.expires())?;
-                instance = instance.or(contact_instance);
-                reg_id = reg_id.or(contact_reg_id);
-                updates.push(update);
+                let contact = parse_contact(value, request.expires())?;
+                instance = instance.or(contact.instance);
+                reg_id = reg_id.or(contact.reg_id);
+                updates.push(contact.update);
             }
             if reg_id.is_some() && contacts.len() > 1 {
                 // RFC 5626 4.2.1.
@@ -185,9 +199,14 @@ impl RegisterRequest {
             }
             Operation::Update(updates)
         };
+
         let agent = request.header_named("User-Agent").unwrap_or_default();
         let outbound = request.lists(HeaderName::Supported, "outbound");
-        let reg_id = reg_id.filter(|_| instance.is_some());
+        // A `reg-id` has no meaning without an instance ID.
+        if instance.is_none() {
+            reg_id = None;
+        }
+
         Ok(Self {
             id: stable_hash(&(request.call_id(), reg_id)),
             cseq: request.cseq_number(),
@@ -221,9 +240,11 @@ impl RegisterRequest {
     /// Discards the Path unless its first hop is the request's source. Otherwise any authenticated
     /// user could direct calls to an arbitrary host. Without a Path, calls use the flow.
     pub(super) fn drop_untrusted_path(&mut self, flow: &Flow) {
-        let first = self.path.first();
-        let first = first.and_then(|value| NameAddr::parse(value).ok());
-        let host = first.and_then(|address| address.uri.host.ip());
+        let host = self
+            .path
+            .first()
+            .and_then(|value| NameAddr::parse(value).ok())
+            .and_then(|address| address.uri.host.ip());
         if host.is_none_or(|ip| ip.to_canonical() != flow.remote.ip().to_canonical()) {
             self.path.clear();
         }
@@ -238,17 +259,18 @@ impl RegisterRequest {
 /// Classifies each contact of a REGISTER that arrived over UDP.
 fn reachability(request: &Message, source: &Flow) -> impl Iterator<Item = Reachability> {
     let via = endpoint_via(request);
-    let values = request
+    let is_udp = !source.is_stream();
+    request
         .values(HeaderName::Contact)
-        .filter(|_| !source.is_stream());
-    let contacts = values.flat_map(NameAddr::parse);
-    contacts.map(move |contact| Reachability::of(&contact.uri, via.as_ref(), source.remote))
+        .filter(move |_| is_udp)
+        .flat_map(NameAddr::parse)
+        .map(move |contact| Reachability::of(&contact.uri, via.as_ref(), source.remote))
 }
 
 /// A binding never leads to another host than its source, so such a contact counts as translated.
 fn is_behind_nat(request: &Message, source: &Flow) -> bool {
     reachability(request, source)
-        .any(|one| matches!(one, Reachability::Nat | Reachability::OtherHost))
+        .any(|contact| matches!(contact, Reachability::Nat | Reachability::OtherHost))
 }
 
 /// The flow over which the sender of a REGISTER is called: `source`, with the port of the Contact
@@ -262,44 +284,54 @@ pub fn flow_to_bind(request: &Message, source: &Flow) -> Flow {
     flow
 }
 
-type ParsedContact = (ContactUpdate, Option<String>, Option<u32>);
+/// One Contact of a REGISTER.
+struct ParsedContact {
+    update: ContactUpdate,
+    /// The `+sip.instance` parameter.
+    instance: Option<String>,
+    reg_id: Option<u32>,
+}
 
-/// Parses one Contact into its update, `+sip.instance` and `reg-id`.
+/// Parses one Contact. `expires` is the value of the request's Expires header.
 fn parse_contact(value: &str, expires: Option<u32>) -> Result<ParsedContact, RegisterRejection> {
     let bad = || RegisterRejection::new(400, "Bad Contact");
     let address = NameAddr::parse(value).map_err(|_| bad())?;
     if !address.uri.is_sip() {
         return Err(bad());
     }
-    let seconds = |text: &str| text.trim().parse::<u64>().ok();
+
     let unquoted = |name| address.params.get(name).map(|param| param.text());
-    let own = match unquoted("expires").as_deref() {
-        // A malformed value counts as 3600 (RFC 3261 20.10).
-        Some(text) => {
-            Some(seconds(text).map_or(3_600, |own| u32::try_from(own).unwrap_or(u32::MAX)))
-        }
+    let expires = match unquoted("expires") {
+        Some(text) => match text.trim().parse::<u64>() {
+            Ok(seconds) => Some(u32::try_from(seconds).unwrap_or(u32::MAX)),
+            // A malformed value counts as 3600 (RFC 3261 20.10).
+            Err(_) => Some(3_600),
+        },
         None => expires,
     };
+
     let mut kept = format!("<{}>", address.uri.as_str());
-    let ours = ["expires", "pub-gruu", "temp-gruu"];
+    let set_by_registrar = ["expires", "pub-gruu", "temp-gruu"];
     for param in address
         .params
         .iter()
-        .filter(|param| !ours.iter().any(|name| param.is(name)))
+        .filter(|param| !set_by_registrar.iter().any(|name| param.is(name)))
     {
         kept.push(';');
         kept.push_str(param.raw);
     }
-    let instance = address.params.get("+sip.instance");
-    let instance = instance.map(|param| param.text().into_owned());
-    let reg_id = unquoted("reg-id");
-    let reg_id = reg_id.and_then(|text| text.trim().parse::<u32>().ok());
-    let update = ContactUpdate {
-        value: kept,
-        weight: weight(unquoted("q").as_deref()),
-        expires: own,
-    };
-    Ok((update, instance, reg_id.filter(|id| *id > 0)))
+
+    Ok(ParsedContact {
+        update: ContactUpdate {
+            value: kept,
+            weight: weight(unquoted("q").as_deref()),
+            expires,
+        },
+        instance: unquoted("+sip.instance").map(|text| text.into_owned()),
+        reg_id: unquoted("reg-id")
+            .and_then(|text| text.trim().parse::<u32>().ok())
+            .filter(|id| *id > 0),
+    })
 }
 
 /// Parses `q` into thousandths. A missing or invalid value gives the highest preference.
@@ -307,8 +339,9 @@ fn weight(q: Option<&str>) -> u16 {
     let Some(text) = q.map(str::trim) else {
         return 1_000;
     };
-    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
-    let digits: String = part.chars().chain("000".chars()).take(3).collect();
+
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let digits: String = fraction.chars().chain("000".chars()).take(3).collect();
     match (whole, digits.parse::<u16>()) {
         ("0" | "", Ok(thousandths)) => thousandths,
         _ => 1_000,

@@ -22,9 +22,11 @@ pub(super) enum RegisterOrder {
 impl Bindings {
     /// The latest entry of the Call-ID whose hash is `first_id`. Each restart adds one to the ID.
     pub(super) fn latest_entry(&self, first_id: u64) -> Option<&Entry> {
-        let restarts = |one: &&Entry| u32::try_from(one.id.wrapping_sub(first_id)).ok();
-        let own = self.entries.iter().filter(|one| restarts(one).is_some());
-        own.max_by_key(restarts)
+        let restarts = |entry: &&Entry| u32::try_from(entry.id.wrapping_sub(first_id)).ok();
+        self.entries
+            .iter()
+            .filter(|entry| restarts(entry).is_some())
+            .max_by_key(restarts)
     }
 }
 
@@ -41,30 +43,49 @@ pub(super) fn last_request(register: &RegisterRequest, flow: &Flow) -> LastReque
 
 impl RegisterOrder {
     pub(super) fn of(register: &RegisterRequest, flow: &Flow, entry: &Entry) -> Self {
-        if register.cseq > entry.order || register.is_query() {
+        if register.cseq > entry.cseq || register.is_query() {
             return Self::Next;
         }
-        let (this, last) = (last_request(register, flow), entry.last);
-        let recent = last.is_none_or(|last| last.recent_ms > 0);
-        let same_tag = last.is_some_and(|last| last.from_tag == this.from_tag);
+
+        // Compare the request with the entry's latest one.
+        let current = last_request(register, flow);
+        let recent = entry.last.is_none_or(|last| last.recent_ms > 0);
+        let same_tag = entry
+            .last
+            .is_some_and(|last| last.from_tag == current.from_tag);
+
+        let hash = flow_hash(flow);
+        let registration = entry.registration.as_ref();
+        let same_flow =
+            registration.is_some_and(|registration| flow_hash(&registration.flow) == hash);
+        let old_flow = registration.is_some_and(|registration| {
+            registration.previous_flows.contains(&hash)
+                || registration.previous_flows.contains(&!hash)
+        });
+
+        let updates = register.updates();
         let binds = |update: &ContactUpdate| update.expires != Some(0);
         let is_bound = |update: &ContactUpdate| {
-            let mut live = entry.live();
-            live.any(|(_, contact)| same_uri(&contact.value, &update.value))
+            entry
+                .live()
+                .any(|(_, contact)| same_uri(&contact.value, &update.value))
         };
-        let (updates, hash) = (register.updates(), flow_hash(flow));
-        let bound = entry.bound.as_ref();
-        let old_flow =
-            bound.is_some_and(|one| one.before.contains(&hash) || one.before.contains(&!hash));
-        let same_flow = bound.is_some_and(|one| flow_hash(&one.flow) == hash);
-        if register.cseq == entry.order {
-            let same = last.is_none_or(|last| last.contents == this.contents);
-            let in_effect = updates.iter().all(|one| binds(one) == is_bound(one));
-            let mut contacts = bound.iter().flat_map(|one| &one.contacts);
-            let has_expired = contacts.any(|one| one.order == entry.order && one.left_ms == 0);
-            return if same && same_tag && recent && has_expired {
+
+        if register.cseq == entry.cseq {
+            let same_contents = entry
+                .last
+                .is_none_or(|last| last.contents == current.contents);
+            let in_effect = updates
+                .iter()
+                .all(|update| binds(update) == is_bound(update));
+            let has_expired = entry
+                .contacts()
+                .any(|contact| contact.cseq == entry.cseq && contact.remaining_ms == 0);
+            let same_transaction = same_tag && recent;
+
+            return if same_contents && same_transaction && has_expired {
                 Self::Next
-            } else if same && (same_tag && recent || in_effect && (same_tag || recent)) {
+            } else if same_contents && (same_transaction || in_effect && (same_tag || recent)) {
                 Self::Retransmission
             } else if recent && old_flow && !same_flow {
                 Self::Delayed
@@ -72,6 +93,7 @@ impl RegisterOrder {
                 Self::Restart
             };
         }
+
         // Some user agents change their From tag with each request, so a new tag alone must not
         // undo a recent registration.
         let removes = updates.is_empty() || !updates.iter().all(binds);

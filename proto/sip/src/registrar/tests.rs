@@ -38,7 +38,7 @@ fn request(call_id: &str, cseq: u32, fields: &str) -> Message {
 
 /// A REGISTER with these Contact values, in which `@h` stands for the source address.
 fn register(call_id: &str, cseq: u32, contacts: &[&str]) -> Message {
-    let field = |one: &&str| format!("Contact: {}\r\n", one.replace("@h", "@192.0.2.9"));
+    let field = |contact: &&str| format!("Contact: {}\r\n", contact.replace("@h", "@192.0.2.9"));
     let fields: String = contacts.iter().map(field).collect();
     request(call_id, cseq, &fields)
 }
@@ -60,7 +60,7 @@ impl User {
 
     /// The bound URIs, most preferred first, with `@h` as in [`register`].
     fn uris(&self) -> Vec<String> {
-        let short = |one: Binding| one.uri.replace("@192.0.2.9", "@h");
+        let short = |binding: Binding| binding.uri.replace("@192.0.2.9", "@h");
         self.0.phones().into_iter().map(short).collect()
     }
 
@@ -110,7 +110,7 @@ fn register_changes_only_the_listed_contacts() {
     let mut register_from = |cseq, port, contact: &str| {
         alice.process_from(port, &register("a", cseq, &[contact]));
         let phones = alice.0.phones().into_iter();
-        let describe = |one: Binding| format!("{} {}", one.uri, one.flow.remote.port());
+        let describe = |binding: Binding| format!("{} {}", binding.uri, binding.flow.remote.port());
         let mut contacts: Vec<_> = phones.map(describe).collect();
         contacts.sort_unstable();
         contacts.join(", ").replace("@192.0.2.9", "@h")
@@ -223,7 +223,12 @@ fn register_is_applied_atomically() {
     let two = register("a", 2, &["<sip:a@h>;q=0.5", "<sip:b@h>;q=0.7"]);
     assert_eq!(alice.process(&two).status, 200);
     assert_eq!(alice.uris(), ["sip:b@h", "sip:a@h"]);
-    let weights: Vec<_> = alice.0.phones().iter().map(|one| one.weight).collect();
+    let weights: Vec<_> = alice
+        .0
+        .phones()
+        .iter()
+        .map(|binding| binding.weight)
+        .collect();
     assert_eq!(weights, [700, 500]);
 }
 
@@ -275,12 +280,12 @@ fn contact_limit_evicts_or_rejects() {
     }
     assert_eq!(alice.uris(), ["sip:d@h", "sip:c@h", "sip:b@h"]);
     // The limit also applies within one Call-ID.
-    let mut one = User::new();
+    let mut user = User::new();
     for nth in 1..=5 {
         let contact = format!("<sip:{nth}@h>");
-        assert_eq!(one.process(&register("a", nth, &[&contact])).status, 200);
+        assert_eq!(user.process(&register("a", nth, &[&contact])).status, 200);
     }
-    assert_eq!(one.sorted_uris(), ["sip:3@h", "sip:4@h", "sip:5@h"]);
+    assert_eq!(user.sorted_uris(), ["sip:3@h", "sip:4@h", "sip:5@h"]);
     let rejecting = RegistrationLimits {
         replaces: false,
         ..RULES
@@ -409,7 +414,7 @@ fn latest_register_wins_for_each_contact() {
             sides[side].take(&request, &flow(5_060), &rules, |_| false);
             let sent = Bindings::read(&sides[side].write(), 0).unwrap();
             assert!(sent.has_all(&before) && !before.has_all(&sent));
-            if let Some(other) = sides.get_mut(other).filter(|one| !one.has_all(&sent)) {
+            if let Some(other) = sides.get_mut(other).filter(|side| !side.has_all(&sent)) {
                 *other = other.clone().join(sent);
             }
             latest.insert(uri, expires);
@@ -417,7 +422,7 @@ fn latest_register_wins_for_each_contact() {
         let all = sides.into_iter().reduce(Bindings::join).unwrap().phones();
         latest.retain(|_, expires| *expires > 0);
         assert_eq!(all.len(), latest.len());
-        assert!(all.iter().all(|one| latest.contains_key(&one.uri)));
+        assert!(all.iter().all(|binding| latest.contains_key(&binding.uri)));
     }
 }
 
@@ -464,7 +469,8 @@ fn restart_is_distinguished_from_retransmission_and_delay() {
             );
             alice.0 = stale.join(alice.0);
         }
-        let describe = |one: &Binding| format!(" {}:{}", &one.uri[4..5], one.flow.remote.port());
+        let describe =
+            |binding: &Binding| format!(" {}:{}", &binding.uri[4..5], binding.flow.remote.port());
         let mut bound: Vec<_> = alice.0.phones().iter().map(describe).collect();
         bound.sort_unstable();
         assert_eq!(format!("{status}{}", bound.concat()), expected, "{history}");

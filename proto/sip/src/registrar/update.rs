@@ -136,13 +136,17 @@ impl Bindings {
         if !policy.by_peer {
             register.drop_untrusted_path(flow);
         }
+
         let flow = &flow_to_bind(request, flow);
-        let order = self
-            .latest_entry(register.id)
-            .map_or(RegisterOrder::Next, |entry| {
+        let order = match self.latest_entry(register.id) {
+            Some(entry) => {
                 register.id = entry.id;
                 RegisterOrder::of(&register, flow, entry)
-            });
+            }
+            None => RegisterOrder::Next,
+        };
+
+        // Change a copy, so that a rejection leaves the bindings as they were.
         let mut after = self.clone();
         let is_lost = |flow: &Flow| self.has_lost(flow) || is_lost(flow);
         let applied = match order {
@@ -158,31 +162,33 @@ impl Bindings {
                 Err(rejection.with("Retry-After", TOMBSTONE_MS.div_ceil(1_000).to_string()))
             }
         };
-        match applied {
-            Ok(change) => {
-                let fields = after.ok_headers(request, &register, &policy);
-                if !policy.proven {
-                    after.keep_only_extensions(self, register.id);
-                }
-                if change != BindingChange::None {
-                    *self = after;
-                }
-                RegisterResponse {
-                    status: 200,
-                    reason: None,
-                    fields,
-                    change,
-                }
-            }
-            Err(rejection) => rejection.into(),
+        let change = match applied {
+            Ok(change) => change,
+            Err(rejection) => return rejection.into(),
+        };
+
+        let fields = after.ok_headers(request, &register, &policy);
+        if !policy.proven {
+            after.keep_only_extensions(self, register.id);
+        }
+        if change != BindingChange::None {
+            *self = after;
+        }
+
+        RegisterResponse {
+            status: 200,
+            reason: None,
+            fields,
+            change,
         }
     }
 
     /// Limits the change to entry `id` to extensions: it keeps its CSeq from `before` and at least
     /// its lifetimes.
     fn keep_only_extensions(&mut self, before: &Self, id: u64) {
-        let old = before.entries.iter().find(|one| one.id == id);
-        if let Some((old, new)) = old.zip(self.entries.iter_mut().find(|one| one.id == id)) {
+        let old = before.entries.iter().find(|entry| entry.id == id);
+        let new = self.entries.iter_mut().find(|entry| entry.id == id);
+        if let (Some(old), Some(new)) = (old, new) {
             new.keep_only_extensions(old);
         }
     }
@@ -194,22 +200,25 @@ impl Bindings {
         let Ok(register) = RegisterRequest::parse(request, flow) else {
             return false;
         };
-        let (own, flow) = (self.latest_entry(register.id), &flow_to_bind(request, flow));
+
+        let entry = self.latest_entry(register.id);
+        let flow = &flow_to_bind(request, flow);
         let is_bound = |update: &ContactUpdate| {
-            own.iter()
-                .flat_map(|own| own.live())
-                .any(|(bound, contact)| {
-                    let path = bound.path == register.path;
-                    flow_hash(&bound.flow) == flow_hash(flow)
-                        && path
+            entry
+                .into_iter()
+                .flat_map(Entry::live)
+                .any(|(registration, contact)| {
+                    flow_hash(&registration.flow) == flow_hash(flow)
+                        && registration.path == register.path
                         && contact.value == update.value
                 })
         };
+
         let updates = register.updates();
         !updates.is_empty()
             && updates
                 .iter()
-                .all(|one| one.expires != Some(0) && is_bound(one))
+                .all(|update| update.expires != Some(0) && is_bound(update))
     }
 
     /// The header fields of the 200 response, which lists all current bindings (RFC 3261 10.3 step
@@ -221,20 +230,25 @@ impl Bindings {
         policy: &RegisterPolicy,
     ) -> Vec<(&'static str, String)> {
         let mut fields: Vec<(&'static str, String)> = Vec::new();
+
         // A user agent with a GRUU uses it as its only Contact, which an intermediate proxy could
         // not route. So issue GRUUs only to direct clients.
-        let gruus = request.lists(HeaderName::Supported, "gruu")
+        let issues_gruus = request.lists(HeaderName::Supported, "gruu")
             && request.values(HeaderName::Via).count() == 1;
-        for (entry, bound, contact) in self.ranked_contacts() {
+
+        for (entry, registration, contact) in self.ranked_contacts() {
             let mut value = if entry.id == register.id {
                 contact.value.clone()
             } else {
                 push::without_push_params(&contact.value)
             };
-            let instance = bound.instance.as_ref().filter(|_| gruus);
-            if let Some(uri) = instance.and_then(|one| gruu::public(&self.aor, one)) {
+            if issues_gruus
+                && let Some(instance) = &registration.instance
+                && let Some(uri) = gruu::public(&self.aor, instance)
+            {
                 value = format!("{value};pub-gruu=\"{uri}\"");
             }
+
             // A successor assumes the longest expiry that a refresh may have granted (N10). The
             // retransmission of a REGISTER must not get that.
             let limit = if entry.id == register.id {
@@ -242,11 +256,16 @@ impl Bindings {
             } else {
                 u32::MAX
             };
-            let seconds = contact.left_ms.div_ceil(1_000).min(limit);
+            let seconds = contact.remaining_ms.div_ceil(1_000).min(limit);
             fields.push(("Contact", format!("{value};expires={seconds}")));
         }
-        let mut pushed = register.updates().iter().filter(|_| policy.pushes);
-        if let Some(value) = pushed.find_map(|update| push::capability(&update.value)) {
+
+        if policy.pushes
+            && let Some(value) = register
+                .updates()
+                .iter()
+                .find_map(|update| push::capability(&update.value))
+        {
             fields.push(("Feature-Caps", value));
         }
         if !register.path.is_empty() && request.lists(HeaderName::Supported, "path") {
@@ -256,6 +275,7 @@ impl Bindings {
             fields.push(("Require", "outbound".to_owned()));
             fields.push(("Flow-Timer", FLOW_TIMER_S.to_owned()));
         }
+
         fields
     }
 
@@ -264,7 +284,7 @@ impl Bindings {
         &mut self,
         register: &RegisterRequest,
         flow: &Flow,
-        RegisterPolicy { rules, pushes, .. }: &RegisterPolicy,
+        policy: &RegisterPolicy,
         is_lost: impl Fn(&Flow) -> bool,
     ) -> Result<BindingChange, RegisterRejection> {
         let updates = match &register.operation {
@@ -272,69 +292,84 @@ impl Bindings {
             Operation::Update(updates) => updates,
             Operation::RemoveAll => return Ok(self.unbind_all(register, flow)),
         };
-        let known = self.entries.iter().position(|one| one.id == register.id);
-        let tombstones = self.entries.iter().filter(|one| one.bound.is_none());
-        let tombstones = tombstones.count();
+
+        let rules = &policy.rules;
+        let known = self
+            .entries
+            .iter()
+            .position(|entry| entry.id == register.id);
+        let tombstones = self.tombstones().count();
         let binds = updates.iter().any(|update| update.expires != Some(0));
         if known.is_none() && binds && tombstones >= rules.contacts.saturating_mul(TOMBSTONES_MAX) {
-            let left = self.entries.iter().filter(|one| one.bound.is_none());
-            let left = left.map(|one| one.kept_ms.div_ceil(1_000)).min();
+            let wait_s = self
+                .tombstones()
+                .map(|entry| entry.retention_ms.div_ceil(1_000))
+                .min();
             let rejection = RegisterRejection::new(503, "Too Many Registrations Have Gone");
-            return Err(rejection.with("Retry-After", left.unwrap_or(1).to_string()));
+            return Err(rejection.with("Retry-After", wait_s.unwrap_or(1).to_string()));
         }
-        let crowded = tombstones > rules.contacts.saturating_mul(TOMBSTONES_SOFT_MAX);
+
         let expiry = ExpiryPolicy {
             rules,
-            crowded,
-            pushes: *pushes,
+            crowded: tombstones > rules.contacts.saturating_mul(TOMBSTONES_SOFT_MAX),
+            pushes: policy.pushes,
             nat: register.behind_nat,
         };
-        let requested: Result<Vec<Contact>, RegisterRejection> = updates
+        let requested = updates
             .iter()
             .map(|update| expiry.contact(update))
-            .collect();
-        let requested = requested?;
-        let before = known.map(|at| self.entries.remove(at));
-        // A removal applies whichever Call-ID registered the contact (RFC 3261 10.3 step 7).
-        let is_removed = |one: &Contact| {
-            let listed = requested
-                .iter()
-                .find(|other| same_uri(&other.value, &one.value));
-            listed.is_some_and(|listed| listed.left_ms == 0)
-        };
-        let removed = self.remove_where(|_, one| one.left_ms > 0 && is_removed(one)) > 0;
+            .collect::<Result<Vec<Contact>, _>>()?;
         let requested_count = requested.len();
-        let (mut entry, change) = updated_entry(before, requested, register, flow);
-        let change = if removed {
-            BindingChange::Fresh
-        } else {
-            change
+
+        let before = known.map(|index| self.entries.remove(index));
+        // A removal applies whichever Call-ID registered the contact (RFC 3261 10.3 step 7).
+        let is_removed = |contact: &Contact| {
+            requested
+                .iter()
+                .find(|listed| same_uri(&listed.value, &contact.value))
+                .is_some_and(|listed| listed.remaining_ms == 0)
         };
-        if entry.bound.is_some() && change == BindingChange::Fresh {
+        let removed_elsewhere =
+            self.remove_where(|_, contact| contact.remaining_ms > 0 && is_removed(contact));
+
+        let (mut entry, mut change) = updated_entry(before, requested, register, flow);
+        if removed_elsewhere > 0 {
+            change = BindingChange::Fresh;
+        }
+        if entry.registration.is_some() && change == BindingChange::Fresh {
             self.remove_superseded(&mut entry, is_lost);
         }
+
         self.entries.push(entry);
-        self.entries.sort_unstable_by_key(|one| one.id);
-        self.enforce_limit((register.id, requested_count), rules)?;
+        self.entries.sort_unstable_by_key(|entry| entry.id);
+        self.enforce_limit(register.id, requested_count, rules)?;
         Ok(change)
+    }
+
+    fn tombstones(&self) -> impl Iterator<Item = &Entry> {
+        self.entries
+            .iter()
+            .filter(|entry| entry.registration.is_none())
     }
 
     /// Handles `Contact: *`.
     fn unbind_all(&mut self, register: &RegisterRequest, flow: &Flow) -> BindingChange {
         // Leave a tombstone, since an older REGISTER with this Call-ID may still arrive.
-        if self.entries.iter().all(|one| one.id != register.id) {
+        if self.entries.iter().all(|entry| entry.id != register.id) {
             self.entries.push(Entry::new(register.id));
         }
+
         for entry in &mut self.entries {
             if entry.id == register.id {
-                entry.order = register.cseq;
+                entry.cseq = register.cseq;
                 entry.last = Some(last_request(register, flow));
-            } else if entry.bound.is_none() {
+            } else if entry.registration.is_none() {
                 continue;
             }
-            entry.make_tombstone(entry.kept_ms);
+            entry.make_tombstone(entry.retention_ms);
         }
-        self.entries.sort_unstable_by_key(|one| one.id);
+
+        self.entries.sort_unstable_by_key(|entry| entry.id);
         BindingChange::Fresh
     }
 
@@ -342,29 +377,38 @@ impl Bindings {
     /// Call-ID. They are matched by Contact or push parameters, or by instance ID if their flow has
     /// failed, since two live user agents may share an instance ID (FLOWS.md F3.2).
     fn remove_superseded(&mut self, entry: &mut Entry, is_lost: impl Fn(&Flow) -> bool) {
-        let Some(new) = &mut entry.bound else { return };
+        let Some(new) = &mut entry.registration else {
+            return;
+        };
+
         // Each `reg-id` of an instance is a separate binding, whatever its Contact (RFC 5626 6).
         let is_other_flow = |old: &Registered| {
-            let named = new.instance.is_some() && new.instance == old.instance;
-            named && new.reg_id.is_some() && old.reg_id.is_some() && new.reg_id != old.reg_id
+            let same_instance = new.instance.is_some() && new.instance == old.instance;
+            same_instance
+                && new.reg_id.is_some()
+                && old.reg_id.is_some()
+                && new.reg_id != old.reg_id
         };
+
         let same_contact = |old: &Registered| {
-            let has = |one: &Contact| {
-                let push = PushParams::of_contact(&one.value);
-                new.contacts.iter().any(|own| {
-                    same_uri(&own.value, &one.value)
-                        || push.is_some() && push == PushParams::of_contact(&own.value)
+            old.contacts.iter().any(|old_contact| {
+                let push = PushParams::of_contact(&old_contact.value);
+                new.contacts.iter().any(|new_contact| {
+                    same_uri(&new_contact.value, &old_contact.value)
+                        || push.is_some() && push == PushParams::of_contact(&new_contact.value)
                 })
-            };
-            old.contacts.iter().any(has)
+            })
         };
+
         for other in &mut self.entries {
-            let Some(old) = &other.bound else { continue };
+            let Some(old) = &other.registration else {
+                continue;
+            };
             let same_instance = old.instance.is_some()
                 && (&old.instance, old.reg_id) == (&new.instance, new.reg_id);
             if !is_other_flow(old) && same_contact(old) || same_instance && is_lost(&old.flow) {
-                new.before.push(!flow_hash(&old.flow));
-                other.make_tombstone(other.kept_ms);
+                new.previous_flows.push(!flow_hash(&old.flow));
+                other.make_tombstone(other.retention_ms);
             }
         }
     }
@@ -373,23 +417,34 @@ impl Bindings {
     /// entry `newest` is left, its oldest contact is evicted, but none of the `requested` ones.
     fn enforce_limit(
         &mut self,
-        (newest, requested): (u64, usize),
+        newest: u64,
+        requested: usize,
         rules: &RegistrationLimits,
     ) -> Result<(), RegisterRejection> {
         loop {
-            let count: usize = self.entries.iter().map(|one| one.live().count()).sum();
+            let count: usize = self.entries.iter().map(|entry| entry.live().count()).sum();
             if count <= rules.contacts {
                 return Ok(());
             }
-            let left = |one: &Entry| one.live().map(|(_, contact)| contact.left_ms).max();
-            let others = self.entries.iter_mut().filter(|one| one.id != newest);
-            let others = others.filter(|one| one.live().next().is_some());
-            match others.min_by_key(|one| left(one)) {
-                Some(oldest) if rules.replaces => oldest.make_tombstone(oldest.kept_ms),
+
+            let expires_in =
+                |entry: &Entry| entry.live().map(|(_, contact)| contact.remaining_ms).max();
+            let first_to_expire = self
+                .entries
+                .iter_mut()
+                .filter(|entry| entry.id != newest && entry.live().next().is_some())
+                .min_by_key(|entry| expires_in(entry));
+            match first_to_expire {
+                Some(entry) if rules.replaces => entry.make_tombstone(entry.retention_ms),
                 None if rules.replaces && count > requested => {
-                    let own = self.entries.iter_mut().find(|one| one.id == newest);
-                    let mut first = true;
-                    if own.is_none_or(|own| own.remove(|_| std::mem::take(&mut first)) == 0) {
+                    let Some(entry) = self.entries.iter_mut().find(|entry| entry.id == newest)
+                    else {
+                        return Ok(());
+                    };
+
+                    // The predicate matches only the first contact, which is the oldest.
+                    let mut is_first = true;
+                    if entry.remove(|_| std::mem::take(&mut is_first)) == 0 {
                         return Ok(());
                     }
                 }
@@ -422,20 +477,20 @@ impl ExpiryPolicy<'_> {
             let rejection = RegisterRejection::new(423, "Interval Too Brief");
             return Err(rejection.with("Min-Expires", min_s.to_string()));
         }
-        let max = if self.crowded { min_s } else { max_s };
+
+        let mut max = if self.crowded { min_s } else { max_s };
         // A user agent that is woken by push need not keep its NAT mapping open.
         let uses_push = self.pushes && PushParams::of_contact(&update.value).is_some();
-        let max = if self.nat && !uses_push {
-            max.min(nat_s)
-        } else {
-            max
-        };
+        if self.nat && !uses_push {
+            max = max.min(nat_s);
+        }
+
         Ok(Contact {
             value: update.value.clone(),
             weight: update.weight,
-            left_ms: requested.min(max).saturating_mul(1_000),
+            remaining_ms: requested.min(max).saturating_mul(1_000),
             flow: None,
-            order: 0,
+            cseq: 0,
         })
     }
 }
@@ -451,49 +506,41 @@ fn updated_entry(
     flow: &Flow,
 ) -> (Entry, BindingChange) {
     let mut entry = before.unwrap_or_else(|| Entry::new(register.id));
-    let (old, kept_ms, cseq) = (entry.bound.take(), entry.kept_ms, register.cseq);
-    entry.order = cseq;
+    let old = entry.registration.take();
+    let retention_ms = entry.retention_ms;
+    let cseq = register.cseq;
+
+    entry.cseq = cseq;
     entry.last = Some(last_request(register, flow));
     if register.instance.is_some() {
         entry.removed.remove_below(cseq.into());
     } else {
         entry.removed.record(&requested, old.as_ref(), cseq);
     }
-    let stays = |one: &&Contact| {
-        let listed = requested
-            .iter()
-            .any(|other| same_uri(&other.value, &one.value));
-        one.left_ms > 0 && !listed
+
+    let mut contacts = match &old {
+        Some(old) if register.instance.is_none() => unlisted_contacts(old, &requested, flow),
+        _ => Vec::new(),
     };
-    let carried = old.as_ref().filter(|_| register.instance.is_none());
-    let others = carried.into_iter().flat_map(|old| {
-        let flow_of = |one: &Contact| {
-            one.flow
-                .clone()
-                .unwrap_or_else(|| Box::new(old.flow.clone()))
-        };
-        let others = old.contacts.iter().filter(stays);
-        others.map(move |one| Contact {
-            flow: Some(flow_of(one)).filter(|flow_of| **flow_of != *flow),
-            ..one.clone()
-        })
-    });
-    let others: Vec<Contact> = others.collect();
-    let longest = requested.iter().map(|one| one.left_ms).max().unwrap_or(0);
-    let fresh = requested.into_iter().filter(|one| one.left_ms > 0);
-    let fresh = fresh.map(|one| Contact { order: cseq, ..one });
-    let mut contacts: Vec<Contact> = others.into_iter().chain(fresh).collect();
+    let longest = requested
+        .iter()
+        .map(|contact| contact.remaining_ms)
+        .max()
+        .unwrap_or(0);
+    for contact in requested {
+        if contact.remaining_ms > 0 {
+            contacts.push(Contact { cseq, ..contact });
+        }
+    }
     entry.removed.trim(cseq, &mut contacts);
+
     if contacts.is_empty() {
-        entry.kept_ms = kept_ms.saturating_add(TOMBSTONE_MS);
+        entry.retention_ms = retention_ms.saturating_add(TOMBSTONE_MS);
         return (entry, BindingChange::Fresh);
     }
-    let mut before = old.as_ref().map_or_else(Vec::new, |old| old.before.clone());
-    before.extend(old.as_ref().map(|old| flow_hash(&old.flow)));
-    before.retain(|one| *one != flow_hash(flow));
-    before.drain(..before.len().saturating_sub(PREVIOUS_FLOWS_MAX));
-    let bound = Registered {
-        before,
+
+    let registration = Registered {
+        previous_flows: previous_flows(old.as_ref(), flow),
         contacts,
         flow: flow.clone(),
         path: register.path.clone(),
@@ -501,11 +548,15 @@ fn updated_entry(
         reg_id: register.reg_id,
         agent: register.agent.clone(),
     };
-    let quiet = old.is_some_and(|old| is_same_except_expiry(&old, &bound)) && longest <= kept_ms;
+
+    let quiet = old.is_some_and(|old| is_same_except_expiry(&old, &registration))
+        && longest <= retention_ms;
     if !quiet {
-        entry.kept_ms = kept_ms.max(longest.saturating_add(longest.max(EXTRA_RETENTION_MS)));
+        entry.retention_ms =
+            retention_ms.max(longest.saturating_add(longest.max(EXTRA_RETENTION_MS)));
     }
-    entry.bound = Some(bound);
+    entry.registration = Some(registration);
+
     let change = if quiet {
         BindingChange::Quiet
     } else {
@@ -514,12 +565,46 @@ fn updated_entry(
     (entry, change)
 }
 
+/// The unexpired contacts of `old` that a REGISTER on `flow` does not list. Each keeps its flow.
+fn unlisted_contacts(old: &Registered, requested: &[Contact], flow: &Flow) -> Vec<Contact> {
+    let mut unlisted = Vec::new();
+    for contact in &old.contacts {
+        let is_listed = requested
+            .iter()
+            .any(|listed| same_uri(&listed.value, &contact.value));
+        if is_listed || contact.remaining_ms == 0 {
+            continue;
+        }
+
+        let own_flow = contact.flow.as_deref().unwrap_or(&old.flow);
+        unlisted.push(Contact {
+            flow: (own_flow != flow).then(|| Box::new(own_flow.clone())),
+            ..contact.clone()
+        });
+    }
+    unlisted
+}
+
+/// The hashes of the latest flows that a registration used before `flow`, oldest first.
+fn previous_flows(old: Option<&Registered>, flow: &Flow) -> Vec<u64> {
+    let Some(old) = old else {
+        return Vec::new();
+    };
+
+    let mut hashes = old.previous_flows.clone();
+    hashes.push(flow_hash(&old.flow));
+    hashes.retain(|hash| *hash != flow_hash(flow));
+    hashes.drain(..hashes.len().saturating_sub(PREVIOUS_FLOWS_MAX));
+    hashes
+}
+
 /// Whether two registrations differ only in their expiry.
 fn is_same_except_expiry(old: &Registered, new: &Registered) -> bool {
-    let values = |bound: &Registered| -> Vec<(String, u16)> {
-        let contacts = bound.contacts.iter();
-        contacts
-            .map(|one| (one.value.clone(), one.weight))
+    let values = |registration: &Registered| -> Vec<(String, u16)> {
+        registration
+            .contacts
+            .iter()
+            .map(|contact| (contact.value.clone(), contact.weight))
             .collect()
     };
     values(old) == values(new)

@@ -52,20 +52,19 @@ impl DnsAnswer {
         else {
             return None;
         };
+
         let mut ttl = u32::MAX;
         let owner = canonical_name(question, &answer, &mut ttl);
         let (records, min_ttl) = Records::pick(&owner, question.kind, &answer);
-        let extra = match &records {
-            records if records.is_empty() => {
-                // A negative answer, possibly at the end of a CNAME chain.
-                ttl = ttl.min(ttl_of_none);
-                Vec::new()
-            }
-            records => {
-                ttl = ttl.min(min_ttl);
-                records.additional(&additional, &mut ttl)
-            }
+        let extra = if records.is_empty() {
+            // A negative answer, possibly at the end of a CNAME chain.
+            ttl = ttl.min(ttl_of_none);
+            Vec::new()
+        } else {
+            ttl = ttl.min(min_ttl);
+            records.additional(&additional, &mut ttl)
         };
+
         let ttl = Duration::from_secs(ttl.into()).clamp(DNS_TTL_MIN, DNS_TTL_MAX);
         Some(Self {
             records: Arc::new(records),
@@ -76,12 +75,13 @@ impl DnsAnswer {
 
     /// The approximate memory use in bytes.
     pub(super) fn size(&self) -> usize {
-        let extra = self.additional.iter();
-        let extra = extra.map(|(question, records)| {
-            let name = question.name.as_str().len();
-            records.size().saturating_add(name).saturating_add(64)
-        });
-        extra.fold(self.records.size(), usize::saturating_add)
+        self.additional
+            .iter()
+            .map(|(question, records)| {
+                let name_len = question.name.as_str().len();
+                records.size().saturating_add(name_len).saturating_add(64)
+            })
+            .fold(self.records.size(), usize::saturating_add)
     }
 }
 
@@ -90,11 +90,13 @@ impl DnsAnswer {
 fn canonical_name(question: &Question, answer: &[Record], ttl: &mut u32) -> Name {
     let mut owner = question.name.clone();
     for _ in 0..ALIASES_MAX {
-        let mut aliases = answer.iter().take(DNS_RECORDS_MAX);
-        let alias = aliases.find_map(|record| match &record.data {
-            RecordData::Cname(name) if record.owner == owner => Some((name, record.ttl)),
-            _ => None,
-        });
+        let alias = answer
+            .iter()
+            .take(DNS_RECORDS_MAX)
+            .find_map(|record| match &record.data {
+                RecordData::Cname(name) if record.owner == owner => Some((name, record.ttl)),
+                _ => None,
+            });
         let Some((name, alias_ttl)) = alias else {
             break;
         };
@@ -121,12 +123,13 @@ impl Records {
             RecordType::Srv => Self::Srv(Vec::new()),
             RecordType::A | RecordType::Aaaa => Self::Addresses(Vec::new()),
         };
-        let own = section.iter().take(DNS_RECORDS_MAX);
-        for record in own.filter(|record| record.owner == *owner) {
-            if found.add(kind, &record.data) {
+
+        for record in section.iter().take(DNS_RECORDS_MAX) {
+            if record.owner == *owner && found.add(kind, &record.data) {
                 ttl = ttl.min(record.ttl);
             }
         }
+
         if let Self::Naptr(records) = &mut found {
             records.dyn_sort();
         }
@@ -161,15 +164,16 @@ impl Records {
 
     /// The additional records for the names that these records refer to.
     fn additional(&self, additional: &[Record], ttl: &mut u32) -> Vec<(Question, Arc<Self>)> {
-        let named: Vec<&Name> = match self {
+        let referenced: Vec<&Name> = match self {
             Self::Naptr(records) => records.iter().map(|naptr| &naptr.replacement).collect(),
             Self::Srv(records) => records.iter().map(|srv| &srv.target).collect(),
             Self::Addresses(_) => return Vec::new(),
         };
+
         // A record set is either complete or absent (RFC 2181 5.2, 9).
         let mut found: BTreeMap<Question, Self> = BTreeMap::new();
         for record in additional.iter().take(DNS_RECORDS_MAX) {
-            let (kind, none) = match &record.data {
+            let (kind, empty) = match &record.data {
                 RecordData::Srv(_) => (RecordType::Srv, Self::Srv(Vec::new())),
                 RecordData::Address(IpAddr::V4(_)) => (RecordType::A, Self::Addresses(Vec::new())),
                 RecordData::Address(IpAddr::V6(_)) => {
@@ -177,35 +181,38 @@ impl Records {
                 }
                 RecordData::Cname(_) | RecordData::Naptr { .. } => continue,
             };
+
             // A NAPTR answer may include SRV records and also the addresses of their targets.
             let indirect = matches!(self, Self::Naptr(_)) && kind != RecordType::Srv;
-            if !indirect && !named.contains(&&record.owner) {
+            if !indirect && !referenced.contains(&&record.owner) {
                 continue;
             }
+
             let name = record.owner.to_absolute();
-            let records = found.entry(Question { name, kind }).or_insert(none);
+            let records = found.entry(Question { name, kind }).or_insert(empty);
             if records.add(kind, &record.data) {
                 *ttl = record.ttl.min(*ttl);
             }
         }
+
         found.retain(|_, records| !records.is_empty());
-        let found = found.into_iter();
         found
+            .into_iter()
             .map(|(question, records)| (question, Arc::new(records)))
             .collect()
     }
 
     fn size(&self) -> usize {
-        let name = |name: &Name| name.as_str().len().saturating_add(32);
+        let name_size = |name: &Name| name.as_str().len().saturating_add(32);
         match self {
-            Self::Naptr(records) => {
-                let sizes = records.iter().map(|naptr| name(&naptr.replacement));
-                sizes.fold(0, usize::saturating_add)
-            }
-            Self::Srv(records) => {
-                let sizes = records.iter().map(|srv| name(&srv.target));
-                sizes.fold(0, usize::saturating_add)
-            }
+            Self::Naptr(records) => records
+                .iter()
+                .map(|naptr| name_size(&naptr.replacement))
+                .fold(0, usize::saturating_add),
+            Self::Srv(records) => records
+                .iter()
+                .map(|srv| name_size(&srv.target))
+                .fold(0, usize::saturating_add),
             Self::Addresses(addresses) => addresses.len().saturating_mul(17),
         }
     }
@@ -220,6 +227,7 @@ impl Naptr {
             ("SIP+D2T", Transport::Tcp),
             ("SIPS+D2T", Transport::Tls),
         ];
+
         let RecordData::Naptr {
             order,
             preference,
@@ -230,10 +238,15 @@ impl Naptr {
         else {
             return None;
         };
-        let mut known = SERVICES.iter();
-        let (_, transport) = known.find(|(name, _)| service.eq_ignore_ascii_case(name))?;
-        let usable = flags.eq_ignore_ascii_case("s") && !replacement.is_root();
-        usable.then(|| Self {
+
+        let (_, transport) = SERVICES
+            .iter()
+            .find(|(name, _)| service.eq_ignore_ascii_case(name))?;
+        if !flags.eq_ignore_ascii_case("s") || replacement.is_root() {
+            return None;
+        }
+
+        Some(Self {
             order: *order,
             preference: *preference,
             transport: *transport,

@@ -28,12 +28,21 @@ pub(super) struct Cache {
 #[derive(Debug, Default)]
 struct Entry {
     last_used: u64,
-    slots: BTreeMap<(RecordType, bool), Slot>,
+    slots: BTreeMap<SlotKey, Slot>,
 }
 
 /// The absolute and the relative form of a name have separate answers, because of search domains.
-fn slot_key(question: &Question) -> (RecordType, bool) {
-    (question.kind, question.name.is_absolute())
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SlotKey {
+    kind: RecordType,
+    is_absolute: bool,
+}
+
+fn slot_key(question: &Question) -> SlotKey {
+    SlotKey {
+        kind: question.kind,
+        is_absolute: question.name.is_absolute(),
+    }
 }
 
 #[derive(Debug)]
@@ -50,7 +59,11 @@ struct Slot {
 
 impl Slot {
     fn result(&self, now: Instant) -> QueryResult {
-        self.answer.clone().filter(|_| now < self.stale_until)
+        if now < self.stale_until {
+            self.answer.clone()
+        } else {
+            None
+        }
     }
 
     fn size(&self) -> usize {
@@ -87,6 +100,7 @@ impl Cache {
             old.failed = true;
             return old.result(now);
         }
+
         let until = after(now, DNS_FAILURE_TTL);
         let new = Slot {
             answer: None,
@@ -115,6 +129,7 @@ impl Cache {
         let old = entry.slots.insert(slot_key(question), new);
         self.bytes = self.bytes.saturating_sub(old.map_or(0, |old| old.size()));
         self.touch(&question.name);
+
         while self.names.len() > DNS_CACHE_ENTRIES_MAX || self.bytes > DNS_CACHE_BYTES_MAX {
             let Some((_, oldest)) = self.lru.pop_first() else {
                 return;
@@ -125,6 +140,7 @@ impl Cache {
         }
     }
 
+    /// Marks `name` as the most recently used.
     fn touch(&mut self, name: &Name) {
         if let Some(entry) = self.names.get_mut(name) {
             self.clock = self.clock.saturating_add(1);
@@ -170,17 +186,17 @@ mod tests {
     /// seconds.
     #[test]
     fn answers_expire_and_are_served_stale_on_failure() {
-        let (mut cache, one) = (Cache::default(), question("a.example"));
+        let (mut cache, name) = (Cache::default(), question("a.example"));
         let at = |seconds: u64| Instant::START + Duration::from_secs(seconds);
-        assert_eq!(cache.get(&one, at(0)), None);
-        cache.put(&one, answer(60), at(0));
-        assert_eq!(cache.get(&one, at(59)), Some(Some(answer(60))));
-        assert_eq!(cache.get(&one, at(60)), None);
-        assert_eq!(cache.fail(&one, at(60)), Some(answer(60)));
-        assert_eq!(cache.get(&one, at(64)), Some(Some(answer(60))));
-        assert_eq!(cache.get(&one, at(65)), None);
-        assert_eq!(cache.fail(&one, at(86_400)), None);
-        assert_eq!(cache.get(&one, at(86_401)), Some(None));
+        assert_eq!(cache.get(&name, at(0)), None);
+        cache.put(&name, answer(60), at(0));
+        assert_eq!(cache.get(&name, at(59)), Some(Some(answer(60))));
+        assert_eq!(cache.get(&name, at(60)), None);
+        assert_eq!(cache.fail(&name, at(60)), Some(answer(60)));
+        assert_eq!(cache.get(&name, at(64)), Some(Some(answer(60))));
+        assert_eq!(cache.get(&name, at(65)), None);
+        assert_eq!(cache.fail(&name, at(86_400)), None);
+        assert_eq!(cache.get(&name, at(86_401)), Some(None));
         let other = question("b.example");
         assert_eq!(cache.fail(&other, at(0)), None);
         assert!(cache.has_failed(&other));

@@ -108,10 +108,13 @@ impl Resolver {
     ) -> ResolutionId {
         self.last_id = self.last_id.saturating_add(1);
         let id = self.last_id;
-        let query = match UriQuery::from_uri(uri, supported) {
-            _ if self.resolutions.len() >= RESOLUTIONS_MAX => Err(ResolveError::Busy),
-            query => query,
+
+        let query = if self.resolutions.len() >= RESOLUTIONS_MAX {
+            Err(ResolveError::Busy)
+        } else {
+            UriQuery::from_uri(uri, supported)
         };
+
         match query {
             Ok(query) => {
                 let running = ActiveResolution {
@@ -140,6 +143,7 @@ impl Resolver {
         if pending.is_none() && !is_late() {
             return;
         }
+
         let result = match DnsAnswer::from_reply(question, reply) {
             Some(answer) => {
                 let answer = Arc::new(answer);
@@ -204,32 +208,36 @@ impl Resolver {
         while let Some(running) = self.resolutions.get_mut(&id) {
             let questions = match running.resolution.step() {
                 Step::Query(questions) => questions,
-                Step::Done(end) => {
+                Step::Done(result) => {
                     self.resolutions.remove(&id);
-                    self.done.push_back((id, end));
+                    self.done.push_back((id, result));
                     return;
                 }
             };
+
             let mut waits = false;
             for question in questions {
                 let pending = self.pending.get(&question);
                 if pending.is_some_and(|pending| pending.waiting.contains(&id)) {
-                    waits = true; // sent before the deadline
+                    // The query was sent before the resolution's deadline.
+                    waits = true;
                     continue;
                 }
+
                 let exhausted = running.resolution.query_count() >= QUERIES_PER_RESOLUTION_MAX;
                 let result = match self.cache.get(&question, now) {
                     Some(result) => result,
                     None if exhausted || now >= running.until => None,
                     None => {
                         waits = true;
-                        let (pending, deadlines) = (&mut self.pending, &mut self.deadlines);
-                        let pending = pending.entry(question.clone()).or_insert_with(|| {
+                        let pending = self.pending.entry(question.clone()).or_insert_with(|| {
                             let until = after(now, DNS_QUERY_TIMEOUT);
-                            deadlines.push_back((until, question.clone()));
+                            self.deadlines.push_back((until, question.clone()));
                             self.questions.push_back(question);
-                            let waiting = BTreeSet::new();
-                            PendingQuery { until, waiting }
+                            PendingQuery {
+                                until,
+                                waiting: BTreeSet::new(),
+                            }
                         });
                         pending.waiting.insert(id);
                         continue;
@@ -237,6 +245,7 @@ impl Resolver {
                 };
                 running.resolution.record(&question, &result);
             }
+
             if waits {
                 return;
             }

@@ -50,6 +50,7 @@ impl UriQuery {
                 return Err(ResolveError::Scheme(uri.as_str().to_owned()));
             }
         };
+
         // RFC 3263 4: TARGET is maddr, or else the host.
         let host = uri.param("maddr").map_or(uri.host, Host::new);
         let host = match host.ip() {
@@ -63,17 +64,24 @@ impl UriQuery {
             Some(name) => Some(supported.transport(name, secure)?),
             None => None,
         };
+
         // The default is UDP for sip and TLS for sips (RFC 3263 4.1). A node without UDP falls back
         // to the transport that peers most likely support (RFC 3261 18).
-        let defaults: &[Transport] = match secure {
-            true => &[Transport::Tls],
-            false => &[Transport::Udp, Transport::Tcp, Transport::Tls],
+        let defaults: &[Transport] = if secure {
+            &[Transport::Tls]
+        } else {
+            &[Transport::Udp, Transport::Tcp, Transport::Tls]
         };
-        let usable = supported.transports.iter().copied();
-        let usable: Vec<Transport> = usable.filter(|one| defaults.contains(one)).collect();
-        let default = defaults.iter().find(|one| usable.contains(one));
+        let usable: Vec<Transport> = supported
+            .transports
+            .iter()
+            .copied()
+            .filter(|transport| defaults.contains(transport))
+            .collect();
+        let default = defaults.iter().find(|transport| usable.contains(transport));
         let missing = if secure { "tls" } else { "udp" };
         let default = *default.ok_or_else(|| ResolveError::Transport(missing.to_owned()))?;
+
         Ok(Self {
             host,
             port: uri.port,
@@ -82,14 +90,14 @@ impl UriQuery {
             usable,
         })
     }
-}
 
-impl UriQuery {
     /// The transports whose SRV records are queried if NAPTR yields none. `_sips` is not queried
     /// for a sip URI unless TLS is the default (RFC 3263 4.1).
     pub(super) fn srv_fallbacks(&self) -> impl Iterator<Item = Transport> {
-        let usable = self.usable.iter().copied();
-        usable.filter(|one| *one != Transport::Tls || self.default == Transport::Tls)
+        self.usable
+            .iter()
+            .copied()
+            .filter(|transport| *transport != Transport::Tls || self.default == Transport::Tls)
     }
 }
 
@@ -103,20 +111,22 @@ impl SupportedTransports {
     }
 
     fn check_family(&self, address: IpAddr) -> Result<IpAddr, ResolveError> {
-        let reached = match address {
+        let is_supported = match address {
             IpAddr::V4(_) => self.ipv4,
             IpAddr::V6(_) => self.ipv6,
         };
-        reached
-            .then_some(address)
-            .ok_or(ResolveError::Family(address))
+        if !is_supported {
+            return Err(ResolveError::Family(address));
+        }
+        Ok(address)
     }
 
     fn transport(&self, name: &str, secure: bool) -> Result<Transport, ResolveError> {
         let transport = parse_transport(name, secure)?;
-        let usable = self.transports.contains(&transport);
-        let unsupported = || ResolveError::Transport(name.to_owned());
-        usable.then_some(transport).ok_or_else(unsupported)
+        if !self.transports.contains(&transport) {
+            return Err(ResolveError::Transport(name.to_owned()));
+        }
+        Ok(transport)
     }
 }
 
@@ -150,12 +160,15 @@ pub fn transport_of(uri: &Uri<'_>) -> Option<Transport> {
 /// The target of a URI whose host is an IP address, which needs no lookup (RFC 3263 4).
 #[must_use]
 pub fn target_of(uri: &Uri<'_>) -> Option<Target> {
-    let host = uri.is_sip().then_some(uri.host)?;
+    if !uri.is_sip() {
+        return None;
+    }
+
     let transport = transport_of(uri)?;
     let port = uri.port.unwrap_or(default_port(transport));
     Some(Target {
         transport,
-        address: SocketAddr::new(host.ip()?, port),
+        address: SocketAddr::new(uri.host.ip()?, port),
     })
 }
 

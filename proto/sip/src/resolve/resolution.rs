@@ -48,14 +48,17 @@ pub(super) enum Step {
 impl Resolution {
     pub(super) fn new(query: UriQuery, supported: &SupportedTransports, seed: Seed) -> Self {
         // Query and try every address family that this node has (RFC 7984 4.2).
-        let kinds = [
-            (supported.ipv6, RecordType::Aaaa),
-            (supported.ipv4, RecordType::A),
-        ];
-        let kinds = kinds.into_iter().filter(|(has, _)| *has);
+        let mut kinds = Vec::new();
+        if supported.ipv6 {
+            kinds.push(RecordType::Aaaa);
+        }
+        if supported.ipv4 {
+            kinds.push(RecordType::A);
+        }
+
         Self {
             query,
-            kinds: kinds.map(|(_, kind)| kind).collect(),
+            kinds,
             seed,
             answers: BTreeMap::new(),
         }
@@ -66,8 +69,9 @@ impl Resolution {
         let records = known.as_ref().map(|answer| answer.records.clone());
         self.answers.insert(question.clone(), records);
         for (question, records) in known.iter().flat_map(|answer| &answer.additional) {
-            let entry = self.answers.entry(question.clone());
-            entry.or_insert_with(|| Some(records.clone()));
+            self.answers
+                .entry(question.clone())
+                .or_insert_with(|| Some(records.clone()));
         }
     }
 
@@ -92,15 +96,17 @@ impl Resolution {
 
     /// The error that lists the empty and failed queries, in NAPTR, SRV, A, AAAA order.
     fn unresolved(&self, name: &Name) -> ResolveError {
-        let empty = self.answers.iter().filter_map(|(question, records)| {
-            let none = records.as_ref().is_none_or(|records| records.is_empty());
-            none.then(|| (question.clone(), records.is_some()))
-        });
-        let mut asked: Vec<(Question, bool)> = empty.collect();
-        asked.dyn_sort_by_key(|(question, _)| question.kind);
+        let mut queries: Vec<(Question, bool)> = self
+            .answers
+            .iter()
+            .filter(|(_, records)| records.as_ref().is_none_or(|records| records.is_empty()))
+            .map(|(question, records)| (question.clone(), records.is_some()))
+            .collect();
+        queries.dyn_sort_by_key(|(question, _)| question.kind);
+
         ResolveError::Nowhere {
             name: name.clone(),
-            asked,
+            asked: queries,
         }
     }
 }
@@ -132,8 +138,27 @@ struct Server {
     port_by: PortSource,
 }
 
-/// A transport, the reason for choosing it, and its SRV name.
-type Service = (Transport, TransportSource, Name);
+/// A transport whose servers are looked up by SRV.
+struct Service {
+    transport: Transport,
+    transport_by: TransportSource,
+    srv_name: Name,
+}
+
+/// The result of the SRV queries for a list of services.
+struct SrvResult {
+    /// The services that have servers.
+    options: Vec<TransportOption>,
+    /// What applies if there are no options.
+    fallback: Fallback,
+}
+
+enum Fallback {
+    /// The URI's host is used with the default port, for this reason.
+    DefaultPort(PortSource),
+    /// The SRV record of this name marks the service as unavailable.
+    NotOffered(Name),
+}
 
 impl<'a> Walk<'a> {
     fn targets(&mut self) -> Result<Vec<ResolvedTarget>, Stop> {
@@ -142,6 +167,7 @@ impl<'a> Walk<'a> {
             TargetHost::Address(address) => return Ok(vec![self.literal(*address)]),
             TargetHost::Name(name) => name,
         };
+
         for option in self.transport_options(name)? {
             let found = self.addresses(&option)?;
             if !found.is_empty() {
@@ -161,10 +187,12 @@ impl<'a> Walk<'a> {
         known
     }
 
+    /// Stops the run if any answer is missing.
     fn all_known(&self) -> Result<(), Stop> {
-        match self.missing.is_empty() {
-            true => Ok(()),
-            false => Err(Stop::Pending),
+        if self.missing.is_empty() {
+            Ok(())
+        } else {
+            Err(Stop::Pending)
         }
     }
 
@@ -184,6 +212,7 @@ impl<'a> Walk<'a> {
             Some(port) => (port, PortSource::Uri),
             None => (default_port(transport), PortSource::Transport),
         };
+
         ResolvedTarget {
             target: Target {
                 transport,
@@ -201,33 +230,44 @@ impl<'a> Walk<'a> {
         if let Some(port) = query.port {
             return Ok(vec![self.direct(name, port, PortSource::Uri)]);
         }
-        let srv_name = |transport: Transport| name.service(service(transport)?);
+
+        let service_of = |transport: Transport, transport_by| {
+            Some(Service {
+                transport,
+                transport_by,
+                srv_name: name.service(service(transport)?)?,
+            })
+        };
         let services: Vec<Service> = match query.transport {
-            Some(transport) => {
-                let service = srv_name(transport);
-                let service = service.map(|service| (transport, TransportSource::Uri, service));
-                service.into_iter().collect()
-            }
+            Some(transport) => service_of(transport, TransportSource::Uri)
+                .into_iter()
+                .collect(),
             None => {
-                let named = self.naptr_services(name)?;
-                let (options, _) = self.by_srv(&named)?;
+                let from_naptr = self.naptr_services(name)?;
+                let options = self.by_srv(&from_naptr)?.options;
                 if !options.is_empty() {
                     return Ok(options);
                 }
-                let guesses = query.srv_fallbacks();
-                guesses
-                    .filter_map(|one| Some((one, TransportSource::Srv, srv_name(one)?)))
+
+                query
+                    .srv_fallbacks()
+                    .filter_map(|transport| service_of(transport, TransportSource::Srv))
                     .collect()
             }
         };
-        let (options, fallback) = self.by_srv(&services)?;
+
+        let SrvResult { options, fallback } = self.by_srv(&services)?;
         if !options.is_empty() {
             return Ok(options);
         }
-        let port_by =
-            fallback.map_err(|service| Stop::Failed(ResolveError::NotOffered(service)))?;
-        let port = default_port(self.transport().0);
-        Ok(vec![self.direct(name, port, port_by)])
+
+        match fallback {
+            Fallback::DefaultPort(port_by) => {
+                let (transport, _) = self.transport();
+                Ok(vec![self.direct(name, default_port(transport), port_by)])
+            }
+            Fallback::NotOffered(service) => Err(Stop::Failed(ResolveError::NotOffered(service))),
+        }
     }
 
     /// The option that uses the URI's host directly, without SRV.
@@ -258,70 +298,80 @@ impl<'a> Walk<'a> {
         let Records::Naptr(records) = &**records else {
             return Ok(Vec::new());
         };
-        let is_supported = |transport| self.resolution.query.usable.contains(&transport);
-        let usable = records.iter().filter(|naptr| is_supported(naptr.transport));
-        let service = usable.map(|naptr| {
-            let by = TransportSource::Naptr {
-                order: naptr.order,
-                preference: naptr.preference,
-            };
-            (naptr.transport, by, naptr.replacement.to_absolute())
-        });
-        Ok(service.take(TARGETS_MAX).collect())
+
+        let services = records
+            .iter()
+            .filter(|naptr| self.resolution.query.usable.contains(&naptr.transport))
+            .take(TARGETS_MAX)
+            .map(|naptr| Service {
+                transport: naptr.transport,
+                transport_by: TransportSource::Naptr {
+                    order: naptr.order,
+                    preference: naptr.preference,
+                },
+                srv_name: naptr.replacement.to_absolute(),
+            });
+        Ok(services.collect())
     }
 
-    /// The servers of each service that has any (RFC 3263 4.2). The second value applies if there
-    /// are none: the reason for using the default port or, as an error, a service marked
-    /// unavailable.
-    fn by_srv(
-        &mut self,
-        services: &[Service],
-    ) -> Result<(Vec<TransportOption>, Result<PortSource, Name>), Stop> {
-        let (mut options, mut fallback) = (Vec::new(), Ok(PortSource::Transport));
-        let questions = services.iter().map(|(_, _, service)| Question {
-            name: service.clone(),
-            kind: RecordType::Srv,
-        });
-        let known: Vec<_> = questions.map(|question| self.lookup(question)).collect();
+    /// Finds the servers of each service (RFC 3263 4.2).
+    fn by_srv(&mut self, services: &[Service]) -> Result<SrvResult, Stop> {
+        let mut answers = Vec::new();
+        for service in services {
+            answers.push(self.lookup(Question {
+                name: service.srv_name.clone(),
+                kind: RecordType::Srv,
+            }));
+        }
         self.all_known()?;
-        for ((transport, transport_by, service), known) in services.iter().zip(known) {
-            let records = match known.and_then(Option::as_deref) {
+
+        let mut options = Vec::new();
+        let mut fallback = Fallback::DefaultPort(PortSource::Transport);
+        for (service, answer) in services.iter().zip(answers) {
+            let records = match answer.and_then(Option::as_deref) {
                 Some(Records::Srv(records)) if !records.is_empty() => records,
                 Some(_) => {
-                    fallback = fallback.map(|by| match by {
-                        PortSource::Unanswered => by,
-                        _ => PortSource::NoSrv,
-                    });
+                    if let Fallback::DefaultPort(port_by) = &mut fallback
+                        && *port_by != PortSource::Unanswered
+                    {
+                        *port_by = PortSource::NoSrv;
+                    }
                     continue;
                 }
                 None => {
-                    fallback = fallback.map(|_| PortSource::Unanswered);
+                    if let Fallback::DefaultPort(port_by) = &mut fallback {
+                        *port_by = PortSource::Unanswered;
+                    }
                     continue;
                 }
             };
-            let ordered = srv_order::order_servers(records, &mut self.rng).into_iter();
-            let ordered = ordered.filter(|srv| !srv.target.is_root());
-            let servers = ordered.take(TARGETS_MAX).map(|srv| Server {
-                host: srv.target.to_absolute(),
-                port: srv.port,
-                port_by: PortSource::Srv {
-                    service: service.clone(),
-                    priority: srv.priority,
-                    weight: srv.weight,
-                },
-            });
-            let servers: Vec<Server> = servers.collect();
+
+            let servers: Vec<Server> = srv_order::order_servers(records, &mut self.rng)
+                .into_iter()
+                .filter(|srv| !srv.target.is_root())
+                .take(TARGETS_MAX)
+                .map(|srv| Server {
+                    host: srv.target.to_absolute(),
+                    port: srv.port,
+                    port_by: PortSource::Srv {
+                        service: service.srv_name.clone(),
+                        priority: srv.priority,
+                        weight: srv.weight,
+                    },
+                })
+                .collect();
             if servers.is_empty() {
-                fallback = Err(service.clone());
+                fallback = Fallback::NotOffered(service.srv_name.clone());
                 continue;
             }
+
             options.push(TransportOption {
-                transport: *transport,
-                transport_by: *transport_by,
+                transport: service.transport,
+                transport_by: service.transport_by,
                 servers,
             });
         }
-        Ok((options, fallback))
+        Ok(SrvResult { options, fallback })
     }
 
     /// The addresses of the option's servers, in order. IPv6 and IPv4 alternate, so that an
@@ -329,33 +379,37 @@ impl<'a> Walk<'a> {
     fn addresses(&mut self, option: &TransportOption) -> Result<Vec<ResolvedTarget>, Stop> {
         let mut known = Vec::new();
         for server in &option.servers {
-            let kinds = self.resolution.kinds.iter();
-            let questions = kinds.map(|kind| Question {
+            let questions = self.resolution.kinds.iter().map(|kind| Question {
                 name: server.host.clone(),
                 kind: *kind,
             });
             let answers: Vec<_> = questions.map(|question| self.lookup(question)).collect();
             known.push(answers);
         }
+
         self.all_known()?;
-        let (mut seen, mut hosts) = (Vec::new(), Vec::new());
+
+        let mut seen = Vec::new();
+        let mut hosts = Vec::new();
         for (server, answers) in option.servers.iter().zip(known) {
-            let families = answers.into_iter().map(|known| self.family(known));
-            let families: Vec<Vec<IpAddr>> = families.collect();
+            let families: Vec<Vec<IpAddr>> = answers
+                .into_iter()
+                .map(|answer| self.family(answer))
+                .collect();
             let longest = families.iter().map(Vec::len).max().unwrap_or_default();
-            let turns = (0..longest).flat_map(|turn| {
-                let families = families.iter();
-                families.filter_map(move |family| family.get(turn))
-            });
-            let mut own = Vec::new();
-            for address in turns.map(|address| SocketAddr::new(*address, server.port)) {
+            let interleaved = (0..longest)
+                .flat_map(|index| families.iter().filter_map(move |family| family.get(index)));
+
+            let mut targets = Vec::new();
+            for address in interleaved.map(|address| SocketAddr::new(*address, server.port)) {
                 if !seen.contains(&address) {
                     seen.push(address);
-                    own.push(option.target(server, address));
+                    targets.push(option.target(server, address));
                 }
             }
-            hosts.push(own);
+            hosts.push(targets);
         }
+
         srv_order::limit_addresses(&mut hosts);
         Ok(hosts.into_iter().flatten().collect())
     }
@@ -365,6 +419,7 @@ impl<'a> Walk<'a> {
         let Some(Records::Addresses(addresses)) = known.and_then(Option::as_deref) else {
             return Vec::new();
         };
+
         let mut addresses = addresses.clone();
         srv_order::shuffle(&mut addresses, &mut self.rng);
         addresses

@@ -11,20 +11,26 @@ use callring_base::rng::Rng;
 /// Sorts SRV records by ascending priority, and by weighted random selection within a priority (RFC
 /// 2782).
 pub(super) fn order_servers(records: &[Srv], rng: &mut Rng) -> Vec<Srv> {
-    let mut left: Vec<&Srv> = records.iter().collect();
+    let mut remaining: Vec<&Srv> = records.iter().collect();
     // Records with weight 0 come first in each group, which gives them a small chance.
-    left.dyn_sort_by_key(|srv| (srv.priority, srv.weight != 0));
-    let mut ordered = Vec::with_capacity(left.len());
-    while let Some(priority) = left.first().map(|srv| srv.priority) {
-        let group = || left.iter().take_while(move |srv| srv.priority == priority);
+    remaining.dyn_sort_by_key(|srv| (srv.priority, srv.weight != 0));
+
+    let mut ordered = Vec::with_capacity(remaining.len());
+    while let Some(priority) = remaining.first().map(|srv| srv.priority) {
+        let group = || {
+            remaining
+                .iter()
+                .take_while(move |srv| srv.priority == priority)
+        };
         let sum = group().fold(0_u32, |sum, srv| sum.saturating_add(srv.weight.into()));
         let random = rng.random_range(0..=sum);
+
         let mut running = 0_u32;
         let index = group().position(|srv| {
             running = running.saturating_add(srv.weight.into());
             running >= random
         });
-        ordered.push(left.remove(index.unwrap_or_default()).clone());
+        ordered.push(remaining.remove(index.unwrap_or_default()).clone());
     }
     ordered
 }

@@ -29,32 +29,34 @@ impl fmt::Display for Target {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetSet {
     targets: Vec<Target>,
-    place: u8,
+    /// The index of the current target.
+    #[serde(rename = "place")]
+    current: u8,
 }
 
 impl TargetSet {
     /// The current target, or `None` if all have been tried.
     #[must_use]
     pub fn target(&self) -> Option<Target> {
-        self.targets.get(usize::from(self.place)).copied()
+        self.targets.get(usize::from(self.current)).copied()
     }
 
     /// Abandons the current target and returns the next one, if any.
     pub fn advance(&mut self) -> Option<Target> {
-        self.place = self.place.saturating_add(1);
+        self.current = self.current.saturating_add(1);
         self.target()
     }
 
     /// Whether there is a target after the current one.
     #[must_use]
     pub fn has_next(&self) -> bool {
-        usize::from(self.place).saturating_add(1) < self.targets.len()
+        usize::from(self.current).saturating_add(1) < self.targets.len()
     }
 
     /// Whether any target has been abandoned.
     #[must_use]
     pub fn has_advanced(&self) -> bool {
-        self.place > 0
+        self.current > 0
     }
 
     /// Creates a set with a single target.
@@ -62,7 +64,7 @@ impl TargetSet {
     pub fn to(target: Target) -> Self {
         Self {
             targets: vec![target],
-            place: 0,
+            current: 0,
         }
     }
 
@@ -83,20 +85,28 @@ impl TargetSet {
     /// Inserts TCP to the same address before the current target, unless that has been tried.
     /// Returns whether it did.
     pub(crate) fn try_tcp_first(&mut self) -> bool {
-        let (place, transport) = (usize::from(self.place), Transport::Tcp);
-        let tcp = self.target().map(|udp| Target { transport, ..udp });
-        let tried = self.targets.get(..place).unwrap_or_default();
-        let Some(tcp) = tcp.filter(|tcp| !tried.contains(tcp)) else {
+        let Some(target) = self.target() else {
             return false;
         };
+        let tcp = Target {
+            transport: Transport::Tcp,
+            ..target
+        };
+        let current = usize::from(self.current);
+        let tried = self.targets.get(..current).unwrap_or_default();
+        if tried.contains(&tcp) {
+            return false;
+        }
+
         self.targets.retain(|later| *later != tcp);
-        self.targets.insert(place, tcp);
+        self.targets.insert(current, tcp);
         true
     }
 
     /// Moves the targets that match `last` to the end.
     pub fn put_off(&mut self, last: impl Fn(&Target) -> bool) {
-        self.targets.dyn_sort_by_key(last); // stable
+        // The sort is stable, so both groups keep their order.
+        self.targets.dyn_sort_by_key(last);
     }
 }
 
@@ -165,6 +175,7 @@ impl fmt::Display for ResolvedTarget {
             TransportSource::Srv => {}
             TransportSource::Scheme => write!(f, "{transport} by default, ")?,
         }
+
         match &self.port_by {
             PortSource::Uri => f.write_str("port from the URI"),
             PortSource::Srv {
@@ -195,7 +206,7 @@ impl Targets {
     pub fn itinerary(&self) -> TargetSet {
         TargetSet {
             targets: self.0.iter().map(|found| found.target).collect(),
-            place: 0,
+            current: 0,
         }
     }
 }
@@ -222,7 +233,7 @@ pub enum ResolveError {
     #[error("the SRV record of {0} marks the service as unavailable")]
     NotOffered(Name),
     /// DNS returned no usable records or did not respond.
-    #[error("cannot resolve {name}: {}", Trail(.asked))]
+    #[error("cannot resolve {name}: {}", FailedQueries(.asked))]
     Nowhere {
         /// The URI's host.
         name: Name,
@@ -235,37 +246,42 @@ pub enum ResolveError {
 }
 
 /// Displays the unsuccessful queries in an error message.
-struct Trail<'a>(&'a [(Question, bool)]);
+struct FailedQueries<'a>(&'a [(Question, bool)]);
 
-impl fmt::Display for Trail<'_> {
+impl fmt::Display for FailedQueries<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const SHOWN: usize = 8;
-        let list = |f: &mut fmt::Formatter<'_>, head: &str, answered: bool| {
-            let all = || {
-                self.0
-                    .iter()
-                    .filter(|(_, responded)| *responded == answered)
-            };
-            for (index, (question, _)) in all().take(SHOWN).enumerate() {
-                f.write_str(if index == 0 { head } else { ", " })?;
-                write!(f, "{question}")?;
-            }
-            match all().count().saturating_sub(SHOWN) {
-                0 => Ok(()),
-                more => write!(f, " and {more} more"),
-            }
+        let questions = |answered: bool| {
+            self.0
+                .iter()
+                .filter(move |(_, responded)| *responded == answered)
+                .map(|(question, _)| question)
         };
-        list(f, "no record for ", true)?;
-        let both = self.0.iter().any(|(_, responded)| *responded)
-            && self.0.iter().any(|(_, responded)| !*responded);
-        list(
-            f,
-            if both {
-                "; no response for "
-            } else {
-                "no response for "
-            },
-            false,
-        )
+        let empty: Vec<&Question> = questions(true).collect();
+        let unanswered: Vec<&Question> = questions(false).collect();
+
+        write_questions(f, "no record for ", &empty)?;
+        if !empty.is_empty() && !unanswered.is_empty() {
+            f.write_str("; ")?;
+        }
+        write_questions(f, "no response for ", &unanswered)
+    }
+}
+
+/// Writes `heading` and the first few questions, or nothing if there are none.
+fn write_questions(
+    f: &mut fmt::Formatter<'_>,
+    heading: &str,
+    questions: &[&Question],
+) -> fmt::Result {
+    const SHOWN: usize = 8;
+
+    for (index, question) in questions.iter().take(SHOWN).enumerate() {
+        f.write_str(if index == 0 { heading } else { ", " })?;
+        write!(f, "{question}")?;
+    }
+
+    match questions.len().saturating_sub(SHOWN) {
+        0 => Ok(()),
+        more => write!(f, " and {more} more"),
     }
 }

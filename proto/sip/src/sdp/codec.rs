@@ -34,8 +34,10 @@ const STATIC: [(u8, &str); 8] = [
 
 /// The rtpmap value of a static payload type, or an empty string.
 pub(super) fn static_rtpmap(payload: u8) -> &'static str {
-    let known = STATIC.iter().find(|(number, _)| *number == payload);
-    known.map_or("", |(_, map)| map)
+    STATIC
+        .iter()
+        .find(|(number, _)| *number == payload)
+        .map_or("", |(_, map)| map)
 }
 
 impl Codec {
@@ -78,6 +80,7 @@ impl Codec {
         let name = parts.next().unwrap_or_default();
         let clock = parts.next().and_then(|clock| clock.parse().ok());
         let channels = parts.next().map_or(Some(1), |number| number.parse().ok());
+
         name.eq_ignore_ascii_case(self.name)
             && clock == Some(self.clock_hz)
             && channels == Some(self.channels)
@@ -85,12 +88,18 @@ impl Codec {
 
     /// Writes its `a=rtpmap` and `a=fmtp` lines.
     pub(super) fn write(&self, text: &mut String) {
-        let (payload, name, clock) = (self.payload, self.name, self.clock_hz);
-        let _ = write!(text, "a=rtpmap:{payload} {name}/{clock}");
+        let Self {
+            payload,
+            name,
+            clock_hz,
+            ..
+        } = self;
+        let _ = write!(text, "a=rtpmap:{payload} {name}/{clock_hz}");
         if self.channels > 1 {
             let _ = write!(text, "/{}", self.channels);
         }
         text.push_str("\r\n");
+
         if !self.format.is_empty() {
             let _ = write!(text, "a=fmtp:{payload} {}\r\n", self.format);
         }

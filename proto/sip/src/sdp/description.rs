@@ -121,57 +121,78 @@ impl Description {
 
     /// Returns the streams whose port is not 0.
     pub fn enabled(&self) -> impl Iterator<Item = &Stream> {
-        self.streams.iter().filter(|one| one.is_enabled())
+        self.streams.iter().filter(|stream| stream.is_enabled())
     }
 
     /// Returns whether the stream has or inherits a line that starts with `prefix`.
     #[must_use]
     pub fn has(&self, stream: &Stream, prefix: &str) -> bool {
-        let mut lines = stream.lines.iter().chain(&self.session);
-        lines.any(|line| line.starts_with(prefix))
+        stream
+            .lines
+            .iter()
+            .chain(&self.session)
+            .any(|line| line.starts_with(prefix))
     }
 
     /// Returns whether the author of this SDP sends and whether it receives on the stream.
     #[must_use]
     pub fn flows(&self, stream: &Stream) -> (bool, bool) {
-        let mut lines = stream.lines.iter().chain(&self.session);
-        let at = lines.find_map(|line| DIRECTIONS.iter().position(|one| *one == line.trim_end()));
-        (
-            matches!(at, None | Some(0 | 1)),
-            matches!(at, None | Some(0 | 2)),
-        )
+        let attribute = stream
+            .lines
+            .iter()
+            .chain(&self.session)
+            .map(|line| line.trim_end())
+            .find(|line| DIRECTIONS.contains(line));
+
+        let sends = matches!(attribute, None | Some("a=sendrecv" | "a=sendonly"));
+        let receives = matches!(attribute, None | Some("a=sendrecv" | "a=recvonly"));
+        (sends, receives)
     }
 
     /// Returns for each stream of `layout` the index of the corresponding stream here. RFC 3264
     /// requires equal positions, but many UAs omit the streams that they do not support.
     #[must_use]
     pub fn positions(&self, layout: &Self) -> Vec<Option<usize>> {
-        let (own, wanted) = (&self.streams, &layout.streams);
-        let same_index = |at| (at < own.len()).then_some(at);
+        let own = &self.streams;
+        let wanted = &layout.streams;
         if own.len().max(wanted.len()) > STREAMS_MAX {
-            return (0..wanted.len()).map(same_index).collect();
+            return (0..wanted.len())
+                .map(|index| (index < own.len()).then_some(index))
+                .collect();
         }
-        let same_kind = |one: &Stream, other: &Stream| one.kind == other.kind;
+
+        // The rules go from the strictest to the loosest. Each pairs what the earlier ones left.
+        let same_kind = |stream: &Stream, slot: &Stream| stream.kind == slot.kind;
         let rules: [Rule<'_>; 5] = [
-            &|one, slot, is_same| same_kind(one, slot) && is_same && own.len() >= wanted.len(),
-            &|one, slot, _| {
-                same_kind(one, slot) && one.protocol == slot.protocol && slot.is_enabled()
+            &|stream, slot, same_index| {
+                same_kind(stream, slot) && same_index && own.len() >= wanted.len()
             },
-            &|one, slot, _| same_kind(one, slot) && slot.is_enabled(),
-            &|one, slot, _| same_kind(one, slot),
-            &|_, _, is_same| is_same, // The media type changes, as it does for T.38.
+            &|stream, slot, _| {
+                same_kind(stream, slot) && stream.protocol == slot.protocol && slot.is_enabled()
+            },
+            &|stream, slot, _| same_kind(stream, slot) && slot.is_enabled(),
+            &|stream, slot, _| same_kind(stream, slot),
+            &|_, _, same_index| same_index, // The media type changes, as it does for T.38.
         ];
-        let (mut found, mut free) = (
-            vec![None; wanted.len()],
-            Vec::from_iter(own.iter().enumerate()),
-        );
+
+        let mut positions = vec![None; wanted.len()];
+        let mut unpaired = Vec::from_iter(own.iter().enumerate());
         for rule in rules {
-            for (index, (slot, position)) in wanted.iter().zip(&mut found).enumerate() {
-                let fits = |(at, one): &mut (usize, &Stream)| rule(one, slot, *at == index);
-                *position = position.or_else(|| Some(free.extract_if(.., fits).next()?.0));
+            for (slot_index, (slot, position)) in wanted.iter().zip(&mut positions).enumerate() {
+                if position.is_some() {
+                    continue;
+                }
+
+                let found = unpaired
+                    .iter()
+                    .position(|(index, stream)| rule(stream, slot, *index == slot_index));
+                if let Some(found) = found {
+                    let (index, _) = unpaired.remove(found);
+                    *position = Some(index);
+                }
             }
         }
-        found
+        positions
     }
 
     /// Returns the streams in the order of `layout`, with the missing ones added as disabled.
@@ -179,16 +200,17 @@ impl Description {
     #[must_use]
     pub fn arranged_like(&self, layout: &Self) -> Self {
         let mut rest: Vec<_> = self.streams.iter().cloned().map(Some).collect();
-        let slots = self.positions(layout).into_iter().zip(&layout.streams);
-        let mut streams: Vec<_> = slots
-            .map(|(at, slot)| {
-                at.and_then(|at| rest.get_mut(at)?.take())
-                    .unwrap_or_else(|| slot.disabled())
-            })
-            .collect();
+        let mut streams = Vec::with_capacity(layout.streams.len());
+        for (position, slot) in self.positions(layout).into_iter().zip(&layout.streams) {
+            let stream = position.and_then(|index| rest.get_mut(index)?.take());
+            streams.push(stream.unwrap_or_else(|| slot.disabled()));
+        }
         streams.extend(rest.into_iter().flatten());
-        let session = self.session.clone();
-        Self { session, streams }
+
+        Self {
+            session: self.session.clone(),
+            streams,
+        }
     }
 }
 
@@ -197,14 +219,15 @@ impl fmt::Display for Description {
         for line in &self.session {
             write!(f, "{line}\r\n")?;
         }
-        for one in &self.streams {
-            let formats = one.formats.join(" ");
+
+        for stream in &self.streams {
+            let formats = stream.formats.join(" ");
             write!(
                 f,
                 "m={} {} {} {formats}\r\n",
-                one.kind, one.port, one.protocol
+                stream.kind, stream.port, stream.protocol
             )?;
-            for line in &one.lines {
+            for line in &stream.lines {
                 write!(f, "{line}\r\n")?;
             }
         }

@@ -29,48 +29,52 @@ pub(super) struct MediaSection<'a> {
 
 impl<'a> SessionDescription<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Self, SdpError> {
-        let lines = bytes.split(|byte| *byte == b'\n');
         // Ignore lines that are not UTF-8, since session names use any character set. An `m=` line
         // cannot be ignored, because the answer must mirror it.
-        let no_text = |line: &[u8]| if line.starts_with(b"m=") { "m=" } else { "" };
-        let lines = lines.map(|line| {
-            let text = std::str::from_utf8(line).unwrap_or_else(|_| no_text(line));
-            text.trim_end()
-        });
-        let mut lines = lines.enumerate();
+        let mut lines = bytes
+            .split(|byte| *byte == b'\n')
+            .map(|line| match std::str::from_utf8(line) {
+                Ok(text) => text.trim_end(),
+                Err(_) if line.starts_with(b"m=") => "m=",
+                Err(_) => "",
+            })
+            .enumerate();
         if lines.next().is_none_or(|(_, first)| first != "v=0") {
             return Err(SdpError::NotSdp);
         }
-        let mut this = Self {
+
+        let mut description = Self {
             origin: "",
             session_lines: Vec::new(),
             sections: Vec::new(),
         };
         for (index, line) in lines {
             if let Some(media) = line.strip_prefix("m=") {
-                let section = MediaSection::parse(media);
-                let number = index.saturating_add(1);
-                this.sections
-                    .push(section.ok_or(SdpError::BadStream(number))?);
-            } else if let Some(section) = this.sections.last_mut() {
+                let line_number = index.saturating_add(1);
+                let section = MediaSection::parse(media).ok_or(SdpError::BadStream(line_number))?;
+                description.sections.push(section);
+            } else if let Some(section) = description.sections.last_mut() {
                 section.lines.push(line);
             } else {
-                this.session_lines.push(line);
+                description.session_lines.push(line);
             }
         }
-        if let Some(origin) = value(&this.session_lines, "o=") {
+
+        if let Some(origin) = value(&description.session_lines, "o=") {
             let id_end = origin.match_indices(' ').nth(1);
             let id_end = id_end.map_or(origin.len(), |(offset, _)| offset);
-            this.origin = origin.get(..id_end).unwrap_or_default();
+            description.origin = origin.get(..id_end).unwrap_or_default();
         }
-        Ok(this)
+        Ok(description)
     }
 
     /// The `t=` value, which the answer must repeat (RFC 3264 6).
     pub(super) fn time(&self) -> &'a str {
         let is_plain = |time: &&str| {
-            let mut bytes = time.bytes();
-            !time.is_empty() && bytes.all(|byte| byte.is_ascii_digit() || byte == b' ')
+            !time.is_empty()
+                && time
+                    .bytes()
+                    .all(|byte| byte.is_ascii_digit() || byte == b' ')
         };
         value(&self.session_lines, "t=")
             .filter(is_plain)
@@ -95,28 +99,37 @@ impl<'a> SessionDescription<'a> {
                 _ => None,
             })
         };
-        let attribute = attribute(&section.lines).or_else(|| attribute(&self.session_lines));
-        attribute.unwrap_or_default()
+        attribute(&section.lines)
+            .or_else(|| attribute(&self.session_lines))
+            .unwrap_or_default()
     }
 }
 
+/// The rest of the first line that starts with `name`.
 fn value<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
     lines.iter().find_map(|line| line.strip_prefix(name))
 }
 
-fn is_clean(text: &str) -> bool {
-    let clean = |byte: u8| byte.is_ascii_graphic() || byte == b' ';
-    !text.is_empty() && text.bytes().all(clean)
+/// Whether `text` is non-empty, printable ASCII, and so safe to copy into an answer.
+fn is_printable(text: &str) -> bool {
+    !text.is_empty()
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() || byte == b' ')
 }
 
 impl<'a> MediaSection<'a> {
     fn parse(media: &'a str) -> Option<Self> {
         let mut words = media.splitn(4, ' ');
-        let (kind, port) = (words.next()?, words.next()?);
-        let (protocol, formats) = (words.next()?, words.next()?.trim());
-        let port = port.split('/').next()?.parse().ok()?;
-        let clean = [kind, protocol, formats].into_iter().all(is_clean);
-        clean.then_some(Self {
+        let kind = words.next()?;
+        let port = words.next()?.split('/').next()?.parse().ok()?;
+        let protocol = words.next()?;
+        let formats = words.next()?.trim();
+        if ![kind, protocol, formats].into_iter().all(is_printable) {
+            return None;
+        }
+
+        Some(Self {
             kind,
             port,
             protocol,
@@ -127,21 +140,28 @@ impl<'a> MediaSection<'a> {
 
     /// Whether this is an enabled, unencrypted audio stream.
     pub(super) fn is_usable_audio(&self) -> bool {
-        let plain = matches!(self.protocol, "RTP/AVP" | "RTP/AVPF");
-        self.kind == "audio" && plain && self.port != 0
+        let is_unencrypted = matches!(self.protocol, "RTP/AVP" | "RTP/AVPF");
+        self.kind == "audio" && is_unencrypted && self.port != 0
     }
 
     /// The payload types in order, each with its rtpmap value such as `PCMU/8000`, or an empty
     /// string if unknown.
     pub(super) fn formats(&self) -> impl Iterator<Item = (u8, &'a str)> {
-        let maps = self.lines.iter().filter_map(|line| {
-            let (payload, map) = line.strip_prefix("a=rtpmap:")?.split_once(' ')?;
-            let map = map.trim();
-            let payload: u8 = payload.parse().ok()?;
-            (is_clean(map) && !map.contains(' ')).then_some((payload, map))
-        });
-        let maps: BTreeMap<u8, &str> = maps.collect();
-        let payloads = self.formats.split(' ').filter_map(|one| one.parse().ok());
+        let maps: BTreeMap<u8, &str> = self
+            .lines
+            .iter()
+            .filter_map(|line| {
+                let (payload, map) = line.strip_prefix("a=rtpmap:")?.split_once(' ')?;
+                let map = map.trim();
+                let payload: u8 = payload.parse().ok()?;
+                (is_printable(map) && !map.contains(' ')).then_some((payload, map))
+            })
+            .collect();
+
+        let payloads = self
+            .formats
+            .split(' ')
+            .filter_map(|format| format.parse().ok());
         payloads.map(move |payload| {
             let map = maps.get(&payload).copied();
             (payload, map.unwrap_or_else(|| static_rtpmap(payload)))

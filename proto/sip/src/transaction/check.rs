@@ -133,14 +133,14 @@ pub(super) fn bytes(text: &'static str) -> Bytes {
 
 /// Formats actions as, for example, `send 180; failed timeout; terminated`.
 pub(super) fn text(actions: &[Action]) -> String {
-    let one = |action: &Action| match action {
+    let describe = |action: &Action| match action {
         Action::Send(bytes) => format!("send {}", String::from_utf8_lossy(bytes)),
         Action::Deliver => "deliver".to_owned(),
         Action::Failed(Failure::Timeout) => "failed timeout".to_owned(),
         Action::Failed(Failure::Transport) => "failed transport".to_owned(),
         Action::Terminated => "terminated".to_owned(),
     };
-    actions.iter().map(one).collect::<Vec<_>>().join("; ")
+    actions.iter().map(describe).collect::<Vec<_>>().join("; ")
 }
 
 /// The firings of a machine that retransmits `message` at these times and fails at 64*T1.

@@ -85,6 +85,7 @@ impl ClientInvite {
     #[must_use]
     pub fn new(reliable: bool, request: Bytes, now: Instant, actions: &mut Vec<Action>) -> Self {
         actions.push(Action::Send(request.clone()));
+
         // RFC 3261 17.1.1.2: Timer A over unreliable transports only, Timer B always.
         let a = (!reliable).then(|| Retransmit::start(now));
         let b = after(now, T1_X64);
@@ -121,6 +122,7 @@ impl ClientInvite {
                 let ack = ack();
                 actions.push(Action::Send(ack.clone()));
                 actions.push(Action::Deliver);
+
                 if self.reliable {
                     self.terminate(actions);
                 } else {
@@ -269,6 +271,7 @@ impl<T> ClientInvite<T> {
             State::Accepted { m } => State::Accepted { m: time(m) },
             State::Terminated => State::Terminated,
         };
+
         ClientInvite {
             reliable: self.reliable,
             state,

@@ -77,6 +77,7 @@ impl ClientNonInvite {
     #[must_use]
     pub fn new(reliable: bool, request: Bytes, now: Instant, actions: &mut Vec<Action>) -> Self {
         actions.push(Action::Send(request.clone()));
+
         // RFC 3261 17.1.2.2: Timer E over unreliable transports only, Timer F always.
         let e = (!reliable).then(|| Retransmit::start(now));
         let state = State::Trying(Pending {
@@ -207,17 +208,18 @@ impl<T> ClientNonInvite<T> {
     }
 
     fn map<U>(&self, time: impl Fn(&T) -> U) -> ClientNonInvite<U> {
-        let pending = |pending: &Pending<T>| Pending {
+        let map_pending = |pending: &Pending<T>| Pending {
             request: pending.request.clone(),
             e: pending.e.as_ref().map(|e| e.map(&time)),
             f: time(&pending.f),
         };
         let state = match &self.state {
-            State::Trying(request) => State::Trying(pending(request)),
-            State::Proceeding(request) => State::Proceeding(pending(request)),
+            State::Trying(pending) => State::Trying(map_pending(pending)),
+            State::Proceeding(pending) => State::Proceeding(map_pending(pending)),
             State::Completed { k } => State::Completed { k: time(k) },
             State::Terminated => State::Terminated,
         };
+
         ClientNonInvite {
             reliable: self.reliable,
             state,

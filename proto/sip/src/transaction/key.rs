@@ -73,6 +73,7 @@ impl TransactionKey {
             Method::Ack => Method::Invite,
             other => other.clone(),
         };
+
         match branch.filter(|branch| id_of_branch(branch).is_some()) {
             Some(branch) => Self::Rfc3261 {
                 branch: branch.into(),
@@ -96,6 +97,7 @@ impl TransactionKey {
         if *self.method() != Method::Cancel {
             return None;
         }
+
         let method = Method::Invite;
         Some(match self.clone() {
             Self::Rfc3261 {
@@ -150,6 +152,7 @@ fn sent_by(host: &str, port: Option<u16>) -> Box<str> {
         Some(..10_000) => 5,
         Some(_) => 6,
     };
+
     let mut text = String::with_capacity(host.len().saturating_add(port_len));
     text.push_str(host);
     text.make_ascii_lowercase();

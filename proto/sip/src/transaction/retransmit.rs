@@ -70,9 +70,9 @@ macro_rules! retransmit_until_acknowledged {
             /// Replaces the response with the result of `with`, unless that is `None`.
             pub fn rewrite(&mut self, with: impl FnOnce(&Bytes) -> Option<Bytes>) {
                 if let Self::Waiting { response, .. } = self
-                    && let Some(other) = with(response)
+                    && let Some(rewritten) = with(response)
                 {
-                    *response = other;
+                    *response = rewritten;
                 }
             }
 

@@ -88,7 +88,9 @@ mod tests {
     fn transitions_match_the_documented_table() {
         let title = "the reliable provisional until its PRACK";
         let events = &["prack", "timeout", "end"];
-        HARNESS.check_table(title, events, |one, _, actions| one.on_prack(actions));
+        HARNESS.check_table(title, events, |machine, _, actions| {
+            machine.on_prack(actions)
+        });
     }
 
     #[test]

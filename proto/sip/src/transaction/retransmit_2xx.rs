@@ -100,7 +100,7 @@ mod tests {
     fn transitions_match_the_documented_table() {
         let title = "the 2xx until its ACK";
         let events = &["ack", "timeout", "end"];
-        HARNESS.check_table(title, events, |one, _, actions| one.on_ack(actions));
+        HARNESS.check_table(title, events, |machine, _, actions| machine.on_ack(actions));
     }
 
     #[test]

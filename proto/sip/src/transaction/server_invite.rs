@@ -51,7 +51,8 @@ pub struct ServerInvite<T = Instant> {
     /// Whether the transport is reliable, which disables Timer G and makes Timer I zero.
     reliable: bool,
     /// Whether a failure has already been reported to the TU.
-    told: bool,
+    #[serde(rename = "told")]
+    failure_reported: bool,
     state: State<T>,
 }
 
@@ -111,9 +112,10 @@ impl ServerInvite {
                 trying_at: after(now, TRYING_AFTER),
             }
         };
+
         Self {
             reliable,
-            told: false,
+            failure_reported: false,
             state,
         }
     }
@@ -138,9 +140,9 @@ impl ServerInvite {
         }
         | State::Proceeding { last: response }
         | State::Completed { response, .. } = &mut self.state
-            && let Some(other) = with(response)
+            && let Some(rewritten) = with(response)
         {
-            *response = other;
+            *response = rewritten;
         }
     }
 
@@ -294,8 +296,8 @@ impl ServerInvite {
     }
 
     fn report_failure(&mut self, failure: Failure, actions: &mut Vec<Action>) {
-        if !self.told {
-            self.told = true;
+        if !self.failure_reported {
+            self.failure_reported = true;
             actions.push(Action::Failed(failure));
         }
     }
@@ -341,9 +343,10 @@ impl<T> ServerInvite<T> {
             State::Accepted { l } => State::Accepted { l: time(l) },
             State::Terminated => State::Terminated,
         };
+
         ServerInvite {
             reliable: self.reliable,
-            told: self.told,
+            failure_reported: self.failure_reported,
             state,
         }
     }
@@ -396,7 +399,7 @@ mod tests {
         };
         ServerInvite {
             reliable,
-            told: false,
+            failure_reported: false,
             state,
         }
     }

@@ -41,7 +41,8 @@ pub struct ServerNonInvite<T = Instant> {
     /// Whether the transport is reliable, which makes Timer J zero.
     reliable: bool,
     /// Whether a failure has already been reported to the TU.
-    told: bool,
+    #[serde(rename = "told")]
+    failure_reported: bool,
     state: State<T>,
 }
 
@@ -80,7 +81,7 @@ impl ServerNonInvite {
     pub fn new(reliable: bool, now: Instant) -> Self {
         Self {
             reliable,
-            told: false,
+            failure_reported: false,
             state: State::Trying {
                 late: after(now, T1_X64),
             },
@@ -103,9 +104,9 @@ impl ServerNonInvite {
     pub fn rewrite(&mut self, with: impl FnOnce(&Bytes) -> Option<Bytes>) {
         if let State::Proceeding { last: response, .. } | State::Completed { response, .. } =
             &mut self.state
-            && let Some(other) = with(response)
+            && let Some(rewritten) = with(response)
         {
-            *response = other;
+            *response = rewritten;
         }
     }
 
@@ -128,6 +129,7 @@ impl ServerNonInvite {
         match self.state {
             State::Trying { .. } | State::Proceeding { .. } => {
                 actions.push(Action::Send(response.clone()));
+
                 // RFC 3261 17.2.2: Timer J is 64*T1, or zero over reliable transports.
                 if self.reliable {
                     self.terminate(actions);
@@ -206,8 +208,8 @@ impl ServerNonInvite {
     }
 
     fn report_failure(&mut self, failure: Failure, actions: &mut Vec<Action>) {
-        if !self.told {
-            self.told = true;
+        if !self.failure_reported {
+            self.failure_reported = true;
             actions.push(Action::Failed(failure));
         }
     }
@@ -250,9 +252,10 @@ impl<T> ServerNonInvite<T> {
             },
             State::Terminated => State::Terminated,
         };
+
         ServerNonInvite {
             reliable: self.reliable,
-            told: self.told,
+            failure_reported: self.failure_reported,
             state,
         }
     }
@@ -294,7 +297,7 @@ mod tests {
         };
         ServerNonInvite {
             reliable,
-            told: false,
+            failure_reported: false,
             state,
         }
     }

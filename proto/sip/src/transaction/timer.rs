@@ -83,10 +83,10 @@ impl Remaining {
     /// The time remaining until `deadline` at `now`.
     #[must_use]
     pub fn until(deadline: Instant, now: Instant) -> Self {
-        let whole = deadline
+        let rounded_up = deadline
             .since(now)
             .saturating_add(Duration::from_nanos(999_999));
-        Self(millis(whole))
+        Self(millis(rounded_up))
     }
 
     /// The deadline, counted from `now`.

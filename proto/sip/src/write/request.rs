@@ -65,11 +65,10 @@ impl<'a> RequestBuilder<'a> {
         sent_by: impl Into<Cow<'a, str>>,
         branch: impl Into<Cow<'a, str>>,
     ) -> Self {
-        let (sent_by, branch) = (sent_by.into(), branch.into());
         self.via = Some(Via::Generated {
             transport,
-            sent_by,
-            branch,
+            sent_by: sent_by.into(),
+            branch: branch.into(),
         });
         self
     }
@@ -177,6 +176,7 @@ impl<'a> RequestBuilder<'a> {
         let to = mandatory("To", self.to.as_deref())?;
         let call_id = mandatory("Call-ID", self.call_id.as_deref())?;
         let cseq = self.cseq.ok_or(BuildError::Missing("CSeq"))?;
+
         if !scan::is_token(self.method.as_str()) {
             return Err(BuildError::NotAToken("the method"));
         }
@@ -184,11 +184,13 @@ impl<'a> RequestBuilder<'a> {
         if uri.has_headers() {
             return Err(BuildError::NotAUri); // RFC 3261 19.1.1
         }
+
         via.check()?;
-        self.routes
-            .iter()
-            .try_for_each(|route| check_value("Route", route))?;
+        for route in &self.routes {
+            check_value("Route", route)?;
+        }
         self.extra.check()?;
+
         let head = Head {
             request: &self,
             via,
@@ -218,6 +220,7 @@ impl Head<'_, '_> {
         for text in [request.method.as_str(), " ", &request.uri, " SIP/2.0\r\n"] {
             out.put(text);
         }
+
         self.via.write(out);
         out.put("Max-Forwards: ");
         out.number(usize::from(request.max_forwards));
@@ -225,6 +228,7 @@ impl Head<'_, '_> {
         for route in &request.routes {
             line(out, "Route", route);
         }
+
         line(out, "From", self.from);
         line(out, "To", self.to);
         line(out, "Call-ID", self.call_id);
@@ -233,6 +237,7 @@ impl Head<'_, '_> {
         for text in [" ", request.method.as_str(), "\r\n"] {
             out.put(text);
         }
+
         request.extra.write(out);
     }
 }
@@ -277,7 +282,8 @@ impl Via<'_> {
 
 fn mandatory<'v>(name: &'static str, value: Option<&'v str>) -> Result<&'v str, BuildError> {
     let value = value.ok_or(BuildError::Missing(name))?;
-    check_value(name, value).map(|()| value)
+    check_value(name, value)?;
+    Ok(value)
 }
 
 /// RFC 3261 17.1.1.3: the ACK to a non-2xx response, in the INVITE's own transaction.

@@ -107,10 +107,14 @@ impl<'a> ResponseBuilder<'a> {
             "the reason phrase",
             self.reason.as_deref().unwrap_or_default(),
         )?;
-        match self.to_tag.as_deref() {
-            Some(tag) if !scan::is_token(tag) => return Err(BuildError::NotAToken("a tag")),
-            _ => {}
+        if self
+            .to_tag
+            .as_deref()
+            .is_some_and(|tag| !scan::is_token(tag))
+        {
+            return Err(BuildError::NotAToken("a tag"));
         }
+
         let top_via = self.source.map(|source| ReceivedVia {
             via: self.request.top_via().ok(),
             source,
@@ -129,16 +133,18 @@ impl<'a> ResponseBuilder<'a> {
                 .unwrap_or_else(|| status::reason(self.status)),
         );
         out.put("\r\n");
-        let mut to_tag = self.to_tag.as_deref();
-        // RFC 3261 8.2.6.2.
-        if self.request.to_tag().is_some() {
-            to_tag = None;
-        }
+
+        // A To that already has a tag is copied unchanged (RFC 3261 8.2.6.2).
+        let to_tag = match self.request.to_tag() {
+            Some(_) => None,
+            None => self.to_tag.as_deref(),
+        };
         self.write_vias(out, top_via);
         self.copy(out, HeaderName::From, None);
         self.copy(out, HeaderName::To, to_tag);
         self.copy(out, HeaderName::CallId, None);
         self.copy(out, HeaderName::CSeq, None);
+
         // RFC 3261 8.2.6.1.
         if self.status == 100 {
             self.copy(out, HeaderName::Timestamp, None);
@@ -148,6 +154,7 @@ impl<'a> ResponseBuilder<'a> {
                 raw_line(out, HeaderName::RecordRoute.as_str(), value);
             }
         }
+
         self.extra.write(out);
     }
 
@@ -160,6 +167,7 @@ impl<'a> ResponseBuilder<'a> {
         let Some(tag) = tag else {
             return raw_line(out, name.as_str(), value);
         };
+
         out.put(name.as_str());
         out.put(": ");
         out.bytes(value);
@@ -183,6 +191,7 @@ impl<'a> ResponseBuilder<'a> {
                 None => raw_line(out, "Via", first),
             }
         }
+
         for value in lines {
             raw_line(out, "Via", value);
         }
@@ -202,8 +211,10 @@ impl ReceivedVia<'_> {
         if via.rport.is_none() && via.host.ip().map(|ip| ip.to_canonical()) == Some(ip) {
             return out.put(via.raw);
         }
+
         let params_at = via.raw.len().saturating_sub(via.params.as_str().len());
         out.put(scan::trim(via.raw.get(..params_at).unwrap_or(via.raw)));
+
         let mut rport_written = false;
         for param in via.params.iter() {
             if param.is("rport") {
@@ -217,12 +228,13 @@ impl ReceivedVia<'_> {
                 out.put(param.raw);
             }
         }
+
         out.put(";received=");
-        address(out, ip);
+        write_ip(out, ip);
     }
 }
 
-fn address(out: &mut impl Sink, ip: IpAddr) {
+fn write_ip(out: &mut impl Sink, ip: IpAddr) {
     match ip {
         IpAddr::V4(ip) => {
             for (at, octet) in ip.octets().into_iter().enumerate() {
@@ -234,16 +246,17 @@ fn address(out: &mut impl Sink, ip: IpAddr) {
         }
         IpAddr::V6(ip) => {
             // Use the standard library's compressed form.
-            let mut text = Text(out);
-            // a sink cannot fail
+            let mut text = SinkWriter(out);
+            // A sink cannot fail.
             let _ = fmt::Write::write_fmt(&mut text, format_args!("{ip}"));
         }
     }
 }
 
-struct Text<'a, S>(&'a mut S);
+/// Adapts a sink to [`fmt::Write`].
+struct SinkWriter<'a, S>(&'a mut S);
 
-impl<S: Sink> fmt::Write for Text<'_, S> {
+impl<S: Sink> fmt::Write for SinkWriter<'_, S> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0.put(text);
         Ok(())
