@@ -258,16 +258,27 @@ impl<'a, S> Call<'a, S> {
         self.context.came_back
     }
 
+    fn peer_table(&self) -> &'a PeerTable {
+        self.context.books
+    }
+
     /// Checks the limits of `peer`, one of [`App::peers`], and records the attempt if it exceeds
     /// them.
     fn check_peer_limits(&mut self, peer: &str) -> Result<(), PeerLimitExceeded> {
-        let same = |one: &&(LegId, Command)| matches!(&one.1, Command::Enter(name) if name == peer);
-        let pending = self.commands.iter().filter(same).count();
+        // Legs that this event has already queued are not in the peer table yet.
+        let pending = self
+            .commands
+            .iter()
+            .filter(|(_, command)| matches!(command, Command::Enter(name) if name == peer))
+            .count();
         let pending = u32::try_from(pending).unwrap_or(u32::MAX);
-        let mut result = self.context.books.room(peer, pending, self.context.now);
-        if self.context.books.has_waiting_redials(peer) {
-            result = result.and(Err(PeerLimitExceeded::Rate));
+
+        let peers = self.peer_table();
+        let mut result = peers.room(peer, pending, self.context.now);
+        if result.is_ok() && peers.has_waiting_redials(peer) {
+            result = Err(PeerLimitExceeded::Rate);
         }
+
         if let Err(exceeded) = result {
             self.push_command(Command::TurnedAway(peer.to_owned(), exceeded));
         }
@@ -324,9 +335,13 @@ impl<'a, S> Call<'a, S> {
     /// Starts an outgoing leg and returns its id. If the INVITE cannot be sent, the leg receives
     /// [`Event::Ended`].
     pub fn dial(&mut self, dial: Dial) -> LegId {
-        let is_dial = |(_, one): &&(LegId, Command)| matches!(one, Command::Dial(_));
-        let before = self.commands.iter().filter(is_dial).count();
-        let leg = self.context.legs.next_leg().later(before);
+        let queued_dials = self
+            .commands
+            .iter()
+            .filter(|(_, command)| matches!(command, Command::Dial(_)))
+            .count();
+        let leg = self.context.legs.next_leg().later(queued_dials);
+
         self.commands.push((leg, Command::Dial(Box::new(dial))));
         leg
     }
@@ -462,7 +477,7 @@ impl<'a, S> Call<'a, S> {
         let user = self.context.user.filter(|(leg, _)| *leg == self.leg());
         Source {
             user: user.map(|(_, user)| user.as_str()),
-            ..self.context.books.source_of(&self.dialog().flow)
+            ..self.peer_table().source_of(&self.dialog().flow)
         }
     }
 
@@ -470,13 +485,13 @@ impl<'a, S> Call<'a, S> {
     /// host resolves to.
     #[must_use]
     pub fn is_target_down(&self, target: &str) -> bool {
-        self.context.books.is_target_down(target)
+        self.peer_table().is_target_down(target)
     }
 
     /// Returns whether `address` is a peer's address that does not respond to OPTIONS pings.
     #[must_use]
     pub fn is_down(&self, address: SocketAddr) -> bool {
-        self.context.books.is_down(address)
+        self.peer_table().is_down(address)
     }
 
     /// Returns the call that a dialog belongs to, given its Call-ID and our tag, or `None` if this
@@ -488,14 +503,13 @@ impl<'a, S> Call<'a, S> {
     }
 
     /// Looks up the bindings of a user such as `alice@example.com`. The result arrives as
-    /// [`Event::Phones`], which repeats if a UA registers within the next 35
-    /// s. To wait longer, call this again.
+    /// [`Event::Phones`], which repeats if a UA registers within the next 35 s. To wait longer,
+    /// call this again.
     pub fn look_up_bindings(&mut self, user: &str) {
         self.push_command(Command::FindPhones(user.to_owned()));
     }
 
-    /// During [`Event::Signal`], rejects the signal. Its sender receives the
-    /// reason.
+    /// During [`Event::Signal`], rejects the signal. Its sender receives the reason.
     pub fn reject_signal(&mut self, reason: SignalRejection) {
         self.push_command(Command::RefuseSignal(reason));
     }

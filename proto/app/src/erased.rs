@@ -111,8 +111,10 @@ impl<A: App> AnyApp for A {
     }
 
     fn payload(&self, key: CallId, state: &(dyn Any + Send), id: TaskId) -> Bytes {
-        let state = state.downcast_ref();
-        state.map_or_else(Bytes::new, |state| App::payload(self, key, state, id))
+        match state.downcast_ref() {
+            Some(state) => App::payload(self, key, state, id),
+            None => Bytes::new(),
+        }
     }
 
     fn version(&self, state: &(dyn Any + Send)) -> Option<String> {
@@ -150,8 +152,12 @@ impl<A: App> AnyApp for A {
         if version == A::STATE_VERSION {
             return Ok(Box::new(postcard::from_bytes::<A::State>(bytes)?));
         }
-        let older = version < A::STATE_VERSION;
-        let upgraded = older.then(|| A::upgrade(version, bytes)).flatten();
+
+        let upgraded = if version < A::STATE_VERSION {
+            A::upgrade(version, bytes)
+        } else {
+            None
+        };
         let state = upgraded.ok_or(AppStateError::Version {
             found: version,
             known: A::STATE_VERSION,
@@ -160,14 +166,17 @@ impl<A: App> AnyApp for A {
     }
 
     fn encode(&self, state: &(dyn Any + Send)) -> Vec<u8> {
-        let state = state.downcast_ref::<A::State>();
-        let bytes = state.and_then(|state| postcard::to_stdvec(state).ok());
-        bytes.unwrap_or_default()
+        state
+            .downcast_ref::<A::State>()
+            .and_then(|state| postcard::to_stdvec(state).ok())
+            .unwrap_or_default()
     }
 
     fn describe(&self, state: &(dyn Any + Send)) -> String {
-        let state = state.downcast_ref::<A::State>();
-        state.map_or_else(String::new, |state| format!("{state:?}"))
+        match state.downcast_ref::<A::State>() {
+            Some(state) => format!("{state:?}"),
+            None => String::new(),
+        }
     }
 
     fn on_event(

@@ -114,10 +114,11 @@ impl Event {
         if function != FUNCTION {
             return Self::Task { id, outcome };
         }
-        let read = |bytes: Bytes| {
+
+        let decode = |bytes: Bytes| {
             postcard::from_bytes(&bytes).map_err(|error| TaskError::Failed(error.to_string()))
         };
-        let outcome = outcome.and_then(read);
+        let outcome = outcome.and_then(decode);
         Self::Shared { id, outcome }
     }
 }

@@ -47,7 +47,10 @@ impl Permit {
     /// A server may identify the sender by From or by the credentials, so both are checked.
     #[must_use]
     pub fn denied_user(rules: &[Self], request: &Message, source: IpAddr) -> Option<String> {
-        rules.first()?;
+        if rules.is_empty() {
+            return None;
+        }
+
         let from = request.from().ok().and_then(|from| from.uri.user_text());
         let from = from.filter(|user| !user.eq_ignore_ascii_case("anonymous"));
         let credentials = request.fields().filter(|field| {

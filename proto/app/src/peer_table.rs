@@ -119,9 +119,13 @@ struct AttemptCounter {
 
 impl AttemptCounter {
     fn record(&mut self, now: Instant) {
-        let passed = now.since(self.since);
-        if passed >= SECOND {
-            self.previous = if passed < SECOND * 2 { self.current } else { 0 };
+        let elapsed = now.since(self.since);
+        if elapsed >= SECOND {
+            self.previous = if elapsed < SECOND * 2 {
+                self.current
+            } else {
+                0
+            };
             self.current = 0;
             self.since = now;
         }
@@ -130,28 +134,38 @@ impl AttemptCounter {
 
     fn rate(&self, now: Instant) -> u32 {
         match now.since(self.since) {
-            passed if passed < SECOND => self.current.max(self.previous),
-            passed if passed < SECOND * 2 => self.current,
+            elapsed if elapsed < SECOND => self.current.max(self.previous),
+            elapsed if elapsed < SECOND * 2 => self.current,
             _ => 0,
         }
     }
 }
 
+/// A call rate, as a fraction.
+struct Rate {
+    calls: u32,
+    seconds: u32,
+}
+
 /// Computes the max-min fair share of `limit` for a shard with unbounded demand, given the other
-/// shards' `rates`: what they leave, but at least an equal share. Returns it as (calls, seconds).
-fn fair_share(limit: u32, rates: &[u32]) -> (u32, u32) {
+/// shards' `rates`: what they leave, but at least an equal share.
+fn fair_share(limit: u32, rates: &[u32]) -> Rate {
     let mut rates = rates.to_vec();
     rates.sort_unstable();
-    let (mut left, mut sharers) = (limit.max(1), 1);
-    sharers += u32::try_from(rates.len()).unwrap_or(u32::MAX - 1);
+
+    let mut remaining = limit.max(1);
+    let mut sharers = 1 + u32::try_from(rates.len()).unwrap_or(u32::MAX - 1);
     for rate in rates {
-        if rate > left / sharers {
+        if rate > remaining / sharers {
             break;
         }
-        left -= rate;
+        remaining -= rate;
         sharers -= 1;
     }
-    (left, sharers)
+    Rate {
+        calls: remaining,
+        seconds: sharers,
+    }
 }
 
 fn has_egress_rules(rules: &PeerRules) -> bool {
@@ -160,8 +174,12 @@ fn has_egress_rules(rules: &PeerRules) -> bool {
 
 /// If several peers have one name, the first counts.
 fn index_by_name(rules: &[PeerRules]) -> BTreeMap<String, usize> {
-    let all = rules.iter().enumerate().rev();
-    all.map(|(index, one)| (one.name.clone(), index)).collect()
+    rules
+        .iter()
+        .enumerate()
+        .rev()
+        .map(|(index, peer)| (peer.name.clone(), index))
+        .collect()
 }
 
 impl PeerEntry {
@@ -192,43 +210,69 @@ impl PeerEntry {
         }
     }
 
+    /// Takes over the state that the same peer had in the previous configuration.
     fn inherit(&mut self, before: Self) {
-        for (name, found) in self.rules.names.iter().zip(&mut self.resolved) {
-            let mut known = before.rules.names.iter().zip(&before.resolved);
-            if let Some((_, known)) = known.find(|(other, _)| other.uri == name.uri) {
-                found.clone_from(known);
+        for (name, resolved) in self.rules.names.iter().zip(&mut self.resolved) {
+            if let Some((_, known)) = before.host_names().find(|(other, _)| other.uri == name.uri) {
+                resolved.clone_from(known);
             }
         }
-        (self.calls, self.admitted) = (before.calls, before.admitted);
-        (self.attempts, self.remote) = (before.attempts, before.remote);
+
+        self.calls = before.calls;
+        self.admitted = before.admitted;
+        self.attempts = before.attempts;
+        self.remote = before.remote;
+
         // Without pings, a down address would never be marked up again.
         if self.rules.options_interval.is_some() {
-            let (called, down) = (self.addresses(), before.down.into_iter());
-            let is_current = |address: &_| called.iter().any(|one| one.target.address == *address);
-            self.down = down.filter(is_current).collect();
+            self.down = before.down;
+            self.forget_former_addresses();
         }
+    }
+
+    /// Removes from `down` the addresses that no longer belong to the peer. They are not pinged, so
+    /// they would stay down for ever.
+    fn forget_former_addresses(&mut self) {
+        let current = self.addresses();
+        self.down.retain(|address| {
+            current
+                .iter()
+                .any(|called| called.target.address == *address)
+        });
+    }
+
+    /// The peer's host names, each with the addresses that it resolves to.
+    fn host_names(&self) -> impl Iterator<Item = (&PeerName, &ResolvedAddresses)> {
+        self.rules.names.iter().zip(&self.resolved)
     }
 
     /// Checks whether one more call may start, in addition to `pending` calls that are not counted
     /// yet.
     fn check_limits(&self, pending: u32, now: Instant) -> Result<(), PeerLimitExceeded> {
-        let calls = self.calls.saturating_add(self.remote.calls);
-        let calls = calls.saturating_add(pending);
+        let calls = self
+            .calls
+            .saturating_add(self.remote.calls)
+            .saturating_add(pending);
         if self.rules.max_calls.is_some_and(|max| calls >= max) {
             return Err(PeerLimitExceeded::Calls);
         }
+
         let Some(limit) = self.rules.max_cps else {
             return Ok(());
         };
-        let (left, sharers) = fair_share(limit, &self.remote.rates);
-        let max = (left / sharers).max(1);
-        let span = SECOND * max * sharers / left;
-        let Some(back) = max.checked_sub(pending).filter(|back| *back > 0) else {
+
+        // This shard's share of the rate allows `burst` calls within any `window`.
+        let share = fair_share(limit, &self.remote.rates);
+        let burst = (share.calls / share.seconds).max(1);
+        let window = SECOND * burst * share.seconds / share.calls;
+        if pending >= burst {
             return Err(PeerLimitExceeded::Rate);
-        };
-        let oldest = self.admitted.iter().rev().nth(back as usize - 1);
-        match oldest {
-            Some(begun) if now.since(*begun) < span => Err(PeerLimitExceeded::Rate),
+        }
+
+        // The oldest call of the burst must have left the window.
+        let available = burst - pending;
+        match self.admitted.iter().rev().nth(available as usize - 1) {
+            Some(started) if now.since(*started) < window => Err(PeerLimitExceeded::Rate),
             _ => Ok(()),
         }
     }
@@ -243,13 +287,19 @@ impl PeerEntry {
             },
             host: None,
         };
+
         let direct = self.rules.outbound_proxy().is_none();
-        let configured = self.rules.addresses.iter().filter(|_| direct);
-        let mut all: Vec<PeerTarget> = configured.map(by_udp).collect();
-        let named = self.rules.names.iter().zip(&self.resolved);
-        for (name, found) in named.filter(|(name, _)| name.called && direct || name.is_proxy()) {
-            for target in &found.targets {
-                if !all.iter().any(|one| one.target == *target) {
+        let mut all = Vec::new();
+        if direct {
+            all.extend(self.rules.addresses.iter().map(by_udp));
+        }
+
+        for (name, resolved) in self
+            .host_names()
+            .filter(|(name, _)| name.called && direct || name.is_proxy())
+        {
+            for target in &resolved.targets {
+                if !all.iter().any(|known| known.target == *target) {
                     all.push(PeerTarget {
                         target: *target,
                         host: Some(name.host().to_owned()),
@@ -262,16 +312,19 @@ impl PeerEntry {
 
     /// Adopts the latest reported list of down addresses, unless this shard pings the peer itself.
     fn apply_remote_health(&mut self) {
-        if let Some(down) = self.remote.down.as_ref().filter(|_| !self.pings) {
+        if !self.pings
+            && let Some(down) = &self.remote.down
+        {
             self.down.clone_from(down);
         }
     }
 
     fn report(&self, now: Instant) -> PeerReport {
-        let rate = self.rules.max_cps.map(|_| self.attempts.rate(now));
+        let rate = self.attempts.rate(now);
+        let reports_rate = self.rules.max_cps.is_some() && rate > 0;
         PeerReport {
             calls: self.calls,
-            rates: rate.filter(|rate| *rate > 0).into_iter().collect(),
+            rates: if reports_rate { vec![rate] } else { Vec::new() },
             down: self.pings.then(|| self.down.clone()),
         }
     }
@@ -293,20 +346,24 @@ pub struct PeerStatus<'b> {
 }
 
 impl ResolvedAddresses {
+    /// Moves the addresses of a DNS result to the end of `seen`, and evicts old ones.
     fn remember(&mut self, targets: &[Target], now: Instant) {
-        let addresses = || targets.iter().map(|one| one.address.ip().to_canonical());
-        let named = |address: &IpAddr| addresses().any(|one| one == *address);
-        let held = |(address, at): &(IpAddr, Instant)| {
-            now.since(*at) < ADDRESS_RETENTION && !named(address)
+        let addresses = || {
+            targets
+                .iter()
+                .map(|target| target.address.ip().to_canonical())
         };
-        self.seen.retain(held);
+        self.seen.retain(|(seen, at)| {
+            now.since(*at) < ADDRESS_RETENTION && !addresses().any(|address| address == *seen)
+        });
         for address in addresses() {
             if !self.seen.contains(&(address, now)) {
                 self.seen.push((address, now));
             }
         }
-        let over = self.seen.len().saturating_sub(ADDRESSES_MAX);
-        self.seen.drain(..over);
+
+        let excess = self.seen.len().saturating_sub(ADDRESSES_MAX);
+        self.seen.drain(..excess);
     }
 }
 
@@ -372,21 +429,23 @@ impl PeerTable {
 
     /// Records a 503 from `address` with a Retry-After of `wait`.
     pub fn set_overloaded(&mut self, address: SocketAddr, wait: Duration, now: Instant) {
-        if !wait.is_zero() {
-            let is_new = !self.is_overloaded(address);
-            let wait = wait.min(RETRY_AFTER_MAX);
-            self.overloaded.insert(address, now + wait);
-            self.changed(now);
-            if is_new {
-                tracing::warn!(
-                    %address,
-                    seconds = wait.as_secs(),
-                    "peer address responded with 503 and Retry-After; it gets no calls for that \
-                     time"
-                );
-                // Other shards keep sending calls to it until they have the report.
-                self.next_report = Some(now);
-            }
+        if wait.is_zero() {
+            return;
+        }
+
+        let is_new = !self.is_overloaded(address);
+        let wait = wait.min(RETRY_AFTER_MAX);
+        self.overloaded.insert(address, now + wait);
+        self.changed(now);
+
+        if is_new {
+            tracing::warn!(
+                %address,
+                seconds = wait.as_secs(),
+                "peer address responded with 503 and Retry-After; it gets no calls for that time"
+            );
+            // Other shards keep sending calls to it until they have the report.
+            self.next_report = Some(now);
         }
     }
 
@@ -409,6 +468,7 @@ impl PeerTable {
         if let Some(proxy) = self.proxy_of(target) {
             return self.is_host_down(proxy.host(), None);
         }
+
         match next_hop_of(target, &[]).address() {
             Some(address) => self.is_down(address),
             None => {
@@ -419,7 +479,11 @@ impl PeerTable {
 
     /// Returns the outbound proxy of the peer that is called at the SIP URI `target`.
     fn proxy_of(&self, target: &str) -> Option<&PeerName> {
-        let uri = self.has_egress_rules.then(|| Uri::parse(target).ok())??;
+        if !self.has_egress_rules {
+            return None;
+        }
+
+        let uri = Uri::parse(target).ok()?;
         let address = next_hop_of(target, &[]).address();
         let address = address.unwrap_or(SocketAddr::from(([0; 4], 0)));
         let named = uri.param("peer").and_then(|name| self.named(name));
@@ -431,16 +495,16 @@ impl PeerTable {
     /// Returns whether `host` is a peer's host name and all its resolved addresses are down. A
     /// `port` that is not pinged may be another server, so it is never down.
     fn is_host_down(&self, host: &str, port: Option<u16>) -> bool {
+        let is_on_port = |target: &Target| port.is_none_or(|port| port == target.address.port());
+
         self.peers.iter().any(|entry| {
-            let mut named = entry.rules.names.iter().zip(&entry.resolved);
-            named.any(|(name, found)| {
-                let down = |target: &Target| {
-                    entry.down.contains(&target.address) || self.is_drained(target.address)
-                };
-                let is_meant = |one: &Target| port.is_none_or(|port| port == one.address.port());
+            let is_down = |target: &Target| {
+                entry.down.contains(&target.address) || self.is_drained(target.address)
+            };
+            entry.host_names().any(|(name, resolved)| {
                 name.is_of(host)
-                    && found.targets.iter().any(is_meant)
-                    && found.targets.iter().all(down)
+                    && resolved.targets.iter().any(is_on_port)
+                    && resolved.targets.iter().all(is_down)
             })
         })
     }
@@ -454,8 +518,10 @@ impl PeerTable {
     /// Returns the peer that is called at this host name or address.
     #[must_use]
     pub fn called(&self, host: &str, address: SocketAddr) -> Option<&PeerRules> {
-        let mut rules = self.peers.iter().map(|entry| &entry.rules);
-        rules.find(|rules| rules.is_called(host, address))
+        self.peers
+            .iter()
+            .map(|entry| &entry.rules)
+            .find(|rules| rules.is_called(host, address))
     }
 
     /// Identifies the sender at `address`, as applications see it.
@@ -473,10 +539,18 @@ impl PeerTable {
     /// peers share the address, `peer` is preferred.
     #[must_use]
     pub fn source_as<'b>(&'b self, peer: Option<&'b str>, address: IpAddr) -> Source<'b> {
-        let named = peer.and_then(|peer| self.entry(peer));
-        let there = |one: &PeerTarget| one.target.address.ip() == address.to_canonical();
+        let has_address = |entry: &PeerEntry| {
+            entry
+                .addresses()
+                .iter()
+                .any(|called| called.target.address.ip() == address.to_canonical())
+        };
+
         let mut source = self.source(address);
-        if named.is_some_and(|entry| entry.addresses().iter().any(there)) {
+        if peer
+            .and_then(|peer| self.entry(peer))
+            .is_some_and(has_address)
+        {
             source.peer = peer;
         }
         source
@@ -487,7 +561,7 @@ impl PeerTable {
     pub fn source_of<'b>(&'b self, flow: &'b Flow) -> Source<'b> {
         let connection = flow.connection.as_ref();
         Source {
-            names: connection.map_or(&[], |one| &one.proven.tls_names),
+            names: connection.map_or(&[], |connection| &connection.proven.tls_names),
             ..self.source(flow.remote.ip())
         }
     }
@@ -495,28 +569,35 @@ impl PeerTable {
     /// Returns the peer host name that resolves to `target`.
     #[must_use]
     pub fn name_at(&self, target: Target) -> Option<&str> {
-        let mut named = self.peers.iter().flat_map(|entry| {
-            let names = entry.rules.names.iter();
-            names.zip(&entry.resolved)
-        });
-        let found = named.find(|(_, found)| found.targets.contains(&target))?;
-        Some(found.0.host())
+        let (name, _) = self
+            .peers
+            .iter()
+            .flat_map(PeerEntry::host_names)
+            .find(|(_, resolved)| resolved.targets.contains(&target))?;
+        Some(name.host())
     }
 
     /// Returns whether `address` is a configured or resolved address of a peer.
     #[must_use]
     pub fn is_peer(&self, address: IpAddr) -> bool {
-        let mut configured = self.peers.iter().flat_map(|entry| &entry.rules.addresses);
-        configured.any(|one| one.ip() == address.to_canonical()) || self.peer_at(address).is_some()
+        let is_configured = self
+            .peers
+            .iter()
+            .flat_map(|entry| &entry.rules.addresses)
+            .any(|configured| configured.ip() == address.to_canonical());
+        is_configured || self.peer_at(address).is_some()
     }
 
     /// Returns the peer that has a host name which resolves, or recently resolved, to `address`.
     #[must_use]
     pub fn peer_at(&self, address: IpAddr) -> Option<&str> {
         let address = address.to_canonical();
-        let has = |found: &ResolvedAddresses| found.seen.iter().any(|(seen, _)| *seen == address);
-        let found = self.peers.iter().find(|one| one.resolved.iter().any(has));
-        found.map(|entry| entry.rules.name.as_str())
+        let has_address =
+            |resolved: &ResolvedAddresses| resolved.seen.iter().any(|(seen, _)| *seen == address);
+        self.peers
+            .iter()
+            .find(|entry| entry.resolved.iter().any(has_address))
+            .map(|entry| entry.rules.name.as_str())
     }
 
     /// Stores a DNS result. `peer` is an index into [`PeerTable::all`], and `name` an index into
@@ -525,21 +606,20 @@ impl PeerTable {
         let Some(entry) = self.peers.get_mut(peer) else {
             return;
         };
-        if let Some(found) = entry.resolved.get_mut(name) {
-            found.remember(&targets, now);
-            found.targets = targets;
+
+        if let Some(resolved) = entry.resolved.get_mut(name) {
+            resolved.remember(&targets, now);
+            resolved.targets = targets;
         }
-        // An address that has left the peer is not pinged, so it would stay down for ever.
-        let called = entry.addresses();
-        let is_current =
-            |address: &SocketAddr| called.iter().any(|one| one.target.address == *address);
-        let before = entry.down.len();
-        entry.down.retain(is_current);
-        if entry.down.len() < before {
+
+        let down_before = entry.down.len();
+        entry.forget_former_addresses();
+        if entry.down.len() < down_before {
             self.changed(now);
         }
     }
 
+    /// Returns a peer's entry in order to change it, and schedules a report.
     fn entry_mut(&mut self, peer: &str, now: Instant) -> Option<&mut PeerEntry> {
         self.changed(now);
         self.peers.get_mut(*self.indexes.get(peer)?)
@@ -570,6 +650,7 @@ impl PeerTable {
         self.has_egress_rules = rules.iter().any(has_egress_rules);
         let indexes = std::mem::replace(&mut self.indexes, index_by_name(&rules));
         let mut before = Vec::from_iter(self.peers.drain(..).map(Some));
+
         for rules in rules {
             let known = indexes.get(&rules.name).and_then(|at| before[*at].take());
             let mut entry = PeerEntry::new(rules);
@@ -579,9 +660,10 @@ impl PeerTable {
             }
             self.peers.push(entry);
         }
-        let gone = before.into_iter().flatten().filter(|entry| entry.calls > 0);
+
+        let removed = before.into_iter().flatten().filter(|entry| entry.calls > 0);
         self.unlisted
-            .extend(gone.map(|entry| (entry.rules.name, entry.calls)));
+            .extend(removed.map(|entry| (entry.rules.name, entry.calls)));
         self.changed(now);
     }
 
@@ -591,9 +673,13 @@ impl PeerTable {
             return;
         };
         entry.attempts.record(now);
-        let Some(limit) = entry.rules.max_cps.filter(|_| admitted) else {
+        if !admitted {
+            return;
+        }
+        let Some(limit) = entry.rules.max_cps else {
             return;
         };
+
         entry.admitted.push_back(now);
         while entry.admitted.len() > limit as usize {
             entry.admitted.pop_front();
@@ -601,11 +687,11 @@ impl PeerTable {
     }
 
     /// Replaces the counts and address health reported by other shards and members.
-    pub fn on_news(&mut self, news: &PeerReportMap) {
-        self.servers.on_reports(news);
-        self.overloaded.on_report(news.get(OVERLOAD_REPORT));
+    pub fn on_news(&mut self, reports: &PeerReportMap) {
+        self.servers.on_reports(reports);
+        self.overloaded.on_report(reports.get(OVERLOAD_REPORT));
         for entry in &mut self.peers {
-            entry.remote = news.get(&entry.rules.name).cloned().unwrap_or_default();
+            entry.remote = reports.get(&entry.rules.name).cloned().unwrap_or_default();
             entry.apply_remote_health();
         }
     }
@@ -613,7 +699,11 @@ impl PeerTable {
     /// Sets whether this shard pings the peer at this index of [`PeerTable::all`]. The shard starts
     /// from the health that the previous pinger reported.
     pub fn set_asks(&mut self, index: usize, pings: bool, now: Instant) {
-        if let Some(entry) = self.peers.get_mut(index).filter(|one| one.pings != pings) {
+        if let Some(entry) = self
+            .peers
+            .get_mut(index)
+            .filter(|entry| entry.pings != pings)
+        {
             entry.pings = pings;
             entry.apply_remote_health();
             self.changed(now);
@@ -628,6 +718,7 @@ impl PeerTable {
         if entry.down.contains(&address) == down {
             return;
         }
+
         let peer = &entry.rules.name;
         if down {
             tracing::warn!(peer, %address, "peer address is down; calls avoid it until it responds");
@@ -639,6 +730,7 @@ impl PeerTable {
         self.changed(now);
     }
 
+    /// Schedules a report, at least [`REPORT_INTERVAL`] after the previous one.
     fn changed(&mut self, now: Instant) {
         let at = now.max(self.last_report_at + REPORT_INTERVAL);
         self.next_report = Some(self.next_report.map_or(at, |next| next.min(at)));
@@ -652,24 +744,34 @@ impl PeerTable {
 
     /// Returns the report for other shards and members, if one is due and differs from the last.
     pub fn tell(&mut self, now: Instant) -> Option<PeerReportMap> {
-        self.next_report.filter(|at| *at <= now)?;
-        let report = |entry: &PeerEntry| (entry.rules.name.clone(), entry.report(now));
-        let mut news: PeerReportMap = self.peers.iter().map(report).collect();
-        let overloaded = self.overloaded.report(now);
-        news.extend(overloaded.map(|report| (OVERLOAD_REPORT.to_owned(), report)));
-        let decaying = news.values().any(|peer| !peer.rates.is_empty());
-        let decay = decaying.then(|| now + DECAY_INTERVAL);
-        self.next_report = decay
-            .into_iter()
-            .chain(self.overloaded.next_deadline())
-            .chain(self.servers.report(&mut news, now))
-            .min();
-        if news == self.last_report {
+        if self.next_report.is_none_or(|at| at > now) {
             return None;
         }
-        self.last_report.clone_from(&news);
+
+        let mut reports: PeerReportMap = self
+            .peers
+            .iter()
+            .map(|entry| (entry.rules.name.clone(), entry.report(now)))
+            .collect();
+        if let Some(report) = self.overloaded.report(now) {
+            reports.insert(OVERLOAD_REPORT.to_owned(), report);
+        }
+        let is_decaying = reports.values().any(|report| !report.rates.is_empty());
+        let servers_deadline = self.servers.report(&mut reports, now);
+
+        let deadlines = [
+            is_decaying.then(|| now + DECAY_INTERVAL),
+            self.overloaded.next_deadline(),
+            servers_deadline,
+        ];
+        self.next_report = deadlines.into_iter().flatten().min();
+
+        if reports == self.last_report {
+            return None;
+        }
+        self.last_report.clone_from(&reports);
         self.last_report_at = now;
-        Some(news)
+        Some(reports)
     }
 }
 

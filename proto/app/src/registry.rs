@@ -224,7 +224,7 @@ impl Apps {
     /// replaces any task with the same name.
     #[must_use]
     pub fn periodic(mut self, task: Periodic) -> Self {
-        self.periodic.retain(|one| one.name != task.name);
+        self.periodic.retain(|known| known.name != task.name);
         self.periodic.push(task);
         self
     }
@@ -302,14 +302,18 @@ impl Apps {
     /// As [`Choose::placing`].
     #[doc(hidden)]
     pub fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
-        let choose = self.choose.as_ref();
-        choose.map_or_else(PlacementHint::default, |one| one.placing(request, source))
+        match &self.choose {
+            Some(router) => router.placing(request, source),
+            None => PlacementHint::default(),
+        }
     }
 
     /// As [`Choose::accepts`].
     #[doc(hidden)]
     pub fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
-        self.choose.iter().any(|one| one.accepts(source, tag))
+        self.choose
+            .as_ref()
+            .is_some_and(|router| router.accepts(source, tag))
     }
 
     /// Sets the credentials for responding to digest challenges (RFC 3261 22). `find` returns our
@@ -377,7 +381,11 @@ impl Apps {
     /// Returns the registrar's rules, or `None` if it is disabled or no users are configured.
     #[must_use]
     pub fn registers(&self) -> Option<RegistrarRules> {
-        self.registrar.filter(|_| self.has_users())
+        if self.has_users() {
+            self.registrar
+        } else {
+            None
+        }
     }
 
     /// Returns whether digest authentication is configured.
@@ -404,10 +412,11 @@ impl Apps {
     pub fn apply_session_timer(&self, mut command: Command, user: bool) -> Command {
         match (&mut command, self.session_expires) {
             (Command::Respond(_, reply), Some(seconds)) if (200..300).contains(&reply.status) => {
-                let own = std::mem::take(reply);
-                *reply = match user && self.registrar.is_some() {
-                    true => own.session_expires_registered(seconds),
-                    false => own.session_expires(seconds),
+                let original = std::mem::take(reply);
+                *reply = if user && self.registrar.is_some() {
+                    original.session_expires_registered(seconds)
+                } else {
+                    original.session_expires(seconds)
                 };
             }
             (Command::Dial(dial), Some(seconds)) => {
@@ -449,12 +458,13 @@ impl Apps {
         request: &Message,
         source: Source<'_>,
     ) -> Result<(&Arc<dyn AnyApp>, Option<bool>), u16> {
-        let Some(choose) = &self.choose else {
+        let Some(router) = &self.choose else {
             return Ok((&self.first, None));
         };
-        let choice = choose.choose(request, source)?;
-        let app = choice.app.and_then(|name| self.named(name));
-        Ok((app.unwrap_or(&self.first), choice.early))
+
+        let selection = router.choose(request, source)?;
+        let app = selection.app.and_then(|name| self.named(name));
+        Ok((app.unwrap_or(&self.first), selection.early))
     }
 
     /// As [`Choose::peer`].
@@ -468,8 +478,8 @@ impl Apps {
     /// # Errors
     /// As for [`Choose::pass`].
     pub fn pass(&self, request: &Message, source: Source<'_>) -> Result<OutOfDialogRoute, u16> {
-        let choose = self.choose.as_ref().ok_or(405_u16)?;
-        choose.pass(request, source)
+        let router = self.choose.as_ref().ok_or(405_u16)?;
+        router.pass(request, source)
     }
 
     /// Sets the rules that callring applies in place of a peer's servers, by the peer's name.
@@ -490,7 +500,9 @@ impl Apps {
     /// Returns the router if it [proxies](Choose::proxies) this method.
     #[doc(hidden)]
     pub fn proxying(&self, method: &Method) -> Option<&dyn Choose> {
-        self.choose.as_deref().filter(|one| one.proxies(method))
+        self.choose
+            .as_deref()
+            .filter(|router| router.proxies(method))
     }
 
     /// Returns whether endpoints register with callring, or through it at a server.
@@ -503,16 +515,21 @@ impl Apps {
     #[doc(hidden)]
     pub fn is_unverified(&self, request: &Message, source: Source<'_>) -> bool {
         self.choose
-            .iter()
-            .any(|one| one.is_unverified(request, source))
+            .as_ref()
+            .is_some_and(|router| router.is_unverified(request, source))
     }
 
     /// Returns the peers of all applications. If several have the same name, the first wins.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerRules> {
         let mut names = BTreeSet::new();
-        let all = self.all().flat_map(|app| app.peers());
-        all.filter(|one| names.insert(one.name.clone())).collect()
+        let mut peers = Vec::new();
+        for peer in self.all().flat_map(|app| app.peers()) {
+            if names.insert(peer.name.clone()) {
+                peers.push(peer);
+            }
+        }
+        peers
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<dyn AnyApp>> {

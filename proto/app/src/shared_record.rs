@@ -124,11 +124,17 @@ impl<S> SharedName<'_, '_, S> {
         self.change(id, Precondition::At(Some(seen)), None, Duration::ZERO);
     }
 
-    fn change(self, id: TaskId, only: Precondition, value: Option<Bytes>, lasts: Duration) {
+    fn change(
+        self,
+        id: TaskId,
+        precondition: Precondition,
+        value: Option<Bytes>,
+        lifetime: Duration,
+    ) {
         let change = Change {
-            only,
+            only: precondition,
             value,
-            lasts_ms: millis(lasts.min(Self::LASTS_MAX)),
+            lasts_ms: millis(lifetime.min(Self::LASTS_MAX)),
         };
         self.submit(id, Some(change));
     }

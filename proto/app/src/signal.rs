@@ -39,15 +39,16 @@ impl Signal {
     /// Parses a signal's body.
     #[must_use]
     pub fn read(body: Bytes) -> Self {
-        let mut bare = body.to_vec();
-        bare.retain(|byte| !byte.is_ascii_whitespace());
-        if bare == Self::HANG_UP {
+        let mut compact = body.to_vec();
+        compact.retain(|byte| !byte.is_ascii_whitespace());
+
+        if compact == Self::HANG_UP {
             Self::HangUp
-        } else if bare == Self::ENDED_ELSEWHERE {
+        } else if compact == Self::ENDED_ELSEWHERE {
             Self::EndedElsewhere
-        } else if let Some(lost) = FlowLost::read(&bare) {
+        } else if let Some(lost) = FlowLost::read(&compact) {
             Self::FlowLost(lost)
-        } else if let Some(phones) = Phones::read(&bare) {
+        } else if let Some(phones) = Phones::read(&compact) {
             Self::Phones(phones)
         } else {
             Self::App(body)
@@ -110,6 +111,7 @@ const TAIL: &[u8] = br#""}"#;
 
 fn encode_hex(head: &[u8], value: &impl Serialize) -> Bytes {
     use std::fmt::Write as _;
+
     let mut text = String::new();
     for byte in postcard::to_stdvec(value).unwrap_or_default() {
         let _ = write!(text, "{byte:02x}"); // writing to a `String` cannot fail
@@ -120,8 +122,9 @@ fn encode_hex(head: &[u8], value: &impl Serialize) -> Bytes {
 fn decode_hex<T: DeserializeOwned>(head: &[u8], body: &[u8]) -> Option<T> {
     let text = body.strip_prefix(head)?.strip_suffix(TAIL)?;
     let text = std::str::from_utf8(text).ok()?;
-    let digits = text.as_bytes().chunks(2);
-    let bytes: Option<Vec<u8>> = digits
+    let bytes: Option<Vec<u8>> = text
+        .as_bytes()
+        .chunks(2)
         .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
         .collect();
     postcard::from_bytes(&bytes?).ok()

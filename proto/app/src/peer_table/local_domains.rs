@@ -17,15 +17,24 @@ impl PeerTable {
     #[must_use]
     pub fn local_domain(&self, host: &str) -> Option<&str> {
         let host = host.strip_suffix('.').unwrap_or(host);
-        let mut domains = self.local_domains.iter();
-        let domain = domains.find(|one| one.eq_ignore_ascii_case(host))?;
-        let mut names = self.peers.iter().flat_map(|entry| &entry.rules.names);
-        let is_server = names.any(|name| name.is_of(host))
-            || host
-                .trim_matches(['[', ']'])
-                .parse::<std::net::IpAddr>()
-                .is_ok();
-        (!is_server).then_some(domain)
+        let domain = self
+            .local_domains
+            .iter()
+            .find(|domain| domain.eq_ignore_ascii_case(host))?;
+
+        let is_peer = self
+            .peers
+            .iter()
+            .flat_map(|entry| &entry.rules.names)
+            .any(|name| name.is_of(host));
+        let is_address = host
+            .trim_matches(['[', ']'])
+            .parse::<std::net::IpAddr>()
+            .is_ok();
+        if is_peer || is_address {
+            return None;
+        }
+        Some(domain)
     }
 
     /// Converts the address-of-record or GRUU of a local user into a target of the form
@@ -35,10 +44,11 @@ impl PeerTable {
         if self.local_domains.is_empty() {
             return None;
         }
+
         let uri = Uri::parse(target).ok().filter(Uri::is_sip)?;
         let domain = self.local_domain(uri.host.as_str())?;
         let user = &format!("{}@{domain}", uri.user_text()?);
-        let instance = uri.param("gr").filter(|one| !one.is_empty());
+        let instance = uri.param("gr").filter(|value| !value.is_empty());
         Some(Callee { user, instance }.to_string())
     }
 }

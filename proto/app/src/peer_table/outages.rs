@@ -75,13 +75,13 @@ impl PeerTable {
         let before = std::mem::take(&mut self.outages.by_server);
         self.outages.requalifying.retain(|_, end| *end > now);
         for server in std::mem::take(&mut self.outages.restarting) {
-            match before.get(&server).is_some_and(|outage| outage.was_closed) {
-                true => self.outages.requalifying.remove(&server),
-                false => self
-                    .outages
+            if before.get(&server).is_some_and(|outage| outage.was_closed) {
+                self.outages.requalifying.remove(&server);
+            } else {
+                self.outages
                     .requalifying
-                    .insert(server, now + REQUALIFY_PERIOD),
-            };
+                    .insert(server, now + REQUALIFY_PERIOD);
+            }
         }
 
         for entry in self.peers.iter().filter(|entry| !entry.down.is_empty()) {
@@ -114,9 +114,13 @@ impl PeerTable {
             }
         }
 
-        let outages = self.outages.by_server.values();
-        let times = outages.flat_map(|outage| [outage.stall_ends_at, outage.restart_assumed_at]);
-        times.flatten().filter(|at| *at > now).min()
+        self.outages
+            .by_server
+            .values()
+            .flat_map(|outage| [outage.stall_ends_at, outage.restart_assumed_at])
+            .flatten()
+            .filter(|at| *at > now)
+            .min()
     }
 
     /// Records that a server's port is closed, so that its silence is no stall.
@@ -157,8 +161,9 @@ impl PeerTable {
     /// Returns whether `substitute` knows an endpoint that has yet to register at `preferred`.
     #[must_use]
     pub fn is_substituted(&self, preferred: &str, substitute: &str) -> bool {
-        let all = &self.outages.substitutions;
-        !all.is_empty() && all.contains_key(&Substitution::new(preferred, substitute))
+        let substitutions = &self.outages.substitutions;
+        !substitutions.is_empty()
+            && substitutions.contains_key(&Substitution::new(preferred, substitute))
     }
 
     /// Returns the servers that are down, and may return without their registrations.
@@ -179,7 +184,7 @@ impl PeerTable {
     /// Returns whether the SIP URI `target` leads to `server`.
     #[must_use]
     pub fn leads_to(&self, target: &str, server: SocketAddr) -> bool {
-        self.sum_over(target, |address| (address == server).into()) > 0
+        self.any_server(target, |address| address == server)
     }
 
     /// Returns whether a server has been silent so briefly that no spare replaces it yet.
@@ -196,15 +201,18 @@ impl PeerTable {
     #[must_use]
     pub fn is_target_lost(&self, target: &str) -> bool {
         self.is_target_down(target)
-            && self.sum_over(target, |server| self.keeps_endpoints(server).into()) == 0
+            && !self.any_server(target, |server| self.keeps_endpoints(server))
     }
 
     /// Returns the index of the target that serves the endpoints: the first that is not lost, or
     /// its substitute.
     #[must_use]
     pub fn active_target(&self, targets: &[impl AsRef<str>]) -> Option<usize> {
-        let all = targets.iter().map(AsRef::as_ref).enumerate();
-        let mut running = all.filter(|(_, target)| !self.is_target_lost(target));
+        let mut running = targets
+            .iter()
+            .map(AsRef::as_ref)
+            .enumerate()
+            .filter(|(_, target)| !self.is_target_lost(target));
         let (first, preferred) = running.next()?;
         let substitute = running.find(|(_, target)| self.is_substituted(preferred, target));
         Some(substitute.map_or(first, |(index, _)| index))

@@ -12,8 +12,8 @@ use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::next_hop_of;
 use callring_sip::uri::Uri;
 
-use super::PeerTable;
 use super::timed_addresses::TimedAddresses;
+use super::{PeerEntry, PeerTable};
 
 /// How long an address is reported after a missed ping. The report must reach every member.
 const MISSED_PERIOD: Duration = Duration::from_secs(3);
@@ -26,6 +26,7 @@ const TURNS_MAX: u32 = 1 << 20;
 pub(super) struct Servers {
     /// This shard's counters, by the name of their report.
     counters: BTreeMap<String, u32>,
+    /// The sums of the other shards' and members' counters.
     remote: BTreeMap<String, u32>,
     drains: BTreeMap<SocketAddr, DrainMode>,
     missed: TimedAddresses,
@@ -38,8 +39,9 @@ pub(super) struct Servers {
 
 impl Servers {
     fn count(&self, name: &str) -> u32 {
-        let counts = [&self.counters, &self.remote].map(|all| all.get(name).copied());
-        counts.into_iter().flatten().fold(0, u32::saturating_add)
+        let local = self.counters.get(name).copied().unwrap_or(0);
+        let remote = self.remote.get(name).copied().unwrap_or(0);
+        local.saturating_add(remote)
     }
 
     pub(super) fn add(&mut self, name: String, change: i32) {
@@ -49,20 +51,26 @@ impl Servers {
 
     /// Returns the names with this prefix whose counters are above zero on any shard.
     pub(super) fn positive_counters(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
-        let named = [&self.counters, &self.remote]
+        [&self.counters, &self.remote]
             .into_iter()
             .flat_map(move |counters| {
-                let rest = counters.range(prefix.to_owned()..);
-                rest.take_while(move |(name, _)| name.starts_with(prefix))
-            });
-        named.filter_map(|(name, count)| (*count > 0).then_some(name.as_str()))
+                counters
+                    .range(prefix.to_owned()..)
+                    .take_while(move |(name, _)| name.starts_with(prefix))
+            })
+            .filter(|(_, count)| **count > 0)
+            .map(|(name, _)| name.as_str())
     }
 
     pub(super) fn on_reports(&mut self, reports: &PeerReportMap) {
-        let counts = reports.iter().map(|(name, one)| (name.clone(), one.calls));
-        self.remote = counts.collect();
-        let drains = DrainSetting::all(reports).map(|(address, one)| (address, one.mode));
-        self.drains = drains.collect();
+        self.remote = reports
+            .iter()
+            .map(|(name, report)| (name.clone(), report.calls))
+            .collect();
+        self.drains = DrainSetting::all(reports)
+            .map(|(address, setting)| (address, setting.mode))
+            .collect();
+
         self.missed.on_report(reports.get(MISSED_REPORT));
         self.stalled.on_report(reports.get(STALLED_REPORT));
         self.closed.on_report(reports.get(CLOSED_REPORT));
@@ -75,6 +83,7 @@ impl Servers {
         for (name, count) in &self.counters {
             reports.insert(name.clone(), PeerReport::counter(*count));
         }
+
         let sets = [
             (MISSED_REPORT, &mut self.missed),
             (STALLED_REPORT, &mut self.stalled),
@@ -82,11 +91,14 @@ impl Servers {
             (REPLACED_REPORT, &mut self.replaced),
             (REDIALS_REPORT, &mut self.redials),
         ];
-        let deadlines = sets.into_iter().filter_map(|(name, set)| {
-            reports.insert(name.to_owned(), set.report(now)?);
-            set.next_deadline()
-        });
-        deadlines.min()
+        let mut next_change = None;
+        for (name, set) in sets {
+            if let Some(report) = set.report(now) {
+                reports.insert(name.to_owned(), report);
+                next_change = next_change.into_iter().chain(set.next_deadline()).min();
+            }
+        }
+        next_change
     }
 }
 
@@ -99,7 +111,7 @@ impl PeerTable {
         self.entry(peer).into_iter().flat_map(|entry| {
             let resolved = entry.resolved.iter().flat_map(|found| &found.targets);
             let configured = entry.rules.addresses.iter().copied();
-            configured.chain(resolved.map(|one| one.address))
+            configured.chain(resolved.map(|target| target.address))
         })
     }
 
@@ -108,8 +120,9 @@ impl PeerTable {
     pub fn all_servers(&self) -> Vec<(String, SocketAddr)> {
         let mut all = Vec::new();
         for peer in self.all() {
-            let addresses = peer.addresses.iter().map(|one| one.target.address);
-            all.extend(addresses.map(|one| (peer.rules.name.clone(), one)));
+            for called in &peer.addresses {
+                all.push((peer.rules.name.clone(), called.target.address));
+            }
         }
         all
     }
@@ -117,10 +130,9 @@ impl PeerTable {
     /// Returns the address of `peer` that `remote` belongs to. A server may send from another port.
     #[must_use]
     pub fn server_at(&self, peer: &str, remote: SocketAddr) -> Option<SocketAddr> {
-        let same_host = self
-            .addresses_of(peer)
-            .filter(|one| one.ip() == remote.ip());
-        same_host.min_by_key(|one| *one != remote)
+        self.addresses_of(peer)
+            .filter(|address| address.ip() == remote.ip())
+            .min_by_key(|address| *address != remote)
     }
 
     /// Sets the number of this shard's legs with a server.
@@ -140,9 +152,9 @@ impl PeerTable {
     #[doc(hidden)]
     #[must_use]
     pub fn has_placed_calls(&self, target: &str) -> bool {
-        let count =
-            |one| self.servers.count(&placed_report(one)) * u32::from(!self.is_drained(one));
-        self.sum_over(target, count) > 0
+        self.any_server(target, |server| {
+            !self.is_drained(server) && self.servers.count(&placed_report(server)) > 0
+        })
     }
 
     /// Returns the cluster's legs with the servers of the SIP URI `target`.
@@ -151,16 +163,31 @@ impl PeerTable {
         self.sum_over(target, |address| self.servers.count(&calls_report(address)))
     }
 
-    pub(super) fn sum_over(&self, target: &str, count: impl Fn(SocketAddr) -> u32) -> u32 {
+    /// Returns whether `predicate` holds for any server that the SIP URI `target` leads to.
+    pub(super) fn any_server(&self, target: &str, predicate: impl Fn(SocketAddr) -> bool) -> bool {
+        self.sum_over(target, |server| predicate(server).into()) > 0
+    }
+
+    /// Sums `count` over the servers that the SIP URI `target` leads to.
+    fn sum_over(&self, target: &str, count: impl Fn(SocketAddr) -> u32) -> u32 {
         if let Some(address) = next_hop_of(target, &[]).address() {
             return count(address);
         }
+
         let host = Uri::parse(target).map_or("", |uri| uri.host.as_str());
-        let peers = self.peers.iter();
-        let mut names = peers.flat_map(|entry| entry.rules.names.iter().zip(&entry.resolved));
-        let found = names.find(|(name, _)| name.is_of(host));
-        let targets = found.into_iter().flat_map(|(_, found)| &found.targets);
-        targets.fold(0, |sum, one| sum.saturating_add(count(one.address)))
+        let Some((_, resolved)) = self
+            .peers
+            .iter()
+            .flat_map(PeerEntry::host_names)
+            .find(|(name, _)| name.is_of(host))
+        else {
+            return 0;
+        };
+        resolved
+            .targets
+            .iter()
+            .map(|target| count(target.address))
+            .fold(0, u32::saturating_add)
     }
 
     /// Returns the number of calls that the cluster has sent over a round-robin route.
@@ -206,7 +233,7 @@ impl PeerTable {
     #[doc(hidden)]
     #[must_use]
     pub fn has_target_missed(&self, target: &str) -> bool {
-        self.sum_over(target, |one| self.has_missed(one).into()) > 0
+        self.any_server(target, |server| self.has_missed(server))
     }
 
     /// Returns whether no server of `peer` responds to its pings.
@@ -214,7 +241,7 @@ impl PeerTable {
     #[must_use]
     pub fn is_silent(&self, peer: &str) -> bool {
         self.addresses_of(peer)
-            .all(|one| self.has_missed(one) || self.fails_pings(one))
+            .all(|server| self.has_missed(server) || self.fails_pings(server))
     }
 
     /// Returns whether the OPTIONS pings have found a server down.
@@ -241,21 +268,18 @@ impl PeerTable {
     #[doc(hidden)]
     #[must_use]
     pub fn is_target_stalled(&self, target: &str) -> bool {
-        let is_usable = |server| {
+        self.any_server(target, |server| {
             self.is_stalled(server) && !self.is_drained(server) && !self.is_overloaded(server)
-        };
-        self.sum_over(target, |server| is_usable(server).into()) > 0
+        })
     }
 
     /// Returns whether a call to the SIP URI `target` can reach another server than `lost`.
     #[doc(hidden)]
     #[must_use]
     pub fn can_replace(&self, target: &str, lost: SocketAddr) -> bool {
-        let has_lost = self.sum_over(target, |server| (server == lost).into()) > 0;
-        let others = self.sum_over(target, |server| {
-            (server != lost && !self.is_down(server)).into()
-        });
-        !self.is_target_down(target) && (!has_lost || others > 0)
+        let has_lost = self.any_server(target, |server| server == lost);
+        let has_other = self.any_server(target, |server| server != lost && !self.is_down(server));
+        !self.is_target_down(target) && (!has_lost || has_other)
     }
 
     /// Records that a call of a silent server is redialled.
@@ -284,7 +308,7 @@ impl PeerTable {
     /// Returns whether redials wait for the limits of `peer`.
     #[must_use]
     pub fn has_waiting_redials(&self, peer: &str) -> bool {
-        let redials = &self.servers.redials;
-        self.addresses_of(peer).any(|one| redials.contains(one))
+        self.addresses_of(peer)
+            .any(|address| self.servers.redials.contains(address))
     }
 }

@@ -34,7 +34,8 @@ fn rate_share_is_max_min_fair() {
         (1, &[1, 1], (1, 3)),
         (u32::MAX, &[u32::MAX], (u32::MAX, 2)),
     ] {
-        assert_eq!(fair_share(limit, rates), expected, "{limit} {rates:?}");
+        let share = fair_share(limit, rates);
+        assert_eq!((share.calls, share.seconds), expected, "{limit} {rates:?}");
     }
 }
 

@@ -40,7 +40,9 @@ impl TimedAddresses {
     }
 
     pub(super) fn on_report(&mut self, report: Option<&PeerReport>) {
-        self.remote = report.and_then(|one| one.down.clone()).unwrap_or_default();
+        self.remote = report
+            .and_then(|report| report.down.clone())
+            .unwrap_or_default();
     }
 
     /// When the next period ends.
