@@ -54,6 +54,7 @@ pub struct SipCall {
     removed: [u32; REMOVED_DIALOGS_MAX],
 }
 
+/// How many removed legs a call remembers.
 const REMOVED_DIALOGS_MAX: usize = 4;
 
 /// Identifies a dialog within its call, after the leg has been removed.
@@ -147,14 +148,15 @@ impl SipCall {
     /// Whether the call is kept open although all its legs have ended.
     #[must_use]
     pub fn is_legless(&self) -> bool {
-        self.open && self.all().all(|one| one.leg.ended().is_some())
+        self.open && self.all().all(|entry| entry.leg.ended().is_some())
     }
 
     /// Returns the oldest leg that matches the predicate.
     #[must_use]
     pub fn find(&self, predicate: impl Fn(&Leg) -> bool) -> Option<LegId> {
-        let found = self.all().find(|one| predicate(&one.leg));
-        found.map(|one| one.id)
+        self.all()
+            .find(|entry| predicate(&entry.leg))
+            .map(|entry| entry.id)
     }
 
     /// Adds an outgoing leg; see [`Leg::outgoing`].
@@ -196,28 +198,32 @@ impl SipCall {
         self.add(self.next_leg(), || Ok(leg))
     }
 
+    /// Adds the leg that `create` returns, if the call can take another.
     fn add(
         &mut self,
         id: LegId,
-        leg: impl FnOnce() -> Result<Leg, CallError>,
+        create: impl FnOnce() -> Result<Leg, CallError>,
     ) -> Result<(), CallError> {
         if self.ended().is_some() {
             return Err(CallError::Ended);
         }
+
         if self.is_full() {
             // A rejected leg only absorbs retransmissions of the rejection. Evict it so that
             // hunting through many busy targets can continue.
-            let mut legs = self.others.iter().map(|one| &one.leg);
-            let refused = legs
-                .position(|leg| leg.has_dial_failed() && !leg.is_cancelled() && leg.is_drained());
-            if let Some(at) = refused {
-                self.others.remove(at);
+            let rejected =
+                self.others.iter().map(|entry| &entry.leg).position(|leg| {
+                    leg.has_dial_failed() && !leg.is_cancelled() && leg.is_drained()
+                });
+            if let Some(index) = rejected {
+                self.others.remove(index);
             }
         }
         if self.is_full() || id.0 == u16::MAX {
             return Err(CallError::TooMany);
         }
-        let leg = leg()?;
+
+        let leg = create()?;
         self.next = self.next.max(id.0.saturating_add(1));
         self.others.reserve_exact(1);
         self.others.push(LegEntry { id, root: id, leg });
@@ -244,38 +250,41 @@ impl SipCall {
 
     /// The legs with their IDs, in order of creation.
     pub fn legs(&self) -> impl Iterator<Item = (LegId, &Leg)> {
-        self.all().map(|one| (one.id, &one.leg))
+        self.all().map(|entry| (entry.id, &entry.leg))
     }
 
     /// The IDs of all legs.
     #[must_use]
     pub fn names(&self) -> Vec<LegId> {
-        self.all().map(|one| one.id).collect()
+        self.all().map(|entry| entry.id).collect()
     }
 
     /// All legs, mutably.
     pub fn legs_mut(&mut self) -> impl Iterator<Item = &mut Leg> {
-        self.all_mut().map(|one| &mut one.leg)
+        self.all_mut().map(|entry| &mut entry.leg)
     }
 
     /// Returns a leg, or `None` if it has terminated and been removed.
     #[must_use]
     pub fn leg(&self, id: LegId) -> Option<&Leg> {
-        let found = self.all().find(|one| one.id == id);
-        found.map(|one| &one.leg)
+        self.all()
+            .find(|entry| entry.id == id)
+            .map(|entry| &entry.leg)
     }
 
     /// As [`SipCall::leg`].
     pub fn leg_mut(&mut self, id: LegId) -> Option<&mut Leg> {
-        let found = self.all_mut().find(|one| one.id == id);
-        found.map(|one| &mut one.leg)
+        self.all_mut()
+            .find(|entry| entry.id == id)
+            .map(|entry| &mut entry.leg)
     }
 
     /// Returns the leg that sent this leg's initial INVITE: the leg itself unless it is a fork.
     #[must_use]
     pub fn root(&self, id: LegId) -> Option<LegId> {
-        let found = self.all().find(|one| one.id == id);
-        found.map(|one| one.root)
+        self.all()
+            .find(|entry| entry.id == id)
+            .map(|entry| entry.root)
     }
 
     /// Handles a request that belongs to one of the call's dialogs or transactions.
@@ -294,19 +303,20 @@ impl SipCall {
         if self.others.is_empty() {
             return self.first.id;
         }
+
         let key = server_key(request);
-        let invite = key.cancelled_invite();
-        let known = |one: &&LegEntry| {
-            let cancels = invite
-                .as_ref()
-                .is_some_and(|key| one.leg.has_server_transaction(key));
-            one.leg.has_server_transaction(&key) || cancels
+        let cancelled_invite = key.cancelled_invite();
+        let has_transaction = |leg: &Leg| {
+            leg.has_server_transaction(&key)
+                || cancelled_invite
+                    .as_ref()
+                    .is_some_and(|invite| leg.has_server_transaction(invite))
         };
-        let inside = |one: &&LegEntry| one.leg.dialog().matches(request);
-        let near = |one: &&LegEntry| one.leg.dialog().call_id == request.call_id();
-        let found = self.all().find(known).or_else(|| self.all().find(inside));
-        let found = found.or_else(|| self.all().find(near));
-        found.unwrap_or(&self.first).id
+
+        self.find(has_transaction)
+            .or_else(|| self.find(|leg| leg.dialog().matches(request)))
+            .or_else(|| self.find(|leg| leg.dialog().call_id == request.call_id()))
+            .unwrap_or(self.first.id)
     }
 
     /// Handles a 401 or 407; see [`Leg::on_challenge`]. Call it before [`SipCall::on_response`].
@@ -323,14 +333,20 @@ impl SipCall {
     /// Ends a leg; see [`Leg::hang_up_with`]. Cancelling an INVITE cancels all its forks.
     pub fn hang_up(&mut self, id: LegId, options: HangupOptions) {
         let root = self.root(id);
-        let dialing = self.leg(id).is_some_and(Leg::is_dialing);
-        let selected = |one: &&mut LegEntry| {
-            let same = Some(one.root) == root && one.leg.is_dialing();
-            if dialing { same } else { one.id == id }
-        };
-        if let Some(one) = self.all_mut().find(selected) {
-            one.leg.hang_up_with(options);
+        let is_dialing = self.leg(id).is_some_and(Leg::is_dialing);
+
+        // The oldest fork that is still dialling sends the CANCEL for all.
+        let selected = self.all_mut().find(|entry| {
+            if is_dialing {
+                Some(entry.root) == root && entry.leg.is_dialing()
+            } else {
+                entry.id == id
+            }
+        });
+        if let Some(entry) = selected {
+            entry.leg.hang_up_with(options);
         }
+
         self.propagate_cancel();
     }
 
@@ -369,76 +385,78 @@ impl SipCall {
 
     /// Drains the effects of all legs, in order.
     pub fn take_effects(&mut self) -> Vec<(LegId, Effect)> {
-        let mut all = Vec::new();
-        for one in self.all_mut().filter(|one| !one.leg.is_drained()) {
-            let effects = one.leg.take_effects();
-            all.extend(effects.into_iter().map(|effect| (one.id, effect)));
+        let mut effects = Vec::new();
+        for entry in self.all_mut().filter(|entry| !entry.leg.is_drained()) {
+            let drained = entry.leg.take_effects();
+            effects.extend(drained.into_iter().map(|effect| (entry.id, effect)));
         }
-        all
+        effects
     }
 
     /// The first leg's end cause, once all legs have ended and the call is not kept open.
     #[must_use]
     pub fn ended(&self) -> Option<EndCause> {
-        let over = self.all().all(|one| one.leg.ended().is_some());
-        self.first().ended().filter(|_| over && !self.open)
+        if self.open || self.all().any(|entry| entry.leg.ended().is_none()) {
+            return None;
+        }
+        self.first().ended()
     }
 
     /// Whether the leg `root` or any of its forks has not ended.
     #[must_use]
     pub fn is_standing(&self, root: LegId) -> bool {
-        let mut same = self.all().filter(|one| one.root == root);
-        same.any(|one| one.leg.ended().is_none())
+        self.all()
+            .any(|entry| entry.root == root && entry.leg.ended().is_none())
     }
 
     /// Whether a peer has ended its leg or responded to our BYE.
     #[must_use]
     pub fn is_end_shared(&self) -> bool {
-        self.all().any(|one| one.leg.is_end_confirmed())
+        self.all().any(|entry| entry.leg.is_end_confirmed())
     }
 
     /// Whether a 2xx that we have queued or sent is waiting for its ACK.
     #[must_use]
     pub fn is_unacked(&self) -> bool {
-        self.all().any(|one| one.leg.is_unacked())
+        self.all().any(|entry| entry.leg.is_unacked())
     }
 
     /// Whether one of its dialogs is confirmed.
     #[must_use]
     pub fn is_confirmed(&self) -> bool {
-        let mut stages = self.all().map(|one| one.leg.dialog().stage);
-        stages.any(|stage| stage == DialogState::Confirmed)
+        self.all()
+            .any(|entry| entry.leg.dialog().stage == DialogState::Confirmed)
     }
 
     /// Whether all its dialogs are early.
     #[must_use]
     pub fn is_early(&self) -> bool {
-        let mut stages = self.all().map(|one| one.leg.dialog().stage);
-        stages.all(|stage| stage == DialogState::Early)
+        self.all()
+            .all(|entry| entry.leg.dialog().stage == DialogState::Early)
     }
 
     /// Whether the call has ended and all its transactions have terminated.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        !self.open && self.all().all(|one| one.leg.is_terminated())
+        !self.open && self.all().all(|entry| entry.leg.is_terminated())
     }
 
     /// See [`Leg::is_quiescent`].
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
-        self.all().all(|one| one.leg.is_quiescent())
+        self.all().all(|entry| entry.leg.is_quiescent())
     }
 
     /// See [`Leg::can_be_dropped`].
     #[must_use]
     pub fn is_forgettable(&self) -> bool {
-        !self.open && self.all().all(|one| one.leg.can_be_dropped())
+        !self.open && self.all().all(|entry| entry.leg.can_be_dropped())
     }
 
     /// Drops the SDP and the client transactions once each leg has completed a BYE. A
     /// retransmitted 2xx is then acknowledged statelessly.
     pub fn compact(&mut self) {
-        if !self.open && self.all().all(|one| one.leg.has_completed_bye()) {
+        if !self.open && self.all().all(|entry| entry.leg.has_completed_bye()) {
             self.legs_mut().for_each(Leg::compact);
         }
     }
@@ -446,39 +464,41 @@ impl SipCall {
     /// The latest [`Leg::refer_expiry`] of its legs.
     #[must_use]
     pub fn refer_expiry(&self) -> Option<Instant> {
-        self.all().filter_map(|one| one.leg.refer_expiry()).max()
+        self.all()
+            .filter_map(|entry| entry.leg.refer_expiry())
+            .max()
     }
 
     /// Whether a BYE of ours is due.
     #[must_use]
     pub fn owes_bye(&self) -> bool {
-        self.all().any(|one| one.leg.owes_bye())
+        self.all().any(|entry| entry.leg.owes_bye())
     }
 
     /// Whether a request matches one of the call's server transactions.
     #[must_use]
     pub fn has_transaction(&self, request: &Message) -> bool {
         let key = server_key(request);
-        self.all().any(|one| one.leg.has_server_transaction(&key))
+        self.all()
+            .any(|entry| entry.leg.has_server_transaction(&key))
     }
 
     /// The number of live transactions.
     #[must_use]
     pub fn transactions(&self) -> usize {
-        self.all().map(|one| one.leg.transactions()).sum()
+        self.all().map(|entry| entry.leg.transactions()).sum()
     }
 
     /// See [`Leg::outcome_of`].
     #[must_use]
     pub fn outcome_of(&self, key: &TransactionKey) -> Option<bool> {
-        self.all().find_map(|one| one.leg.outcome_of(key))
+        self.all().find_map(|entry| entry.leg.outcome_of(key))
     }
 
     /// See [`Leg::is_invite_answered`].
     #[must_use]
     pub fn is_invite_answered(&self, key: &TransactionKey) -> bool {
-        let mut legs = self.all();
-        legs.any(|one| one.leg.is_invite_answered(key))
+        self.all().any(|entry| entry.leg.is_invite_answered(key))
     }
 
     /// See [`Leg::invite_key`].
@@ -490,8 +510,9 @@ impl SipCall {
     /// When [`SipCall::on_timeout`] must next be called.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
-        let all = self.all().filter_map(|one| one.leg.next_deadline());
-        all.min()
+        self.all()
+            .filter_map(|entry| entry.leg.next_deadline())
+            .min()
     }
 
     /// Fires all timers that are due.
@@ -499,14 +520,20 @@ impl SipCall {
         for leg in self.legs_mut() {
             leg.on_timeout(now);
         }
+
         if !self.others.is_empty() {
             self.propagate_cancel();
-            let lost = |one: &&LegEntry| one.leg.ended() == Some(EndCause::Rejected);
-            let roots: Vec<_> = self.all().filter(lost).map(|one| one.root).collect();
+            let is_rejected = |entry: &&LegEntry| entry.leg.ended() == Some(EndCause::Rejected);
+            let roots: Vec<_> = self
+                .all()
+                .filter(is_rejected)
+                .map(|entry| entry.root)
+                .collect();
             for root in roots {
                 self.end_other_forks(root, None, EndCause::Rejected);
             }
         }
+
         self.sweep();
     }
 
@@ -515,19 +542,23 @@ impl SipCall {
         if self.others.is_empty() {
             return;
         }
+
         self.transfer_dial_timers();
-        let over = |one: &LegEntry| one.leg.is_terminated() && one.leg.is_drained();
-        let removed = &mut self.removed;
-        let mut remember = |one: LegEntry| {
-            if !one.leg.has_dial_failed() {
-                removed.rotate_right(1);
-                removed[0] = one.dialog_hash();
+
+        let is_finished = |entry: &LegEntry| entry.leg.is_terminated() && entry.leg.is_drained();
+        let mut remember = |entry: LegEntry| {
+            if !entry.leg.has_dial_failed() {
+                self.removed.rotate_right(1);
+                self.removed[0] = entry.dialog_hash();
             }
         };
-        let others = self.others.extract_if(.., |one| over(one));
-        others.for_each(&mut remember);
-        if over(&self.first) && !self.others.is_empty() {
-            remember(std::mem::replace(&mut self.first, self.others.remove(0)));
+
+        for entry in self.others.extract_if(.., |entry| is_finished(entry)) {
+            remember(entry);
+        }
+        if is_finished(&self.first) && !self.others.is_empty() {
+            let oldest = self.others.remove(0);
+            remember(std::mem::replace(&mut self.first, oldest));
         }
     }
 
@@ -554,16 +585,18 @@ impl SipCall {
     /// Takes a snapshot of all legs but the first.
     #[must_use]
     pub fn more_legs(&self, now: Instant) -> OtherLegsSnapshot {
-        let snapshot = |one: &LegEntry| {
-            (
-                one.id,
-                one.root,
-                one.leg.snapshot(now),
-                one.leg.extra_snapshot(now),
-            )
+        let snapshot = |entry: &LegEntry| LegEntrySnapshot {
+            id: entry.id,
+            root: entry.root,
+            core: entry.leg.snapshot(now),
+            extra: entry.leg.extra_snapshot(now),
         };
+
         OtherLegsSnapshot {
-            first: (self.first.id, self.first.root),
+            first: FirstLegIds {
+                id: self.first.id,
+                root: self.first.root,
+            },
             others: self.others.iter().map(snapshot).collect(),
             next: self.next,
         }
@@ -573,17 +606,21 @@ impl SipCall {
     #[must_use]
     pub fn restore(
         snapshot: LegSnapshot,
-        more: LegSnapshotExt,
+        extra: LegSnapshotExt,
         legs: OtherLegsSnapshot,
         written: Instant,
     ) -> Self {
-        let (id, root) = legs.first;
-        let leg = Leg::restore(snapshot, more, written);
-        let first = LegEntry { id, root, leg };
-        let others = legs.others.into_iter().map(|(id, root, snapshot, more)| {
-            let leg = Leg::restore(snapshot, more, written);
-            LegEntry { id, root, leg }
+        let first = LegEntry {
+            id: legs.first.id,
+            root: legs.first.root,
+            leg: Leg::restore(snapshot, extra, written),
+        };
+        let others = legs.others.into_iter().map(|other| LegEntry {
+            id: other.id,
+            root: other.root,
+            leg: Leg::restore(other.core, other.extra, written),
         });
+
         Self {
             first,
             others: others.collect(),
@@ -597,9 +634,25 @@ impl SipCall {
 /// The snapshots of all legs but the first, and the leg IDs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OtherLegsSnapshot {
-    first: (LegId, LegId),
-    others: Vec<(LegId, LegId, LegSnapshot, LegSnapshotExt)>,
+    first: FirstLegIds,
+    others: Vec<LegEntrySnapshot>,
     next: u16,
+}
+
+/// The IDs of the first [`LegEntry`] in a record. The format is frozen.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct FirstLegIds {
+    id: LegId,
+    root: LegId,
+}
+
+/// A further [`LegEntry`] in a record. The format is frozen.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct LegEntrySnapshot {
+    id: LegId,
+    root: LegId,
+    core: LegSnapshot,
+    extra: LegSnapshotExt,
 }
 
 impl OtherLegsSnapshot {
@@ -612,9 +665,10 @@ impl OtherLegsSnapshot {
     /// Whether the leg IDs are unique and within the leg limit. A decoded record is not trusted.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        let others = self.others.iter().map(|(id, ..)| *id);
-        let mut ids: Vec<LegId> = std::iter::once(self.first.0).chain(others).collect();
+        let others = self.others.iter().map(|other| other.id);
+        let mut ids: Vec<LegId> = std::iter::once(self.first.id).chain(others).collect();
         let count = ids.len();
+
         ids.sort_unstable();
         ids.dedup();
         ids.len() == count && count <= LEGS_PER_CALL_MAX
@@ -622,9 +676,7 @@ impl OtherLegsSnapshot {
 
     /// The dialogs of these legs, for inspection.
     pub fn dialogs(&self) -> impl Iterator<Item = &Dialog> {
-        self.others
-            .iter()
-            .map(|(.., snapshot, _)| snapshot.dialog())
+        self.others.iter().map(|other| other.core.dialog())
     }
 
     /// Whether the call has only its first leg.

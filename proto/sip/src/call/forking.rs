@@ -9,6 +9,13 @@ use callring_base::flow::Flow;
 use callring_base::limits::FORKS_PER_LEG_MAX;
 use callring_base::time::Instant;
 
+impl LegEntry {
+    /// Whether this leg is `root` or one of its forks, and sent its initial INVITE with `branch`.
+    fn is_fork_of(&self, root: LegId, branch: &str) -> bool {
+        self.root == root && self.leg.dialled_with(branch)
+    }
+}
+
 /// # Forking
 ///
 /// Matches responses to the dialogs of an outgoing INVITE, and ends the other dialogs when one is
@@ -23,54 +30,61 @@ impl SipCall {
                 return ResponseDisposition::Late;
             }
         }
+
         let branch = response.branch().unwrap_or_default();
-        let of_invite = *response.method() == Method::Invite;
-        let root = self.all().find(|one| one.leg.dialled_with(branch));
-        let disposition = match root.map(|one| one.root).filter(|_| of_invite) {
-            Some(root) => self.on_dial_response(root, branch, response, now),
-            None => self.on_other_response(response, now),
+        let dialler = self.all().find(|entry| entry.leg.dialled_with(branch));
+        let disposition = match dialler.map(|entry| entry.root) {
+            Some(root) if *response.method() == Method::Invite => {
+                self.on_dial_response(root, branch, response, now)
+            }
+            _ => self.on_other_response(response, now),
         };
+
         self.sweep();
         disposition
     }
 
+    /// Handles a response that is not for the current attempt of an initial INVITE.
     fn on_other_response(&mut self, response: &Message, now: Instant) -> ResponseDisposition {
         let receiver = self
             .all_mut()
-            .find(|one| one.leg.matches_response(response));
-        if let Some(one) = receiver {
-            one.leg.on_response(response, now);
+            .find(|entry| entry.leg.matches_response(response));
+        if let Some(entry) = receiver {
+            entry.leg.on_response(response, now);
             return ResponseDisposition::Taken;
         }
+
+        let is_for_invite = *response.method() == Method::Invite;
+        let same_call_id = || {
+            self.all()
+                .map(|entry| &entry.leg)
+                .filter(|leg| leg.dialog().call_id == response.call_id())
+        };
+
         // Our CANCEL may have overtaken the INVITE, if a member unaware of the CANCEL retransmitted
         // it.
-        let same = || {
-            let all = self.all();
-            all.filter(|one| one.leg.dialog().call_id == response.call_id())
-        };
-        let over = |one: &LegEntry| one.leg.is_cancelled() && one.leg.ended().is_some();
-        if response.status() < Some(200) && same().any(over) {
+        let ended_by_cancel = |leg: &Leg| leg.is_cancelled() && leg.ended().is_some();
+        if response.status() < Some(200) && same_call_id().any(ended_by_cancel) {
             return ResponseDisposition::Late;
         }
+
         // A late response from a server that we have already failed over from.
-        let invite = *response.method() == Method::Invite;
-        if invite && !is_success(response) && same().any(|one| one.leg.has_failed_over()) {
+        if is_for_invite && !is_success(response) && same_call_id().any(Leg::has_failed_over) {
             return ResponseDisposition::Late;
         }
+
         // A 2xx in an answered dialog has already been acknowledged. A dialog that was rejected, or
         // lost to another fork, may still receive a 2xx (RFC 3261 16.7).
         let tag = response.to_tag().unwrap_or_default();
-        let known = self.all().find(|one| {
-            let dialog = one.leg.dialog();
-            let same = dialog.call_id == response.call_id();
-            same && !one.leg.has_dial_failed() && dialog.remote_tag.eq_ignore_ascii_case(tag)
+        let known_leg = same_call_id().find(|leg| {
+            !leg.has_dial_failed() && leg.dialog().remote_tag.eq_ignore_ascii_case(tag)
         });
-        let has_dialog = known.is_some();
-        let late = known.is_some_and(|one| one.leg.ended().is_some());
-        if late && response.status() >= Some(200) && *response.method() == Method::Invite {
+        let has_ended = known_leg.is_some_and(|leg| leg.ended().is_some());
+        if has_ended && is_for_invite && response.status() >= Some(200) {
             return ResponseDisposition::Late;
         }
-        if is_success(response) && !has_dialog {
+
+        if is_success(response) && known_leg.is_none() {
             ResponseDisposition::Unwanted
         } else {
             ResponseDisposition::Taken
@@ -86,46 +100,28 @@ impl SipCall {
         now: Instant,
     ) -> ResponseDisposition {
         let status = response.status().unwrap_or_default();
-        let tag = response.to_tag().unwrap_or_default();
-        let waits = |one: &&mut LegEntry| one.root == root && one.leg.dialled_with(branch);
         if status == 100 || status >= 300 {
             // One fork handles it for all, so that only one ACK is sent.
-            let Some(one) = self.all_mut().find(waits) else {
+            let Some(entry) = self.all_mut().find(|entry| entry.is_fork_of(root, branch)) else {
                 return ResponseDisposition::Taken;
             };
-            let id = one.id;
-            one.leg.on_response(response, now);
+
+            let id = entry.id;
+            entry.leg.on_response(response, now);
             if status >= 300 {
                 self.end_other_forks(root, Some(id), EndCause::Rejected);
             }
             return ResponseDisposition::Taken;
         }
-        let answered = |one: &LegEntry| one.leg.dialled_with(branch) && !one.leg.is_dialing();
-        let decided = self.all().any(|one| one.root == root && answered(one));
-        let known = |one: &LegEntry| {
-            let dialog = one.leg.dialog();
-            let same = dialog.remote_tag.eq_ignore_ascii_case(tag);
-            // A 2xx after a rejection (RFC 3261 16.7) belongs to no leg, even if the retry that the
-            // rejection triggered has not been sent yet.
-            let has_dialog = if decided {
-                one.leg.has_received_2xx()
+
+        let Some(id) = self.fork_for(root, branch, response) else {
+            return if status >= 200 {
+                ResponseDisposition::Unwanted
             } else {
-                dialog.is_established() && !one.leg.has_dial_failed()
+                ResponseDisposition::Taken
             };
-            same && has_dialog
         };
-        let waits = |one: &&LegEntry| one.root == root && one.leg.dialled_with(branch);
-        let receiver = self.all().filter(waits).find(|one| known(one));
-        let id = match receiver.map(|one| one.id) {
-            Some(id) => id,
-            None if decided && status >= 200 => return ResponseDisposition::Unwanted,
-            None if decided => return ResponseDisposition::Taken,
-            None => match self.new_dialog(root, branch) {
-                Some(id) => id,
-                None if status >= 200 => return ResponseDisposition::Unwanted,
-                None => return ResponseDisposition::Taken,
-            },
-        };
+
         if let Some(leg) = self.leg_mut(id) {
             leg.on_response(response, now);
         }
@@ -135,50 +131,88 @@ impl SipCall {
         ResponseDisposition::Taken
     }
 
+    /// Returns the fork whose dialog a 1xx or 2xx belongs to or creates. Returns `None` for a new
+    /// dialog if the INVITE already has a final response, or at a limit.
+    fn fork_for(&mut self, root: LegId, branch: &str, response: &Message) -> Option<LegId> {
+        let tag = response.to_tag().unwrap_or_default();
+        let forks = || self.all().filter(|entry| entry.is_fork_of(root, branch));
+        let has_final = forks().any(|fork| !fork.leg.is_dialing());
+
+        let known = forks().find(|fork| {
+            let dialog = fork.leg.dialog();
+            // A 2xx after a rejection (RFC 3261 16.7) belongs to no leg, even if the retry that the
+            // rejection triggered has not been sent yet.
+            let has_dialog = if has_final {
+                fork.leg.has_received_2xx()
+            } else {
+                dialog.is_established() && !fork.leg.has_dial_failed()
+            };
+            has_dialog && dialog.remote_tag.eq_ignore_ascii_case(tag)
+        });
+
+        match known.map(|fork| fork.id) {
+            Some(id) => Some(id),
+            None if has_final => None,
+            None => self.new_dialog(root, branch),
+        }
+    }
+
     /// Returns the leg for a new early dialog: the one without a remote tag, or a new fork. Returns
     /// `None` at the fork or leg limit.
     fn new_dialog(&mut self, root: LegId, branch: &str) -> Option<LegId> {
-        let waits = |one: &&LegEntry| one.root == root && one.leg.dialled_with(branch);
-        let fresh = |one: &&LegEntry| waits(one) && !one.leg.dialog().is_established();
-        if let Some(one) = self.all().find(fresh) {
-            return Some(one.id);
+        let forks = || self.all().filter(|entry| entry.is_fork_of(root, branch));
+        if let Some(fork) = forks().find(|fork| !fork.leg.dialog().is_established()) {
+            return Some(fork.id);
         }
-        let forks = self.all().filter(waits).count();
-        if forks >= FORKS_PER_LEG_MAX || self.is_full() {
+        if forks().count() >= FORKS_PER_LEG_MAX || self.is_full() {
             return None;
         }
-        let leg = self.all().find(waits)?.leg.fork();
+
+        let leg = forks().next()?.leg.fork();
         let id = self.next_leg();
         self.next = self.next.saturating_add(1);
         self.others.push(LegEntry { id, root, leg });
         Some(id)
     }
 
-    pub(super) fn end_other_forks(&mut self, root: LegId, but: Option<LegId>, cause: EndCause) {
-        for one in self.all_mut() {
-            if one.root == root && Some(one.id) != but {
-                one.leg.end_early_fork(cause);
+    /// Ends the early dialogs of the INVITE of `root`, other than the leg `except`.
+    pub(super) fn end_other_forks(&mut self, root: LegId, except: Option<LegId>, cause: EndCause) {
+        for entry in self.all_mut() {
+            if entry.root == root && Some(entry.id) != except {
+                entry.leg.end_early_fork(cause);
             }
         }
     }
 
     /// Marks all forks of a cancelled INVITE as cancelled.
     pub(super) fn propagate_cancel(&mut self) {
-        let cancelled = |one: &LegEntry| one.leg.is_cancelled().then_some(one.root);
-        for root in self.all().filter_map(cancelled).collect::<Vec<_>>() {
-            for one in self.all_mut().filter(|one| one.root == root) {
-                one.leg.mark_cancelled();
+        let roots: Vec<_> = self
+            .all()
+            .filter(|entry| entry.leg.is_cancelled())
+            .map(|entry| entry.root)
+            .collect();
+        for root in roots {
+            for entry in self.all_mut().filter(|entry| entry.root == root) {
+                entry.leg.mark_cancelled();
             }
         }
     }
 
     /// Moves an ended fork's timer to a live fork, so that the INVITE still times out.
     pub(super) fn transfer_dial_timers(&mut self) {
-        let given = |one: &mut LegEntry| Some((one.root, one.leg.take_invite_deadline()?));
-        let clocks: Vec<_> = self.all_mut().filter_map(given).collect();
-        for (root, at) in clocks {
-            let mut same = self.all_mut().filter(|one| one.root == root);
-            same.any(|one| one.leg.set_invite_deadline(at));
+        let mut deadlines = Vec::new();
+        for entry in self.all_mut() {
+            if let Some(at) = entry.leg.take_invite_deadline() {
+                deadlines.push((entry.root, at));
+            }
+        }
+
+        for (root, at) in deadlines {
+            for fork in self.all_mut().filter(|entry| entry.root == root) {
+                if fork.leg.set_invite_deadline(at) {
+                    break;
+                }
+            }
         }
     }
 
@@ -194,29 +228,34 @@ impl SipCall {
         self.revise_dials(flow, Option::is_some);
     }
 
+    /// Calls [`Leg::adopt_dial`] on the legs for whose replacement flow `applies` returns true.
+    /// If that ends a leg as rejected, its later forks end too.
     fn revise_dials(
         &mut self,
         flow: impl Fn(&Leg) -> Option<Flow>,
         applies: impl Fn(&Option<Flow>) -> bool,
     ) {
         let mut cancelled = Vec::new();
-        for one in self.all_mut() {
-            if cancelled.contains(&one.root) {
-                one.leg.end_early_fork(EndCause::Rejected);
+        for entry in self.all_mut() {
+            if cancelled.contains(&entry.root) {
+                entry.leg.end_early_fork(EndCause::Rejected);
                 continue;
             }
-            let flow = flow(&one.leg);
+
+            let flow = flow(&entry.leg);
             if !applies(&flow) {
                 continue;
             }
-            one.leg.adopt_dial(flow.as_ref());
-            if one.leg.ended() == Some(EndCause::Rejected) {
-                cancelled.push(one.root);
+
+            entry.leg.adopt_dial(flow.as_ref());
+            if entry.leg.ended() == Some(EndCause::Rejected) {
+                cancelled.push(entry.root);
             }
         }
     }
 }
 
+/// Whether this is a 2xx to an INVITE.
 fn is_success(response: &Message) -> bool {
     let status = response.status();
     status.is_some_and(|status| (200..300).contains(&status))

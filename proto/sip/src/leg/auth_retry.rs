@@ -4,7 +4,7 @@
 //! queues the retries. Like nonces, the queue is not replicated (SIP.md S4): a retry is decided in
 //! the same step as the challenge, and is then recorded like any other request.
 
-use super::client_transaction::ClientTx;
+use super::client_transaction::{ClientTx, RequestPurpose};
 use super::dialler::DialState;
 use super::uac::PendingRequest;
 use crate::digest::DigestClient;
@@ -13,67 +13,106 @@ use crate::method::Method;
 use crate::write::ResponseBuilder;
 use callring_base::time::Instant;
 
-/// Challenged requests to be retried, in order, each with its earliest send time. An initial INVITE
-/// is kept in [`DialState`] instead.
+/// A request that waits to be retried.
+#[derive(Clone, Debug)]
+struct QueuedRetry {
+    request: PendingRequest,
+    /// The earliest send time.
+    at: Instant,
+}
+
+/// Challenged requests to be retried, in order. Retries after a 422 share the queue. An initial
+/// INVITE is kept in [`DialState`] instead.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AuthRetries(Vec<(PendingRequest, Instant)>);
+pub(super) struct AuthRetries {
+    queue: Vec<QueuedRetry>,
+}
 
 impl AuthRetries {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.queue.is_empty()
     }
 
     /// When the next retry may be sent.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.first().map(|(_, at)| *at)
+        self.queue.first().map(|retry| retry.at)
+    }
+
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        self.next_deadline().is_some_and(|at| at <= now)
     }
 
     /// Queues a challenged request for retry. Returns true if it did, in which case the challenge
-    /// is not the request's outcome. `ended` is true if the leg has ended.
+    /// is not the request's outcome.
     pub(super) fn schedule(
         &mut self,
         client: &ClientTx,
-        ended: bool,
+        leg_ended: bool,
         dialing: Option<&mut DialState>,
     ) -> bool {
-        let may = match client.method {
+        let may_retry = match client.method {
             Method::Cancel => false, // cannot be challenged (RFC 3261 22.1)
             Method::Bye => true,     // the peer must still get it
-            _ => !ended,
+            _ => !leg_ended,
         };
         let digest = client.digest.as_deref();
-        let wanted = may && digest.is_some_and(DigestClient::is_wanted);
-        let Some(pending) = wanted
-            .then_some(client)
-            .and_then(PendingRequest::from_transaction)
-        else {
+        if !may_retry || !digest.is_some_and(DigestClient::is_wanted) {
+            return false;
+        }
+
+        let Some(request) = PendingRequest::from_transaction(client) else {
             return false;
         };
         if client.is_dial() {
-            return dialing.is_some_and(|dialing| dialing.schedule_retry(pending));
+            return dialing.is_some_and(|dialing| dialing.schedule_retry(request));
         }
-        self.push(pending);
+
+        self.push(request);
         true
     }
 
-    /// Queues an in-dialog request. Retries after a 422 share this queue.
-    pub(super) fn push(&mut self, pending: PendingRequest) {
-        self.0.push((pending, Instant::START));
+    /// Queues a request whose session interval was raised after a 422. Returns whether it did.
+    pub(super) fn schedule_after_422(
+        &mut self,
+        purpose: RequestPurpose,
+        request: PendingRequest,
+        dialing: Option<&mut DialState>,
+    ) -> bool {
+        match purpose {
+            RequestPurpose::Dial => dialing.is_some_and(|dialing| dialing.retry_after_422(request)),
+            RequestPurpose::App | RequestPurpose::Refresh => {
+                self.push(request);
+                true
+            }
+            RequestPurpose::Prack | RequestPurpose::Notify | RequestPurpose::Cancel => false,
+        }
+    }
+
+    fn push(&mut self, request: PendingRequest) {
+        self.queue.push(QueuedRetry {
+            request,
+            at: Instant::START,
+        });
     }
 
     /// Postpones the next retry.
     pub(super) fn delay(&mut self, until: Instant) {
-        if let Some((_, at)) = self.0.first_mut() {
-            *at = until;
+        if let Some(retry) = self.queue.first_mut() {
+            retry.at = until;
         }
     }
 
+    /// Removes and returns the next request to retry.
     pub(super) fn take(&mut self) -> Option<PendingRequest> {
-        let next = (!self.0.is_empty()).then(|| self.0.remove(0).0);
-        if self.0.is_empty() {
-            self.0 = Vec::new(); // free the allocation; this is rarely used
+        if self.queue.is_empty() {
+            return None;
         }
-        next
+
+        let retry = self.queue.remove(0);
+        if self.queue.is_empty() {
+            self.queue = Vec::new(); // free the allocation; this is rarely used
+        }
+        Some(retry.request)
     }
 }
 
@@ -83,13 +122,17 @@ pub(super) fn without_challenge(client: &ClientTx, rejection: Message) -> Messag
     let Some(status @ (401 | 407)) = rejection.status() else {
         return rejection;
     };
-    let Some(request) = client.digest.as_ref().and_then(|_| client.message()) else {
+    if client.digest.is_none() {
+        return rejection;
+    }
+    let Some(request) = client.message() else {
         return rejection;
     };
-    let response = ResponseBuilder::new(&request, 500)
+
+    let built = ResponseBuilder::new(&request, 500)
         .to_tag(rejection.to_tag().unwrap_or("none"))
-        .header("Reason", format!("SIP;cause={status}")); // RFC 3326
-    let response = response.build().ok();
-    let response = response.and_then(|bytes| Message::parse(bytes).ok());
+        .header("Reason", format!("SIP;cause={status}")) // RFC 3326
+        .build();
+    let response = built.ok().and_then(|bytes| Message::parse(bytes).ok());
     response.unwrap_or(rejection)
 }

@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::flow_switch::is_inbound;
 use super::outbox::Outbox;
 use super::rewrite::with_contact;
 use super::server_transactions::{SentResponse, ServerTransactions};
@@ -100,7 +101,7 @@ impl AckWait {
 
     fn pending(&self) -> Option<&Pending2xx> {
         match self {
-            Self::Waiting(one) => Some(one),
+            Self::Waiting(pending) => Some(pending),
             Self::Idle | Self::CallerReconnected | Self::Probing => None,
         }
     }
@@ -111,7 +112,7 @@ impl AckWait {
 
     /// Whether the waiting 2xx belongs to the INVITE with this CSeq.
     pub(super) fn has_cseq(&self, cseq: u32) -> bool {
-        self.pending().is_some_and(|one| one.cseq == cseq)
+        self.pending().is_some_and(|pending| pending.cseq == cseq)
     }
 
     /// The waiting 2xx, to replay for a retransmitted INVITE.
@@ -127,7 +128,7 @@ impl AckWait {
     pub(super) fn may_be_misrouted(&self) -> bool {
         match self {
             Self::Idle | Self::CallerReconnected => false,
-            Self::Waiting(one) => one.misrouted != AckMisrouted::No,
+            Self::Waiting(pending) => pending.misrouted != AckMisrouted::No,
             Self::Probing => true,
         }
     }
@@ -138,40 +139,45 @@ impl AckWait {
 
     /// Rewrites the waiting 2xx if it belongs to this INVITE.
     pub(super) fn rewrite(&mut self, cseq: u32, rewrite: impl FnOnce(&Bytes) -> Option<Bytes>) {
-        if let Self::Waiting(one) = self
-            && one.cseq == cseq
+        if let Self::Waiting(pending) = self
+            && pending.cseq == cseq
         {
-            one.machine.rewrite(rewrite);
+            pending.machine.rewrite(rewrite);
         }
     }
 
     /// Replaces the dead Contact address in the waiting 2xx.
     pub(super) fn on_moved(&mut self, contact: &str) {
-        if let Self::Waiting(one) = self {
-            one.machine.rewrite(|bytes| with_contact(bytes, contact));
-            one.misrouted = AckMisrouted::Maybe;
+        if let Self::Waiting(pending) = self {
+            pending
+                .machine
+                .rewrite(|bytes| with_contact(bytes, contact));
+            pending.misrouted = AckMisrouted::Maybe;
         }
     }
 
-    /// Follows the peer to a new flow. The flag is true for a caller that has not been answered
-    /// yet.
-    pub(super) fn move_to_flow(&mut self, flow: &Flow, ringing: bool, now: Instant) {
-        let inbound = flow.is_stream() && !flow.is_ours();
-        match self {
-            Self::Waiting(one) if one.flow != *flow => {
-                one.flow = flow.clone();
-                one.reconnect = inbound.then_some(ReconnectStep::Retransmit(now));
-            }
-            Self::Idle if inbound && ringing => *self = Self::CallerReconnected,
-            _ => {}
+    /// Moves the waiting 2xx to the peer's new flow.
+    pub(super) fn move_to_flow(&mut self, flow: &Flow, now: Instant) {
+        if let Self::Waiting(pending) = self
+            && pending.flow != *flow
+        {
+            pending.flow = flow.clone();
+            pending.reconnect = is_inbound(flow).then_some(ReconnectStep::Retransmit(now));
+        }
+    }
+
+    /// Records that a caller has reconnected before our 2xx was sent.
+    pub(super) fn on_caller_reconnected(&mut self) {
+        if self.is_idle() {
+            *self = Self::CallerReconnected;
         }
     }
 
     /// Records evidence that the peer has the session.
     pub(super) fn on_session_confirmed(&mut self) {
         match self {
-            Self::Waiting(one) if one.misrouted == AckMisrouted::Maybe => {
-                one.misrouted = AckMisrouted::Confirmed;
+            Self::Waiting(pending) if pending.misrouted == AckMisrouted::Maybe => {
+                pending.misrouted = AckMisrouted::Confirmed;
             }
             Self::Probing => *self = Self::Idle,
             Self::Idle | Self::CallerReconnected | Self::Waiting(_) => {}
@@ -192,57 +198,69 @@ impl AckWait {
     /// is no probe if a BYE is already wanted. If `keeps_2xx`, the wait restarts beside the probe.
     pub(super) fn on_timeout(
         &mut self,
-        (bye_wanted, keeps_2xx): (bool, bool),
+        bye_wanted: bool,
+        keeps_2xx: bool,
         now: Instant,
         out: &mut Outbox,
     ) -> Option<(u32, AckTimeout)> {
-        let Self::Waiting(one) = self else {
+        let Self::Waiting(pending) = self else {
             return None;
         };
-        let mut actions = Vec::new();
+
         // If the call was not running, as during a power cut, an ACK could not be received.
-        let was_suspended =
-            (one.machine.next_deadline()).is_some_and(|at| now.since(at) > PROBE_AFTER);
-        let kept = one.machine.response().filter(|_| keeps_2xx).cloned();
-        one.machine.on_timeout(now, &mut actions);
-        let mut over = actions.contains(&Action::Failed(Failure::Timeout));
-        match one.reconnect {
-            Some(ReconnectStep::Retransmit(_)) if !over => {
-                actions = Vec::from_iter(one.machine.response().cloned().map(Action::Send));
-                one.reconnect = Some(ReconnectStep::Probe(after(now, PROBE_AFTER)));
+        let deadline = pending.machine.next_deadline();
+        let was_suspended = deadline.is_some_and(|at| now.since(at) > PROBE_AFTER);
+        let kept = if keeps_2xx {
+            pending.machine.response().cloned()
+        } else {
+            None
+        };
+
+        let mut actions = Vec::new();
+        pending.machine.on_timeout(now, &mut actions);
+        let mut timed_out = actions.contains(&Action::Failed(Failure::Timeout));
+        match pending.reconnect {
+            Some(ReconnectStep::Retransmit(_)) if !timed_out => {
+                actions = Vec::from_iter(pending.machine.response().cloned().map(Action::Send));
+                pending.reconnect = Some(ReconnectStep::Probe(after(now, PROBE_AFTER)));
             }
-            Some(ReconnectStep::Probe(at)) => over |= at <= now,
+            Some(ReconnectStep::Probe(at)) => timed_out |= at <= now,
             Some(ReconnectStep::Retransmit(_)) | None => {}
         }
-        let may_be_missed = one.reconnect.is_some() || was_suspended || one.is_inherited;
-        if over && may_be_missed && one.misrouted == AckMisrouted::No {
-            one.misrouted = AckMisrouted::Maybe;
+
+        let may_be_missed = pending.reconnect.is_some() || was_suspended || pending.is_inherited;
+        if timed_out && may_be_missed && pending.misrouted == AckMisrouted::No {
+            pending.misrouted = AckMisrouted::Maybe;
         }
-        out.send_actions(&one.flow, actions);
-        if !over {
+
+        out.send_actions(&pending.flow, actions);
+        if !timed_out {
             return None;
         }
-        let cseq = one.cseq;
-        let (next, action) = match one.misrouted {
+
+        let cseq = pending.cseq;
+        let (next, action) = match pending.misrouted {
             AckMisrouted::Confirmed => (Self::Idle, AckTimeout::Ignore),
             AckMisrouted::Maybe if !bye_wanted => (Self::Probing, AckTimeout::Probe),
             AckMisrouted::No | AckMisrouted::Maybe => (Self::Idle, AckTimeout::End),
         };
         match (kept, &action) {
             (Some(response), AckTimeout::Probe) => {
-                (one.machine, one.reconnect) = (UnackedSuccess::new(response, now), None);
+                pending.machine = UnackedSuccess::new(response, now);
+                pending.reconnect = None;
             }
             _ => *self = next,
         }
+
         Some((cseq, action))
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let one = self.pending()?;
-        let step = one
+        let pending = self.pending()?;
+        let step = pending
             .reconnect
             .map(|(ReconnectStep::Retransmit(at) | ReconnectStep::Probe(at))| at);
-        earliest(one.machine.next_deadline(), step)
+        earliest(pending.machine.next_deadline(), step)
     }
 
     // ---- snapshots ----
@@ -253,16 +271,19 @@ impl AckWait {
         servers: &ServerTransactions,
         now: Instant,
     ) -> Option<UnackedTxSnapshot> {
-        let (cseq, flow, machine) = match servers.queued_success() {
-            Some((cseq, flow, bytes)) => (cseq, flow, &UnackedSuccess::new(bytes.clone(), now)),
-            None => self
-                .pending()
-                .map(|one| (one.cseq, &one.flow, &one.machine))?,
-        };
+        if let Some(queued) = servers.queued_success() {
+            return Some(UnackedTxSnapshot {
+                cseq: queued.cseq,
+                flow: queued.flow.clone(),
+                machine: UnackedSuccess::new(queued.response.clone(), now).snapshot(now),
+            });
+        }
+
+        let pending = self.pending()?;
         Some(UnackedTxSnapshot {
-            cseq,
-            flow: flow.clone(),
-            machine: machine.snapshot(now),
+            cseq: pending.cseq,
+            flow: pending.flow.clone(),
+            machine: pending.machine.snapshot(now),
         })
     }
 

@@ -4,22 +4,25 @@
 //! Only `ClientTransactions` modifies these transactions. The leg interprets their outcomes.
 
 use std::hash::Hasher as _;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use super::rewrite::with_sent_by;
-use crate::dialog::{has_sdp, sdp_of};
-use crate::digest::DigestClient;
+use crate::dialog::{Dialog, has_sdp, sdp_of};
+use crate::digest::{ChallengeOutcome, DigestClient, Login};
 use crate::effect::ClientRequestId;
+use crate::header::HeaderName;
 use crate::message::Message;
 use crate::method::Method;
+use crate::orphan_2xx::TARGET_PARAMETER;
 use crate::transaction::client_invite::{self, ClientInvite, ClientInviteSnapshot};
 use crate::transaction::client_non_invite::{ClientNonInvite, ClientNonInviteSnapshot, State};
 use crate::transaction::key::ClientKey;
 use crate::transaction::{Action, RELIABLE};
-use crate::write::ack_of;
+use crate::write::{ResponseBuilder, ack_of};
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
 
@@ -170,6 +173,7 @@ impl ClientTx {
         } else {
             ClientKind::NonInvite(None)
         };
+
         let key = ClientKey::new(branch, method.as_str());
         Self::with_kind(key, method, flow, request, purpose, kind)
     }
@@ -205,8 +209,8 @@ impl ClientTx {
 
     /// Whether the request may be re-sent on another connection. A delayed CANCEL is useless.
     pub(super) fn may_resend(&self) -> bool {
-        let once = self.is_non_idempotent() && !self.undelivered;
-        !once && self.method != Method::Cancel
+        let may_have_run = self.is_non_idempotent() && !self.undelivered;
+        !may_have_run && self.method != Method::Cancel
     }
 
     /// Whether the request may wait for a new connection. If the leg has `ended`, only the BYE
@@ -223,8 +227,9 @@ impl ClientTx {
     pub(super) fn stop_on_stream(&mut self) {
         if let ClientKind::Invite(invite) = &mut self.kind
             && self.flow.is_stream()
+            && let Some(machine) = &mut invite.machine
         {
-            invite.machine.iter_mut().for_each(ClientInvite::hush);
+            machine.hush();
         }
     }
 
@@ -252,6 +257,32 @@ impl ClientTx {
 
     pub(super) fn has_offer(&self) -> bool {
         self.message().is_some_and(|request| has_sdp(&request))
+    }
+
+    /// The transport and sent-by in the request's Via, which is where its responses go.
+    pub(super) fn response_address(&self) -> Option<(String, String)> {
+        let request = self.message()?;
+        let (protocol, rest) = request.header(HeaderName::Via)?.split_once(' ')?;
+        let transport = protocol.rsplit('/').next()?;
+        let sent_by = rest.split(';').next()?;
+        Some((transport.to_ascii_lowercase(), sent_by.to_owned()))
+    }
+
+    /// Synthesises the 180 that the callee in `dialog` would send to this INVITE.
+    pub(super) fn presumed_180(&self, dialog: &Dialog) -> Option<Bytes> {
+        let request = self.message()?;
+
+        // A CANCEL that is built from this response must repeat these (RFC 3261 9.1).
+        let target = format!("<{}>{TARGET_PARAMETER}", request.request_uri());
+        let mut response = ResponseBuilder::new(&request, 180);
+        for route in request.values(HeaderName::Route).chain([&*target]) {
+            response = response.header("Route", route);
+        }
+
+        if dialog.is_established() {
+            response = response.to_tag(dialog.remote_tag.as_str());
+        }
+        response.build().ok()
     }
 
     pub(super) fn invite(&self) -> Option<&InviteState> {
@@ -321,19 +352,29 @@ impl ClientTx {
     /// 9.1).
     pub(super) fn is_proceeding(&self) -> bool {
         let machine = self.invite().and_then(|invite| invite.machine.as_ref());
-        machine.is_some_and(|one| matches!(one.state(), client_invite::State::Proceeding))
+        machine.is_some_and(|machine| matches!(machine.state(), client_invite::State::Proceeding))
+    }
+
+    /// Whether the request has been sent and is awaited, and is not an INVITE that is proceeding.
+    pub(super) fn is_retransmitting(&self) -> bool {
+        self.is_open() && self.is_sent() && !self.is_proceeding()
+    }
+
+    /// Whether this INVITE found no connection and has had no provisional response.
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.undelivered && !self.is_proceeding()
     }
 
     /// Whether this in-dialog request was sent over UDP and has had no response at all.
     pub(super) fn is_unanswered_udp(&self) -> bool {
-        let silence = match &self.kind {
-            ClientKind::Invite(_) => self.is_sent() && self.is_open() && !self.is_proceeding(),
+        let has_no_response = match &self.kind {
+            ClientKind::Invite(_) => self.is_retransmitting(),
             ClientKind::NonInvite(machine) => machine
                 .as_ref()
-                .is_some_and(|one| matches!(one.state(), State::Trying(_))),
+                .is_some_and(|machine| matches!(machine.state(), State::Trying(_))),
         };
         let in_dialog = !matches!(self.purpose, RequestPurpose::Dial | RequestPurpose::Cancel);
-        silence && in_dialog && !self.flow.is_stream()
+        has_no_response && in_dialog && !self.flow.is_stream()
     }
 
     /// Whether the server has left too many UDP retransmissions unanswered.
@@ -343,17 +384,17 @@ impl ClientTx {
 
     /// Whether the final response has arrived and, if necessary, been acknowledged.
     pub(super) fn is_complete(&self) -> bool {
-        let unwanted = self.invite().is_some_and(|invite| invite.cancel_wanted);
-        !self.is_unanswered() && !self.owes_ack() && !unwanted
+        let owes_cancel = self.invite().is_some_and(|invite| invite.cancel_wanted);
+        !self.is_unanswered() && !self.owes_ack() && !owes_cancel
     }
 
     /// Whether the transaction has terminated and owes no ACK.
     pub(super) fn is_terminated(&self) -> bool {
-        let ended = match &self.kind {
-            ClientKind::Invite(one) => one.machine.as_ref().map(ClientInvite::is_terminated),
+        let terminated = match &self.kind {
+            ClientKind::Invite(invite) => invite.machine.as_ref().map(ClientInvite::is_terminated),
             ClientKind::NonInvite(machine) => machine.as_ref().map(ClientNonInvite::is_terminated),
         };
-        ended == Some(true) && !self.owes_ack()
+        terminated == Some(true) && !self.owes_ack()
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
@@ -378,11 +419,24 @@ impl ClientTx {
     /// Moves the request to the peer's new flow (FLOWS.md F5.2). The Via of an INVITE stays,
     /// because its CANCEL and its ACK must match a copy that has arrived.
     pub(super) fn move_to(&mut self, flow: &Flow) {
-        let is_matched = matches!(self.method, Method::Invite | Method::Cancel);
-        if !is_matched && flow.is_stream() && self.flow.advertise != flow.advertise {
+        let keeps_via = matches!(self.method, Method::Invite | Method::Cancel);
+        if !keeps_via && flow.is_stream() && self.flow.advertise != flow.advertise {
             self.change_transport(flow.clone());
         }
         self.flow = flow.clone();
+    }
+
+    /// Processes the challenge in a 401 or 407. Returns `None` if `login` has no credentials for
+    /// the request's flow.
+    pub(super) fn on_challenge(
+        &mut self,
+        rejection: &Message,
+        login: &dyn Fn(&Flow) -> Option<Arc<Login>>,
+    ) -> Option<ChallengeOutcome> {
+        if self.digest.is_none() {
+            self.digest = Some(Box::new(DigestClient::new(login(&self.flow)?)));
+        }
+        Some(self.digest.as_mut()?.hear(rejection))
     }
 
     /// Sends the request and starts the state machine.
@@ -440,7 +494,9 @@ impl ClientTx {
             flow: self.flow.clone(),
             request: self.request.clone(),
             machine: match &self.kind {
-                ClientKind::NonInvite(machine) => machine.as_ref().map(|one| one.snapshot(now)),
+                ClientKind::NonInvite(machine) => {
+                    machine.as_ref().map(|machine| machine.snapshot(now))
+                }
                 ClientKind::Invite(_) => None,
             },
         }
@@ -473,13 +529,17 @@ impl ClientTx {
     }
 
     pub(super) fn restore(purpose: RequestPurpose, tx: ClientTxSnapshot, written: Instant) -> Self {
-        let machine = tx.machine.as_ref();
-        let kind = ClientKind::NonInvite(machine.map(|one| ClientNonInvite::restore(one, written)));
+        let machine = tx
+            .machine
+            .as_ref()
+            .map(|machine| ClientNonInvite::restore(machine, written));
+        let kind = ClientKind::NonInvite(machine);
         Self::with_kind(tx.key, tx.method, tx.flow, tx.request, purpose, kind)
     }
 
     pub(super) fn restore_invite(tx: InviteTxSnapshot, written: Instant) -> Self {
         let machine = ClientInvite::restore(&tx.machine, written);
+
         // A terminated transaction is only kept because it owes an ACK.
         let accepted = machine.is_accepted() || machine.is_terminated();
         let kind = ClientKind::Invite(InviteState {
@@ -494,8 +554,15 @@ impl ClientTx {
             given_up: tx.given_up,
             cancel_wanted: false,
         });
-        let method = Method::Invite;
-        Self::with_kind(tx.key, method, tx.flow, tx.request, tx.purpose, kind)
+
+        Self::with_kind(
+            tx.key,
+            Method::Invite,
+            tx.flow,
+            tx.request,
+            tx.purpose,
+            kind,
+        )
     }
 }
 

@@ -2,10 +2,12 @@
 //!
 //! The methods change only the list and the outbox. They return outcomes for the leg to interpret.
 
+use bytes::Bytes;
+
 use super::client_transaction::{AckState, ClientTx, InviteState, RequestPurpose, StoredAck};
 use super::outbox::Outbox;
 use crate::dialog::has_sdp;
-use crate::effect::{Class, ClientRequestId, OutgoingKind};
+use crate::effect::{Class, ClientRequestId, EndCause, OutgoingKind};
 use crate::message::Message;
 use crate::method::Method;
 use crate::transaction::Action;
@@ -32,6 +34,12 @@ pub(super) struct MatchedResponse {
     pub(super) delivered: bool,
 }
 
+/// A previous owner's re-INVITE whose outcome is no longer awaited.
+pub(super) struct AbandonedReinvite {
+    /// The application's label, if the application sent it.
+    pub(super) app_mark: Option<u32>,
+}
+
 impl ClientTransactions {
     // ---- queries ----
 
@@ -48,11 +56,11 @@ impl ClientTransactions {
     }
 
     pub(super) fn find(&self, id: ClientRequestId) -> Option<&ClientTx> {
-        self.list.iter().find(|one| one.id == id)
+        self.list.iter().find(|client| client.id == id)
     }
 
     fn find_mut(&mut self, id: ClientRequestId) -> Option<&mut ClientTx> {
-        self.list.iter_mut().find(|one| one.id == id)
+        self.list.iter_mut().find(|client| client.id == id)
     }
 
     fn invite_mut(&mut self, id: ClientRequestId) -> Option<&mut InviteState> {
@@ -62,35 +70,90 @@ impl ClientTransactions {
     /// Returns the sent, still pending transaction that `response` matches.
     pub(super) fn pending_for(&mut self, response: &Message) -> Option<&mut ClientTx> {
         let key = ClientKey::new(response.branch()?, response.method().as_str());
-        let mut open = self.list.iter_mut();
-        open.find(|one| one.key == key && one.is_sent() && one.is_unanswered())
+        self.list
+            .iter_mut()
+            .find(|client| client.key == key && client.is_sent() && client.is_unanswered())
+    }
+
+    /// Whether `response` belongs to one of the transactions.
+    pub(super) fn matches(&self, response: &Message) -> bool {
+        let branch = response.branch().unwrap_or_default();
+        let key = ClientKey::new(branch, response.method().as_str());
+        let is_success = matches!(response.status(), Some(200..=299));
+
+        self.iter().any(|client| {
+            // A 2xx that follows the rejection of a retried INVITE does not belong to this leg (RFC
+            // 3261 16.7).
+            let is_retired =
+                client.method == Method::Invite && client.purpose == RequestPurpose::Cancel;
+            client.key == key && !(is_success && is_retired)
+        })
+    }
+
+    /// Whether `response` has the branch of a pending refresh.
+    pub(super) fn is_for_open_refresh(&self, response: &Message) -> bool {
+        self.iter().any(|client| {
+            client.purpose == RequestPurpose::Refresh
+                && client.is_open()
+                && response.branch() == Some(&client.key.branch)
+        })
     }
 
     /// The leg's initial INVITE.
     pub(super) fn dial(&self) -> Option<&ClientTx> {
-        self.iter().find(|one| one.is_dial())
+        self.iter().find(|client| client.is_dial())
     }
 
     /// The initial INVITE, while it has no final response.
     pub(super) fn open_dial(&self) -> Option<&ClientTx> {
-        self.iter().find(|one| one.is_dial() && one.is_unanswered())
+        self.iter()
+            .find(|client| client.is_dial() && client.is_unanswered())
     }
 
-    /// Stops retransmitting the cancelled initial INVITE on a stream.
-    pub(super) fn stop_dial_on_stream(&mut self) {
-        let dials = self.list.iter_mut().filter(|one| one.is_dial());
-        dials.for_each(ClientTx::stop_on_stream);
+    /// Whether the initial INVITE has this branch.
+    pub(super) fn has_dial_with(&self, branch: &str) -> bool {
+        let key = ClientKey::new(branch, "INVITE");
+        self.iter()
+            .any(|client| client.is_dial() && client.key == key)
+    }
+
+    /// The flow of the pending initial INVITE, if `response` belongs to it.
+    pub(super) fn dial_flow_of(&self, response: &Message) -> Option<&Flow> {
+        let key = ClientKey::new(response.branch()?, response.method().as_str());
+        let invite = self.open_dial()?;
+        (invite.key == key).then_some(&invite.flow)
+    }
+
+    /// The flows of the requests whose final response is awaited.
+    pub(super) fn open_flows(&self) -> impl Iterator<Item = &Flow> {
+        self.iter()
+            .filter(|client| client.is_open())
+            .map(|client| &client.flow)
+    }
+
+    pub(super) fn has_invite(&self) -> bool {
+        self.iter().any(|client| client.method == Method::Invite)
+    }
+
+    /// Whether a transaction has this application label.
+    pub(super) fn has_mark(&self, mark: u32) -> bool {
+        self.iter().any(|client| client.mark == mark)
+    }
+
+    /// Whether every final response has arrived and, if necessary, been acknowledged.
+    pub(super) fn are_complete(&self) -> bool {
+        self.iter().all(ClientTx::is_complete)
     }
 
     pub(super) fn has_open(&self, method: &Method) -> bool {
-        let mut list = self.list.iter();
-        list.any(|one| one.method == *method && one.is_open())
+        self.iter()
+            .any(|client| client.method == *method && client.is_open())
     }
 
     /// Whether a target or session refresh is pending.
     pub(super) fn has_open_refresh(&self) -> bool {
-        let mut open = self.list.iter().filter(|one| one.is_open());
-        open.any(|one| one.purpose == RequestPurpose::Refresh)
+        self.iter()
+            .any(|client| client.is_open() && client.purpose == RequestPurpose::Refresh)
     }
 
     /// Whether the ACK of a 2xx is due.
@@ -115,6 +178,7 @@ impl ClientTransactions {
     fn push(&mut self, request: ClientTx) -> ClientRequestId {
         self.last_id = self.last_id.wrapping_add(1);
         let id = ClientRequestId(self.last_id);
+
         self.list.reserve_exact(1);
         self.list.push(ClientTx { id, ..request });
         id
@@ -155,6 +219,7 @@ impl ClientTransactions {
         out: &mut Outbox,
     ) -> Option<RequestPurpose> {
         let client = self.find_mut(id)?;
+
         let mut actions = Vec::new();
         client.start(now, &mut actions);
         out.send_actions(&client.flow, actions);
@@ -170,56 +235,80 @@ impl ClientTransactions {
     ) -> Option<MatchedResponse> {
         let key = ClientKey::new(response.branch()?, response.method().as_str());
         let status = response.status().unwrap_or(500);
-        let client = self.list.iter_mut().find(|one| one.key == key)?;
+        let client = self.list.iter_mut().find(|client| client.key == key)?;
         if !client.is_sent() {
             return None;
         }
-        let open = client.is_unanswered();
+
+        let was_pending = client.is_unanswered();
         let mut actions = Vec::new();
         client.on_response(status, response, now, &mut actions);
         let delivered = status >= 200 && actions.contains(&Action::Deliver);
         out.send_actions(&client.flow, actions);
+
         Some(MatchedResponse {
             id: client.id,
             method: client.method.clone(),
-            was_pending: open,
+            was_pending,
             delivered,
         })
     }
 
     /// Retransmits what is due and returns the requests that timed out. A request that may wait for
-    /// a replacement of the lost connection is restarted instead.
+    /// a replacement of the connection `lost_flow` is restarted instead.
     pub(super) fn on_timeout(
         &mut self,
-        (lost_flow, ended): (Option<FlowId>, bool),
+        lost_flow: Option<FlowId>,
+        leg_ended: bool,
         now: Instant,
         out: &mut Outbox,
     ) -> Vec<ClientRequestId> {
-        let mut lost = Vec::new();
+        let mut timed_out = Vec::new();
         for client in &mut self.list {
             let mut actions = Vec::new();
             client.on_timeout(now, &mut actions);
             let fired = !actions.is_empty();
             client.retransmits = client.retransmits.saturating_add(fired.into());
-            let failed = |action: &Action| matches!(action, Action::Failed(_));
-            if actions.iter().any(failed) {
-                if lost_flow.is_some() && client.flow.id() == lost_flow && client.may_wait(ended) {
+
+            let has_failed = actions
+                .iter()
+                .any(|action| matches!(action, Action::Failed(_)));
+            if has_failed {
+                let is_on_lost_flow = lost_flow.is_some() && client.flow.id() == lost_flow;
+                if is_on_lost_flow && client.may_wait(leg_ended) {
                     client.start(now, &mut actions);
                 } else {
-                    lost.push(client.id);
+                    timed_out.push(client.id);
                 }
             }
+
             out.send_actions(&client.flow, actions);
         }
-        lost
+
+        timed_out
     }
 
     /// Discards the digest state of the matching requests, which move to another server.
     pub(super) fn reset_digests(&mut self, predicate: impl Fn(&ClientTx) -> bool) {
-        let matching = self.list.iter_mut().filter(|one| predicate(one));
-        for digest in matching.filter_map(|one| one.digest.as_mut()) {
+        let matching = self.list.iter_mut().filter(|client| predicate(client));
+        for digest in matching.filter_map(|client| client.digest.as_mut()) {
             digest.reset();
         }
+    }
+
+    /// Moves the in-dialog requests that have had no response over UDP to another server, and
+    /// re-sends them. Returns false if there are none.
+    pub(super) fn resend_unanswered_udp(&mut self, flow: &Flow, out: &mut Outbox) -> bool {
+        if !self.iter().any(ClientTx::is_unanswered_udp) {
+            return false;
+        }
+
+        self.reset_digests(ClientTx::is_unanswered_udp);
+        self.set_flow(flow, ClientTx::is_unanswered_udp);
+        for client in self.iter().filter(|client| client.is_unanswered_udp()) {
+            out.send(flow.clone(), client.request.clone());
+        }
+        true
     }
 
     /// Moves a queued in-dialog request from UDP to the connection that `select` returns for its
@@ -249,13 +338,14 @@ impl ClientTransactions {
         now: Instant,
         out: &mut Outbox,
     ) -> bool {
-        let mut list = self.list.iter_mut();
-        let Some(client) = list.find(|one| *one.key.branch == *branch && one.is_open()) else {
+        let has_branch = |client: &&mut ClientTx| *client.key.branch == *branch && client.is_open();
+        let Some(client) = self.list.iter_mut().find(has_branch) else {
             return false;
         };
         let Some(udp) = client.udp_fallback.take() else {
             return false;
         };
+
         client.change_transport(*udp);
         let id = client.id;
         self.emit(id, now, out);
@@ -264,20 +354,33 @@ impl ClientTransactions {
     }
 
     pub(super) fn reset_retransmits(&mut self) {
-        self.list.iter_mut().for_each(|one| one.retransmits = 0);
+        for client in &mut self.list {
+            client.retransmits = 0;
+        }
     }
 
     /// Clears the undelivered flags, because further retransmissions may reach the peer.
     pub(super) fn clear_undelivered(&mut self) {
-        self.list.iter_mut().for_each(|one| one.undelivered = false);
+        for client in &mut self.list {
+            client.undelivered = false;
+        }
     }
 
     /// Records that the request with this branch found no connection.
     pub(super) fn mark_undelivered(&mut self, branch: Option<&str>) {
-        let mut list = self.list.iter_mut();
-        if let Some(client) = list.find(|one| Some(&*one.key.branch) == branch) {
+        let has_branch = |client: &&mut ClientTx| Some(&*client.key.branch) == branch;
+        if let Some(client) = self.list.iter_mut().find(has_branch) {
             client.undelivered = true;
         }
+    }
+
+    /// Records that `request` could not leave this member, if it is non-idempotent.
+    pub(super) fn on_unsent(&mut self, request: &Bytes) {
+        let branch = self
+            .iter()
+            .find(|client| client.is_non_idempotent() && client.request == *request)
+            .map(|client| client.key.branch.clone());
+        self.mark_undelivered(branch.as_deref());
     }
 
     /// Moves matching pending requests to `flow` and re-sends them. Terminates and returns those
@@ -289,13 +392,14 @@ impl ClientTransactions {
         now: Instant,
         out: &mut Outbox,
     ) -> Vec<ClientRequestId> {
-        let mut unknown = Vec::new();
-        let open = |one: &&mut ClientTx| one.is_unanswered() && predicate(one);
-        for client in self.list.iter_mut().filter(open) {
+        let mut terminated = Vec::new();
+        let moves = |client: &&mut ClientTx| client.is_unanswered() && predicate(client);
+        for client in self.list.iter_mut().filter(moves) {
             client.move_to(flow);
             if !client.is_sent() {
                 continue; // sent when released
             }
+
             if client.may_resend() {
                 client.undelivered = false;
                 let mut actions = Vec::new();
@@ -303,35 +407,70 @@ impl ClientTransactions {
                 out.send_actions(&client.flow, actions);
             } else {
                 client.stop();
-                unknown.push(client.id);
+                terminated.push(client.id);
             }
         }
-        unknown
+
+        terminated
     }
 
     /// Stops waiting for an INVITE's outcome. Returns false if it was already given up.
     pub(super) fn give_up(&mut self, id: ClientRequestId) -> bool {
-        let invite = self.invite_mut(id);
-        invite.is_some_and(|invite| !std::mem::replace(&mut invite.given_up, true))
+        match self.invite_mut(id) {
+            Some(invite) => !std::mem::replace(&mut invite.given_up, true),
+            None => false,
+        }
     }
 
     /// Removes terminated transactions. Frees the list when empty, which it usually is.
     pub(super) fn sweep(&mut self) {
-        self.list.retain(|one| !one.is_terminated());
+        self.list.retain(|client| !client.is_terminated());
         if self.list.is_empty() {
             self.list = Vec::new();
         }
     }
 
     pub(super) fn remove_if(&mut self, predicate: impl Fn(&ClientTx) -> bool) {
-        self.list.retain(|one| !predicate(one));
+        self.list.retain(|client| !predicate(client));
     }
 
     pub(super) fn remove(&mut self, id: ClientRequestId) {
-        self.remove_if(|one| one.id == id);
+        self.remove_if(|client| client.id == id);
+    }
+
+    /// Removes the requests with this method whose final response is awaited.
+    pub(super) fn remove_open(&mut self, method: &Method) {
+        self.remove_if(|client| client.method == *method && client.is_open());
+    }
+
+    /// Removes all transactions but re-INVITEs.
+    pub(super) fn retain_reinvites(&mut self) {
+        self.remove_if(|client| client.is_dial() || client.method != Method::Invite);
+    }
+
+    /// Removes the requests that must not be sent after the leg's end.
+    pub(super) fn on_leg_ended(&mut self, cause: EndCause) {
+        // A ringing INVITE has no timeout, so it would be retransmitted for ever.
+        self.remove_if(|client| client.method == Method::Invite && client.is_unanswered());
+
+        if cause == EndCause::PeerBye {
+            // A refresh that leaves through another node could arrive after the 200 to the BYE.
+            self.remove_if(|client| {
+                client.purpose == RequestPurpose::Refresh
+                    && client.method == Method::Update
+                    && !client.is_sent()
+            });
+        }
     }
 
     // ---- INVITEs ----
+
+    /// Stops retransmitting the cancelled initial INVITE on a stream.
+    pub(super) fn stop_dial_on_stream(&mut self) {
+        for invite in self.list.iter_mut().filter(|client| client.is_dial()) {
+            invite.stop_on_stream();
+        }
+    }
 
     /// Accepts a reliable provisional response if its RSeq is the next one. Returns false for a
     /// duplicate or out-of-order one, which is neither acknowledged nor processed (RFC 3262 4).
@@ -339,10 +478,12 @@ impl ClientTransactions {
         let Some(invite) = self.invite_mut(id) else {
             return false;
         };
+
         let next = invite.rseq.map(|last| last.saturating_add(1));
         if next.is_some_and(|next| next != rseq) {
             return false;
         }
+
         invite.rseq = Some(rseq);
         true
     }
@@ -379,8 +520,9 @@ impl ClientTransactions {
 
     /// Whether an ACK is queued but not yet released.
     pub(super) fn has_unsent_ack(&self) -> bool {
-        let mut invites = self.list.iter().filter_map(ClientTx::invite);
-        invites.any(|invite| matches!(invite.ack, AckState::Queued(_)))
+        self.iter()
+            .filter_map(ClientTx::invite)
+            .any(|invite| matches!(invite.ack, AckState::Queued(_)))
     }
 
     /// Sends the released ACK for a 2xx.
@@ -405,19 +547,23 @@ impl ClientTransactions {
 
     /// Retransmits the ACK for the most recent 2xx.
     pub(super) fn retransmit_last_ack(&self, out: &mut Outbox) {
-        let sent = |invite: &&ClientTx| {
-            let invite = invite.invite().filter(|_| !invite.is_unanswered());
-            invite.is_some_and(|invite| matches!(invite.ack, AckState::Sent(_)))
+        let has_sent_ack = |client: &&ClientTx| {
+            !client.is_unanswered()
+                && client
+                    .invite()
+                    .is_some_and(|invite| matches!(invite.ack, AckState::Sent(_)))
         };
-        if let Some(last) = self.list.iter().rfind(sent) {
+        if let Some(last) = self.list.iter().rfind(has_sent_ack) {
             self.retransmit_ack(last.id, out);
         }
     }
 
     /// Marks the INVITE with this application label for cancellation.
     pub(super) fn request_cancel(&mut self, mark: u32) {
-        let mut list = self.list.iter_mut();
-        let found = list.find(|one| one.mark == mark && one.is_open_invite());
+        let found = self
+            .list
+            .iter_mut()
+            .find(|client| client.mark == mark && client.is_open_invite());
         if let Some(invite) = found.and_then(ClientTx::invite_mut) {
             invite.cancel_wanted = true;
         }
@@ -426,12 +572,15 @@ impl ClientTransactions {
     /// Queues the CANCEL for an INVITE that is marked for cancellation and has a provisional
     /// response.
     pub(super) fn cancel_marked(&mut self, headers: &[(String, String)], out: &mut Outbox) {
-        let mut list = self.list.iter_mut().filter(|one| one.is_proceeding());
-        let unmark = |one: &mut ClientTx| {
-            std::mem::take(&mut one.invite_mut()?.cancel_wanted).then_some(one.id)
-        };
-        if let Some(id) = list.find_map(unmark) {
-            self.cancel(id, headers, out);
+        for client in self.list.iter_mut().filter(|client| client.is_proceeding()) {
+            if let Some(invite) = client.invite_mut()
+                && invite.cancel_wanted
+            {
+                invite.cancel_wanted = false;
+                let id = client.id;
+                self.cancel(id, headers, out);
+                return;
+            }
         }
     }
 
@@ -442,39 +591,50 @@ impl ClientTransactions {
         headers: &[(String, String)],
         out: &mut Outbox,
     ) -> bool {
-        let Some(invite) = self.find(id) else {
+        let Some(client) = self.find(id) else {
             return false;
         };
-        let (flow, branch) = (invite.flow.clone(), invite.key.branch.clone());
-        let Some(invite) = invite.message() else {
+        let Some(invite) = client.message() else {
             return false;
         };
-        let cancel = cancel_of(&invite).headers(headers);
-        let Ok(request) = cancel.build().or_else(|_| cancel_of(&invite).build()) else {
+
+        // If the application's header fields are invalid, the CANCEL is sent without them.
+        let with_headers = cancel_of(&invite).headers(headers);
+        let Ok(request) = with_headers.build().or_else(|_| cancel_of(&invite).build()) else {
             return false;
         };
-        let purpose = RequestPurpose::Cancel;
-        let client = ClientTx::new(&branch, Method::Cancel, flow, request, purpose, None);
-        self.begin(client, out);
+
+        let cancel = ClientTx::new(
+            &client.key.branch,
+            Method::Cancel,
+            client.flow.clone(),
+            request,
+            RequestPurpose::Cancel,
+            None,
+        );
+        self.begin(cancel, out);
         true
     }
 
     /// Whether a successor has sent a newer offer since this INVITE of the previous owner. The
     /// newer offer's answer wins, even if it arrived first.
     pub(super) fn is_superseded(&self, id: ClientRequestId) -> bool {
-        let number = |client: &ClientTx| {
+        let offer_cseq = |client: &ClientTx| {
             let request = client.message()?;
             has_sdp(&request).then(|| request.cseq_number())
         };
-        let one = self.find(id);
-        let one = one.filter(|client| client.is_given_up()).and_then(number);
-        one.is_some_and(|one| self.iter().filter_map(number).any(|other| other > one))
+
+        let given_up = self.find(id).filter(|client| client.is_given_up());
+        let Some(cseq) = given_up.and_then(offer_cseq) else {
+            return false;
+        };
+        self.iter().filter_map(offer_cseq).any(|other| other > cseq)
     }
 
     /// Demotes the initial INVITE before a retry. It then only absorbs retransmissions of its
     /// rejection.
     pub(super) fn retire_dial(&mut self) {
-        for client in self.list.iter_mut().filter(|one| one.is_dial()) {
+        for client in self.list.iter_mut().filter(|client| client.is_dial()) {
             client.purpose = RequestPurpose::Cancel;
         }
     }
@@ -483,8 +643,10 @@ impl ClientTransactions {
     pub(super) fn fork(&self) -> Self {
         let mut list: Vec<_> = self.dial().cloned().into_iter().collect();
         for invite in list.iter_mut().filter_map(ClientTx::invite_mut) {
-            (invite.rseq, invite.ack) = (None, AckState::Absent);
+            invite.rseq = None;
+            invite.ack = AckState::Absent;
         }
+
         Self {
             list,
             last_id: self.last_id,
@@ -495,14 +657,16 @@ impl ClientTransactions {
 
     /// Changes the egress of matching requests but keeps their destinations.
     pub(super) fn reroute(&mut self, flow: &Flow, predicate: impl Fn(&ClientTx) -> bool) {
-        let matching = self.list.iter_mut().filter(|one| predicate(one));
-        matching.for_each(|one| one.reroute(flow));
+        for client in self.list.iter_mut().filter(|client| predicate(client)) {
+            client.reroute(flow);
+        }
     }
 
     /// Replaces the flow of matching requests.
     pub(super) fn set_flow(&mut self, flow: &Flow, predicate: impl Fn(&ClientTx) -> bool) {
-        let matching = self.list.iter_mut().filter(|one| predicate(one));
-        matching.for_each(|one| one.flow = flow.clone());
+        for client in self.list.iter_mut().filter(|client| predicate(client)) {
+            client.flow = flow.clone();
+        }
     }
 
     /// Removes and returns the requests that a successor must re-issue with new CSeq numbers.
@@ -524,8 +688,8 @@ impl ClientTransactions {
     /// Retransmits a pending BYE on `flow`, or queues it for the gate if it may never have been
     /// sent.
     pub(super) fn retransmit_bye(&mut self, flow: &Flow, out: &mut Outbox) {
-        let byes = |one: &&mut ClientTx| one.method == Method::Bye && one.is_open();
-        for client in self.list.iter_mut().filter(byes) {
+        let is_open_bye = |client: &&mut ClientTx| client.method == Method::Bye && client.is_open();
+        for client in self.list.iter_mut().filter(is_open_bye) {
             client.flow = flow.clone();
             if client.is_sent() {
                 out.send(flow.clone(), client.request.clone());
@@ -538,7 +702,7 @@ impl ClientTransactions {
     /// Queues a CANCEL that the record shows as unreleased, on the new flow if one is given. It may
     /// already have been sent, but a retransmission is harmless.
     pub(super) fn send_unsent_cancel(&mut self, flow: Option<&Flow>, out: &mut Outbox) {
-        let unsent = |one: &&mut ClientTx| one.method == Method::Cancel && !one.is_sent();
+        let unsent = |client: &&mut ClientTx| client.method == Method::Cancel && !client.is_sent();
         for client in self.list.iter_mut().filter(unsent) {
             if let Some(flow) = flow {
                 client.reroute(flow);
@@ -547,22 +711,28 @@ impl ClientTransactions {
         }
     }
 
-    /// Gives up on pending re-INVITEs and returns their purposes and application labels.
-    pub(super) fn give_up_invites(&mut self, out: &mut Outbox) -> Vec<(RequestPurpose, u32)> {
-        let open = |one: &&mut ClientTx| one.is_open_invite() && !one.is_dial();
-        let mut lost = Vec::new();
-        for client in self.list.iter_mut().filter(open) {
+    /// Gives up on pending re-INVITEs and returns them.
+    pub(super) fn give_up_reinvites(&mut self, out: &mut Outbox) -> Vec<AbandonedReinvite> {
+        let is_open_reinvite =
+            |client: &&mut ClientTx| client.is_open_invite() && !client.is_dial();
+
+        let mut abandoned = Vec::new();
+        for client in self.list.iter_mut().filter(is_open_reinvite) {
             let machine = client.invite().and_then(|invite| invite.machine.as_ref());
             // It may never have been sent, and no request with a higher CSeq may overtake it.
             if machine.is_some_and(ClientInvite::is_calling) {
                 out.send(client.flow.clone(), client.request.clone());
             }
+
             if let Some(invite) = client.invite_mut() {
                 invite.given_up = true;
             }
-            lost.push((client.purpose, client.mark));
+            abandoned.push(AbandonedReinvite {
+                app_mark: (client.purpose == RequestPurpose::App).then_some(client.mark),
+            });
         }
-        lost
+
+        abandoned
     }
 
     // ---- snapshots ----

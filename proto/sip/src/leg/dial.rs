@@ -87,18 +87,23 @@ impl Dial {
         self
     }
 
+    /// The INVITE's additional header fields, including those of the session timer.
     pub(super) fn fields(&self) -> Vec<(String, String)> {
-        // FLOWS.md F3.4
-        let (max_se, role) = match self.way.as_ref().is_some_and(|flow| flow.is_stream()) {
-            true => (REGISTERED_SE, ";refresher=uac"),
-            false => (u32::MAX, ""),
+        let mut fields = self.headers.clone();
+        let Some(seconds) = self.session_expires else {
+            return fields;
         };
-        let timer = self.session_expires.into_iter().flat_map(|seconds| {
-            let seconds = format!("{}{role}", seconds.clamp(MIN_SE, max_se));
-            let min_se = MIN_SE.to_string();
-            [("Session-Expires", seconds), ("Min-SE", min_se)]
-        });
-        let timer = timer.map(|(name, value)| (name.to_owned(), value));
-        self.headers.iter().cloned().chain(timer).collect()
+
+        // Over a registered connection, we refresh, and at a shorter interval (FLOWS.md F3.4).
+        let is_connected = self.way.as_ref().is_some_and(|flow| flow.is_stream());
+        let session_expires = if is_connected {
+            format!("{};refresher=uac", seconds.clamp(MIN_SE, REGISTERED_SE))
+        } else {
+            seconds.max(MIN_SE).to_string()
+        };
+
+        fields.push(("Session-Expires".to_owned(), session_expires));
+        fields.push(("Min-SE".to_owned(), MIN_SE.to_string()));
+        fields
     }
 }

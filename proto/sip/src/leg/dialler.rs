@@ -22,7 +22,7 @@ use crate::dialog::{Dialog, DialogState, Session, next_hop_uri, sdp_of};
 use crate::effect::{ClientRequestId, EndCause, Event};
 use crate::message::Message;
 use crate::method::Method;
-use crate::resolve::TargetSet;
+use crate::resolve::{Target, TargetSet};
 use crate::transaction::timer::{Remaining, after, earliest};
 use crate::uri::Uri;
 use callring_base::limits::{T1_X64, TARGET_SILENCE};
@@ -45,28 +45,35 @@ enum CancelState<T> {
 pub(super) struct DialState<T = Instant> {
     target: String,
     routes: Vec<String>,
-    pub(super) max_forwards: u8,
+    max_forwards: u8,
     ring_ms: u32,
     /// The ring deadline; `None` until the INVITE is released.
     rings_until: Option<T>,
     cancel: CancelState<T>,
     /// A 2xx has arrived.
-    pub(super) answered: bool,
+    answered: bool,
     /// The INVITE was retried after a 422.
     retried: bool,
-    /// The INVITE to send or retry, and when; the time is `None` during resolution. Recorded in
-    /// [`PendingInviteSnapshot`].
-    #[serde(skip, default = "nothing")]
-    again: Option<(PendingRequest, Option<T>)>,
+    /// The INVITE to send or retry. Recorded in [`PendingInviteSnapshot`].
+    #[serde(skip)]
+    unsent: Option<UnsentInvite>,
     /// The resolved targets, if the next hop is a host name. Also recorded separately.
     #[serde(skip)]
-    pub(super) target_set: Option<TargetSet>,
+    target_set: Option<TargetSet>,
     /// Whether the application has an alternative destination. Not replicated.
     #[serde(skip)]
-    others: bool,
+    has_alternative: bool,
     /// When to give up on a silent target. Not replicated.
-    #[serde(skip, default = "nothing")]
-    silent_until: Option<T>,
+    #[serde(skip)]
+    silent_until: Option<Instant>,
+}
+
+/// An attempt of the initial INVITE that is waiting to be sent.
+#[derive(Clone, Debug, PartialEq)]
+struct UnsentInvite {
+    request: PendingRequest,
+    /// When to send it; `None` while its next hop is being resolved.
+    due: Option<Instant>,
 }
 
 /// The unsent INVITE and its ordered targets, stored beside a leg's snapshot. A successor keeps
@@ -74,11 +81,8 @@ pub(super) struct DialState<T = Instant> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingInviteSnapshot {
     unsent: Option<PendingRequest>,
-    itinerary: Option<TargetSet>,
-}
-
-fn nothing<T>() -> Option<T> {
-    None
+    #[serde(rename = "itinerary")]
+    targets: Option<TargetSet>,
 }
 
 impl DialState {
@@ -92,9 +96,9 @@ impl DialState {
             cancel: CancelState::No,
             answered: false,
             retried: false,
-            again: None,
+            unsent: None,
             target_set: None,
-            others: dial.others,
+            has_alternative: dial.others,
             silent_until: None,
         }
     }
@@ -105,6 +109,19 @@ impl DialState {
             rings_until: None,
             ..self.clone()
         }
+    }
+
+    pub(super) fn max_forwards(&self) -> u8 {
+        self.max_forwards
+    }
+
+    /// Whether a 2xx has arrived.
+    pub(super) fn is_answered(&self) -> bool {
+        self.answered
+    }
+
+    pub(super) fn on_answered(&mut self) {
+        self.answered = true;
     }
 
     /// The URI of the INVITE's next hop.
@@ -129,8 +146,10 @@ impl DialState {
         dialog.remote_target.clone_from(&self.target);
         dialog.route_set.clone_from(&self.routes);
         dialog.remote_seq = None;
-        (dialog.peer_allow, dialog.peer_supported) = (None, None);
+        dialog.peer_allow = None;
+        dialog.peer_supported = None;
         dialog.session = Session::default();
+
         let mut negotiation = Negotiation::default();
         if let Some(request) = invite.and_then(ClientTx::message) {
             dialog.local_seq = request.cseq_number(); // RFC 3261 12.1.2
@@ -140,6 +159,7 @@ impl DialState {
                 negotiation.sends(&offer, &Bytes::new());
             }
         }
+
         negotiation
     }
 
@@ -164,8 +184,9 @@ impl DialState {
             RequestPurpose::Dial => {
                 // The ring timeout covers all targets together.
                 self.rings_until.get_or_insert_with(|| after(now, ring));
-                let next = self.target_set.as_ref().is_some_and(TargetSet::has_next);
-                self.silent_until = (next || self.others).then(|| after(now, TARGET_SILENCE));
+                let has_next = self.target_set.as_ref().is_some_and(TargetSet::has_next);
+                let can_fail_over = has_next || self.has_alternative;
+                self.silent_until = can_fail_over.then(|| after(now, TARGET_SILENCE));
             }
             // This CANCEL is for a re-INVITE.
             RequestPurpose::Cancel if !self.is_cancelled() => {}
@@ -177,8 +198,24 @@ impl DialState {
         }
     }
 
+    /// Removes and returns the deadline, so that another fork can hold it.
+    pub(super) fn take_deadline(&mut self) -> Option<Instant> {
+        self.deadline_mut()?.take()
+    }
+
+    /// Accepts another fork's deadline. Returns false if this fork has its own or can hold none.
+    pub(super) fn adopt_deadline(&mut self, at: Instant) -> bool {
+        match self.deadline_mut() {
+            Some(deadline @ None) => {
+                *deadline = Some(at);
+                true
+            }
+            Some(Some(_)) | None => false,
+        }
+    }
+
     /// The slot for the current deadline; `None` while a CANCEL waits for a provisional response.
-    pub(super) fn deadline_mut(&mut self) -> Option<&mut Option<Instant>> {
+    fn deadline_mut(&mut self) -> Option<&mut Option<Instant>> {
         match &mut self.cancel {
             CancelState::No => Some(&mut self.rings_until),
             CancelState::Wanted => None,
@@ -197,8 +234,10 @@ impl DialState {
 
     /// When to give up on a target that has not responded to `invite`, if there is an alternative.
     fn silence_deadline(&self, invite: &ClientTx) -> Option<Instant> {
-        let silent = !invite.is_proceeding() && !self.is_cancelled();
-        self.silent_until.filter(|_| silent)
+        if invite.is_proceeding() || self.is_cancelled() {
+            return None;
+        }
+        self.silent_until
     }
 
     /// When [`Dialler::on_timeout`] or the unsent INVITE is due.
@@ -210,90 +249,126 @@ impl DialState {
     // ---- retries ----
 
     /// Schedules a retry. Returns false if the INVITE is cancelled.
-    pub(super) fn schedule_retry(&mut self, pending: PendingRequest) -> bool {
-        let allowed = !self.is_cancelled();
-        if allowed {
-            self.again = Some((pending, Some(Instant::START)));
+    pub(super) fn schedule_retry(&mut self, request: PendingRequest) -> bool {
+        if self.is_cancelled() {
+            return false;
         }
-        allowed
+
+        self.unsent = Some(UnsentInvite {
+            request,
+            due: Some(Instant::START),
+        });
+        true
     }
 
     /// Like `schedule_retry`, for an INVITE whose session interval was raised.
-    pub(super) fn retry_after_422(&mut self, pending: PendingRequest) -> bool {
+    pub(super) fn retry_after_422(&mut self, request: PendingRequest) -> bool {
         self.retried = true;
-        self.schedule_retry(pending)
+        self.schedule_retry(request)
     }
 
     /// Whether a first attempt or retry is waiting to be sent.
     pub(super) fn is_unsent(&self) -> bool {
-        self.again.is_some()
+        self.unsent.is_some()
     }
 
     pub(super) fn needs_new_cseq(&self) -> bool {
-        let pending = self.again.as_ref();
-        pending.is_some_and(|(pending, _)| pending.number.is_none())
+        self.unsent
+            .as_ref()
+            .is_some_and(|unsent| unsent.request.fixed_cseq().is_none())
     }
 
     /// When the unsent INVITE is due; `None` during resolution.
     pub(super) fn retries_at(&self) -> Option<Instant> {
-        self.again.as_ref().and_then(|(_, at)| *at)
+        self.unsent.as_ref()?.due
     }
 
     pub(super) fn delay_retry(&mut self, until: Instant) {
-        if let Some((_, at)) = &mut self.again {
-            *at = Some(until);
+        if let Some(unsent) = &mut self.unsent {
+            unsent.due = Some(until);
         }
     }
 
     pub(super) fn take_retry(&mut self) -> Option<PendingRequest> {
-        self.again.take().map(|(pending, _)| pending)
+        self.unsent.take().map(|unsent| unsent.request)
     }
 
     // ---- targets ----
 
     /// Holds the INVITE until its next hop is resolved.
-    pub(super) fn await_resolution(&mut self, first: PendingRequest) {
-        self.again = Some((first, None));
+    pub(super) fn await_resolution(&mut self, request: PendingRequest) {
+        self.unsent = Some(UnsentInvite { request, due: None });
     }
 
     pub(super) fn is_resolving(&self) -> bool {
-        matches!(&self.again, Some((_, None)))
+        self.unsent
+            .as_ref()
+            .is_some_and(|unsent| unsent.due.is_none())
     }
 
     /// Stores the resolved targets and makes the INVITE due.
     pub(super) fn set_targets(&mut self, targets: TargetSet) {
         self.target_set = Some(targets);
-        if let Some((_, at)) = &mut self.again {
-            at.get_or_insert(Instant::START);
+        if let Some(unsent) = &mut self.unsent {
+            unsent.due.get_or_insert(Instant::START);
         }
+    }
+
+    pub(super) fn targets(&self) -> Option<&TargetSet> {
+        self.target_set.as_ref()
+    }
+
+    /// The current target, if the next hop was resolved.
+    pub(super) fn target(&self) -> Option<Target> {
+        self.targets()?.target()
+    }
+
+    /// Advances to the next target and returns it, if there is one.
+    pub(super) fn next_target(&mut self) -> Option<Target> {
+        self.target_set.as_mut()?.advance()
+    }
+
+    /// See [`TargetSet::try_tcp_first`].
+    pub(super) fn try_tcp_first(&mut self) -> bool {
+        self.target_set
+            .as_mut()
+            .is_some_and(TargetSet::try_tcp_first)
+    }
+
+    /// Whether the INVITE has moved on from its first target.
+    pub(super) fn has_failed_over(&self) -> bool {
+        self.targets().is_some_and(TargetSet::has_advanced)
     }
 
     /// Returns the unsent INVITE and targets for the record; `None` if there are none or the leg
     /// was answered. A dialog that has moved keeps the targets, which select its credentials.
     pub(super) fn pending_snapshot(&self, dialog: &Dialog) -> Option<PendingInviteSnapshot> {
         if self.answered {
-            let dialled = self.target_set.as_ref()?.target()?.address.ip();
+            let dialled = self.target()?.address.ip();
             let has_moved = dialled != dialog.flow.remote.ip().to_canonical();
             return has_moved.then(|| PendingInviteSnapshot {
                 unsent: None,
-                itinerary: self.target_set.clone(),
+                targets: self.target_set.clone(),
             });
         }
 
-        let snapshot = PendingInviteSnapshot {
-            unsent: self.again.as_ref().map(|(pending, _)| pending.clone()),
-            itinerary: self.target_set.clone(),
-        };
-        let non_empty = snapshot.unsent.is_some() || snapshot.itinerary.is_some();
-        non_empty.then_some(snapshot)
+        if self.unsent.is_none() && self.target_set.is_none() {
+            return None;
+        }
+        Some(PendingInviteSnapshot {
+            unsent: self.unsent.as_ref().map(|unsent| unsent.request.clone()),
+            targets: self.target_set.clone(),
+        })
     }
 
     pub(super) fn restore_pending(&mut self, snapshot: PendingInviteSnapshot, now: Instant) {
-        let (unsent, targets) = (snapshot.unsent, snapshot.itinerary);
-        let others = targets.as_ref().is_some_and(TargetSet::has_next);
-        self.silent_until = others.then(|| after(now, TARGET_SILENCE));
-        let known = targets.is_some() || self.retried;
-        self.again = unsent.map(|pending| (pending, known.then_some(Instant::START)));
+        let PendingInviteSnapshot { unsent, targets } = snapshot;
+        let has_next = targets.as_ref().is_some_and(TargetSet::has_next);
+        self.silent_until = has_next.then(|| after(now, TARGET_SILENCE));
+
+        let is_resolved = targets.is_some() || self.retried;
+        let due = is_resolved.then_some(Instant::START);
+        self.unsent = unsent.map(|request| UnsentInvite { request, due });
         self.target_set = targets;
     }
 
@@ -305,7 +380,7 @@ impl DialState {
     }
 
     pub(super) fn restore(snapshot: &DialState<Remaining>, written: Instant) -> Self {
-        snapshot.map(|left, _| left.map(|left| left.from(written)))
+        snapshot.map(|remaining, _| remaining.map(|remaining| remaining.from(written)))
     }
 }
 
@@ -325,9 +400,9 @@ impl<T: Copy> DialState<T> {
             },
             answered: self.answered,
             retried: self.retried,
-            again: None,
+            unsent: None,
             target_set: None,
-            others: false,
+            has_alternative: false,
             silent_until: None,
         }
     }
@@ -351,40 +426,55 @@ impl Dialler<'_> {
         message: Option<Message>,
     ) -> Option<EndCause> {
         let status = message.as_ref().and_then(Message::status).unwrap_or(408);
-        let (accepted, failed) = (status < 300, status == 503 || message.is_none());
-        if failed && self.try_next_target(id) {
+        let accepted = status < 300;
+        let target_failed = status == 503 || message.is_none();
+        if target_failed && self.try_next_target(id) {
             return None;
         }
-        let reported = self.clients.find(id).is_some_and(ClientTx::is_given_up);
-        if !(reported || accepted && self.state.is_cancelled()) {
+
+        // An INVITE that was given up has already been reported as timed out.
+        let is_reported = self.clients.find(id).is_some_and(ClientTx::is_given_up);
+        let crossed_cancel = accepted && self.state.is_cancelled();
+        if !is_reported && !crossed_cancel {
             self.out.report(Event::Response {
                 mark: 0,
                 method: Method::Invite,
                 message,
             });
         }
+
         (!accepted).then_some(EndCause::Rejected)
     }
 
     /// Schedules the INVITE for the next target after a failure. Returns false if there is none or
     /// the INVITE is cancelled.
     fn try_next_target(&mut self, id: ClientRequestId) -> bool {
-        let state = &mut *self.state;
-        let next = state.target_set.clone().and_then(|mut set| set.advance());
-        if let Some(next) = next {
-            // A fallback from TCP to UDP stays with the server, and keeps its nonce.
-            self.clients
-                .reset_digests(|one| one.id == id && one.flow.remote != next.address);
+        // The targets advance only once the retry is scheduled.
+        let Some(next) = self
+            .state
+            .target_set
+            .clone()
+            .and_then(|mut targets| targets.advance())
+        else {
+            return false;
+        };
+
+        // A fallback from TCP to UDP stays with the server, and keeps its nonce.
+        self.clients
+            .reset_digests(|client| client.id == id && client.flow.remote != next.address);
+
+        let client = self.clients.find(id).filter(|client| !client.is_given_up());
+        let Some(request) = client.and_then(PendingRequest::for_next_target) else {
+            return false;
+        };
+        if !self.state.schedule_retry(request) {
+            return false;
         }
-        let client = self.clients.find(id).filter(|one| !one.is_given_up());
-        let pending = client.and_then(PendingRequest::for_next_target);
-        let advances = next.is_some() && pending.is_some_and(|one| state.schedule_retry(one));
-        if advances {
-            state.target_set.as_mut().and_then(TargetSet::advance);
-            state.silent_until = None;
-            self.out.mark_changed();
-        }
-        advances
+
+        self.state.next_target();
+        self.state.silent_until = None;
+        self.out.mark_changed();
+        true
     }
 
     /// Drops the pending INVITE in favour of the next target. Returns false if there is none.
@@ -402,11 +492,13 @@ impl Dialler<'_> {
         if self.state.is_cancelled() {
             return None;
         }
+
         self.state.cancel = CancelState::Wanted;
         self.out.mark_changed();
         if self.clients.open_dial().is_none() {
             return Some(EndCause::Rejected);
         }
+
         self.clients.stop_dial_on_stream();
         self.send_wanted_cancel();
         None
@@ -438,11 +530,15 @@ impl Dialler<'_> {
     pub(super) fn on_timeout(mut self, now: Instant) -> Option<ClientRequestId> {
         let invite = self.clients.open_dial()?;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
-        let (id, expired) = (invite.id, is_due(self.state.deadline()));
+        let id = invite.id;
+
+        let expired = is_due(self.state.deadline());
         if expired && self.state.is_cancelled() {
             return Some(id);
         }
-        if expired || is_due(self.state.silence_deadline(invite)) && !self.fail_over(id) {
+
+        let is_silent = is_due(self.state.silence_deadline(invite));
+        if expired || (is_silent && !self.fail_over(id)) {
             if self.clients.give_up(id) {
                 self.out.report_timeout(0, Method::Invite);
             }

@@ -4,6 +4,7 @@
 //! connection does not end the call; only the session timer does. The shard reports lost
 //! connections. This state is not replicated: a successor detects the loss itself.
 
+use crate::dialog::Dialog;
 use crate::transaction::timer::after;
 use callring_base::flow::{Flow, FlowId};
 use callring_base::time::{Duration, Instant};
@@ -29,6 +30,7 @@ struct FlowLost {
     /// When to make the next attempt to find a flow.
     retry_at: Instant,
     attempts: u32,
+    /// The session has already been extended once; see [`FlowRecovery::take_grace`].
     grace_used: bool,
     /// No end of the connection was reported. Its member was only declared down.
     is_presumed: bool,
@@ -36,16 +38,27 @@ struct FlowLost {
 
 /// Tracks the loss of the peer's connection. It is empty while there is one.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FlowRecovery(Option<Box<FlowLost>>);
+pub(super) struct FlowRecovery {
+    lost: Option<Box<FlowLost>>,
+}
 
 impl FlowRecovery {
     pub(super) fn is_lost(&self) -> bool {
-        self.0.is_some()
+        self.lost.is_some()
+    }
+
+    /// The connection of `dialog`, if it is lost.
+    pub(super) fn lost_connection(&self, dialog: &Dialog) -> Option<FlowId> {
+        if self.is_lost() {
+            dialog.flow.id()
+        } else {
+            None
+        }
     }
 
     /// Enters the flow-lost state, unless the leg is already in it.
     pub(super) fn on_lost(&mut self, now: Instant) {
-        self.0.get_or_insert_with(|| {
+        self.lost.get_or_insert_with(|| {
             Box::new(FlowLost {
                 until: after(now, CALLER_WAIT),
                 since: now,
@@ -60,53 +73,58 @@ impl FlowRecovery {
     }
 
     pub(super) fn on_recovered(&mut self) {
-        self.0 = None;
+        self.lost = None;
     }
 
     pub(super) fn set_presumed(&mut self, is_presumed: bool) {
-        if let Some(lost) = &mut self.0 {
+        if let Some(lost) = &mut self.lost {
             lost.is_presumed = is_presumed;
         }
     }
 
     pub(super) fn is_presumed(&self) -> bool {
-        self.0.as_ref().is_some_and(|lost| lost.is_presumed)
+        self.lost.as_ref().is_some_and(|lost| lost.is_presumed)
     }
 
     /// Waits another second for an unanswered caller whose time has run out.
     pub(super) fn extend_wait(&mut self, now: Instant) {
-        if let Some(lost) = self.0.as_mut().filter(|lost| lost.until <= now) {
+        if let Some(lost) = self.lost.as_mut().filter(|lost| lost.until <= now) {
             lost.until = after(now, Duration::from_secs(1));
         }
     }
 
-    pub(super) fn lost_since(&self) -> Option<Instant> {
-        self.0.as_ref().map(|lost| lost.since)
+    /// How long the connection has been known to be lost; zero if it is not.
+    pub(super) fn lost_for(&self, now: Instant) -> Duration {
+        self.lost
+            .as_ref()
+            .map_or(Duration::ZERO, |lost| now.since(lost.since))
     }
 
     /// When an unanswered caller that has not reconnected counts as having cancelled. `None` while
     /// responses can reach it over a new connection.
     pub(super) fn caller_deadline(&self) -> Option<Instant> {
-        let lost = self.0.as_ref()?;
+        let lost = self.lost.as_ref()?;
         lost.responses.is_none().then_some(lost.until)
     }
 
     /// Grants an expiring session one grace period, because the peer may be reconnecting. Returns
     /// whether it was granted.
     pub(super) fn take_grace(&mut self) -> bool {
-        let lost = self.0.as_mut();
-        lost.is_some_and(|lost| !std::mem::replace(&mut lost.grace_used, true))
+        match &mut self.lost {
+            Some(lost) => !std::mem::replace(&mut lost.grace_used, true),
+            None => false,
+        }
     }
 
     /// When to make the next attempt to find a flow, unless the attempts are exhausted.
     pub(super) fn next_attempt(&self) -> Option<Instant> {
-        let lost = self.0.as_ref()?;
+        let lost = self.lost.as_ref()?;
         (lost.attempts < RECONNECTS_MAX).then_some(lost.retry_at)
     }
 
     /// Records the result of an attempt to find a flow.
     pub(super) fn on_attempt(&mut self, outbound: Option<Flow>, now: Instant) {
-        if let Some(lost) = &mut self.0 {
+        if let Some(lost) = &mut self.lost {
             lost.retry_at = after(now, Duration::from_secs(1 << lost.attempts.min(5)));
             lost.attempts = lost.attempts.saturating_add(1);
             lost.outbound = outbound;
@@ -115,22 +133,26 @@ impl FlowRecovery {
 
     /// Sets the connection for responses. Returns whether that is a change.
     pub(super) fn set_response_flow(&mut self, flow: &Flow) -> bool {
-        let lost = self.0.as_mut();
-        lost.is_some_and(|lost| lost.responses.replace(flow.clone()).as_ref() != Some(flow))
+        let Some(lost) = &mut self.lost else {
+            return false;
+        };
+
+        let previous = lost.responses.replace(flow.clone());
+        previous.as_ref() != Some(flow)
     }
 
     pub(super) fn response_flow(&self) -> Option<&Flow> {
-        self.0.as_ref()?.responses.as_ref()
+        self.lost.as_ref()?.responses.as_ref()
     }
 
     /// Records that an outbound connection could not be opened.
     pub(super) fn on_connect_failed(&mut self, failed: FlowId) {
-        if let Some(lost) = &mut self.0 {
+        if let Some(lost) = &mut self.lost {
             lost.responses.take_if(|flow| flow.id() == Some(failed));
         }
     }
 
     pub(super) fn outbound(&self) -> Option<&Flow> {
-        self.0.as_ref()?.outbound.as_ref()
+        self.lost.as_ref()?.outbound.as_ref()
     }
 }

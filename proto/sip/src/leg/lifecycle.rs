@@ -1,44 +1,31 @@
-//! A leg's origin and lifecycle state, and the handling of its ACK timeout, refresh outcomes and
-//! session expiry. The early or confirmed state is the [dialog's](DialogState).
+//! Whether a leg is up or has ended, and the handling of its ACK timeout, refresh outcomes and
+//! session expiry while it is up. The early or confirmed state is the [dialog's](DialogState).
 //!
 //! ```text
-//!                  LegOrigin                            Lifecycle
-//!   received INVITE   Incoming       +----+  BYE, CANCEL, rejection  +-------+
-//!   sent INVITE       Outgoing   --> | Up | -----------------------> | Ended |
-//!   SUBSCRIBE         Subscribed     +----+  timeout, ...            +-------+
+//!   +----+  BYE, CANCEL, rejection  +-------+
+//!   | Up | -----------------------> | Ended |
+//!   +----+  timeout, ...            +-------+
 //! ```
 //!
-//! The origin is still needed after the end, because another fork may answer the same INVITE. Only
-//! `Leg::end` ends a leg.
+//! Only `Leg::end` ends a leg.
 
 use super::await_ack::{AckTimeout, AckWait};
 use super::client_transaction::{ClientOutcome, ClientTx, branch_hash};
 use super::client_transactions::ClientTransactions;
-use super::dialler::DialState;
+use super::error::CallError;
 use super::flow_lost::FlowRecovery;
-use super::notifier::Notifier;
 use super::outbox::Outbox;
 use super::prack::Pracks;
-use super::refresh::{RefreshOutcome, Refresher, glare_backoff};
+use super::refresh::{BLOCKED_RETRY, RefreshOutcome, Refresher, glare_backoff};
 use super::server_transactions::ServerTransactions;
 use super::teardown::Teardown;
+use super::uac::{Egress, RequestWriter};
 use crate::dialog::offer::Negotiation;
 use crate::dialog::{Dialog, DialogState};
 use crate::effect::EndCause;
-use crate::method::Method;
-use crate::transaction::timer::earliest;
+use crate::message::Message;
+use crate::transaction::timer::{after, earliest};
 use callring_base::time::Instant;
-
-/// The request that created a leg.
-#[derive(Clone, Debug)]
-pub(super) enum LegOrigin {
-    /// A received INVITE.
-    Incoming,
-    /// An INVITE that we sent, with its state.
-    Outgoing(DialState),
-    /// An out-of-dialog SUBSCRIBE: the leg is a standalone subscription.
-    Subscribed(Notifier),
-}
 
 /// Whether a leg is active or has ended.
 #[expect(
@@ -68,62 +55,21 @@ pub(super) struct ActiveState {
 /// How a leg has ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EndState {
-    pub(super) cause: EndCause,
+    cause: EndCause,
     /// The peer ended the leg or responded to our BYE. Not in the leg's snapshot, because the
     /// record has its own flag.
-    pub(super) known_to_peer: bool,
-}
-
-impl LegOrigin {
-    /// The state of the initial INVITE, for an outgoing leg.
-    pub(super) fn dialing(&self) -> Option<&DialState> {
-        match self {
-            Self::Outgoing(dialing) => Some(dialing),
-            Self::Incoming | Self::Subscribed(_) => None,
-        }
-    }
-
-    pub(super) fn dialing_mut(&mut self) -> Option<&mut DialState> {
-        match self {
-            Self::Outgoing(dialing) => Some(dialing),
-            Self::Incoming | Self::Subscribed(_) => None,
-        }
-    }
-
-    /// The subscription state, for a standalone subscription.
-    pub(super) fn notifier(&self) -> Option<&Notifier> {
-        match self {
-            Self::Subscribed(notifier) => Some(notifier),
-            Self::Incoming | Self::Outgoing(_) => None,
-        }
-    }
-
-    pub(super) fn notifier_mut(&mut self) -> Option<&mut Notifier> {
-        match self {
-            Self::Subscribed(notifier) => Some(notifier),
-            Self::Incoming | Self::Outgoing(_) => None,
-        }
-    }
-
-    /// The method of the initial request.
-    pub(super) fn method(&self) -> &'static Method {
-        match self {
-            Self::Subscribed(_) => &Method::Subscribe,
-            Self::Incoming | Self::Outgoing(_) => &Method::Invite,
-        }
-    }
-
-    /// Whether the initial request causes no further activity. Never true for a subscription.
-    pub(super) fn is_settled(&self) -> bool {
-        match self {
-            Self::Incoming => true,
-            Self::Outgoing(dialing) => !dialing.is_unsent(),
-            Self::Subscribed(_) => false,
-        }
-    }
+    known_to_peer: bool,
 }
 
 impl Lifecycle {
+    /// The state of a leg that has ended, which the peer is not yet known to have noticed.
+    pub(super) fn ended(cause: EndCause) -> Self {
+        Self::Ended(EndState {
+            cause,
+            known_to_peer: false,
+        })
+    }
+
     /// The active state; `None` once the leg has ended.
     pub(super) fn up(&self) -> Option<&ActiveState> {
         match self {
@@ -139,6 +85,18 @@ impl Lifecycle {
         }
     }
 
+    pub(super) fn refresher(&self) -> Option<&Refresher> {
+        self.up().map(|up| &up.refresher)
+    }
+
+    pub(super) fn refresher_mut(&mut self) -> Option<&mut Refresher> {
+        self.up_mut().map(|up| &mut up.refresher)
+    }
+
+    pub(super) fn is_ended(&self) -> bool {
+        matches!(self, Self::Ended(_))
+    }
+
     pub(super) fn end_cause(&self) -> Option<EndCause> {
         match self {
             Self::Up(_) => None,
@@ -146,9 +104,35 @@ impl Lifecycle {
         }
     }
 
+    /// Whether the peer ended the leg or responded to our BYE.
+    pub(super) fn is_end_confirmed(&self) -> bool {
+        matches!(self, Self::Ended(end) if end.known_to_peer)
+    }
+
+    /// Records that the peer knows of the end. Does nothing while the leg is up.
+    pub(super) fn confirm_end(&mut self) {
+        if let Self::Ended(end) = self {
+            end.known_to_peer = true;
+        }
+    }
+
+    /// Handles the final response to our BYE, or `None` on a timeout.
+    pub(super) fn on_bye_outcome(&mut self, response: Option<&Message>) {
+        let was_unwanted = matches!(
+            self.end_cause(),
+            Some(EndCause::Rejected | EndCause::Elsewhere)
+        );
+        // A peer that rejects the BYE for its CSeq keeps the dialog (RFC 3261 12.2.2).
+        let is_accepted = response.is_some_and(|response| response.status() != Some(500));
+
+        if is_accepted && !was_unwanted {
+            self.confirm_end();
+        }
+    }
+
     /// The application's header fields for a CANCEL.
     pub(super) fn cancel_headers(&self) -> &[(String, String)] {
-        self.up().map_or(&[], |up| &up.teardown.options.headers)
+        self.up().map_or(&[], |up| up.teardown.headers())
     }
 }
 
@@ -163,18 +147,27 @@ impl ActiveState {
 
     /// A PRACK is not due while it `awaits_answer`.
     pub(super) fn next_deadline(&self, awaits_answer: bool) -> Option<Instant> {
+        let prack = if awaits_answer {
+            None
+        } else {
+            self.pracks.next_deadline()
+        };
         let refresh = self.refresher.next_deadline(self.teardown.is_wanted());
-        let all = [
-            self.unacked.next_deadline(),
-            refresh,
-            self.pracks.next_deadline().filter(|_| !awaits_answer),
-        ];
-        all.into_iter().fold(None, earliest)
+        earliest(self.unacked.next_deadline(), earliest(refresh, prack))
     }
 
     /// Whether a 2xx that we have queued or sent is waiting for its ACK.
     pub(super) fn is_unacked(&self, servers: &ServerTransactions) -> bool {
         self.unacked.is_waiting() || servers.queued_success().is_some()
+    }
+
+    /// Whether our 2xx is still retransmitted after its ACK has timed out. A UA behind a partition
+    /// may be waiting for it (FLOWS.md F5.1), but it must not block a probe by re-INVITE over a
+    /// connection of ours.
+    pub(super) fn keeps_2xx(&self, recovery: &FlowRecovery, dialog: &Dialog) -> bool {
+        recovery.is_presumed()
+            && recovery.response_flow().is_none()
+            && (recovery.outbound().is_none() || self.refresher.may_update(dialog))
     }
 
     /// Retransmits our 2xx. When the wait for its ACK is over, probes the peer or requests a BYE.
@@ -187,14 +180,15 @@ impl ActiveState {
         out: &mut Outbox,
     ) {
         let bye_wanted = self.teardown.is_wanted();
-        let Some((cseq, action)) = self.unacked.on_timeout((bye_wanted, keeps_2xx), now, out)
-        else {
+        let Some((cseq, action)) = self.unacked.on_timeout(bye_wanted, keeps_2xx, now, out) else {
             return;
         };
+
         if !self.unacked.is_waiting() {
             negotiation.on_our_response_lost(cseq);
         }
         out.mark_changed();
+
         match action {
             AckTimeout::Ignore => {}
             AckTimeout::Probe if clients.has_open_refresh() => {}
@@ -211,11 +205,39 @@ impl ActiveState {
         servers: &ServerTransactions,
         clients: &ClientTransactions,
     ) -> bool {
-        let ours = |client: &ClientTx| client.is_open() || client.owes_ack();
-        let busy = servers.owes_response() || clients.iter().any(ours);
+        let is_pending = |client: &ClientTx| client.is_open() || client.owes_ack();
+        let busy = servers.owes_response() || clients.iter().any(is_pending);
         // The peer keeps sending its ACK to the dead address until it gets a new target.
         let misrouted = self.unacked.may_be_misrouted() && self.refresher.may_update(dialog);
+
         dialog.stage == DialogState::Confirmed && (!self.is_unacked(servers) || misrouted) && !busy
+    }
+
+    /// Postpones a refresh that is due but cannot be sent now.
+    pub(super) fn delay_blocked_refresh(
+        &mut self,
+        dialog: &Dialog,
+        servers: &ServerTransactions,
+        clients: &ClientTransactions,
+        now: Instant,
+    ) {
+        if self.refresher.is_due(now) && !self.can_refresh(dialog, servers, clients) {
+            self.refresher.delay(after(now, BLOCKED_RETRY));
+        }
+    }
+
+    /// Queues the refresh that is due. One that cannot be built counts as failed.
+    pub(super) fn send_refresh(
+        &mut self,
+        mut writer: RequestWriter<'_>,
+        egress: Egress,
+        now: Instant,
+    ) -> Result<(), CallError> {
+        let sent = self.refresher.send(&mut writer, egress, now);
+        if sent != Ok(true) {
+            self.on_refresh_failed(writer.out);
+        }
+        sent.map(drop)
     }
 
     /// Handles the outcome of our refresh. Returns true if the peer does not have the dialog.
@@ -231,10 +253,12 @@ impl ActiveState {
             // The peer may be waiting for an ACK and retransmitting its 2xx to a dead address.
             clients.retransmit_last_ack(out);
         }
+
         let client = clients.find(outcome.id);
         let random = client.map_or(0, |client| branch_hash(&client.key.branch));
         let backoff = glare_backoff(dialog.orientation, random);
         let unacked = self.is_unacked(servers);
+
         match self.refresher.on_outcome(outcome, backoff, unacked) {
             RefreshOutcome::Accepted => self.unacked.on_session_confirmed(),
             RefreshOutcome::Retry => {}
@@ -245,7 +269,7 @@ impl ActiveState {
     }
 
     /// Requests a BYE if the failed refresh was a probe for a missing ACK.
-    pub(super) fn on_refresh_failed(&mut self, out: &mut Outbox) {
+    fn on_refresh_failed(&mut self, out: &mut Outbox) {
         if self.unacked.on_probe_failed() {
             self.teardown.miss_ack();
             out.mark_changed();
@@ -255,13 +279,13 @@ impl ActiveState {
     /// Ends the session if it was not refreshed in time (RFC 4028 10).
     pub(super) fn on_session_timeout(
         &mut self,
-        flow: &mut FlowRecovery,
+        recovery: &mut FlowRecovery,
         now: Instant,
         out: &mut Outbox,
     ) {
         if !self.teardown.is_wanted()
             && self.refresher.expires_at().is_some_and(|at| at <= now)
-            && !self.refresher.extend(|| flow.take_grace())
+            && !self.refresher.extend(|| recovery.take_grace())
         {
             self.teardown.miss_refresh();
             out.mark_changed();

@@ -4,12 +4,14 @@
 //! and the time, and produces effects. It is independent of the cluster, but flags every change
 //! that must be replicated.
 //!
-//! A [`Leg`] dispatches each input to its parts. A part changes only its own fields and what it
-//! borrows, and returns results instead of calling back into the leg. Logic that spans several
-//! parts is in handlers that borrow them: `RequestHandler` and `Responder` on the UAS side, and
-//! `RequestWriter`, `ResponseHandler` and `Dialler` on the UAC side. Only the leg ends itself.
+//! A [`Leg`] dispatches each input to its parts. A part keeps its state private, changes only that
+//! and what it borrows, and returns results instead of calling back into the leg. Logic that spans
+//! several parts is in handlers that borrow them: `RequestHandler` and `Responder` on the UAS side,
+//! `RequestWriter`, `ResponseHandler` and `Dialler` on the UAC side, and `FlowSwitcher` for both.
+//! Only the leg ends itself.
 //!
-//! This file creates a leg and dispatches its inputs. Its other methods are in `methods`.
+//! This file creates a leg and dispatches its inputs. The commands and queries that it offers to
+//! the shard and the application are in `methods`.
 
 mod auth_retry;
 mod await_ack;
@@ -19,6 +21,7 @@ mod dial;
 mod dialler;
 mod error;
 mod flow_lost;
+mod flow_switch;
 mod lifecycle;
 mod methods;
 mod notifier;
@@ -48,13 +51,11 @@ use self::client_transaction::{ClientOutcome, RequestPurpose};
 use self::client_transactions::ClientTransactions;
 use self::dialler::{DialState, Dialler};
 use self::flow_lost::FlowRecovery;
-use self::lifecycle::{ActiveState, LegOrigin, Lifecycle};
-use self::notifier::Notifier;
+use self::lifecycle::{ActiveState, Lifecycle};
 use self::notify::Subscriptions;
 use self::offers::HeldAnswer;
 use self::outbox::Outbox;
 use self::provisional::Provisionals;
-use self::refresh::BLOCKED_RETRY;
 use self::remote_target_dns::TargetLookup;
 use self::respond::Responder;
 use self::responses::ResponseHandler;
@@ -62,12 +63,12 @@ use self::server_transactions::ServerTransactions;
 use self::uac::{RequestWriter, as_body};
 use self::uas::RequestHandler;
 use crate::dialog::offer::Negotiation;
-use crate::dialog::{Dialog, DialogState, has_sdp, is_session_refresh};
+use crate::dialog::{Dialog, DialogState, has_sdp};
 use crate::effect::{ClientRequestId, Effect, EndCause, Event, Outgoing, OutgoingKind};
 use crate::header::without_tag;
 use crate::message::Message;
 use crate::method::Method;
-use crate::transaction::timer::{after, earliest};
+use crate::transaction::timer::earliest;
 use crate::uri::Uri;
 use crate::write::BuildError;
 use callring_base::flow::Flow;
@@ -91,7 +92,9 @@ pub use uac::{Egress, PendingRequest};
 #[derive(Clone, Debug)]
 pub struct Leg {
     dialog: Dialog,
-    origin: LegOrigin,
+    /// The initial INVITE of an outgoing leg. It outlives the leg's end, because another fork may
+    /// answer the same INVITE.
+    dialing: Option<DialState>,
     lifecycle: Lifecycle,
     /// The final status of the initial request, once there is one.
     status: Option<u16>,
@@ -103,12 +106,12 @@ pub struct Leg {
     negotiation: Negotiation,
     /// The application's answer to an offer in a response.
     answer: HeldAnswer,
-    /// REFER subscriptions, which outlive a BYE, and the pacing of NOTIFYs.
+    /// The standalone subscription that this leg is, or the REFER subscriptions in its dialog.
     subscriptions: Subscriptions,
     /// Requests to retry with credentials. They outlive the leg's end, because one may be its BYE.
     auth_retries: AuthRetries,
     /// Whether the peer's connection is lost. A BYE may wait for a new one.
-    flow_lost: FlowRecovery,
+    recovery: FlowRecovery,
     /// The DNS lookup of the callee's remote target.
     target_lookup: TargetLookup,
     out: Outbox,
@@ -116,11 +119,11 @@ pub struct Leg {
 
 /// # Creation
 impl Leg {
-    fn new(dialog: Dialog, origin: LegOrigin) -> Self {
+    fn new(dialog: Dialog, dialing: Option<DialState>) -> Self {
         Self {
             status: (dialog.stage != DialogState::Early).then_some(200),
             dialog,
-            origin,
+            dialing,
             lifecycle: Lifecycle::Up(ActiveState::default()),
             servers: ServerTransactions::default(),
             clients: ClientTransactions::default(),
@@ -129,8 +132,8 @@ impl Leg {
             answer: HeldAnswer::default(),
             subscriptions: Subscriptions::default(),
             auth_retries: AuthRetries::default(),
-            flow_lost: FlowRecovery::default(),
-            target_lookup: TargetLookup::Idle,
+            recovery: FlowRecovery::default(),
+            target_lookup: TargetLookup::default(),
             out: Outbox::default(),
         }
     }
@@ -139,34 +142,32 @@ impl Leg {
     /// call's sealed locator.
     #[must_use]
     pub fn incoming(invite: Message, flow: &Flow, local_tag: &str, now: Instant) -> Self {
-        let subscribes = *invite.method() == Method::Subscribe;
-        let origin = if subscribes {
-            LegOrigin::Subscribed(Notifier::new(&invite))
-        } else {
-            LegOrigin::Incoming
-        };
-        let mut leg = Self::new(Dialog::incoming(&invite, local_tag, flow), origin);
-        if !subscribes && has_sdp(&invite) {
+        let mut leg = Self::new(Dialog::incoming(&invite, local_tag, flow), None);
+        if *invite.method() == Method::Subscribe {
+            leg.subscriptions = Subscriptions::standalone(&invite);
+        } else if has_sdp(&invite) {
             leg.negotiation.on_their_offer(invite.cseq_number());
         }
-        leg.responder().deliver(invite, flow, now, true);
+
+        leg.responder().deliver_initial(invite, flow, now);
         leg
     }
 
     /// Creates a leg and queues its INVITE for the gate. The remote address of the `egress` flow is
-    /// the destination if neither Route nor Request-URI has an IP address. `call_id` and
-    /// `local_tag` are generated by us.
+    /// the destination if neither Route nor Request-URI has an IP address. `names` are the Call-ID
+    /// and the local tag, which we generate.
     ///
     /// # Errors
     /// [`CallError::Write`] if the INVITE cannot be built.
-    pub fn outgoing(
-        dial: &Dial,
-        [call_id, local_tag]: [&str; 2],
-        egress: Egress,
-    ) -> Result<Self, CallError> {
-        let mut leg = Self::unsent(dial, [call_id, local_tag], &egress.flow)?;
-        let (kind, body) = ((Method::Invite, RequestPurpose::Dial), as_body(&dial.body));
-        leg.writer().write(kind, &dial.fields(), body, egress)?;
+    pub fn outgoing(dial: &Dial, names: [&str; 2], egress: Egress) -> Result<Self, CallError> {
+        let mut leg = Self::unsent(dial, names, &egress.flow)?;
+        leg.writer().write(
+            Method::Invite,
+            RequestPurpose::Dial,
+            &dial.fields(),
+            as_body(&dial.body),
+            egress,
+        )?;
         Ok(leg)
     }
 
@@ -181,9 +182,10 @@ impl Leg {
         flow: &Flow,
     ) -> Result<Self, CallError> {
         let mut leg = Self::unsent(dial, names, flow)?;
-        if let Some(dialing) = leg.origin.dialing_mut() {
+        if let Some(dialing) = &mut leg.dialing {
             dialing.await_resolution(PendingRequest::first(dial));
         }
+
         leg.out.mark_changed();
         Ok(leg)
     }
@@ -193,18 +195,17 @@ impl Leg {
         if Uri::parse(&dial.target).is_ok_and(|uri| uri.has_headers()) {
             return Err(BuildError::NotAUri.into()); // a Request-URI may not have headers
         }
-        let (from, to) = (without_tag(&dial.from), without_tag(&dial.to));
+
+        let from = without_tag(&dial.from);
+        let to = without_tag(&dial.to);
         let uris = [from.as_ref(), to.as_ref(), dial.target.as_str()];
         let dialog = Dialog::outgoing(uris, &dial.routes, names, flow);
-        Ok(Self::new(dialog, LegOrigin::Outgoing(DialState::new(dial))))
+        Ok(Self::new(dialog, Some(DialState::new(dial))))
     }
 
     /// Creates an ended leg without effects, for a call that has no legs yet.
     pub(crate) fn placeholder(flow: &Flow) -> Self {
-        let mut leg = Self::new(
-            Dialog::outgoing([""; 3], &[], [""; 2], flow),
-            LegOrigin::Incoming,
-        );
+        let mut leg = Self::new(Dialog::outgoing([""; 3], &[], [""; 2], flow), None);
         leg.abandon();
         leg
     }
@@ -214,11 +215,11 @@ impl Leg {
     /// transaction under the same branch. `SipCall` matches responses to forks.
     #[must_use]
     pub fn fork(&self) -> Self {
-        let dialing = self.origin.dialing().map(DialState::fork);
-        let origin = dialing.map_or(LegOrigin::Incoming, LegOrigin::Outgoing);
-        let mut fork = Self::new(self.dialog.clone(), origin);
+        let dialing = self.dialing.as_ref().map(DialState::fork);
+        let mut fork = Self::new(self.dialog.clone(), dialing);
         fork.clients = self.clients.fork();
-        if let Some(dialing) = fork.origin.dialing() {
+
+        if let Some(dialing) = &fork.dialing {
             fork.negotiation = dialing.reset_dialog(&mut fork.dialog, fork.clients.dial());
         }
         fork
@@ -229,7 +230,7 @@ impl Leg {
 impl Leg {
     /// Handles a request that belongs to this leg's dialog or transactions.
     pub fn on_request(&mut self, request: Message, flow: &Flow, now: Instant) {
-        let before = self.dialog.flow.id();
+        let previous_flow = self.dialog.flow.id();
         let handler = RequestHandler {
             dialing: self.is_dialing(),
             inviting: self.clients.has_open(&Method::Invite),
@@ -239,9 +240,10 @@ impl Leg {
             now,
         };
         let handled = handler.handle(request);
+
         if handled.absorbed {
             // The lost connection's member still redelivers the request (FLOWS.md F1.2).
-            if let Some(responses) = self.flow_lost.response_flow() {
+            if let Some(responses) = self.recovery.response_flow() {
                 self.servers.replace_flow(&self.dialog.flow, responses);
             }
             self.sweep();
@@ -249,7 +251,8 @@ impl Leg {
         if let Some((cause, request)) = handled.end {
             self.end_by(cause, Some(request));
         }
-        self.on_new_flow(before, now);
+
+        self.on_new_flow(previous_flow, now);
     }
 
     /// Handles a response with one of our branches.
@@ -257,26 +260,30 @@ impl Leg {
         let Some(matched) = self.clients.on_response(response, now, &mut self.out) else {
             return;
         };
-        let (id, status) = (matched.id, response.status().unwrap_or(500));
-        let ringing = status < 200 && matched.was_pending && matched.method == Method::Invite;
-        if ringing {
+        let id = matched.id;
+        let status = response.status().unwrap_or(500);
+
+        // A CANCEL may be sent only after a provisional response (RFC 3261 9.1).
+        let is_proceeding = status < 200 && matched.was_pending && matched.method == Method::Invite;
+        if is_proceeding {
             if let Some(mut dialler) = self.dialler() {
                 dialler.send_wanted_cancel();
             }
             let headers = self.lifecycle.cancel_headers();
             self.clients.cancel_marked(headers, &mut self.out);
         }
+
         let mut handler = ResponseHandler {
             id,
             dialog: &mut self.dialog,
             clients: &mut self.clients,
             negotiation: &mut self.negotiation,
             target_lookup: &mut self.target_lookup,
-            dialing: self.origin.dialing_mut(),
+            dialing: self.dialing.as_mut(),
             up: self.lifecycle.up_mut(),
             out: &mut self.out,
         };
-        if ringing && status > 100 {
+        if is_proceeding && status > 100 {
             handler.on_provisional(response, now);
         } else if matched.delivered && matched.was_pending {
             let needs_ack = handler.on_final(&matched.method, response, now);
@@ -288,6 +295,7 @@ impl Leg {
         } else if matched.delivered {
             self.clients.retransmit_ack(id, &mut self.out); // the peer missed our ACK
         }
+
         self.sweep();
     }
 
@@ -295,70 +303,71 @@ impl Leg {
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
         let up = self.lifecycle.up();
-        let dialing = up.and(self.origin.dialing());
-        let all = [
+        let dialing = up.and(self.dialing.as_ref());
+
+        let deadlines = [
             self.servers.next_deadline(),
             self.clients.next_deadline(),
             self.provisionals.next_deadline(),
             up.and_then(|up| up.next_deadline(self.answer.is_awaited())),
-            up.and(self.origin.notifier()).and_then(Notifier::deadline),
-            dialing.and_then(|one| one.next_deadline(&self.clients)),
-            self.subscriptions.next_deadline(),
+            dialing.and_then(|dialing| dialing.next_deadline(&self.clients)),
+            self.subscriptions.next_deadline(self.lifecycle.is_ended()),
             self.auth_retries.next_deadline(),
             self.caller_deadline(),
             self.next_reconnect_at(),
         ];
-        all.into_iter().fold(None, earliest)
+        deadlines.into_iter().fold(None, earliest)
     }
 
     /// Fires all timers that are due.
     pub fn on_timeout(&mut self, now: Instant) {
         self.servers.on_timeout(now, &mut self.out);
-        let lost_flow = self.dialog.flow.id().filter(|_| self.is_disconnected());
-        let waiting = (lost_flow, self.ended().is_some());
-        for id in self.clients.on_timeout(waiting, now, &mut self.out) {
-            self.on_request_done(id, None, now);
-        }
+
+        let lost_flow = self.recovery.lost_connection(&self.dialog);
+        let ended = self.lifecycle.is_ended();
+        let timed_out = self
+            .clients
+            .on_timeout(lost_flow, ended, now, &mut self.out);
+        self.time_out_requests(timed_out, now);
+
         let out = &mut self.out;
         if let Some(up) = self.lifecycle.up_mut() {
-            // A UA behind a partition may still wait for the 2xx (FLOWS.md F5.1).
-            // It must not block a probe by re-INVITE over a connection of ours.
-            let keeps_2xx = self.flow_lost.is_presumed()
-                && self.flow_lost.response_flow().is_none()
-                && (self.flow_lost.outbound().is_none() || up.refresher.may_update(&self.dialog));
+            let keeps_2xx = up.keeps_2xx(&self.recovery, &self.dialog);
             up.on_ack_timeout(&self.clients, &mut self.negotiation, keeps_2xx, now, out);
         }
+
         if let Some(id) = self.provisionals.on_timeout(&self.servers, now, out) {
             // RFC 3262 3: the INVITE is rejected with a 5xx. This cannot fail: the request is
             // pending and the reply has no custom fields.
             let _ = self.respond(id, &Reply::new(504));
         }
-        let ended = self.ended().is_some();
+
+        let ended = self.lifecycle.is_ended();
         self.subscriptions.on_timeout(ended, now, &mut self.out);
-        if !ended {
-            let unanswered = self.dialog.stage == DialogState::Early && !self.servers.is_live();
-            match self.origin.notifier_mut() {
+        if !ended && self.is_subscription() {
+            if self.dialog.stage == DialogState::Early && !self.servers.is_live() {
                 // The SUBSCRIBE timed out without a response, and it is too late to send one (RFC
                 // 4320 4.2).
-                Some(_) if unanswered => self.end(EndCause::Refused),
-                Some(notifier) => notifier.on_timeout(now, &mut self.out),
-                None => {}
+                self.end(EndCause::Refused);
+            } else {
+                self.subscriptions.expire_standalone(now, &mut self.out);
             }
         }
+
         if let Some(up) = self.lifecycle.up_mut() {
-            let (dialog, servers, clients) = (&self.dialog, &self.servers, &self.clients);
-            if up.refresher.is_due(now) && !up.can_refresh(dialog, servers, clients) {
-                up.refresher.delay(after(now, BLOCKED_RETRY));
-            }
-            up.on_session_timeout(&mut self.flow_lost, now, &mut self.out);
+            up.delay_blocked_refresh(&self.dialog, &self.servers, &self.clients, now);
+            up.on_session_timeout(&mut self.recovery, now, &mut self.out);
         }
-        if let Some(id) = self.dialler().and_then(|one| one.on_timeout(now)) {
+
+        if let Some(id) = self.dialler().and_then(|dialler| dialler.on_timeout(now)) {
             self.on_request_done(id, None, now);
             self.clients.remove(id);
         }
+
         if self.caller_deadline().is_some_and(|until| until <= now) {
             self.end(EndCause::Cancelled); // the caller has not reconnected
         }
+
         self.sweep();
         self.responder().release_success();
     }
@@ -375,7 +384,9 @@ impl Leg {
 
     /// Sends an output that the gate has released, and starts its transaction's timers.
     pub fn emit(&mut self, outgoing: Outgoing, now: Instant) {
-        let (servers, out) = (&mut self.servers, &mut self.out);
+        let servers = &mut self.servers;
+        let out = &mut self.out;
+
         match outgoing.kind {
             OutgoingKind::Stateless(flow, bytes) => out.send(*flow, bytes),
             OutgoingKind::Provisional(id, bytes) => servers.provisional(id, bytes, out),
@@ -387,7 +398,7 @@ impl Leg {
             }
             OutgoingKind::Request(id) => {
                 let purpose = self.clients.emit(id, now, out);
-                if let (Some(purpose), Some(dialing)) = (purpose, self.origin.dialing_mut()) {
+                if let (Some(purpose), Some(dialing)) = (purpose, &mut self.dialing) {
                     dialing.on_sent(purpose, now);
                 }
             }
@@ -398,6 +409,13 @@ impl Leg {
         }
     }
 
+    /// Completes requests that will get no response.
+    fn time_out_requests(&mut self, ids: Vec<ClientRequestId>, now: Instant) {
+        for id in ids {
+            self.on_request_done(id, None, now);
+        }
+    }
+
     /// Dispatches the final outcome of our request to the responsible part or to the application.
     /// `message` is `None` on a timeout.
     fn on_request_done(&mut self, id: ClientRequestId, mut message: Option<Message>, now: Instant) {
@@ -405,34 +423,53 @@ impl Leg {
         let Some(client) = self.clients.find(id) else {
             return;
         };
-        let (purpose, mark, method) = (client.purpose, client.mark, client.method.clone());
-        if let Some(number) = client.cseq() {
-            self.negotiation.on_our_request_done(number, false);
+        let purpose = client.purpose;
+        let mark = client.mark;
+        let method = client.method.clone();
+
+        if let Some(cseq) = client.cseq() {
+            self.negotiation.on_our_request_done(cseq, false);
         }
         self.out.mark_changed();
-        let (ended, dialing) = (self.ended().is_some(), self.origin.dialing_mut());
-        let ignored = client.is_given_up() && !client.is_dial();
-        if ignored || self.auth_retries.schedule(client, ended, dialing) {
+        if client.is_given_up() && !client.is_dial() {
             return;
         }
+
+        // A request that is retried has no outcome yet.
+        let retries = &mut self.auth_retries;
+        if retries.schedule(client, self.lifecycle.is_ended(), self.dialing.as_mut()) {
+            return;
+        }
+        if status == 422
+            && let Some(response) = &message
+            && let Some(refresher) = self.lifecycle.refresher_mut()
+            && let Some(retry) = refresher.retry_after_422(client, response)
+            && retries.schedule_after_422(client.purpose, retry, self.dialing.as_mut())
+        {
+            return;
+        }
+
         if matches!(purpose, RequestPurpose::App | RequestPurpose::Dial) {
-            message = message.map(|one| without_challenge(client, one));
+            message = message.map(|response| without_challenge(client, response));
         }
         let response = message.as_ref();
-        if status == 422 && self.retry_after_422(id, response).is_some() {
-            return;
-        }
         let outcome = ClientOutcome {
             id,
             status,
             response,
             now,
         };
+
         match purpose {
             RequestPurpose::Refresh => {
-                let (dialog, servers, clients) = (&self.dialog, &self.servers, &self.clients);
                 if let Some(up) = self.lifecycle.up_mut()
-                    && up.on_refresh_outcome(&outcome, dialog, servers, clients, &mut self.out)
+                    && up.on_refresh_outcome(
+                        &outcome,
+                        &self.dialog,
+                        &self.servers,
+                        &self.clients,
+                        &mut self.out,
+                    )
                 {
                     self.on_dialog_lost();
                 }
@@ -441,18 +478,14 @@ impl Leg {
             RequestPurpose::Prack | RequestPurpose::Cancel => {}
             RequestPurpose::Dial => {
                 self.status = Some(response.and_then(Message::status).unwrap_or(408));
-                let end = self.dialler().and_then(|one| one.on_outcome(id, message));
-                self.end_if(end);
-            }
-            RequestPurpose::Notify => self.on_subscription_outcome(&outcome),
-            RequestPurpose::App if method == Method::Bye => {
-                if let Lifecycle::Ended(end) = &mut self.lifecycle {
-                    let unwanted = matches!(end.cause, EndCause::Rejected | EndCause::Elsewhere);
-                    // A peer that rejects the BYE for its CSeq keeps the dialog (RFC 3261 12.2.2).
-                    let is_accepted = response.is_some_and(|one| one.status() != Some(500));
-                    end.known_to_peer |= is_accepted && !unwanted;
+                if let Some(dialler) = self.dialler()
+                    && let Some(cause) = dialler.on_outcome(id, message)
+                {
+                    self.end(cause);
                 }
             }
+            RequestPurpose::Notify => self.on_subscription_outcome(&outcome),
+            RequestPurpose::App if method == Method::Bye => self.lifecycle.on_bye_outcome(response),
             RequestPurpose::App => self.on_app_outcome(&outcome, mark, method),
         }
     }
@@ -463,19 +496,22 @@ impl Leg {
         if method == Method::Refer {
             self.on_subscription_outcome(outcome);
         }
-        if let Some(response) = outcome.response.filter(|_| matches!(status, 405 | 501)) {
+        if let (405 | 501, Some(response)) = (status, outcome.response) {
             self.dialog.on_unknown(&method, response);
         }
+
         // A timeout without a connection does not end the dialog (FLOWS.md F4.4).
-        let failed = status == 481 || status == 408 && !self.is_disconnected();
+        let failed = status == 481 || (status == 408 && !self.is_disconnected());
         // The failure of a subscription does not end the call in its dialog (RFC 5057 5.1).
         let is_event = matches!(method, Method::Notify | Method::Subscribe);
         let is_probe = method == Method::Options;
+
         self.out.report(Event::Response {
             mark,
             method,
             message: outcome.response.cloned(),
         });
+
         if failed && is_probe {
             self.give_up();
         } else if failed && (!is_event || self.is_subscription()) {
@@ -483,40 +519,31 @@ impl Leg {
         }
     }
 
-    /// Schedules a retry with a longer session interval (RFC 4028 7.3), or returns `None`.
-    fn retry_after_422(&mut self, id: ClientRequestId, response: Option<&Message>) -> Option<()> {
-        let client = self
-            .clients
-            .find(id)
-            .filter(|one| is_session_refresh(&one.method))?;
-        let session = &mut self.lifecycle.up_mut()?.refresher.session;
-        let mut pending = PendingRequest::from_transaction(client)?;
-        for (name, value) in session.on_422(&client.message()?, response?)? {
-            pending.replace(&name, &value);
+    /// Handles the outcome of our REFER or NOTIFY.
+    fn on_subscription_outcome(&mut self, outcome: &ClientOutcome<'_>) {
+        let is_standalone = self.is_subscription();
+        let is_terminated = is_standalone && self.lifecycle.is_ended();
+        if !is_terminated
+            && let Some(cause) =
+                self.subscriptions
+                    .on_outcome(outcome, &self.clients, &mut self.out)
+        {
+            self.end(cause);
         }
-        match client.purpose {
-            RequestPurpose::Dial => self
-                .origin
-                .dialing_mut()?
-                .retry_after_422(pending)
-                .then_some(()),
-            RequestPurpose::App | RequestPurpose::Refresh => {
-                self.auth_retries.push(pending);
-                Some(())
-            }
-            _ => None,
+
+        if is_standalone && outcome.response.is_some() {
+            self.lifecycle.confirm_end();
         }
     }
 
     /// Removes terminated transactions.
     fn sweep(&mut self) {
-        let (negotiation, provisionals) = (&mut self.negotiation, &mut self.provisionals);
-        self.servers.sweep(|over| {
-            if over.open {
-                negotiation.on_their_request_done(over.cseq); // it got no response
+        self.servers.sweep(|terminated| {
+            if terminated.is_unanswered {
+                self.negotiation.on_their_request_done(terminated.cseq);
             }
-            if over.invite {
-                provisionals.forget(over.cseq);
+            if terminated.is_invite {
+                self.provisionals.forget(terminated.cseq);
             }
         });
         self.clients.sweep();
@@ -525,7 +552,6 @@ impl Leg {
     fn responder(&mut self) -> Responder<'_> {
         Responder {
             dialog: &mut self.dialog,
-            origin: &mut self.origin,
             lifecycle: &mut self.lifecycle,
             status: &mut self.status,
             servers: &mut self.servers,
@@ -537,13 +563,14 @@ impl Leg {
     }
 
     fn writer(&mut self) -> RequestWriter<'_> {
-        self.split().0
+        let (writer, ..) = self.writer_with_senders();
+        writer
     }
 
     /// Borrows a writer together with the parts that decide what it sends.
-    fn split(&mut self) -> (RequestWriter<'_>, Option<&mut ActiveState>, &mut LegOrigin) {
+    fn writer_with_senders(&mut self) -> (RequestWriter<'_>, &mut Lifecycle, &mut Subscriptions) {
         let writer = RequestWriter {
-            dial_max_forwards: self.origin.dialing().map_or(70, |one| one.max_forwards),
+            dial_max_forwards: self.dialing.as_ref().map_or(70, DialState::max_forwards),
             dialog: &mut self.dialog,
             clients: &mut self.clients,
             negotiation: &mut self.negotiation,
@@ -551,13 +578,13 @@ impl Leg {
             out: &mut self.out,
             digest: None,
         };
-        (writer, self.lifecycle.up_mut(), &mut self.origin)
+        (writer, &mut self.lifecycle, &mut self.subscriptions)
     }
 
     /// Returns `None` unless this is an outgoing leg.
     fn dialler(&mut self) -> Option<Dialler<'_>> {
         Some(Dialler {
-            state: self.origin.dialing_mut()?,
+            state: self.dialing.as_mut()?,
             clients: &mut self.clients,
             out: &mut self.out,
             cancel_headers: self.lifecycle.cancel_headers(),

@@ -77,7 +77,8 @@ pub(super) struct Notifier<T = Instant> {
     state: Option<(String, Bytes)>,
     /// A NOTIFY is to be sent.
     owed: bool,
-    over: Option<Termination>,
+    #[serde(rename = "over")]
+    termination: Option<Termination>,
 }
 
 impl Notifier {
@@ -89,22 +90,27 @@ impl Notifier {
             ends: None,
             state: None,
             owed: false,
-            over: None,
+            termination: None,
         }
     }
 
     /// Takes a snapshot. A queued 2xx is stored as sent, so a successor owes the first NOTIFY.
     pub(super) fn snapshot(&self, accepted: bool, now: Instant) -> Notifier<Remaining> {
-        let first = accepted && self.ends.is_none();
-        let ends = self.ends.or(first.then(|| expiry(now, self.granted)));
-        let fetched = (first && self.granted == 0).then_some(Termination::Unsubscribed);
+        let starts = accepted && self.ends.is_none();
+        let ends = if starts {
+            Some(expiry(now, self.granted))
+        } else {
+            self.ends
+        };
+        let fetched = (starts && self.granted == 0).then_some(Termination::Unsubscribed);
+
         Notifier {
             event: self.event.clone(),
             granted: self.granted,
             ends: ends.map(|ends| Remaining::until(ends, now)),
             state: self.state.clone(),
-            owed: self.owed || first,
-            over: self.over.or(fetched),
+            owed: self.owed || starts,
+            termination: self.termination.or(fetched),
         }
     }
 
@@ -115,13 +121,16 @@ impl Notifier {
             ends: snapshot.ends.map(|remaining| remaining.from(written)),
             state: snapshot.state.clone(),
             owed: snapshot.owed,
-            over: snapshot.over,
+            termination: snapshot.termination,
         }
     }
 
     /// The expiry time, unless the subscription is already terminating.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        self.ends.filter(|_| self.over.is_none())
+        if self.termination.is_some() {
+            return None;
+        }
+        self.ends
     }
 
     /// Whether the snapshot owes a NOTIFY.
@@ -129,8 +138,9 @@ impl Notifier {
         snapshot.owed
     }
 
-    fn end(&mut self, over: Termination) {
-        self.over = self.over.or(Some(over));
+    /// Schedules the final NOTIFY. An earlier reason takes precedence.
+    fn end(&mut self, termination: Termination) {
+        self.termination = self.termination.or(Some(termination));
         self.owed = true;
     }
 
@@ -147,10 +157,14 @@ impl Notifier {
     /// Sets the granted Expires in the application's 2xx to a SUBSCRIBE (RFC 6665 4.2.1.1).
     pub(super) fn accept(&mut self, subscribe: &Message, reply: &mut Reply) {
         let is_expires = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("Expires");
-        let requested = reply.headers.iter().find(is_expires);
-        let requested = requested.and_then(|(_, value)| value.trim().parse().ok());
+        let requested = reply
+            .headers
+            .iter()
+            .find(is_expires)
+            .and_then(|(_, value)| value.trim().parse().ok());
         let limit = granted(subscribe);
         self.granted = requested.map_or(limit, |requested: u32| requested.min(limit));
+
         reply.headers.retain(|field| !is_expires(&field));
         let granted = self.granted.to_string();
         reply.headers.push(("Expires".to_owned(), granted));
@@ -162,6 +176,7 @@ impl Notifier {
         if self.ends.is_some() {
             return false;
         }
+
         self.ends = Some(expiry(now, self.granted));
         self.owed = true;
         if self.granted == 0 {
@@ -176,11 +191,13 @@ impl Notifier {
         if !package(requested).eq_ignore_ascii_case(package(&self.event)) {
             return Err(Reply::new(489).header("Allow-Events", package(&self.event)));
         }
+
         // The id must match too (RFC 6665 4.5.2). A terminating subscription has its last NOTIFY
         // under way.
-        if id(requested) != id(&self.event) || self.over.is_some() {
+        if id(requested) != id(&self.event) || self.termination.is_some() {
             return Err(Reply::new(481));
         }
+
         let seconds = granted(subscribe);
         self.granted = seconds;
         self.ends = Some(expiry(now, seconds));
@@ -195,9 +212,10 @@ impl Notifier {
 
     /// Sets the state to notify. Returns false if the subscription is terminating.
     pub(super) fn publish(&mut self, content_type: &str, body: Bytes) -> bool {
-        if self.over.is_some() {
+        if self.termination.is_some() {
             return false;
         }
+
         self.state = Some((content_type.to_owned(), body));
         self.owed |= self.ends.is_some();
         true
@@ -205,7 +223,7 @@ impl Notifier {
 
     /// Terminates the subscription with a final NOTIFY.
     pub(super) fn stop(&mut self, out: &mut Outbox) {
-        if self.over.is_none() {
+        if self.termination.is_none() {
             self.end(Termination::Ours);
             out.mark_changed();
         }
@@ -232,13 +250,14 @@ impl Notifier {
     /// Returns the content of the next NOTIFY and clears `owed`.
     pub(super) fn next_notify(&mut self, now: Instant) -> NotifyContent {
         self.owed = false;
-        let state = match (self.over, self.ends) {
-            (Some(over), _) => format!("terminated;reason={}", over.reason()),
+        let state = match (self.termination, self.ends) {
+            (Some(termination), _) => format!("terminated;reason={}", termination.reason()),
             (None, ends) => {
-                let left = ends.map_or(0, |ends| ends.since(now).as_secs());
-                format!("active;expires={left}")
+                let remaining = ends.map_or(0, |ends| ends.since(now).as_secs());
+                format!("active;expires={remaining}")
             }
         };
+
         NotifyContent {
             event: self.event.clone(),
             state,
@@ -248,11 +267,14 @@ impl Notifier {
 
     /// The end cause, if the subscription is terminating and its last NOTIFY has been sent.
     pub(super) fn end_cause(&self) -> Option<EndCause> {
-        let over = self.over.filter(|_| !self.owed);
-        over.map(Termination::cause)
+        if self.owed {
+            return None;
+        }
+        self.termination.map(Termination::cause)
     }
 }
 
+/// The `id` parameter of an Event value.
 fn id(event: &str) -> Option<&str> {
     let (_, params) = scan::cut_before(event, b';');
     Params::new(params).value("id")

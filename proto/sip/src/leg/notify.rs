@@ -1,21 +1,27 @@
-//! Pacing, sending and outcomes of our NOTIFYs, for both REFER and SUBSCRIBE (RFC 6665 4.2.2).
+//! A leg's subscriptions, and the pacing, sending and outcomes of their NOTIFYs (RFC 6665 4.2.2).
 //!
-//! [`ReferSubscriptions`] and [`Notifier`] supply the content. A `notifier` parameter is `Some` if
-//! the leg is a standalone subscription.
+//! A leg is either a standalone subscription, with a [`Notifier`], or a call that may have
+//! [`ReferSubscriptions`]. They supply the content of each NOTIFY.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
 
 use super::client_transaction::{ClientOutcome, RequestPurpose};
 use super::client_transactions::ClientTransactions;
 use super::error::CallError;
 use super::notifier::{Notifier, NotifyContent};
 use super::outbox::Outbox;
-use super::refer::ReferSubscriptions;
+use super::refer::{OwedNotify, ReferSubscriptions, Subscription};
+use super::reply::Reply;
 use super::server_transactions::SentResponse;
 use super::uac::{Egress, RequestWriter, as_body};
+use crate::dialog::{Dialog, DialogState};
 use crate::effect::EndCause;
 use crate::header::HeaderName;
 use crate::message::Message;
 use crate::method::Method;
-use crate::transaction::timer::{after, earliest};
+use crate::transaction::timer::{Remaining, after, earliest};
 use callring_base::time::{Duration, Instant};
 
 /// The maximum number of retries of a NOTIFY after transient failures.
@@ -23,39 +29,158 @@ const TRIES_MAX: u8 = 10;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A leg's REFER subscriptions, and when its next NOTIFY may be sent.
+/// A leg's subscriptions, and when its next NOTIFY may be sent.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Subscriptions {
-    pub(super) referrals: ReferSubscriptions,
+    /// Set if a SUBSCRIBE created the leg. It is boxed because most legs have none.
+    standalone: Option<Box<Notifier>>,
+    referrals: ReferSubscriptions,
     /// The earliest send time, if the NOTIFY is delayed.
-    pub(super) notify_at: Option<Instant>,
+    notify_at: Option<Instant>,
     /// The number of consecutive transient failures.
     tries: u8,
     /// See [`super::Leg::forward_events`]. Not replicated.
-    pub(super) forwarded: bool,
+    forwards_events: bool,
+}
+
+/// The replicated state of [`Subscriptions`]. A record stores these fields separately.
+pub(super) struct SubscriptionsSnapshot {
+    pub(super) standalone: Option<Notifier<Remaining>>,
+    pub(super) referrals: Vec<Subscription<Remaining>>,
+    pub(super) notifies: Vec<OwedNotify>,
 }
 
 impl Subscriptions {
-    pub(super) fn restore(referrals: ReferSubscriptions, notify_at: Option<Instant>) -> Self {
+    /// Creates the state of a leg whose initial request is this SUBSCRIBE.
+    pub(super) fn standalone(subscribe: &Message) -> Self {
         Self {
-            referrals,
-            notify_at,
+            standalone: Some(Box::new(Notifier::new(subscribe))),
             ..Self::default()
         }
     }
 
+    // ---- queries ----
+
+    pub(super) fn is_standalone(&self) -> bool {
+        self.standalone.is_some()
+    }
+
+    /// The method of the leg's initial request.
+    pub(super) fn initial_method(&self) -> &'static Method {
+        if self.is_standalone() {
+            &Method::Subscribe
+        } else {
+            &Method::Invite
+        }
+    }
+
+    /// Whether a REFER subscription exists or still owes a NOTIFY.
+    pub(super) fn has_referrals(&self) -> bool {
+        !self.referrals.is_empty()
+    }
+
+    pub(super) fn has_scheduled_notify(&self) -> bool {
+        self.notify_at.is_some()
+    }
+
+    /// Whether nothing remains that would outlive the leg's end.
     pub(super) fn is_idle(&self) -> bool {
-        self.referrals.is_empty() && self.notify_at.is_none()
+        !self.has_referrals() && !self.has_scheduled_notify()
     }
 
-    /// Whether no NOTIFY is waiting to be sent.
-    pub(super) fn is_quiet(&self) -> bool {
-        !self.referrals.owes_notify() && self.notify_at.is_none()
+    /// Whether no NOTIFY is waiting to be sent. Never true for a standalone subscription.
+    pub(super) fn is_quiescent(&self) -> bool {
+        !self.is_standalone() && !self.referrals.owes_notify() && !self.has_scheduled_notify()
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Instant> {
-        earliest(self.referrals.next_deadline(), self.notify_at)
+    pub(super) fn forwards_events(&self) -> bool {
+        self.forwards_events
     }
+
+    /// When the next REFER subscription expires.
+    pub(super) fn refer_expiry(&self) -> Option<Instant> {
+        self.referrals.next_deadline()
+    }
+
+    pub(super) fn next_deadline(&self, leg_ended: bool) -> Option<Instant> {
+        let expiry = match &self.standalone {
+            Some(notifier) if !leg_ended => notifier.deadline(),
+            _ => None,
+        };
+        earliest(expiry, earliest(self.refer_expiry(), self.notify_at))
+    }
+
+    /// Whether a NOTIFY is due. A standalone subscription has only one in flight at a time.
+    pub(super) fn owes_notify(
+        &self,
+        dialog: &Dialog,
+        clients: &ClientTransactions,
+        now: Instant,
+    ) -> bool {
+        if self.notify_at.is_some_and(|at| at > now) {
+            return false;
+        }
+
+        match &self.standalone {
+            Some(notifier) => {
+                notifier.owes_notify()
+                    && dialog.stage == DialogState::Confirmed
+                    && !clients.has_open(&Method::Notify)
+            }
+            None => self.referrals.owes_notify(),
+        }
+    }
+
+    // ---- commands ----
+
+    pub(super) fn forward_events(&mut self) {
+        self.forwards_events = true;
+    }
+
+    /// See [`ReferSubscriptions::notify`].
+    pub(super) fn notify_referrer(&mut self, refer: u32, line: &str, last: bool, out: &mut Outbox) {
+        self.referrals.notify(refer, line, last, out);
+    }
+
+    /// Sets the standalone subscription's state. Returns false if there is no such subscription, or
+    /// it is terminating.
+    pub(super) fn publish(&mut self, content_type: &str, body: Bytes) -> bool {
+        match &mut self.standalone {
+            Some(notifier) => notifier.publish(content_type, body),
+            None => false,
+        }
+    }
+
+    /// Terminates the standalone subscription with a final NOTIFY.
+    pub(super) fn stop_standalone(&mut self, out: &mut Outbox) {
+        if let Some(notifier) = &mut self.standalone {
+            notifier.stop(out);
+        }
+    }
+
+    /// Makes the standalone subscription send its state again, at `at` or else without delay.
+    pub(super) fn repeat_notify(&mut self, at: Option<Instant>) {
+        if let Some(notifier) = &mut self.standalone {
+            notifier.request_notify();
+            self.notify_at = at;
+        }
+    }
+
+    pub(super) fn delay_notify(&mut self, at: Instant) {
+        self.notify_at = Some(at);
+    }
+
+    /// Drops what does not outlive the leg. A BYE does not end REFER subscriptions.
+    pub(super) fn on_leg_ended(&mut self, cause: EndCause) {
+        if self.is_standalone() || !matches!(cause, EndCause::PeerBye | EndCause::OwnBye) {
+            *self = Self {
+                standalone: self.standalone.take(),
+                ..Self::default()
+            };
+        }
+    }
+
+    // ---- timers ----
 
     /// Ends expired REFER subscriptions and clears an elapsed delay.
     pub(super) fn on_timeout(&mut self, leg_ended: bool, now: Instant, out: &mut Outbox) {
@@ -63,60 +188,107 @@ impl Subscriptions {
         self.notify_at = self.notify_at.filter(|at| *at > now);
     }
 
-    /// Starts the subscription that a released 2xx to a SUBSCRIBE or REFER creates.
-    pub(super) fn start(
+    /// Terminates the standalone subscription if it has expired.
+    pub(super) fn expire_standalone(&mut self, now: Instant, out: &mut Outbox) {
+        if let Some(notifier) = &mut self.standalone {
+            notifier.on_timeout(now, out);
+        }
+    }
+
+    // ---- requests from the peer ----
+
+    /// See [`ReferSubscriptions::admit`].
+    pub(super) fn admit_refer(&self, refer: &Message) -> Result<(), Reply> {
+        self.referrals.admit(refer)
+    }
+
+    /// See [`ReferSubscriptions::on_notify`].
+    pub(super) fn on_notify(&mut self, notify: &Message, refer_pending: bool) -> Result<(), Reply> {
+        self.referrals.on_notify(notify, refer_pending)
+    }
+
+    /// Refreshes or ends a subscription on an in-dialog SUBSCRIBE. Returns the granted seconds.
+    pub(super) fn refresh(
         &mut self,
-        notifier: Option<&mut Notifier>,
-        sent: &SentResponse,
+        subscribe: &Message,
         now: Instant,
-    ) {
-        let notify_now = match (notifier, &sent.method) {
-            (Some(notifier), Method::Subscribe) => notifier.start(now),
+        out: &mut Outbox,
+    ) -> Result<u32, Reply> {
+        match &mut self.standalone {
+            Some(notifier) => notifier.refresh(subscribe, now),
+            None => self.referrals.refresh(subscribe, now, out),
+        }
+    }
+
+    /// Applies our 2xx to `request`, and completes its header fields, if the request is a SUBSCRIBE
+    /// or REFER.
+    pub(super) fn accept(&mut self, request: &Message, reply: &mut Cow<'_, Reply>) {
+        match (&mut self.standalone, request.method()) {
+            (Some(notifier), Method::Subscribe) => notifier.accept(request, reply.to_mut()),
+            (_, Method::Refer) => self.referrals.accept(request, reply.to_mut()),
+            _ => {}
+        }
+    }
+
+    /// Starts the subscription that a released 2xx to a SUBSCRIBE or REFER creates.
+    pub(super) fn start(&mut self, sent: &SentResponse, leg_ended: bool, now: Instant) {
+        let notify_now = match (&mut self.standalone, &sent.method) {
+            (Some(notifier), Method::Subscribe) if !leg_ended => notifier.start(now),
             (_, Method::Refer) => self.referrals.start(sent.cseq, now),
             _ => false,
         };
+
         if notify_now {
             self.notify_at = Some(now);
         }
     }
 
+    // ---- our requests ----
+
     /// Queues the next NOTIFY, if there is one.
     pub(super) fn send(
         &mut self,
-        notifier: Option<&mut Notifier>,
         mut writer: RequestWriter<'_>,
         egress: Egress,
+        leg_ended: bool,
         now: Instant,
     ) -> Result<(), CallError> {
-        let content = match notifier {
-            Some(notifier) => Some(notifier.next_notify(now)),
-            None => self.referrals.next_notify(self.tries > 0, now),
+        let content = match &mut self.standalone {
+            Some(notifier) if !leg_ended => Some(notifier.next_notify(now)),
+            _ => self.referrals.next_notify(self.tries > 0, now),
         };
         let Some(NotifyContent { event, state, body }) = content else {
             return Ok(());
         };
+
         self.notify_at = None;
         let fields = [
             ("Event".to_owned(), event),
             ("Subscription-State".to_owned(), state),
         ];
-        let kind = (Method::Notify, RequestPurpose::Notify);
-        writer
-            .write(kind, &fields, as_body(&body), egress)
-            .map(drop)
+        let body = as_body(&body);
+        writer.write(
+            Method::Notify,
+            RequestPurpose::Notify,
+            &fields,
+            body,
+            egress,
+        )?;
+        Ok(())
     }
 
     /// Handles the outcome of our REFER, which may start a subscription, or NOTIFY, which may end
     /// one. Returns why the leg ends, if it was a standalone subscription.
     pub(super) fn on_outcome(
         &mut self,
-        notifier: Option<&mut Notifier>,
         outcome: &ClientOutcome<'_>,
         clients: &ClientTransactions,
         out: &mut Outbox,
     ) -> Option<EndCause> {
-        let (status, retry_at) = (outcome.status, self.retry_at(outcome));
-        if let Some(notifier) = notifier {
+        let status = outcome.status;
+        let retry_at = self.retry_at(outcome);
+
+        if let Some(notifier) = &mut self.standalone {
             match retry_at {
                 Some(_) => notifier.request_notify(),
                 // A rejection or timeout ends the subscription (RFC 6665 4.2.2).
@@ -126,6 +298,7 @@ impl Subscriptions {
             self.notify_at = retry_at;
             return None;
         }
+
         let request = clients.find(outcome.id)?.message()?;
         let declined = |message: &Message| message.header_named("Refer-Sub") == Some("false");
         match request.method() {
@@ -148,14 +321,49 @@ impl Subscriptions {
     /// not end a subscription (RFC 6665 4.2.2); linphone responds 491 to a NOTIFY during a
     /// re-INVITE.
     fn retry_at(&mut self, outcome: &ClientOutcome<'_>) -> Option<Instant> {
-        let (status, response) = (outcome.status, outcome.response);
         let has_retry_after = |message: &Message| message.header(HeaderName::RetryAfter).is_some();
-        let transient = status == 491 || (status >= 500 && response.is_some_and(has_retry_after));
-        self.tries = if transient {
-            self.tries.saturating_add(1)
-        } else {
-            0
-        };
-        (transient && self.tries <= TRIES_MAX).then(|| after(outcome.now, RETRY_DELAY))
+        let is_transient = outcome.status == 491
+            || (outcome.status >= 500 && outcome.response.is_some_and(has_retry_after));
+        if !is_transient {
+            self.tries = 0;
+            return None;
+        }
+
+        self.tries = self.tries.saturating_add(1);
+        (self.tries <= TRIES_MAX).then(|| after(outcome.now, RETRY_DELAY))
+    }
+
+    // ---- snapshots ----
+
+    pub(super) fn snapshot(&self, dialog: &Dialog, now: Instant) -> SubscriptionsSnapshot {
+        let accepted = dialog.stage == DialogState::Confirmed;
+        let (referrals, notifies) = self.referrals.snapshot(now);
+
+        SubscriptionsSnapshot {
+            standalone: self
+                .standalone
+                .as_ref()
+                .map(|notifier| notifier.snapshot(accepted, now)),
+            referrals,
+            notifies,
+        }
+    }
+
+    /// Restores the subscriptions. A NOTIFY that the snapshot owes is due at once.
+    pub(super) fn restore(
+        snapshot: SubscriptionsSnapshot,
+        leg_ended: bool,
+        written: Instant,
+    ) -> Self {
+        let standalone = snapshot.standalone.as_ref();
+        let standalone_owes = !leg_ended && standalone.is_some_and(Notifier::is_owed);
+        let owes_notify = standalone_owes || !snapshot.notifies.is_empty();
+
+        Self {
+            standalone: standalone.map(|notifier| Box::new(Notifier::restore(notifier, written))),
+            referrals: ReferSubscriptions::restore(&snapshot.referrals, snapshot.notifies, written),
+            notify_at: owes_notify.then_some(written),
+            ..Self::default()
+        }
     }
 }

@@ -12,6 +12,7 @@ pub(super) fn version_sdp(negotiation: &mut Negotiation, session: &Session, body
     let agreed = &session.local;
     let sent = negotiation.sent();
     let last = if sent.is_empty() { agreed } else { sent };
+
     let body = with_next_version(last, body);
     negotiation.sends(&body, agreed);
     body
@@ -85,10 +86,12 @@ impl HeldAnswer {
         if !negotiation.on_our_ack(cseq) {
             return None;
         }
+
         let answer = given.unwrap_or_else(|| session.local.clone());
         if answer.is_empty() {
             return None;
         }
+
         let answer = version_sdp(negotiation, session, &answer);
         commit_sdp(negotiation, session);
         Some(answer)

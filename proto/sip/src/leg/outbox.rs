@@ -32,9 +32,8 @@ impl Outbox {
     }
 
     /// Submits an output to the gate (output commit). It returns through `Leg::emit` when released.
-    pub(super) fn queue(&mut self, class: Class, what: OutgoingKind) {
-        self.effects
-            .push(Effect::Ready(Outgoing { class, kind: what }));
+    pub(super) fn queue(&mut self, class: Class, kind: OutgoingKind) {
+        self.effects.push(Effect::Ready(Outgoing { class, kind }));
     }
 
     /// Delivers an event to the application.

@@ -1,4 +1,4 @@
-//! The Pending PRACKs for the peer's reliable provisional responses (RFC 3262 4, 5).
+//! The pending PRACKs for the peer's reliable provisional responses (RFC 3262 4, 5).
 
 use serde::{Deserialize, Serialize};
 
@@ -26,24 +26,28 @@ pub(super) struct Rack {
 
 /// Pending PRACKs, in their order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Pracks(Vec<OwedPrack>);
+pub(super) struct Pracks {
+    queue: Vec<OwedPrack>,
+}
 
 impl Pracks {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.queue.is_empty()
     }
 
     pub(super) fn owe(&mut self, rseq: u32, cseq: u32, at: Instant) {
         let rack = Rack { rseq, cseq };
-        self.0.push(OwedPrack { rack, at });
+        self.queue.push(OwedPrack { rack, at });
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.0.first().is_some_and(|owed| owed.at <= now)
+        self.queue.first().is_some_and(|owed| owed.at <= now)
     }
 
     pub(super) fn delay(&mut self, at: Instant) {
-        self.0.iter_mut().for_each(|owed| owed.at = owed.at.max(at));
+        for owed in &mut self.queue {
+            owed.at = owed.at.max(at);
+        }
     }
 
     /// Queues the first PRACK, with the answer if its response carried an offer.
@@ -52,27 +56,32 @@ impl Pracks {
         mut writer: RequestWriter<'_>,
         egress: Egress,
     ) -> Result<(), CallError> {
-        if self.0.is_empty() {
+        if self.queue.is_empty() {
             return Ok(());
         }
-        let Rack { rseq, cseq } = self.0.remove(0).rack;
+
+        let Rack { rseq, cseq } = self.queue.remove(0).rack;
         let fields = [("RAck".to_owned(), format!("{rseq} {cseq} INVITE"))];
+
         let session = &mut writer.dialog.session;
         let answer = writer.answer.take(cseq, writer.negotiation, session);
         let body = answer.as_ref().map(|sdp| ("application/sdp", sdp.as_ref()));
-        let kind = (Method::Prack, RequestPurpose::Prack);
-        writer.write(kind, &fields, body, egress).map(drop)
+
+        writer.write(Method::Prack, RequestPurpose::Prack, &fields, body, egress)?;
+        Ok(())
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.0.iter().map(|owed| owed.at).min()
+        self.queue.iter().map(|owed| owed.at).min()
     }
 
     pub(super) fn snapshot(&self) -> Vec<Rack> {
-        self.0.iter().map(|owed| owed.rack).collect()
+        self.queue.iter().map(|owed| owed.rack).collect()
     }
 
     pub(super) fn restore(racks: &[Rack], at: Instant) -> Self {
-        Self(racks.iter().map(|&rack| OwedPrack { rack, at }).collect())
+        Self {
+            queue: racks.iter().map(|&rack| OwedPrack { rack, at }).collect(),
+        }
     }
 }

@@ -41,6 +41,59 @@ struct ReliableResponse {
     progress: ReliableState,
 }
 
+impl ReliableResponse {
+    fn is_waiting(&self) -> bool {
+        matches!(self.progress, ReliableState::Waiting)
+    }
+
+    /// Whether it is at the gate or being retransmitted.
+    fn is_in_flight(&self) -> bool {
+        matches!(
+            self.progress,
+            ReliableState::Queued | ReliableState::Sent(_)
+        )
+    }
+
+    fn snapshot(&self, now: Instant) -> ReliableSnapshot {
+        let progress = match &self.progress {
+            ReliableState::Waiting => ProgressSnapshot::Queued,
+            // A queued response is stored as sent.
+            ReliableState::Queued => {
+                let machine = UnackedProvisional::new(self.response.clone(), now);
+                ProgressSnapshot::Out(machine.snapshot(now))
+            }
+            ReliableState::Sent(machine) => ProgressSnapshot::Out(machine.snapshot(now)),
+            ReliableState::Late => ProgressSnapshot::Late,
+        };
+
+        ReliableSnapshot {
+            cseq: self.cseq,
+            rseq: self.rseq,
+            described: self.with_sdp,
+            response: self.response.clone(),
+            progress,
+        }
+    }
+
+    fn restore(snapshot: ReliableSnapshot, written: Instant) -> Self {
+        let progress = match &snapshot.progress {
+            ProgressSnapshot::Queued => ReliableState::Waiting,
+            ProgressSnapshot::Out(machine) => {
+                ReliableState::Sent(UnackedProvisional::restore(machine, written))
+            }
+            ProgressSnapshot::Late => ReliableState::Late,
+        };
+
+        Self {
+            cseq: snapshot.cseq,
+            rseq: snapshot.rseq,
+            with_sdp: snapshot.described,
+            response: snapshot.response,
+            progress,
+        }
+    }
+}
+
 /// A [`ReliableResponse`] in a record. The format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct ReliableSnapshot {
@@ -58,15 +111,29 @@ enum ProgressSnapshot {
     Late,
 }
 
+/// The last RSeq that was used for an INVITE. The format is frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct LastRseq {
+    /// The INVITE's CSeq.
+    cseq: u32,
+    rseq: u32,
+}
+
+/// A 2xx that is held until a PRACK (RFC 3262 3) or the answer to another offer. The format is
+/// frozen.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct HeldSuccess {
+    /// The INVITE's CSeq.
+    pub(super) cseq: u32,
+    pub(super) reply: Reply,
+}
+
 /// The reliable provisionals of a leg's INVITEs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Provisionals {
-    /// The INVITE's CSeq and its last RSeq.
-    last: Option<(u32, u32)>,
+    last: Option<LastRseq>,
     list: Vec<ReliableResponse>,
-    /// The INVITE's CSeq and its 2xx, held until a PRACK (RFC 3262 3) or the answer to another
-    /// offer.
-    held: Option<(u32, Reply)>,
+    held: Option<HeldSuccess>,
 }
 
 impl Provisionals {
@@ -76,20 +143,22 @@ impl Provisionals {
         if self.list.len() >= RELIABLES_PER_CALL_MAX {
             return None;
         }
+
         let rseq = match self.last {
-            Some((invite, rseq)) if invite == cseq => rseq.saturating_add(1),
+            Some(last) if last.cseq == cseq => last.rseq.saturating_add(1),
             _ => u32::try_from(random % 0x7fff_fffe)
                 .unwrap_or(0)
                 .saturating_add(1),
         };
-        self.last = Some((cseq, rseq));
+        self.last = Some(LastRseq { cseq, rseq });
         Some(rseq)
     }
 
     /// Adds a built and numbered response.
     pub(super) fn queue(
         &mut self,
-        (cseq, rseq): (u32, u32),
+        cseq: u32,
+        rseq: u32,
         with_sdp: bool,
         response: Bytes,
         out: &mut Outbox,
@@ -101,20 +170,18 @@ impl Provisionals {
             response,
             progress: ReliableState::Waiting,
         });
+
         out.mark_changed();
         self.advance(out);
     }
 
     /// Submits the next response once the previous one is acknowledged (RFC 3262 3).
     pub(super) fn advance(&mut self, out: &mut Outbox) {
-        let busy = |one: &ReliableResponse| {
-            matches!(one.progress, ReliableState::Queued | ReliableState::Sent(_))
-        };
-        if self.list.iter().any(busy) {
+        if self.list.iter().any(ReliableResponse::is_in_flight) {
             return;
         }
-        let waiting = |one: &&mut ReliableResponse| matches!(one.progress, ReliableState::Waiting);
-        if let Some(next) = self.list.iter_mut().find(waiting) {
+
+        if let Some(next) = self.list.iter_mut().find(|reliable| reliable.is_waiting()) {
             next.progress = ReliableState::Queued;
             out.queue(Class::Reliable, OutgoingKind::Reliable(next.rseq));
         }
@@ -128,20 +195,22 @@ impl Provisionals {
         now: Instant,
         out: &mut Outbox,
     ) {
-        let queued = |one: &ReliableResponse| matches!(one.progress, ReliableState::Queued);
-        let mut list = self.list.iter_mut();
-        let Some(one) = list.find(|one| one.rseq == rseq && queued(one)) else {
+        let is_released = |reliable: &&mut ReliableResponse| {
+            reliable.rseq == rseq && matches!(reliable.progress, ReliableState::Queued)
+        };
+        let Some(reliable) = self.list.iter_mut().find(is_released) else {
             return;
         };
-        let Some((id, _)) = servers.invite(one.cseq) else {
+        let Some((id, _)) = servers.invite(reliable.cseq) else {
             return;
         };
-        one.progress = if servers.find_open(id).is_some() {
-            ReliableState::Sent(UnackedProvisional::new(one.response.clone(), now))
+
+        reliable.progress = if servers.find_open(id).is_some() {
+            ReliableState::Sent(UnackedProvisional::new(reliable.response.clone(), now))
         } else {
             ReliableState::Late
         };
-        servers.provisional(id, one.response.clone(), out);
+        servers.provisional(id, reliable.response.clone(), out);
     }
 
     /// Retransmits what is due. Returns an INVITE whose PRACK timed out, and drops its held 2xx.
@@ -151,81 +220,98 @@ impl Provisionals {
         now: Instant,
         out: &mut Outbox,
     ) -> Option<RequestId> {
-        let mut given_up = None;
-        for one in &mut self.list {
-            let ReliableState::Sent(machine) = &mut one.progress else {
+        let mut timed_out = None;
+        for reliable in &mut self.list {
+            let ReliableState::Sent(machine) = &mut reliable.progress else {
                 continue;
             };
+
             let mut actions = Vec::new();
             machine.on_timeout(now, &mut actions);
             if actions.contains(&Action::Failed(Failure::Timeout)) {
-                given_up = Some(one.cseq);
+                timed_out = Some(reliable.cseq);
             }
-            if let Some((_, flow)) = servers.invite(one.cseq) {
+            if let Some((_, flow)) = servers.invite(reliable.cseq) {
                 out.send_actions(flow, actions);
             }
         }
-        let (id, _) = servers.invite(given_up?)?;
-        self.drop_held(given_up?);
+
+        let cseq = timed_out?;
+        let (id, _) = servers.invite(cseq)?;
+        self.drop_held(cseq);
         Some(id)
     }
 
     /// Removes the response that a PRACK acknowledges. Returns false if none matches.
     pub(super) fn acknowledge(&mut self, rack: &RAck) -> bool {
-        let found = self.list.iter().position(|one| {
-            let sent = matches!(one.progress, ReliableState::Sent(_) | ReliableState::Late);
-            sent && one.rseq == rack.rseq && one.cseq == rack.cseq.number
+        if rack.cseq.method != Method::Invite {
+            return false;
+        }
+
+        let found = self.list.iter().position(|reliable| {
+            let sent = matches!(
+                reliable.progress,
+                ReliableState::Sent(_) | ReliableState::Late
+            );
+            sent && reliable.rseq == rack.rseq && reliable.cseq == rack.cseq.number
         });
-        let known = rack.cseq.method == Method::Invite;
-        found
-            .filter(|_| known)
-            .map(|at| self.list.remove(at))
-            .is_some()
+        if let Some(index) = found {
+            self.list.remove(index);
+        }
+        found.is_some()
     }
 
     /// Stops retransmissions and drops waiting responses once the INVITE has a final response (RFC
     /// 3262 3).
     pub(super) fn on_final(&mut self, cseq: u32) {
         self.drop_held(cseq);
-        let waiting = |one: &ReliableResponse| matches!(one.progress, ReliableState::Waiting);
-        self.list.retain(|one| one.cseq != cseq || !waiting(one));
-        for one in self.list.iter_mut().filter(|one| one.cseq == cseq) {
-            if matches!(one.progress, ReliableState::Sent(_)) {
-                one.progress = ReliableState::Late;
+        self.list
+            .retain(|reliable| reliable.cseq != cseq || !reliable.is_waiting());
+
+        for reliable in self
+            .list
+            .iter_mut()
+            .filter(|reliable| reliable.cseq == cseq)
+        {
+            if matches!(reliable.progress, ReliableState::Sent(_)) {
+                reliable.progress = ReliableState::Late;
             }
         }
     }
 
     /// Drops the responses of a terminated INVITE transaction.
     pub(super) fn forget(&mut self, cseq: u32) {
-        self.list.retain(|one| one.cseq != cseq);
+        self.list.retain(|reliable| reliable.cseq != cseq);
     }
 
     /// Rewrites all unacknowledged responses.
     pub(super) fn rewrite(&mut self, rewrite: impl Fn(&Bytes) -> Option<Bytes>) {
-        for one in &mut self.list {
-            if let Some(response) = rewrite(&one.response) {
-                one.response = response;
+        for reliable in &mut self.list {
+            if let Some(response) = rewrite(&reliable.response) {
+                reliable.response = response;
             }
-            if let ReliableState::Sent(machine) = &mut one.progress {
+            if let ReliableState::Sent(machine) = &mut reliable.progress {
                 machine.rewrite(&rewrite);
             }
         }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let out = self.list.iter().filter_map(|one| match &one.progress {
-            ReliableState::Sent(machine) => machine.next_deadline(),
-            ReliableState::Waiting | ReliableState::Queued | ReliableState::Late => None,
-        });
-        out.min()
+        let deadlines = self
+            .list
+            .iter()
+            .filter_map(|reliable| match &reliable.progress {
+                ReliableState::Sent(machine) => machine.next_deadline(),
+                ReliableState::Waiting | ReliableState::Queued | ReliableState::Late => None,
+            });
+        deadlines.min()
     }
 
     /// Whether a response with SDP is waiting for its PRACK.
     pub(super) fn has_unacked_sdp(&self) -> bool {
-        let waits =
-            |one: &ReliableResponse| one.with_sdp && !matches!(one.progress, ReliableState::Late);
-        self.list.iter().any(waits)
+        self.list
+            .iter()
+            .any(|reliable| reliable.with_sdp && !matches!(reliable.progress, ReliableState::Late))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -236,18 +322,17 @@ impl Provisionals {
 
     /// Whether the 2xx to this INVITE must wait.
     pub(super) fn must_wait(&self, cseq: u32, negotiation: &Negotiation) -> bool {
-        let other = matches!(negotiation.open(), Some(PendingOffer::Theirs(open)) if open != cseq);
-        other || self.has_unacked_sdp()
+        let has_other_offer =
+            matches!(negotiation.open(), Some(PendingOffer::Theirs(open)) if open != cseq);
+        has_other_offer || self.has_unacked_sdp()
     }
 
     pub(super) fn hold(&mut self, cseq: u32, reply: Reply) {
-        self.held = Some((cseq, reply));
+        self.held = Some(HeldSuccess { cseq, reply });
     }
 
     pub(super) fn is_held(&self, cseq: u32) -> bool {
-        self.held
-            .as_ref()
-            .is_some_and(|(invite, _)| *invite == cseq)
+        self.held.as_ref().is_some_and(|held| held.cseq == cseq)
     }
 
     /// The requests that have neither a final response nor a held 2xx.
@@ -257,20 +342,28 @@ impl Provisionals {
     ) -> impl Iterator<Item = OpenRequest<'a>> {
         servers
             .open()
-            .filter(|one| !self.is_held(one.request.cseq_number()))
+            .filter(|open| !self.is_held(open.request.cseq_number()))
+    }
+
+    /// The oldest INVITE that has neither a final response nor a held 2xx.
+    pub(super) fn unanswered_invite<'a>(
+        &self,
+        servers: &'a ServerTransactions,
+    ) -> Option<OpenRequest<'a>> {
+        self.unanswered(servers)
+            .find(|open| *open.request.method() == Method::Invite)
     }
 
     /// Takes the held 2xx if nothing blocks it.
-    pub(super) fn take_ready(&mut self, negotiation: &Negotiation) -> Option<(u32, Reply)> {
-        let (cseq, _) = self.held.as_ref()?;
-        if self.must_wait(*cseq, negotiation) {
+    pub(super) fn take_ready(&mut self, negotiation: &Negotiation) -> Option<HeldSuccess> {
+        if self.must_wait(self.held.as_ref()?.cseq, negotiation) {
             return None;
         }
         self.held.take()
     }
 
     fn drop_held(&mut self, cseq: u32) {
-        self.held.take_if(|(invite, _)| *invite == cseq);
+        self.held.take_if(|held| held.cseq == cseq);
     }
 
     pub(super) fn drop_all_held(&mut self) {
@@ -279,53 +372,28 @@ impl Provisionals {
 
     // ---- snapshots ----
 
-    pub(super) fn last(&self) -> Option<(u32, u32)> {
+    pub(super) fn last(&self) -> Option<LastRseq> {
         self.last
     }
 
-    pub(super) fn held(&self) -> Option<&(u32, Reply)> {
+    pub(super) fn held(&self) -> Option<&HeldSuccess> {
         self.held.as_ref()
     }
 
     pub(super) fn snapshot(&self, now: Instant) -> Vec<ReliableSnapshot> {
-        let snapshot = |one: &ReliableResponse| ReliableSnapshot {
-            cseq: one.cseq,
-            rseq: one.rseq,
-            described: one.with_sdp,
-            response: one.response.clone(),
-            progress: match &one.progress {
-                ReliableState::Waiting => ProgressSnapshot::Queued,
-                // A queued response is stored as sent.
-                ReliableState::Queued => {
-                    let machine = UnackedProvisional::new(one.response.clone(), now);
-                    ProgressSnapshot::Out(machine.snapshot(now))
-                }
-                ReliableState::Sent(machine) => ProgressSnapshot::Out(machine.snapshot(now)),
-                ReliableState::Late => ProgressSnapshot::Late,
-            },
-        };
-        self.list.iter().map(snapshot).collect()
+        self.list
+            .iter()
+            .map(|reliable| reliable.snapshot(now))
+            .collect()
     }
 
     pub(super) fn restore(
         snapshots: Vec<ReliableSnapshot>,
-        last: Option<(u32, u32)>,
-        held: Option<(u32, Reply)>,
+        last: Option<LastRseq>,
+        held: Option<HeldSuccess>,
         written: Instant,
     ) -> Self {
-        let restored = |snapshot: ReliableSnapshot| ReliableResponse {
-            cseq: snapshot.cseq,
-            rseq: snapshot.rseq,
-            with_sdp: snapshot.described,
-            response: snapshot.response,
-            progress: match &snapshot.progress {
-                ProgressSnapshot::Queued => ReliableState::Waiting,
-                ProgressSnapshot::Out(machine) => {
-                    ReliableState::Sent(UnackedProvisional::restore(machine, written))
-                }
-                ProgressSnapshot::Late => ReliableState::Late,
-            },
-        };
+        let restored = |snapshot| ReliableResponse::restore(snapshot, written);
         Self {
             last,
             list: snapshots.into_iter().map(restored).collect(),

@@ -75,10 +75,12 @@ pub(super) struct OwedNotify {
 impl OwedNotify {
     /// Reconstructs the entry from a sent NOTIFY.
     fn from_sent(notify: &Message) -> Self {
-        let state = notify.header(HeaderName::SubscriptionState);
-        let state = state.unwrap_or_default();
-        let (state, _) = state.split_once(";expires=").unwrap_or((state, ""));
+        let value = notify
+            .header(HeaderName::SubscriptionState)
+            .unwrap_or_default();
+        let (state, _) = value.split_once(";expires=").unwrap_or((value, ""));
         let line = String::from_utf8_lossy(notify.body());
+
         Self {
             id: event(notify).unwrap_or(0),
             state: state.to_owned(),
@@ -103,6 +105,7 @@ fn event(message: &Message) -> Option<u32> {
     let (package, params) = scan::cut_before(value, b';');
     let id = Params::new(params).value("id").and_then(scan::number);
     let id = id.and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
+
     scan::trim(package)
         .eq_ignore_ascii_case(EVENTS)
         .then_some(id)
@@ -143,16 +146,18 @@ impl ReferSubscriptions {
     /// Creates the subscription for an accepted REFER, unless `Refer-Sub: false` suppresses it (RFC
     /// 4488 4).
     pub(super) fn accept(&mut self, refer: &Message, reply: &mut Reply) {
-        let none = |value: &str| value.trim().eq_ignore_ascii_case("false");
-        let named = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("Refer-Sub");
-        let refer_sub = reply.headers.iter().find(named);
-        if refer_sub.is_some_and(|(_, value)| none(value)) {
+        let is_false = |value: &str| value.trim().eq_ignore_ascii_case("false");
+        let is_refer_sub = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("Refer-Sub");
+        let refer_sub = reply.headers.iter().find(is_refer_sub);
+        if refer_sub.is_some_and(|(_, value)| is_false(value)) {
             return; // suppressed by the application
         }
-        if refer.header_named("Refer-Sub").is_some_and(none) {
+
+        if refer.header_named("Refer-Sub").is_some_and(is_false) {
             reply.headers.push(("Refer-Sub".into(), "false".into()));
             return;
         }
+
         self.list.push(Subscription {
             id: refer.cseq_number(),
             ours: true,
@@ -163,11 +168,14 @@ impl ReferSubscriptions {
     /// Starts the subscription when the REFER's 2xx is released. Returns true if a NOTIFY must
     /// follow at once (RFC 3515 2.4.4).
     pub(super) fn start(&mut self, refer: u32, now: Instant) -> bool {
-        let mut all = self.list.iter_mut();
-        let fresh = all.find(|one| one.is_fresh() && one.id == refer);
+        let fresh = self
+            .list
+            .iter_mut()
+            .find(|subscription| subscription.is_fresh() && subscription.id == refer);
         let Some(fresh) = fresh else {
             return false;
         };
+
         fresh.ends = Some(expiry(now, EXPIRES));
         self.notifies.insert(0, OwedNotify::first(refer));
         true
@@ -182,14 +190,19 @@ impl ReferSubscriptions {
         out: &mut Outbox,
     ) -> Result<u32, Reply> {
         let id = event(subscribe).ok_or_else(unknown_package)?;
-        let mut all = self.list.iter_mut();
-        let found = all.find(|one| one.ours && (id == 0 || one.id == id));
-        let found = found.ok_or_else(|| Reply::new(481))?;
+        let found = self
+            .list
+            .iter_mut()
+            .find(|subscription| subscription.ours && (id == 0 || subscription.id == id))
+            .ok_or_else(|| Reply::new(481))?;
+
         let seconds = subscribe.expires().unwrap_or(EXPIRES).min(EXPIRES);
         found.ends = Some(expiry(now, seconds));
+
         let id = found.id;
         if seconds == 0 {
-            self.list.retain(|one| !(one.ours && one.id == id));
+            self.list
+                .retain(|subscription| !(subscription.ours && subscription.id == id));
             self.owe(id, "terminated;reason=timeout", TRYING, out);
         } else {
             self.owe(id, "active", TRYING, out);
@@ -201,15 +214,17 @@ impl ReferSubscriptions {
     /// 4.1.3). It is also accepted while our REFER is pending, because it may overtake the 2xx.
     pub(super) fn on_notify(&mut self, notify: &Message, refer_pending: bool) -> Result<(), Reply> {
         let id = event(notify).ok_or_else(unknown_package)?;
-        let ours = |one: &Subscription| !one.ours && (id == 0 || one.id == id);
-        let known = self.list.iter().any(ours);
+        let is_named =
+            |subscription: &Subscription| !subscription.ours && (id == 0 || subscription.id == id);
+        let known = self.list.iter().any(is_named);
         if !known && !refer_pending {
             return Err(Reply::new(481));
         }
+
         let state = notify.header(HeaderName::SubscriptionState);
         let (state, _) = scan::cut_before(state.unwrap_or_default(), b';');
         if scan::trim(state).eq_ignore_ascii_case("terminated") {
-            self.list.retain(|one| !ours(one));
+            self.list.retain(|subscription| !is_named(subscription));
             self.terminated_early |= !known;
         }
         Ok(())
@@ -219,9 +234,11 @@ impl ReferSubscriptions {
 
     /// Creates the subscription if the peer has `accepted` it and has not terminated it yet.
     pub(super) fn on_refer_outcome(&mut self, refer: &Message, accepted: bool, now: Instant) {
-        if std::mem::take(&mut self.terminated_early) || !accepted {
+        let terminated_early = std::mem::take(&mut self.terminated_early);
+        if terminated_early || !accepted {
             return;
         }
+
         self.list.push(Subscription {
             id: refer.cseq_number(),
             ours: false,
@@ -232,7 +249,8 @@ impl ReferSubscriptions {
     /// Ends the subscription, but not the call, after a rejected NOTIFY (RFC 6665 4.2.2).
     pub(super) fn end(&mut self, notify: &Message) {
         let named = event(notify);
-        self.list.retain(|one| Some(one.id) != named);
+        self.list
+            .retain(|subscription| Some(subscription.id) != named);
     }
 
     /// Queues a NOTIFY again, unless a newer one is queued or in flight.
@@ -242,19 +260,24 @@ impl ReferSubscriptions {
         clients: &ClientTransactions,
         out: &mut Outbox,
     ) {
-        let one = OwedNotify::from_sent(notify);
-        let newer = |other: &ClientTx| {
-            let open = other.method == Method::Notify && other.is_open();
-            let sent = other.message().filter(|_| open);
-            sent.is_some_and(|sent| {
-                sent.cseq_number() > notify.cseq_number() && event(&sent) == Some(one.id)
-            })
+        let retry = OwedNotify::from_sent(notify);
+        let is_newer = |client: &ClientTx| {
+            client.method == Method::Notify
+                && client.is_open()
+                && client.message().is_some_and(|sent| {
+                    sent.cseq_number() > notify.cseq_number() && event(&sent) == Some(retry.id)
+                })
         };
-        let active = self.list.iter().any(|other| other.id == one.id);
-        let newer =
-            self.notifies.iter().any(|other| other.id == one.id) || clients.iter().any(newer);
-        if !newer && (active || one.state.starts_with("terminated")) {
-            self.notifies.push(one);
+        if self.notifies.iter().any(|owed| owed.id == retry.id) || clients.iter().any(is_newer) {
+            return;
+        }
+
+        let is_active = self
+            .list
+            .iter()
+            .any(|subscription| subscription.id == retry.id);
+        if is_active || retry.state.starts_with("terminated") {
+            self.notifies.push(retry);
             out.mark_changed();
         }
     }
@@ -264,69 +287,92 @@ impl ReferSubscriptions {
     /// Queues a NOTIFY with a status line for a REFER. `last` terminates the subscription. Does
     /// nothing if it has already ended.
     pub(super) fn notify(&mut self, refer: u32, line: &str, last: bool, out: &mut Outbox) {
-        let known = |one: &Subscription| one.ours && one.id == refer;
+        let known = |subscription: &Subscription| subscription.ours && subscription.id == refer;
         if !self.list.iter().any(known) {
             return;
         }
+
         if last {
-            self.list.retain(|one| !known(one));
-        }
-        let state = if last {
-            "terminated;reason=noresource"
+            self.list.retain(|subscription| !known(subscription));
+            self.owe(refer, "terminated;reason=noresource", line, out);
         } else {
-            "active"
-        };
-        self.owe(refer, state, line, out);
+            self.owe(refer, "active", line, out);
+        }
     }
 
     fn owe(&mut self, id: u32, state: &str, line: &str, out: &mut Outbox) {
-        let (state, line) = (state.to_owned(), line.to_owned());
-        self.notifies.push(OwedNotify { id, state, line });
+        self.notifies.push(OwedNotify {
+            id,
+            state: state.to_owned(),
+            line: line.to_owned(),
+        });
         out.mark_changed();
     }
 
     /// Ends the expired subscriptions. A subscriber that has left the call is not notified, because
     /// most have dropped the dialog by then.
     pub(super) fn on_timeout(&mut self, leg_ended: bool, now: Instant, out: &mut Outbox) {
-        let over = |one: &Subscription| one.ends.is_some_and(|ends| ends <= now);
-        let ended: Vec<Subscription> = self.list.iter().copied().filter(over).collect();
-        self.list.retain(|one| !over(one));
-        out.mark_changed_if(!ended.is_empty());
-        for one in ended.iter().filter(|one| one.ours && !leg_ended) {
-            self.owe(one.id, "terminated;reason=timeout", TRYING, out);
+        let has_expired =
+            |subscription: &Subscription| subscription.ends.is_some_and(|ends| ends <= now);
+        let expired: Vec<Subscription> = self.list.iter().copied().filter(has_expired).collect();
+        self.list.retain(|subscription| !has_expired(subscription));
+        out.mark_changed_if(!expired.is_empty());
+
+        for subscription in expired
+            .iter()
+            .filter(|subscription| subscription.ours && !leg_ended)
+        {
+            self.owe(subscription.id, "terminated;reason=timeout", TRYING, out);
         }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        self.list.iter().filter_map(|one| one.ends).min()
+        self.list
+            .iter()
+            .filter_map(|subscription| subscription.ends)
+            .min()
     }
 
     /// Whether a NOTIFY is to be sent.
     pub(super) fn owes_notify(&self) -> bool {
-        let fresh = |id| self.list.iter().any(|one| one.is_fresh() && one.id == id);
+        let fresh = |id| {
+            self.list
+                .iter()
+                .any(|subscription| subscription.is_fresh() && subscription.id == id)
+        };
         self.notifies.first().is_some_and(|first| !fresh(first.id))
     }
 
-    /// Takes the next NOTIFY. The flag is true if the previous one failed transiently.
+    /// Takes the next NOTIFY. `retrying` is true if the previous one failed transiently.
     pub(super) fn next_notify(&mut self, retrying: bool, now: Instant) -> Option<NotifyContent> {
         if self.notifies.is_empty() {
             return None;
         }
+
         let mut next = self.notifies.remove(0);
         // After a failure, skip to the subscription's latest state.
         while retrying && let Some(at) = self.notifies.iter().position(|other| other.id == next.id)
         {
             next = self.notifies.remove(at);
         }
-        let OwedNotify { id, state, line } = next;
-        let mut list = self.list.iter();
-        let left = list.find(|one| one.ours && one.id == id);
-        let left = left.and_then(|one| one.ends);
-        let left = left.map(|ends| format!(";expires={}", ends.since(now).as_secs()));
+
+        let OwedNotify {
+            id,
+            mut state,
+            line,
+        } = next;
+        let subscription = self
+            .list
+            .iter()
+            .find(|subscription| subscription.ours && subscription.id == id);
+        if let Some(ends) = subscription.and_then(|subscription| subscription.ends) {
+            state.push_str(&format!(";expires={}", ends.since(now).as_secs()));
+        }
+
         let body = Bytes::from(format!("{line}\r\n"));
         Some(NotifyContent {
             event: format!("refer;id={id}"),
-            state: state + &left.unwrap_or_default(),
+            state,
             body: Some(("message/sipfrag;version=2.0".to_owned(), body)),
         })
     }
@@ -335,10 +381,16 @@ impl ReferSubscriptions {
 
     /// Returns the subscriptions and owed NOTIFYs. A queued 2xx is stored as sent.
     pub(super) fn snapshot(&self, now: Instant) -> (Vec<Subscription<Remaining>>, Vec<OwedNotify>) {
-        let fresh = self.list.iter().filter(|one| one.is_fresh());
-        let first = fresh.map(|one| OwedNotify::first(one.id));
+        let fresh = self
+            .list
+            .iter()
+            .filter(|subscription| subscription.is_fresh());
+        let first = fresh.map(|subscription| OwedNotify::first(subscription.id));
         let notifies = first.chain(self.notifies.iter().cloned());
-        let list = self.list.iter().map(|one| one.snapshot(now));
+        let list = self
+            .list
+            .iter()
+            .map(|subscription| subscription.snapshot(now));
         (list.collect(), notifies.collect())
     }
 
@@ -347,7 +399,9 @@ impl ReferSubscriptions {
         notifies: Vec<OwedNotify>,
         written: Instant,
     ) -> Self {
-        let list = list.iter().map(|one| Subscription::restore(one, written));
+        let list = list
+            .iter()
+            .map(|subscription| Subscription::restore(subscription, written));
         Self {
             list: list.collect(),
             notifies,
@@ -356,7 +410,7 @@ impl ReferSubscriptions {
     }
 }
 
-/// RFC 6665 8.2.1.
+/// The rejection of a request for another event package (RFC 6665 8.2.1).
 fn unknown_package() -> Reply {
     Reply::new(489).header("Allow-Events", EVENTS)
 }

@@ -4,12 +4,14 @@
 //! last SDP, byte for byte (RFC 3261 14.1, RFC 3311 5.1). [`Refresher`] schedules it. The shard
 //! decides whether a target refresh is needed.
 
+use std::borrow::Cow;
+
 use super::client_transaction::{ClientOutcome, ClientTx, RequestPurpose};
 use super::error::CallError;
-use super::session_timer::SessionTimerState;
-use super::uac::{Egress, RequestWriter};
+use super::session_timer::{SessionTimerState, TimerPreference};
+use super::uac::{Egress, PendingRequest, RequestWriter};
 use crate::dialog::session_timer::SessionTimer;
-use crate::dialog::{Dialog, DialogRole};
+use crate::dialog::{Dialog, DialogRole, is_session_refresh};
 use crate::header::HeaderName;
 use crate::message::Message;
 use crate::method::Method;
@@ -70,7 +72,7 @@ impl Refresh {
 pub(super) struct Refresher {
     /// Not replicated: a successor schedules its own.
     refresh: Option<Refresh>,
-    pub(super) session: SessionTimerState,
+    session: SessionTimerState,
 }
 
 /// The result of one refresh attempt.
@@ -89,7 +91,7 @@ impl Refresher {
     pub(super) fn plan_target_refresh(&mut self, at: Instant) {
         let no_update = self
             .refresh
-            .is_some_and(|one| one.no_update && one.tries == 0);
+            .is_some_and(|refresh| refresh.no_update && refresh.tries == 0);
         self.refresh = Some(Refresh {
             no_update,
             ..Refresh::target(at)
@@ -98,7 +100,9 @@ impl Refresher {
 
     /// Makes the scheduled target refresh a re-INVITE.
     pub(super) fn require_offer(&mut self) {
-        if let Some(refresh) = self.refresh.as_mut().filter(|one| !one.session_only) {
+        if let Some(refresh) = &mut self.refresh
+            && !refresh.session_only
+        {
             refresh.no_update = true;
         }
     }
@@ -133,7 +137,7 @@ impl Refresher {
 
     /// Whether the scheduled refresh can be an UPDATE.
     pub(super) fn may_update(&self, dialog: &Dialog) -> bool {
-        dialog.allows(&Method::Update) && !self.refresh.is_some_and(|one| one.no_update)
+        dialog.allows(&Method::Update) && !self.refresh.is_some_and(|refresh| refresh.no_update)
     }
 
     /// Postpones the scheduled refresh.
@@ -155,14 +159,18 @@ impl Refresher {
         let Some(refresh) = self.refresh.take() else {
             return Ok(true);
         };
+
         let fields = self.session.add_fields(&[]);
         let agreed = &writer.dialog.session.local;
         let local = writer.negotiation.unsettled().unwrap_or(agreed).clone();
+
         // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
-        let may_miss_2xx = |one: &ClientTx| one.is_abandoned_reinvite() && one.flow.is_stream();
+        let may_miss_2xx =
+            |client: &ClientTx| client.is_abandoned_reinvite() && client.flow.is_stream();
         let needs_invite =
             !writer.dialog.is_moved_by_update() || writer.clients.iter().any(may_miss_2xx);
         let update_works = !needs_invite || local.is_empty();
+
         let (method, body) = if update_works && may_update {
             (Method::Update, None)
         } else if local.is_empty() {
@@ -170,7 +178,8 @@ impl Refresher {
         } else {
             (Method::Invite, Some(("application/sdp", local.as_ref())))
         };
-        writer.write((method, RequestPurpose::Refresh), &fields, body, egress)?;
+        writer.write(method, RequestPurpose::Refresh, &fields, body, egress)?;
+
         // While the refresh is in flight, its response decides what happens next.
         self.refresh = Some(Refresh {
             at: after(now, Duration::from_secs(64)),
@@ -178,6 +187,47 @@ impl Refresher {
             ..refresh
         });
         Ok(true)
+    }
+
+    /// See [`SessionTimerState::add_fields`].
+    pub(super) fn add_timer_fields<'a>(
+        &self,
+        fields: &'a [(String, String)],
+    ) -> Cow<'a, [(String, String)]> {
+        self.session.add_fields(fields)
+    }
+
+    /// See [`SessionTimerState::negotiate`].
+    pub(super) fn negotiate(
+        &mut self,
+        request: &Message,
+        preference: Option<TimerPreference>,
+    ) -> Option<SessionTimer> {
+        self.session.negotiate(request, preference)
+    }
+
+    /// Applies the 2xx to our INVITE or UPDATE to the session timer.
+    pub(super) fn on_2xx_received(&mut self, client: &ClientTx, response: &Message, now: Instant) {
+        self.session
+            .on_2xx_received(|| client.message(), response, now);
+    }
+
+    /// Returns the request with a longer session interval (RFC 4028 7.3), or `None` if a retry
+    /// cannot help.
+    pub(super) fn retry_after_422(
+        &mut self,
+        client: &ClientTx,
+        response: &Message,
+    ) -> Option<PendingRequest> {
+        if !is_session_refresh(&client.method) {
+            return None;
+        }
+
+        let mut retry = PendingRequest::from_transaction(client)?;
+        for (name, value) in self.session.on_422(&client.message()?, response)? {
+            retry.replace(&name, &value);
+        }
+        Some(retry)
     }
 
     /// Drops the scheduled refresh and sets the timer, because another transaction has refreshed
@@ -215,21 +265,23 @@ impl Refresher {
         let Some(mut refresh) = self.refresh.take() else {
             return RefreshOutcome::Retry;
         };
-        let (status, now) = (outcome.status, outcome.now);
+        let ClientOutcome { status, now, .. } = *outcome;
+
         // Any other response proves that the peer is alive, which is enough when we are the
         // refresher.
         let alive = !matches!(status, 408 | 481);
         if alive && self.session.we_refresh() {
             self.session.restart(now);
         }
+
         let wait = match status {
             200..=299 => {
                 self.plan_from_timer();
                 return RefreshOutcome::Accepted;
             }
             491 => {
-                let more = GLARE_STEP.saturating_mul(refresh.tries.saturating_sub(1).into());
-                backoff.saturating_add(more)
+                let extra = GLARE_STEP.saturating_mul(refresh.tries.saturating_sub(1).into());
+                backoff.saturating_add(extra)
             }
             500 | 503 => retry_after(outcome.response),
             405 | 501 if !refresh.no_update => {
@@ -253,10 +305,13 @@ impl Refresher {
                 return RefreshOutcome::Failed;
             }
         };
-        if refresh.tries >= if status == 491 { GLARES_MAX } else { TRIES_MAX } {
+
+        let tries_max = if status == 491 { GLARES_MAX } else { TRIES_MAX };
+        if refresh.tries >= tries_max {
             self.plan_from_timer();
             return RefreshOutcome::Failed;
         }
+
         refresh.at = after(now, wait);
         self.refresh = Some(refresh);
         RefreshOutcome::Retry
@@ -280,14 +335,18 @@ impl Refresher {
     /// The session expiry is ignored if a BYE is already wanted.
     pub(super) fn next_deadline(&self, bye_wanted: bool) -> Option<Instant> {
         let refresh = self.refresh.map(|refresh| refresh.at);
-        let session = self.expires_at().filter(|_| !bye_wanted);
-        earliest(refresh, session)
+        let expiry = if bye_wanted { None } else { self.expires_at() };
+        earliest(refresh, expiry)
     }
 
     /// Whether the only scheduled refresh is the regular one, which `restore` would recreate.
     pub(super) fn is_as_planned(&self) -> bool {
         let planned = self.session.timer().and_then(|timer| timer.refresh_at());
         self.refresh == planned.map(Refresh::session)
+    }
+
+    pub(super) fn snapshot(&self) -> SessionTimerState {
+        self.session
     }
 
     pub(super) fn restore(session: SessionTimerState) -> Self {
@@ -317,6 +376,7 @@ fn retry_after(response: Option<&Message>) -> Duration {
         let end = value.find(|c: char| !c.is_ascii_digit());
         value.get(..end.unwrap_or(value.len()))?.parse().ok()
     };
+
     let seconds: u64 = value.and_then(digits).unwrap_or(2);
     Duration::from_secs(seconds.clamp(1, 30))
 }

@@ -25,11 +25,32 @@ pub(super) enum TargetLookup {
 impl TargetLookup {
     /// Requests a lookup if the next hop is a different host name from the one `dialled`.
     pub(super) fn check(&mut self, dialog: &Dialog, dialled: &str) {
-        if is_named_hop(dialog, &hop_uri(dialog), |name| {
-            !name.eq_ignore_ascii_case(dialled)
-        }) {
+        let is_other_host = |name: &str| !name.eq_ignore_ascii_case(dialled);
+        if is_named_hop(dialog, &hop_uri(dialog), is_other_host) {
             *self = Self::Wanted;
         }
+    }
+
+    /// The next-hop URI, if its lookup has yet to start.
+    pub(super) fn uri_to_resolve(&self, dialog: &Dialog) -> Option<String> {
+        matches!(self, Self::Wanted).then(|| hop_uri(dialog))
+    }
+
+    pub(super) fn start(&mut self) {
+        *self = Self::Resolving;
+    }
+
+    /// The INVITE's flow, if the resolved one has replaced it.
+    pub(super) fn previous_flow(&self) -> Option<&Flow> {
+        match self {
+            Self::Switched(previous) => Some(previous),
+            Self::Idle | Self::Wanted | Self::Resolving => None,
+        }
+    }
+
+    /// The dialog's flow, if the lookup has set it.
+    pub(super) fn resolved_flow<'a>(&self, dialog: &'a Dialog) -> Option<&'a Flow> {
+        matches!(self, Self::Switched(_)).then_some(&dialog.flow)
     }
 
     /// Whether the ACK is waiting for the lookup.
@@ -39,8 +60,10 @@ impl TargetLookup {
 
     /// Completes the lookup. `None` keeps the dialog's flow.
     pub(super) fn complete(&mut self, dialog: &mut Dialog, flow: Option<Flow>) {
-        let before = flow.map(|flow| std::mem::replace(&mut dialog.flow, flow));
-        *self = before.map_or(Self::Idle, |flow| Self::Switched(Box::new(flow)));
+        *self = match flow {
+            Some(flow) => Self::Switched(Box::new(std::mem::replace(&mut dialog.flow, flow))),
+            None => Self::Idle,
+        };
     }
 
     /// Handles a failed connection to the next hop. The dialog reverts to the INVITE's flow if the
@@ -48,11 +71,12 @@ impl TargetLookup {
     /// for a NAT. Returns whether it did either.
     pub(super) fn fall_back(&mut self, dialog: &mut Dialog, lost: FlowId) -> bool {
         let is_current = dialog.flow.id() == Some(lost);
-        if is_current && let Self::Switched(before) = self {
-            std::mem::swap(&mut dialog.flow, before);
+        if is_current && let Self::Switched(previous) = self {
+            std::mem::swap(&mut dialog.flow, previous);
             *self = Self::Idle;
             return true;
         }
+
         let unreachable = !is_current && dialog.route_set.is_empty();
         if unreachable {
             dialog.go_as_before();
@@ -62,12 +86,18 @@ impl TargetLookup {
 }
 
 /// The URI of the dialog's next hop.
-pub(super) fn hop_uri(dialog: &Dialog) -> String {
+fn hop_uri(dialog: &Dialog) -> String {
     next_hop_uri(&dialog.remote_target, &dialog.route_set)
 }
 
+/// The URI of the dialog's next hop, if requests go there and its host is a name.
+pub(super) fn named_hop(dialog: &Dialog) -> Option<String> {
+    let hop = hop_uri(dialog);
+    is_named_hop(dialog, &hop, |_| true).then_some(hop)
+}
+
 /// Whether requests go to `hop`, and its host is a name that satisfies `predicate`.
-pub(super) fn is_named_hop(dialog: &Dialog, hop: &str, predicate: impl Fn(&str) -> bool) -> bool {
+fn is_named_hop(dialog: &Dialog, hop: &str, predicate: impl Fn(&str) -> bool) -> bool {
     let named =
         |uri: Uri<'_>| uri.is_sip() && uri.host.ip().is_none() && predicate(uri.host.as_str());
     !dialog.is_behind_nat() && Uri::parse(hop).is_ok_and(named)
@@ -75,5 +105,6 @@ pub(super) fn is_named_hop(dialog: &Dialog, hop: &str, predicate: impl Fn(&str) 
 
 /// The target for in-dialog requests, if it needs a different transport from the dialog's flow.
 pub(super) fn target_on_other_transport(dialog: &Dialog) -> Option<Target> {
-    Some(dialog_target(dialog)).filter(|to| to.transport != dialog.flow.transport())
+    let target = dialog_target(dialog);
+    (target.transport != dialog.flow.transport()).then_some(target)
 }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::flow_switch::is_inbound;
 use super::session_timer::TimerPreference;
 use crate::capabilities::{ALLOW, SUPPORTED_VALUE};
 use crate::dialog::body::find_sdp;
@@ -93,12 +94,14 @@ impl Reply {
 
     /// The session timer that this 2xx prefers for a request received on `flow`.
     pub(super) fn timer_preference(&self, flow: &Flow) -> Option<TimerPreference> {
-        let mut fields = self.headers.iter();
-        let (_, own) = fields.find(|(name, _)| name.eq_ignore_ascii_case(SESSION_EXPIRES))?;
+        let (_, value) = self
+            .headers
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(SESSION_EXPIRES))?;
         Some(TimerPreference {
-            seconds: own.trim_end_matches(WE_REFRESH).parse().ok()?,
-            connected: flow.is_stream() && !flow.is_ours(),
-            registered: own.ends_with(WE_REFRESH),
+            seconds: value.trim_end_matches(WE_REFRESH).parse().ok()?,
+            connected: is_inbound(flow),
+            registered: value.ends_with(WE_REFRESH),
         })
     }
 
@@ -107,7 +110,7 @@ impl Reply {
     pub fn is_described(&self) -> bool {
         self.body
             .as_ref()
-            .is_some_and(|(kind, body)| find_sdp(kind, body).is_some())
+            .is_some_and(|(content_type, body)| find_sdp(content_type, body).is_some())
     }
 
     pub(super) const fn is_accepting(&self) -> bool {
@@ -135,11 +138,13 @@ pub(super) fn write_reply(
     flow: &Flow,
     context: ResponseContext<'_>,
 ) -> Result<Bytes, BuildError> {
-    let mut builder = ResponseBuilder::new(request, reply.status).to_tag(context.local_tag);
-    builder = builder.source(flow.remote);
+    let mut builder = ResponseBuilder::new(request, reply.status)
+        .to_tag(context.local_tag)
+        .source(flow.remote);
     if let Some(reason) = &reply.reason {
         builder = builder.reason(reason.as_str());
     }
+
     if let Some(contact) = context.contact {
         builder = builder
             .contact(Cow::Owned::<str>(contact))
@@ -154,6 +159,7 @@ pub(super) fn write_reply(
             .header("Supported", SUPPORTED_VALUE)
             .header("Accept", "application/sdp");
     }
+
     if let Some(timer) = context.timer {
         builder = builder.header(SESSION_EXPIRES, timer.in_response());
         if supports_timer(request) {
@@ -165,12 +171,15 @@ pub(super) fn write_reply(
             .header("Require", "100rel")
             .header("RSeq", rseq.to_string());
     }
-    let others = reply.headers.iter();
-    for (name, value) in others.filter(|(name, _)| !name.eq_ignore_ascii_case(SESSION_EXPIRES)) {
-        builder = builder.header(name.as_str(), value.as_str());
+
+    for (name, value) in &reply.headers {
+        if !name.eq_ignore_ascii_case(SESSION_EXPIRES) {
+            builder = builder.header(name.as_str(), value.as_str());
+        }
     }
-    if let Some((kind, body)) = &reply.body {
-        builder = builder.body(kind.as_str(), body.as_ref());
+    if let Some((content_type, body)) = &reply.body {
+        builder = builder.body(content_type.as_str(), body.as_ref());
     }
+
     builder.build()
 }

@@ -10,11 +10,11 @@ use bytes::Bytes;
 
 use super::client_transaction::branch_hash;
 use super::error::CallError;
-use super::lifecycle::{LegOrigin, Lifecycle};
+use super::lifecycle::Lifecycle;
 use super::notify::Subscriptions;
 use super::offers::{commit_sdp, version_sdp};
 use super::outbox::Outbox;
-use super::provisional::Provisionals;
+use super::provisional::{HeldSuccess, Provisionals};
 use super::reply::{Reliability, Reply, ResponseContext, write_reply};
 use super::server_transactions::{ServerTransactions, reply_flow};
 use crate::dialog::body::{map_sdp, strip_sdp};
@@ -33,7 +33,6 @@ const SDP: &str = "application/sdp";
 /// The parts of a leg that are borrowed to respond to a request.
 pub(super) struct Responder<'a> {
     pub(super) dialog: &'a mut Dialog,
-    pub(super) origin: &'a mut LegOrigin,
     pub(super) lifecycle: &'a mut Lifecycle,
     /// The final status of the initial request.
     pub(super) status: &'a mut Option<u16>,
@@ -47,18 +46,30 @@ pub(super) struct Responder<'a> {
 impl Responder<'_> {
     /// Starts a server transaction for a request.
     pub(super) fn begin(&mut self, request: Message, flow: &Flow, now: Instant) -> RequestId {
-        let initial = self.origin.method();
+        let initial = self.subscriptions.initial_method();
         self.servers.begin(request, flow, initial, now, self.out)
     }
 
-    /// Starts a server transaction and passes its request to the application.
-    pub(super) fn deliver(&mut self, request: Message, flow: &Flow, now: Instant, initial: bool) {
+    /// Starts the server transaction of the leg's initial request and passes the request to the
+    /// application.
+    pub(super) fn deliver_initial(&mut self, request: Message, flow: &Flow, now: Instant) {
         let message = request.clone();
         let id = self.begin(request, flow, now);
         self.out.report(Event::Request {
             id,
             message,
-            initial,
+            initial: true,
+        });
+    }
+
+    /// Starts a server transaction and passes its in-dialog request to the application.
+    pub(super) fn deliver(&mut self, request: Message, flow: &Flow, now: Instant) {
+        let message = request.clone();
+        let id = self.begin(request, flow, now);
+        self.out.report(Event::Request {
+            id,
+            message,
+            initial: false,
         });
     }
 
@@ -85,8 +96,8 @@ impl Responder<'_> {
         if let Ok(bytes) = builder.build() {
             // It may reveal uncommitted state, such as the end of the call, so it queues behind
             // held outputs.
-            let what = OutgoingKind::Stateless(Box::new(reply_flow(request, flow)), bytes);
-            self.out.queue(class, what);
+            let kind = OutgoingKind::Stateless(Box::new(reply_flow(request, flow)), bytes);
+            self.out.queue(class, kind);
         }
     }
 
@@ -102,10 +113,25 @@ impl Responder<'_> {
 
     /// Sends the same final response to all pending requests.
     pub(super) fn auto_respond_all(&mut self, reply: &Reply) {
-        let open: Vec<RequestId> = self.servers.open().map(|one| one.id).collect();
-        for id in open {
+        let ids: Vec<RequestId> = self.servers.open().map(|open| open.id).collect();
+        for id in ids {
             self.auto_respond(id, reply);
         }
+    }
+
+    /// Rejects the pending initial request with 480, and discards a held 2xx. Returns why the leg
+    /// ends, if it does.
+    pub(super) fn decline_initial(&mut self) -> Option<EndCause> {
+        self.provisionals.drop_all_held();
+        let id = self
+            .servers
+            .open()
+            .find(|open| open.request.method().may_begin())?
+            .id;
+
+        let mut reply = Reply::new(480);
+        reply.headers = self.lifecycle.up_mut()?.teardown.take_headers();
+        self.respond(id, &reply).ok()?
     }
 
     /// Sends the application's response. Returns why the leg ends, if it rejects the initial
@@ -120,28 +146,34 @@ impl Responder<'_> {
         if self.provisionals.is_held(cseq) {
             return Err(CallError::Answered);
         }
-        let (request, flow) = (Message::clone(open.request), open.reply.clone());
-        let invite = *request.method() == Method::Invite;
+
+        let request = Message::clone(open.request);
+        let flow = open.reply.clone();
+        let is_invite = *request.method() == Method::Invite;
+
         if reply.status < 200 {
-            if invite && reply.reliability == Reliability::Needed && !supports_100rel(&request) {
+            if is_invite && reply.reliability == Reliability::Needed && !supports_100rel(&request) {
                 // RFC 3261 21.4.16.
                 return self.respond(id, &Reply::new(421).header("Require", "100rel"));
             }
             self.respond_provisional(id, &request, reply, &flow)?;
             return Ok(None);
         }
-        if invite && reply.is_accepting() && self.provisionals.must_wait(cseq, self.negotiation) {
+
+        if is_invite && reply.is_accepting() && self.provisionals.must_wait(cseq, self.negotiation)
+        {
             // No 2xx while a provisional response with SDP is unacknowledged (RFC 3262 3).
             self.provisionals.hold(cseq, reply.clone());
             self.out.mark_changed();
             return Ok(None);
         }
+
         self.respond_final(id, &request, reply, &flow)
     }
 
     /// Queues a held 2xx once nothing blocks it.
     pub(super) fn release_success(&mut self) {
-        if let Some((cseq, reply)) = self.provisionals.take_ready(self.negotiation)
+        if let Some(HeldSuccess { cseq, reply }) = self.provisionals.take_ready(self.negotiation)
             && let Some((id, _)) = self.servers.invite(cseq)
         {
             // The application supplied this reply, the request is still pending, and a 2xx does
@@ -150,6 +182,7 @@ impl Responder<'_> {
         }
     }
 
+    /// Builds and queues the application's final response. Returns why the leg ends, if it does.
     fn respond_final(
         &mut self,
         id: RequestId,
@@ -158,65 +191,65 @@ impl Responder<'_> {
         flow: &Flow,
     ) -> Result<Option<EndCause>, CallError> {
         let method = request.method();
-        let invite = *method == Method::Invite;
-        let initial = self.dialog.stage == DialogState::Early;
+        let is_early = self.dialog.stage == DialogState::Early;
+        let is_initial = is_early && method == self.subscriptions.initial_method();
         let accepted = reply.is_accepting();
-        let refresh = is_session_refresh(method) && reply.status < 300;
-        let subscribes = *method == Method::Subscribe;
-        let creates = initial && method == self.origin.method();
-        let timer = self.lifecycle.up_mut().filter(|_| refresh).and_then(|up| {
-            up.refresher
-                .session
-                .negotiate(request, reply.timer_preference(flow))
-        });
+        let refreshes_session = is_session_refresh(method) && reply.status < 300;
+        let refreshes_target = refreshes_session || (*method == Method::Subscribe && accepted);
+
+        let timer = match self.lifecycle.refresher_mut() {
+            Some(refresher) if refreshes_session => {
+                refresher.negotiate(request, reply.timer_preference(flow))
+            }
+            _ => None,
+        };
         let mut reply = self.negotiate_sdp(request, reply);
-        match self.origin.notifier_mut() {
-            Some(notifier) if subscribes && accepted => {
-                notifier.accept(request, reply.to_mut());
-            }
-            _ if *method == Method::Refer && accepted => {
-                self.subscriptions.referrals.accept(request, reply.to_mut());
-            }
-            _ => {}
+        if accepted {
+            self.subscriptions.accept(request, &mut reply);
         }
+
         let context = ResponseContext {
             local_tag: &self.dialog.local_tag,
-            contact: (refresh || subscribes && accepted).then(|| self.dialog.contact.clone()),
-            initial,
+            contact: refreshes_target.then(|| self.dialog.contact.clone()),
+            initial: is_early,
             timer,
             rseq: None,
         };
         let bytes = write_reply(request, &reply, flow, context)?;
-        let class = if creates && !accepted {
+
+        let class = if is_initial && !accepted {
             Class::End
         } else {
             Class::Answer
         };
         self.out.mark_changed_if(class == Class::Answer);
-        if creates {
+        if is_initial {
             *self.status = Some(reply.status);
         }
         self.on_final(request, &reply);
-        if creates && accepted {
+        if is_initial && accepted {
             self.dialog.stage = DialogState::Confirmed;
         }
-        if refresh {
-            if !creates {
+
+        if refreshes_session {
+            if !is_initial {
                 // The initial offer was stored on arrival, and newer SDP may have come since.
                 self.dialog.take_remote_session(request);
             }
             // This 2xx carries our Contact and refreshes the session, so a planned refresh is
             // redundant.
-            if let Some(up) = self.lifecycle.up_mut() {
+            if let Some(refresher) = self.lifecycle.refresher_mut() {
                 // An UPDATE in an early dialog starts no timer, since there is no session yet.
-                up.refresher.reset(timer.filter(|_| creates || !initial));
+                let has_session = is_initial || !is_early;
+                refresher.reset(if has_session { timer } else { None });
             }
         }
+
         self.queue_final(id, reply.status, bytes, class);
         if class == Class::End {
             return Ok(Some(EndCause::Refused));
         }
-        if !invite {
+        if *method != Method::Invite {
             self.release_success();
         }
         Ok(None)
@@ -228,11 +261,13 @@ impl Responder<'_> {
         let Some(sent) = self.servers.finish(id, now, self.out) else {
             return false;
         };
-        if sent.status < 300 {
-            let notifier = self.lifecycle.up().and(self.origin.notifier_mut());
-            self.subscriptions.start(notifier, &sent, now);
+        if sent.status >= 300 {
+            return true;
         }
-        if let Some(up) = self.lifecycle.up_mut().filter(|_| sent.status < 300) {
+
+        self.subscriptions
+            .start(&sent, self.lifecycle.is_ended(), now);
+        if let Some(up) = self.lifecycle.up_mut() {
             let refreshed = is_session_refresh(&sent.method);
             if sent.method == Method::Invite {
                 up.unacked.begin(sent, now);
@@ -244,10 +279,12 @@ impl Responder<'_> {
         true
     }
 
+    /// Builds and queues a final response that has no effect on the dialog.
     fn build_final(&mut self, id: RequestId, reply: &Reply, class: Class) {
         let Some(open) = self.servers.find_open(id) else {
             return;
         };
+
         let request = Message::clone(open.request);
         let context = ResponseContext {
             local_tag: &self.dialog.local_tag,
@@ -256,6 +293,7 @@ impl Responder<'_> {
         let Ok(bytes) = write_reply(&request, reply, open.reply, context) else {
             return;
         };
+
         self.on_final(&request, reply);
         self.queue_final(id, reply.status, bytes, class);
     }
@@ -285,19 +323,21 @@ impl Responder<'_> {
         reply: &Reply,
         flow: &Flow,
     ) -> Result<(), CallError> {
-        let invite = *request.method() == Method::Invite;
+        let is_invite = *request.method() == Method::Invite;
+        let may_be_reliable = is_invite && reply.status > 100;
         let required = request.lists(HeaderName::Require, "100rel");
-        let supported = supports_100rel(request);
         let wanted = required || reply.reliability != Reliability::Plain;
         let cseq = request.cseq_number();
+
         // After an offerless INVITE, the first reliable response must carry an offer (RFC 3261
         // 13.2.1).
-        let early = !has_sdp(request) && !reply.is_described();
-        let early = early && !self.negotiation.has_answered(cseq);
-        if invite && required && early && reply.status > 100 {
+        let lacks_offer =
+            !has_sdp(request) && !reply.is_described() && !self.negotiation.has_answered(cseq);
+        if may_be_reliable && required && lacks_offer {
             return Ok(()); // 100rel is required, so send nothing yet
         }
-        let reliable = invite && supported && wanted && !early && reply.status > 100;
+
+        let reliable = may_be_reliable && supports_100rel(request) && wanted && !lacks_offer;
         let rseq = if reliable {
             let random = branch_hash(request.branch().unwrap_or_default());
             let allocated = self.provisionals.next_rseq(cseq, random);
@@ -310,6 +350,7 @@ impl Responder<'_> {
         } else {
             Cow::Borrowed(reply)
         };
+
         let refresh = is_session_refresh(request.method());
         let context = ResponseContext {
             local_tag: &self.dialog.local_tag,
@@ -319,13 +360,14 @@ impl Responder<'_> {
             rseq,
         };
         let bytes = write_reply(request, &reply, flow, context)?;
+
         if let Some(rseq) = rseq {
             let with_sdp = reply.is_described();
-            let provisionals = &mut self.provisionals;
-            provisionals.queue((cseq, rseq), with_sdp, bytes, self.out);
+            self.provisionals
+                .queue(cseq, rseq, with_sdp, bytes, self.out);
         } else {
-            let what = OutgoingKind::Provisional(id, bytes);
-            self.out.queue(Class::Provisional, what);
+            let kind = OutgoingKind::Provisional(id, bytes);
+            self.out.queue(Class::Provisional, kind);
         }
         Ok(())
     }
@@ -336,34 +378,41 @@ impl Responder<'_> {
         if reply.status >= 300 {
             return Cow::Borrowed(reply);
         }
-        let invite = *request.method() == Method::Invite;
+
+        let is_invite = *request.method() == Method::Invite;
         let mut reply = Cow::Borrowed(reply);
         let local = &self.dialog.session.local;
+
         // An offerless INVITE gets at least our last SDP as the offer (RFC 3261 14.2).
-        if invite && reply.is_accepting() && reply.body.is_none() && !has_sdp(request) {
+        if is_invite && reply.is_accepting() && reply.body.is_none() && !has_sdp(request) {
             let body = (!local.is_empty()).then(|| (SDP.to_owned(), local.clone()));
             reply.to_mut().body = body;
         }
+
         if !reply.is_described() {
             return reply;
         }
+
         let cseq = request.cseq_number();
-        if invite && !self.negotiation.on_our_response(cseq) {
+        if is_invite && !self.negotiation.on_our_response(cseq) {
             // The SDP was already sent reliably (RFC 3261 13.2.1), but the other body parts were
             // not.
-            let others = |(kind, body): (String, Bytes)| strip_sdp(&kind, &body);
-            let own = reply.to_mut();
-            own.body = own.body.take().and_then(others);
+            let body = &mut reply.to_mut().body;
+            *body = body
+                .take()
+                .and_then(|(content_type, body)| strip_sdp(&content_type, &body));
             return reply;
         }
-        if let Some((kind, body)) = &mut reply.to_mut().body
-            && let Some(rewritten) = map_sdp(kind, body, |answer| {
+
+        if let Some((content_type, body)) = &mut reply.to_mut().body
+            && let Some(rewritten) = map_sdp(content_type, body, |answer| {
                 version_sdp(self.negotiation, &self.dialog.session, answer)
             })
         {
             *body = rewritten;
         }
-        if !invite {
+
+        if !is_invite {
             self.negotiation.on_our_answer(cseq);
         }
         commit_sdp(self.negotiation, &mut self.dialog.session);

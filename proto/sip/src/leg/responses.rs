@@ -37,22 +37,24 @@ impl ResponseHandler<'_> {
     /// Handles a provisional response other than 100 to our pending INVITE.
     pub(super) fn on_provisional(&mut self, response: &Message, now: Instant) {
         // The first tagged response to the initial INVITE creates the early dialog.
-        let dials = self.client().is_some_and(ClientTx::is_dial);
-        if dials && !self.dialog.is_established() && response.to_tag().is_some() {
+        let is_dial = self.client().is_some_and(ClientTx::is_dial);
+        if is_dial && !self.dialog.is_established() && response.to_tag().is_some() {
             self.dialog.establish(response);
             self.out.mark_changed();
         }
+
         let reliable = response.lists(HeaderName::Require, "100rel");
-        let number = response.header(HeaderName::RSeq).and_then(rseq);
         let cseq = response.cseq_number();
-        if let Some(rseq) = number.filter(|_| reliable) {
+        if reliable && let Some(rseq) = response.header(HeaderName::RSeq).and_then(rseq) {
             if !self.clients.on_reliable(self.id, rseq) {
                 return;
             }
+
             self.out.mark_changed();
             if let Some(up) = &mut self.up {
                 up.pracks.owe(rseq, cseq, now);
             }
+
             if has_sdp(response) {
                 self.dialog.take_remote_session(response);
                 if self.client().is_some_and(ClientTx::has_offer) {
@@ -62,6 +64,7 @@ impl ResponseHandler<'_> {
                 }
             }
         }
+
         self.out.report(Event::Progress {
             mark: self.client().map_or(0, |client| client.mark),
             message: response.clone(),
@@ -75,30 +78,34 @@ impl ResponseHandler<'_> {
         if accepted && purpose == Some(RequestPurpose::Dial) {
             self.on_dial_accepted(response);
         }
-        let before = self.dialog.session.remote.clone();
+
+        let previous_sdp = self.dialog.session.remote.clone();
         if accepted && is_session_refresh(method) && !self.clients.is_superseded(self.id) {
             self.dialog.on_accepted(response);
             self.on_sdp_in_2xx(response);
             self.on_session_refreshed(response, now);
         }
+
         // Refreshes are hidden from the application, but it must learn of changed SDP.
-        let refreshes = purpose == Some(RequestPurpose::Refresh);
-        if refreshes && !same_except_origin(&before, &self.dialog.session.remote) {
+        let is_refresh = purpose == Some(RequestPurpose::Refresh);
+        if is_refresh && !same_except_origin(&previous_sdp, &self.dialog.session.remote) {
             let message = response.clone();
             self.out.report(Event::Redescribed { message });
         }
-        if refreshes && accepted && *method == Method::Update {
+        if is_refresh && accepted && *method == Method::Update {
             // The first ACK may be lost, and the peer retransmits its 2xx to the dead owner.
             self.clients.retransmit_last_ack(self.out);
         }
+
         if !accepted || *method != Method::Invite {
             return false;
         }
         if purpose == Some(RequestPurpose::Dial) {
-            let dialled = self.dialing.as_ref().and_then(|one| one.host());
+            let dialled = self.dialing.as_ref().and_then(|dialing| dialing.host());
             self.target_lookup
                 .check(self.dialog, &dialled.unwrap_or_default());
         }
+
         // The ACK waits only if the application must answer an offer or the shard must find another
         // flow.
         let offer = PendingOffer::TheirsInResponse(response.cseq_number());
@@ -116,11 +123,15 @@ impl ResponseHandler<'_> {
         self.dialog.establish(response);
         self.dialog.stage = DialogState::Confirmed;
         if let Some(dialing) = &mut self.dialing {
-            dialing.answered = true;
+            dialing.on_answered();
         }
+
         self.out.mark_changed();
         if let Some(up) = &mut self.up
-            && self.dialing.as_ref().is_some_and(|one| one.is_cancelled())
+            && self
+                .dialing
+                .as_ref()
+                .is_some_and(|dialing| dialing.is_cancelled())
         {
             up.teardown.want(); // the 2xx crossed our CANCEL (RFC 3261 9.1)
         }
@@ -134,9 +145,9 @@ impl ResponseHandler<'_> {
         if self.dialog.stage != DialogState::Confirmed {
             return;
         }
-        up.refresher
-            .session
-            .on_2xx_received(|| client.message(), response, now);
+
+        up.refresher.on_2xx_received(client, response, now);
+
         // The outcome of a refresh in flight schedules the next one.
         let has_outcome = client.purpose == RequestPurpose::Refresh && !client.is_given_up();
         if !has_outcome && !self.clients.has_open_refresh() {
@@ -148,16 +159,19 @@ impl ResponseHandler<'_> {
     fn on_sdp_in_2xx(&mut self, response: &Message) {
         let cseq = response.cseq_number();
         let client = self.client();
+
         // A reliable provisional response had the answer, and an UPDATE may have followed (RFC 3261
         // 13.2.1).
-        let before = client.and_then(ClientTx::invite);
-        let before = before.is_some_and(|invite| invite.rseq.is_some());
-        if before && self.negotiation.open() != Some(PendingOffer::Ours(cseq)) {
+        let had_reliable = client
+            .and_then(ClientTx::invite)
+            .is_some_and(|invite| invite.rseq.is_some());
+        if had_reliable && self.negotiation.open() != Some(PendingOffer::Ours(cseq)) {
             return;
         }
+
         if client.is_some_and(ClientTx::has_offer) {
             self.on_answer(cseq);
-        } else if has_sdp(response) && client.is_some() && !before {
+        } else if has_sdp(response) && client.is_some() && !had_reliable {
             self.negotiation.on_offer_in_response(cseq);
         }
     }

@@ -11,36 +11,44 @@ use callring_base::flow::Flow;
 pub(super) fn vias(request: &Message, flow: &Flow) -> Option<Vec<u8>> {
     let bare = ResponseBuilder::new(request, 100)
         .source(flow.remote)
-        .build();
-    let bare = bare.ok()?;
+        .build()
+        .ok()?;
     let via_lines = lines(&bare).filter(|line| is_via(line));
     Some(via_lines.collect::<Vec<_>>().concat())
 }
 
 /// Replaces the Via lines in one of our messages.
 pub(super) fn with_vias(response: &Bytes, vias: &[u8]) -> Option<Bytes> {
-    let head = lines(response).map(<[u8]>::len).sum::<usize>();
-    let mut others = lines(response).filter(|line| !is_via(line));
-    let mut new = others.next()?.to_vec();
-    new.extend_from_slice(vias);
-    others.for_each(|line| new.extend_from_slice(line));
-    new.extend_from_slice(response.get(head..)?);
-    Some(new.into())
+    let head_len = lines(response).map(<[u8]>::len).sum::<usize>();
+    let mut other_lines = lines(response).filter(|line| !is_via(line));
+
+    // The Via lines follow the start line.
+    let mut rewritten = other_lines.next()?.to_vec();
+    rewritten.extend_from_slice(vias);
+    for line in other_lines {
+        rewritten.extend_from_slice(line);
+    }
+
+    rewritten.extend_from_slice(response.get(head_len..)?);
+    Some(rewritten.into())
 }
 
 /// Replaces the transport and sent-by in the Via of one of our requests with those of `flow`.
 pub(super) fn with_sent_by(request: &Bytes, flow: &Flow) -> Option<Bytes> {
     let via = lines(request).find(|line| is_via(line))?;
     let (_, params) = std::str::from_utf8(via).ok()?.split_once(';')?;
-    let (transport, sent_by) = (flow.transport().via_name(), &flow.advertise);
-    let via = format!("Via: SIP/2.0/{transport} {sent_by};{params}");
-    with_vias(request, via.as_bytes())
+
+    let transport = flow.transport().via_name();
+    let sent_by = &flow.advertise;
+    let new_via = format!("Via: SIP/2.0/{transport} {sent_by};{params}");
+    with_vias(request, new_via.as_bytes())
 }
 
 /// The start line and header lines of a message, with their line endings.
 fn lines(message: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let lines = message.split_inclusive(|byte| *byte == b'\n');
-    lines.take_while(|line| *line != b"\r\n")
+    message
+        .split_inclusive(|byte| *byte == b'\n')
+        .take_while(|line| *line != b"\r\n")
 }
 
 fn is_via(line: &[u8]) -> bool {
@@ -53,10 +61,13 @@ pub(super) fn with_contact(response: &Bytes, contact: &str) -> Option<Bytes> {
     let message = Message::parse(response.clone()).ok()?;
     let old = message.header(HeaderName::Contact)?;
     let line = [b"\r\nContact: ", old.as_bytes(), b"\r\n"].concat();
-    let mut windows = response.windows(line.len());
-    let at = windows.position(|window| window == line.as_slice())?;
+
+    let at = response
+        .windows(line.len())
+        .position(|window| window == line.as_slice())?;
     let (before, rest) = response.split_at_checked(at)?;
     let after = rest.get(line.len()..)?;
+
     let new = [before, b"\r\nContact: ", contact.as_bytes(), b"\r\n", after];
     Some(new.concat().into())
 }

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::flow_switch::is_inbound;
 use super::outbox::Outbox;
 use crate::effect::RequestId;
 use crate::message::Message;
@@ -87,10 +88,17 @@ pub(super) struct SentResponse {
 
 /// A server transaction that has terminated.
 pub(super) struct TerminatedTx {
-    pub(super) invite: bool,
+    pub(super) is_invite: bool,
     pub(super) cseq: u32,
     /// It never got a final response.
-    pub(super) open: bool,
+    pub(super) is_unanswered: bool,
+}
+
+/// A 2xx to an INVITE that is queued but not yet released.
+pub(super) struct QueuedSuccess<'a> {
+    pub(super) cseq: u32,
+    pub(super) flow: &'a Flow,
+    pub(super) response: &'a Bytes,
 }
 
 impl ServerTransactions {
@@ -113,12 +121,13 @@ impl ServerTransactions {
         else {
             return;
         };
-        for one in self.list.iter().filter(|one| one.cseq == cseq) {
+
+        for server in self.list.iter().filter(|server| server.cseq == cseq) {
             if let TransactionKey::Rfc3261 {
                 branch: known,
                 sent_by: original,
                 method: Method::Invite,
-            } = &one.key
+            } = &server.key
                 && known == branch
                 && original != sent_by
             {
@@ -128,7 +137,7 @@ impl ServerTransactions {
     }
 
     fn find(&self, key: &TransactionKey) -> Option<&ServerTx> {
-        self.list.iter().find(|one| one.key == *key)
+        self.list.iter().find(|server| server.key == *key)
     }
 
     pub(super) fn has(&self, key: &TransactionKey) -> bool {
@@ -147,7 +156,7 @@ impl ServerTransactions {
 
     /// Whether a final response has been released.
     pub(super) fn is_answered(&self, key: &TransactionKey) -> bool {
-        self.find(key).is_some_and(|one| match &one.machine {
+        self.find(key).is_some_and(|server| match &server.machine {
             ServerMachine::Invite(machine) => machine.is_answered(),
             ServerMachine::NonInvite(machine) => machine.is_answered(),
         })
@@ -155,8 +164,10 @@ impl ServerTransactions {
 
     /// The key of the oldest transaction with this method.
     pub(super) fn first_of(&self, method: &Method) -> Option<&TransactionKey> {
-        let found = self.list.iter().find(|one| one.method == *method);
-        found.map(|one| &one.key)
+        self.list
+            .iter()
+            .find(|server| server.method == *method)
+            .map(|server| &server.key)
     }
 
     /// The requests that have no final response yet.
@@ -165,32 +176,40 @@ impl ServerTransactions {
     }
 
     pub(super) fn find_open(&self, id: RequestId) -> Option<OpenRequest<'_>> {
-        self.open().find(|one| one.id == id)
+        self.open().find(|open| open.id == id)
     }
 
-    /// Returns a transaction's ID and whether it still lacks a final response.
-    pub(super) fn id_of(&self, key: &TransactionKey) -> Option<(RequestId, bool)> {
-        self.find(key).map(|one| (one.id, one.open().is_some()))
+    pub(super) fn id_of(&self, key: &TransactionKey) -> Option<RequestId> {
+        self.find(key).map(|server| server.id)
+    }
+
+    /// Whether the transaction `key` still lacks a final response.
+    pub(super) fn is_open(&self, key: &TransactionKey) -> bool {
+        self.find(key).is_some_and(|server| server.open().is_some())
     }
 
     /// Whether any final response is missing or not yet released.
     pub(super) fn owes_response(&self) -> bool {
-        let out = |one: &ServerTx| matches!(one.response, ResponseState::Sent);
-        !self.list.iter().all(out)
+        !self.list.iter().all(ServerTx::has_sent_final)
     }
 
     /// Whether any transaction has not terminated.
     pub(super) fn is_live(&self) -> bool {
-        self.list.iter().any(|one| !one.machine.is_terminated())
+        self.list
+            .iter()
+            .any(|server| !server.machine.is_terminated())
     }
 
-    /// A queued but unreleased 2xx to an INVITE, with its CSeq and flow.
-    pub(super) fn queued_success(&self) -> Option<(u32, &Flow, &Bytes)> {
-        self.list.iter().find_map(|one| match &one.response {
+    pub(super) fn queued_success(&self) -> Option<QueuedSuccess<'_>> {
+        self.list.iter().find_map(|server| match &server.response {
             ResponseState::Queued(status, bytes)
-                if one.method == Method::Invite && *status < 300 =>
+                if server.method == Method::Invite && *status < 300 =>
             {
-                Some((one.cseq, &one.reply, bytes))
+                Some(QueuedSuccess {
+                    cseq: server.cseq,
+                    flow: &server.reply,
+                    response: bytes,
+                })
             }
             _ => None,
         })
@@ -198,7 +217,10 @@ impl ServerTransactions {
 
     /// The latest INVITE while it has no final response, or its failure while that has no ACK.
     pub(super) fn incomplete_invite(&self) -> Option<&Bytes> {
-        let last = self.list.iter().rfind(|one| one.method == Method::Invite)?;
+        let last = self
+            .list
+            .iter()
+            .rfind(|server| server.method == Method::Invite)?;
         match (&last.response, &last.machine) {
             (ResponseState::Pending(request), _) => Some(request.bytes()),
             (ResponseState::Queued(_, response), _) => Some(response),
@@ -212,9 +234,10 @@ impl ServerTransactions {
 
     /// The ID and response flow of the INVITE with this CSeq.
     pub(super) fn invite(&self, cseq: u32) -> Option<(RequestId, &Flow)> {
-        let mut list = self.list.iter();
-        let found = list.find(|one| one.method == Method::Invite && one.cseq == cseq);
-        found.map(|one| (one.id, &one.reply))
+        self.list
+            .iter()
+            .find(|server| server.method == Method::Invite && server.cseq == cseq)
+            .map(|server| (server.id, &server.reply))
     }
 
     /// Whether every final response has been released and, if necessary, acknowledged.
@@ -224,18 +247,18 @@ impl ServerTransactions {
 
     /// Whether all transactions are accepted INVITEs or BYEs.
     pub(super) fn only_invite_or_bye(&self) -> bool {
-        self.list.iter().all(|one| match &one.machine {
+        self.list.iter().all(|server| match &server.machine {
             ServerMachine::Invite(machine) => matches!(machine.state(), State::Accepted { .. }),
-            ServerMachine::NonInvite(_) => one.method == Method::Bye,
+            ServerMachine::NonInvite(_) => server.method == Method::Bye,
         })
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let all = self.list.iter().filter_map(|one| match &one.machine {
+        let deadlines = self.list.iter().filter_map(|server| match &server.machine {
             ServerMachine::Invite(machine) => machine.next_deadline(),
             ServerMachine::NonInvite(machine) => machine.next_deadline(),
         });
-        all.min()
+        deadlines.min()
     }
 
     // ---- events ----
@@ -255,23 +278,19 @@ impl ServerTransactions {
         let machine = if *request.method() == Method::Invite {
             let trying = ResponseBuilder::new(&request, 100)
                 .source(flow.remote)
-                .build();
-            let trying = trying.unwrap_or_default();
+                .build()
+                .unwrap_or_default();
             ServerMachine::Invite(ServerInvite::new(RELIABLE, trying, now, &mut actions))
         } else {
             ServerMachine::NonInvite(ServerNonInvite::new(RELIABLE, now))
         };
         out.send_actions(&reply, actions);
-        let id = self.next_id();
+
         if self.list.len() >= SERVER_TRANSACTIONS_PER_CALL_MAX {
-            let initial = self.first_of(initial);
-            let over = |one: &ServerTx| {
-                matches!(one.response, ResponseState::Sent) && Some(&one.key) != initial
-            };
-            if let Some(oldest) = self.list.iter().position(over) {
-                self.list.remove(oldest);
-            }
+            self.evict_oldest(initial);
         }
+
+        let id = self.next_id();
         self.list.reserve_exact(1);
         self.list.push(ServerTx {
             id,
@@ -285,15 +304,34 @@ impl ServerTransactions {
         id
     }
 
+    /// Removes the oldest transaction that has sent its final response, except for the first one
+    /// with the method `initial`.
+    fn evict_oldest(&mut self, initial: &Method) {
+        let initial_key = self.first_of(initial);
+        let may_evict =
+            |server: &ServerTx| server.has_sent_final() && Some(&server.key) != initial_key;
+        if let Some(oldest) = self.list.iter().position(may_evict) {
+            self.list.remove(oldest);
+        }
+    }
+
     /// Redirects responses from one flow, or from the connection that replaced it, to another.
-    pub(super) fn replace_flow(&mut self, before: &Flow, new: &Flow) {
-        let matching = self.list.iter_mut().filter(|one| one.arrived_on(before));
-        matching.for_each(|one| one.reply = new.clone());
+    pub(super) fn replace_flow(&mut self, previous: &Flow, new: &Flow) {
+        for server in &mut self.list {
+            if server.arrived_on(previous) {
+                server.reply = new.clone();
+            }
+        }
     }
 
     /// The Via sent-by of the latest request that arrived on `flow`.
     pub(super) fn sent_by(&self, flow: &Flow) -> Option<&str> {
-        match &self.list.iter().rfind(|one| one.arrived_on(flow))?.key {
+        match &self
+            .list
+            .iter()
+            .rfind(|server| server.arrived_on(flow))?
+            .key
+        {
             TransactionKey::Rfc3261 { sent_by, .. } => Some(sent_by),
             TransactionKey::Rfc2543 { .. } => None,
         }
@@ -301,11 +339,11 @@ impl ServerTransactions {
 
     /// Redirects the responses whose connection is `lost`.
     pub(super) fn replace_connection(&mut self, lost: FlowId, new: &Flow) {
-        let matching = self
-            .list
-            .iter_mut()
-            .filter(|one| one.reply.id() == Some(lost));
-        matching.for_each(|one| one.reply = new.clone());
+        for server in &mut self.list {
+            if server.reply.id() == Some(lost) {
+                server.reply = new.clone();
+            }
+        }
     }
 
     /// Retransmits the latest provisional or failure response of each unacknowledged INVITE.
@@ -335,9 +373,10 @@ impl ServerTransactions {
         now: Instant,
         out: &mut Outbox,
     ) -> bool {
-        let Some(server) = self.list.iter_mut().find(|one| one.key == *key) else {
+        let Some(server) = self.list.iter_mut().find(|server| server.key == *key) else {
             return false;
         };
+
         let mut actions = Vec::new();
         match (&mut server.machine, request.method()) {
             (ServerMachine::Invite(machine), Method::Ack) => {
@@ -349,47 +388,59 @@ impl ServerTransactions {
             (ServerMachine::Invite(machine), _) => machine.on_request(&mut actions),
             (ServerMachine::NonInvite(machine), _) => machine.on_request(&mut actions),
         }
+
         // A retransmission may arrive on another flow; respond on that one.
         server.reply = reply_flow(request, flow);
+
         // After a takeover the machine may be in Accepted without having seen an ACK. A
         // retransmitted INVITE then gets the released 2xx again (SIP.md S3.7).
-        let replay = match (&server.machine, request.method()) {
-            (ServerMachine::Invite(machine), Method::Invite) if machine.is_answered() => {
-                success.filter(|_| actions.is_empty())
-            }
-            _ => None,
-        };
-        actions.extend(replay.cloned().map(Action::Send));
+        if let (ServerMachine::Invite(machine), Method::Invite) =
+            (&server.machine, request.method())
+            && machine.is_answered()
+            && actions.is_empty()
+            && let Some(success) = success
+        {
+            actions.push(Action::Send(success.clone()));
+        }
+
         // Responses echo their requests. A much smaller request with the same key could use us to
         // amplify traffic towards a spoofed address.
         let twice = request.bytes().len().saturating_mul(2);
         let limit = twice.saturating_add(RESPONSE_OVERHEAD_BYTES);
-        let amplifies = |one: &Action| matches!(one, Action::Send(bytes) if bytes.len() > limit);
-        actions.retain(|one| flow.is_stream() || !amplifies(one));
+        let amplifies =
+            |action: &Action| matches!(action, Action::Send(bytes) if bytes.len() > limit);
+        actions.retain(|action| flow.is_stream() || !amplifies(action));
+
         out.send_actions(&server.reply, actions);
         true
     }
 
     /// Whether a transaction has this request's CSeq number and method.
     pub(super) fn has_same_cseq(&self, request: &Message) -> bool {
-        self.list.iter().any(|one| one.matches_cseq(request))
+        self.list.iter().any(|server| server.matches_cseq(request))
     }
 
     /// Rebinds a transaction to a duplicate request with a new branch, and rewrites its responses.
     pub(super) fn move_to(&mut self, request: &Message, rewrite: impl Fn(&Bytes) -> Option<Bytes>) {
-        let Some(server) = self.list.iter_mut().find(|one| one.matches_cseq(request)) else {
+        let Some(server) = self
+            .list
+            .iter_mut()
+            .find(|server| server.matches_cseq(request))
+        else {
             return;
         };
+
         server.key = server_key(request);
         match &mut server.response {
             ResponseState::Pending(open) => **open = request.clone(),
             ResponseState::Queued(_, response) => {
-                if let Some(other) = rewrite(response) {
-                    *response = other;
+                if let Some(rewritten) = rewrite(response) {
+                    *response = rewritten;
                 }
             }
             ResponseState::Sent => {}
         }
+
         match &mut server.machine {
             ServerMachine::Invite(machine) => machine.rewrite(rewrite),
             ServerMachine::NonInvite(machine) => machine.rewrite(rewrite),
@@ -398,16 +449,17 @@ impl ServerTransactions {
 
     /// Stores a request's final response until it is released.
     pub(super) fn queue_final(&mut self, id: RequestId, status: u16, response: Bytes) {
-        if let Some(server) = self.list.iter_mut().find(|one| one.id == id) {
+        if let Some(server) = self.list.iter_mut().find(|server| server.id == id) {
             server.response = ResponseState::Queued(status, response);
         }
     }
 
     /// Sends a released provisional response.
     pub(super) fn provisional(&mut self, id: RequestId, response: Bytes, out: &mut Outbox) {
-        let Some(server) = self.list.iter_mut().find(|one| one.id == id) else {
+        let Some(server) = self.list.iter_mut().find(|server| server.id == id) else {
             return;
         };
+
         let mut actions = Vec::new();
         match &mut server.machine {
             ServerMachine::Invite(machine) => machine.provisional(response, &mut actions),
@@ -423,16 +475,20 @@ impl ServerTransactions {
         now: Instant,
         out: &mut Outbox,
     ) -> Option<SentResponse> {
-        let server = self.list.iter_mut().find(|one| one.id == id)?;
+        let server = self.list.iter_mut().find(|server| server.id == id)?;
         let ResponseState::Queued(status, response) = &server.response else {
             return None;
         };
-        let (status, response) = (*status, response.clone());
+
+        let status = *status;
+        let response = response.clone();
         server.response = ResponseState::Sent;
         let mut actions = Vec::new();
-        let machine = &mut server.machine;
-        machine.finish(status, response.clone(), now, &mut actions);
+        server
+            .machine
+            .finish(status, response.clone(), now, &mut actions);
         out.send_actions(&server.reply, actions);
+
         Some(SentResponse {
             method: server.method.clone(),
             cseq: server.cseq,
@@ -453,20 +509,21 @@ impl ServerTransactions {
         }
     }
 
-    /// Removes terminated transactions and calls `over` for each. Frees the list when empty, which
-    /// it usually is.
-    pub(super) fn sweep(&mut self, mut over: impl FnMut(&TerminatedTx)) {
-        self.list.retain(|one| {
-            let ended = one.machine.is_terminated();
-            if ended {
-                over(&TerminatedTx {
-                    invite: one.method == Method::Invite,
-                    cseq: one.cseq,
-                    open: one.open().is_some(),
+    /// Removes terminated transactions and calls `on_terminated` for each. Frees the list when
+    /// empty, which it usually is.
+    pub(super) fn sweep(&mut self, mut on_terminated: impl FnMut(&TerminatedTx)) {
+        self.list.retain(|server| {
+            let is_terminated = server.machine.is_terminated();
+            if is_terminated {
+                on_terminated(&TerminatedTx {
+                    is_invite: server.method == Method::Invite,
+                    cseq: server.cseq,
+                    is_unanswered: server.open().is_some(),
                 });
             }
-            !ended
+            !is_terminated
         });
+
         if self.list.is_empty() {
             self.list = Vec::new();
         }
@@ -479,28 +536,39 @@ impl ServerTransactions {
     // ---- snapshots ----
 
     pub(super) fn snapshot(&self, now: Instant) -> Vec<ServerTxSnapshot> {
-        self.list.iter().map(|one| one.snapshot(now)).collect()
+        self.list
+            .iter()
+            .map(|server| server.snapshot(now))
+            .collect()
     }
 
-    /// The request IDs in snapshot order, and the last ID assigned.
-    pub(super) fn ids(&self) -> (Vec<RequestId>, u32) {
-        (self.list.iter().map(|one| one.id).collect(), self.last_id)
+    /// The request IDs in snapshot order.
+    pub(super) fn ids(&self) -> Vec<RequestId> {
+        self.list.iter().map(|server| server.id).collect()
+    }
+
+    /// The last request ID assigned.
+    pub(super) fn last_id(&self) -> u32 {
+        self.last_id
     }
 
     pub(super) fn restore(
         snapshots: Vec<ServerTxSnapshot>,
-        (ids, last_id): (Vec<RequestId>, u32),
+        ids: Vec<RequestId>,
+        last_id: u32,
         written: Instant,
     ) -> Self {
         let mut servers = Self {
             list: Vec::with_capacity(snapshots.len()),
             last_id,
         };
+
         let mut ids = ids.into_iter();
         for snapshot in snapshots {
             let id = ids.next().unwrap_or_else(|| servers.next_id());
             servers.list.push(ServerTx::restore(id, snapshot, written));
         }
+
         servers
     }
 }
@@ -537,7 +605,7 @@ impl ServerTx {
 
     /// Whether responses use `flow`, or an outbound connection in place of that inbound one.
     fn arrived_on(&self, flow: &Flow) -> bool {
-        self.reply == *flow || self.reply.is_ours() && flow.is_stream() && !flow.is_ours()
+        self.reply == *flow || (self.reply.is_ours() && is_inbound(flow))
     }
 
     fn open(&self) -> Option<OpenRequest<'_>> {
@@ -551,9 +619,16 @@ impl ServerTx {
         }
     }
 
+    fn has_sent_final(&self) -> bool {
+        matches!(self.response, ResponseState::Sent)
+    }
+
     fn is_complete(&self) -> bool {
-        let out = matches!(self.response, ResponseState::Sent);
-        out && match &self.machine {
+        if !self.has_sent_final() {
+            return false;
+        }
+
+        match &self.machine {
             ServerMachine::Invite(machine) => !matches!(
                 machine.state(),
                 State::Silent { .. } | State::Proceeding { .. } | State::Completed { .. }
@@ -568,16 +643,17 @@ impl ServerTx {
         if let ResponseState::Queued(status, bytes) = &self.response {
             machine.finish(*status, bytes.clone(), now, &mut Vec::new());
         }
+
         ServerTxSnapshot {
             key: self.key.clone(),
             method: self.method.clone(),
             cseq: self.cseq,
             reply: self.reply.clone(),
             machine: match &machine {
-                ServerMachine::Invite(one) => MachineSnapshot::Invite(one.snapshot(now)),
-                ServerMachine::NonInvite(one) => MachineSnapshot::Other(one.snapshot(now)),
+                ServerMachine::Invite(machine) => MachineSnapshot::Invite(machine.snapshot(now)),
+                ServerMachine::NonInvite(machine) => MachineSnapshot::Other(machine.snapshot(now)),
             },
-            open: self.open().map(|one| one.request.bytes().clone()),
+            open: self.open().map(|open| open.request.bytes().clone()),
         }
     }
 
@@ -590,11 +666,11 @@ impl ServerTx {
             cseq: snapshot.cseq,
             reply: snapshot.reply,
             machine: match &snapshot.machine {
-                MachineSnapshot::Invite(one) => {
-                    ServerMachine::Invite(ServerInvite::restore(one, written))
+                MachineSnapshot::Invite(machine) => {
+                    ServerMachine::Invite(ServerInvite::restore(machine, written))
                 }
-                MachineSnapshot::Other(one) => {
-                    ServerMachine::NonInvite(ServerNonInvite::restore(one, written))
+                MachineSnapshot::Other(machine) => {
+                    ServerMachine::NonInvite(ServerNonInvite::restore(machine, written))
                 }
             },
             response: open.map_or(ResponseState::Sent, |request| {
@@ -611,6 +687,7 @@ pub fn server_key(request: &Message) -> TransactionKey {
     let host = via.as_ref().map_or("", |via| via.host.as_str());
     let port = via.as_ref().and_then(|via| via.port);
     let method = request.method();
+
     TransactionKey::server(request.branch(), host, port, method, || Rfc2543Fields {
         request_uri: request.request_uri().into(),
         to_tag: request.to_tag().unwrap_or_default().into(),

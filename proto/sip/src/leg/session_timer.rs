@@ -85,12 +85,13 @@ impl SessionTimerState {
         preference: Option<TimerPreference>,
     ) -> Option<SessionTimer> {
         self.learn_min_se(request);
-        let own = || preference.map(|own| SessionTimer::wanted(own.seconds.max(self.min_se)));
-        let timer = SessionTimer::answer(request).or_else(own)?;
-        let Some(own) = preference.filter(|own| own.connected) else {
+        let preferred = || Some(SessionTimer::wanted(preference?.seconds.max(self.min_se)));
+        let timer = SessionTimer::answer(request).or_else(preferred)?;
+        let Some(preference) = preference.filter(|preference| preference.connected) else {
             return Some(timer);
         };
-        let mut shortened = timer.over_connection(request, own.registered);
+
+        let mut shortened = timer.over_connection(request, preference.registered);
         shortened.interval = shortened.interval.max(self.min_se).min(timer.interval);
         Some(shortened)
     }
@@ -117,14 +118,17 @@ impl SessionTimerState {
         &self,
         fields: &'a [(String, String)],
     ) -> Cow<'a, [(String, String)]> {
-        let mut names = fields
+        let is_set = fields
             .iter()
-            .map(|(name, _)| HeaderName::from_bytes(name.as_bytes()));
-        let is_set =
-            names.any(|name| matches!(name, HeaderName::SessionExpires | HeaderName::MinSe));
-        let Some(mut timer) = self.timer.filter(|_| !is_set) else {
+            .map(|(name, _)| HeaderName::from_bytes(name.as_bytes()))
+            .any(|name| matches!(name, HeaderName::SessionExpires | HeaderName::MinSe));
+        if is_set {
+            return fields.into();
+        }
+        let Some(mut timer) = self.timer else {
             return fields.into();
         };
+
         timer.interval = timer.interval.max(self.min_se);
         [fields, &self.fields(timer.in_request())].concat().into()
     }
@@ -152,12 +156,14 @@ impl SessionTimerState {
     /// Returns the header fields with which to retry `request`, or `None` if a retry cannot help.
     pub(super) fn on_422(&mut self, request: &Message, response: &Message) -> Option<TimerFields> {
         self.learn_min_se(response);
+
         let (seconds, uac) = session_expires(request).unwrap_or_default();
         // A proxy may shorten the interval down to our Min-SE, so either value can be the cause.
         let shortest = seconds.min(min_se(request).unwrap_or(MIN_SE));
         if min_se(response)? <= shortest || self.retries >= RETRIES_MAX {
             return None;
         }
+
         self.retries = self.retries.saturating_add(1);
         let refresher = match uac {
             Some(true) => ";refresher=uac",

@@ -13,21 +13,20 @@ use super::await_ack::{AckWait, UnackedTxSnapshot};
 use super::client_transaction::{ClientTx, ClientTxSnapshot, InviteTxSnapshot, RequestPurpose};
 use super::client_transactions::ClientTransactions;
 use super::dialler::DialState;
-use super::lifecycle::{ActiveState, EndState, LegOrigin, Lifecycle};
+use super::lifecycle::{ActiveState, Lifecycle};
 use super::notifier::Notifier;
-use super::notify::Subscriptions;
+use super::notify::{Subscriptions, SubscriptionsSnapshot};
 use super::offers::HeldAnswer;
 use super::prack::{Pracks, Rack};
-use super::provisional::{Provisionals, ReliableSnapshot};
-use super::refer::{OwedNotify, ReferSubscriptions, Subscription};
+use super::provisional::{HeldSuccess, LastRseq, Provisionals, ReliableSnapshot};
+use super::refer::{OwedNotify, Subscription};
 use super::refresh::Refresher;
-use super::reply::Reply;
 use super::server_transactions::{ServerTransactions, ServerTxSnapshot};
 use super::session_timer::SessionTimerState;
 use super::teardown::Teardown;
+use crate::dialog::Dialog;
 use crate::dialog::offer::Negotiation;
 use crate::dialog::session_timer::SessionTimer;
-use crate::dialog::{Dialog, DialogState};
 use crate::effect::{EndCause, RequestId};
 use crate::transaction::key::ClientKey;
 use crate::transaction::timer::Remaining;
@@ -56,10 +55,9 @@ pub struct LegSnapshotExt {
     purposes: Vec<(ClientKey, RequestPurpose)>,
     timer: Option<SessionTimer<Remaining>>,
     negotiation: Negotiation,
-    /// The CSeq of the peer's INVITE and the last RSeq used for it.
-    last_rseq: Option<(u32, u32)>,
+    last_rseq: Option<LastRseq>,
     reliables: Vec<ReliableSnapshot>,
-    held: Option<(u32, Reply)>,
+    held: Option<HeldSuccess>,
     pracks: Vec<Rack>,
     subscriptions: Vec<Subscription<Remaining>>,
     notifies: Vec<OwedNotify>,
@@ -92,11 +90,15 @@ impl Leg {
     #[must_use]
     pub fn snapshot(&self, now: Instant) -> LegSnapshot {
         let up = self.lifecycle.up();
-        let others = self.clients.iter().filter(|one| one.invite().is_none());
+        let non_invites = self
+            .clients
+            .iter()
+            .filter(|client| client.invite().is_none());
+
         LegSnapshot {
             dialog: self.dialog.clone(),
             servers: self.servers.snapshot(now),
-            clients: others.map(|client| client.snapshot(now)).collect(),
+            clients: non_invites.map(|client| client.snapshot(now)).collect(),
             unacked: up.and_then(|up| up.unacked.snapshot(&self.servers, now)),
             bye_after_ack: up.is_some_and(|up| up.teardown.is_wanted()),
             ended: self.ended(),
@@ -106,91 +108,112 @@ impl Leg {
     /// Takes a snapshot of the leg's additional state.
     #[must_use]
     pub fn extra_snapshot(&self, now: Instant) -> LegSnapshotExt {
-        let invites = self.clients.iter().filter(|one| one.invite().is_some());
-        let others = self.clients.iter().filter(|one| one.invite().is_none());
-        // In the order in which they are restored.
-        let marked = others
+        let up = self.lifecycle.up();
+        let session = up.map(|up| up.refresher.snapshot()).unwrap_or_default();
+        let subscriptions = self.subscriptions.snapshot(&self.dialog, now);
+
+        let invites = self
+            .clients
+            .iter()
+            .filter(|client| client.invite().is_some());
+        let non_invites = self
+            .clients
+            .iter()
+            .filter(|client| client.invite().is_none());
+
+        // The marks are in the order in which their requests are restored.
+        let mut marks: Vec<_> = non_invites
             .clone()
             .chain(invites.clone())
-            .filter(|one| one.mark != 0);
-        let internal = others.filter(|one| one.purpose != RequestPurpose::App);
-        let notifier = self.origin.notifier();
-        let confirmed = self.dialog.stage == DialogState::Confirmed;
-        let (requests, last_request) = self.servers.ids();
-        let up = self.lifecycle.up();
-        let (subscriptions, notifies) = self.subscriptions.referrals.snapshot(now);
-        let session = up.map(|up| up.refresher.session).unwrap_or_default();
-        let mut marks: Vec<_> = marked.map(|one| (one.key.clone(), one.mark)).collect();
+            .filter(|client| client.mark != 0)
+            .map(|client| (client.key.clone(), client.mark))
+            .collect();
         if let Some(seconds) = session.raised_min_se() {
             marks.push((ClientKey::new("", MIN_SE_MARK), seconds));
         }
+
+        let purposes = non_invites
+            .filter(|client| client.purpose != RequestPurpose::App)
+            .map(|client| (client.key.clone(), client.purpose))
+            .collect();
+
         LegSnapshotExt {
-            invites: invites.filter_map(|one| one.invite_snapshot(now)).collect(),
-            purposes: internal.map(|one| (one.key.clone(), one.purpose)).collect(),
+            invites: invites
+                .filter_map(|client| client.invite_snapshot(now))
+                .collect(),
+            purposes,
             timer: session.timer().map(|timer| timer.snapshot(now)),
             negotiation: self.negotiation.clone(),
             last_rseq: self.provisionals.last(),
             reliables: self.provisionals.snapshot(now),
             held: self.provisionals.held().cloned(),
             pracks: up.map_or_else(Vec::new, |up| up.pracks.snapshot()),
-            subscriptions,
-            notifies,
-            dialing: self.origin.dialing().map(|one| one.snapshot(now)),
-            requests,
+            subscriptions: subscriptions.referrals,
+            notifies: subscriptions.notifies,
+            dialing: self.dialing.as_ref().map(|dialing| dialing.snapshot(now)),
+            requests: self.servers.ids(),
             marks,
-            last_request,
+            last_request: self.servers.last_id(),
             answer_waits: self.answer.is_awaited(),
-            notifier: notifier.map(|one| one.snapshot(confirmed, now)),
+            notifier: subscriptions.standalone,
         }
     }
 
     /// Restores a leg. `written` is the time of the snapshot on this node's clock.
     #[must_use]
-    pub fn restore(snapshot: LegSnapshot, more: LegSnapshotExt, written: Instant) -> Self {
-        let clients = restore_clients(snapshot.clients, &more, written);
-        let session = restore_session_timer(&more, written);
-        let ids = (more.requests, more.last_request);
-        let (last_rseq, held) = (more.last_rseq, more.held);
-        let notifier_owed = more.notifier.as_ref().is_some_and(Notifier::is_owed);
-        let owed = notifier_owed && snapshot.ended.is_none() || !more.notifies.is_empty();
-        let origin = match (&more.notifier, &more.dialing) {
-            (Some(one), _) => LegOrigin::Subscribed(Notifier::restore(one, written)),
-            (None, Some(one)) => LegOrigin::Outgoing(DialState::restore(one, written)),
-            (None, None) => LegOrigin::Incoming,
+    pub fn restore(snapshot: LegSnapshot, extra: LegSnapshotExt, written: Instant) -> Self {
+        let clients = restore_clients(snapshot.clients, &extra, written);
+        let session = restore_session_timer(&extra, written);
+
+        // A standalone subscription has no initial INVITE.
+        let dialing = match (&extra.notifier, &extra.dialing) {
+            (None, Some(dialing)) => Some(DialState::restore(dialing, written)),
+            _ => None,
         };
+        let subscriptions = SubscriptionsSnapshot {
+            standalone: extra.notifier,
+            referrals: extra.subscriptions,
+            notifies: extra.notifies,
+        };
+
         let lifecycle = match snapshot.ended {
-            Some(cause) => Lifecycle::Ended(EndState {
-                cause,
-                known_to_peer: false,
-            }),
+            Some(cause) => Lifecycle::ended(cause),
             None => Lifecycle::Up(ActiveState {
                 unacked: AckWait::restore(snapshot.unacked, written),
                 refresher: Refresher::restore(session),
-                pracks: Pracks::restore(&more.pracks, written),
+                pracks: Pracks::restore(&extra.pracks, written),
                 teardown: Teardown::restore(snapshot.bye_after_ack),
             }),
         };
+
         Self {
+            subscriptions: Subscriptions::restore(subscriptions, lifecycle.is_ended(), written),
             lifecycle,
-            subscriptions: Subscriptions::restore(
-                ReferSubscriptions::restore(&more.subscriptions, more.notifies, written),
-                owed.then_some(written),
+            servers: ServerTransactions::restore(
+                snapshot.servers,
+                extra.requests,
+                extra.last_request,
+                written,
             ),
-            servers: ServerTransactions::restore(snapshot.servers, ids, written),
             clients,
-            provisionals: Provisionals::restore(more.reliables, last_rseq, held, written),
-            negotiation: more.negotiation,
-            answer: HeldAnswer::restore(more.answer_waits),
-            ..Self::new(snapshot.dialog, origin)
+            provisionals: Provisionals::restore(
+                extra.reliables,
+                extra.last_rseq,
+                extra.held,
+                written,
+            ),
+            negotiation: extra.negotiation,
+            answer: HeldAnswer::restore(extra.answer_waits),
+            ..Self::new(snapshot.dialog, dialing)
         }
     }
 }
 
-fn restore_session_timer(more: &LegSnapshotExt, written: Instant) -> SessionTimerState {
-    let timer = more
+fn restore_session_timer(extra: &LegSnapshotExt, written: Instant) -> SessionTimerState {
+    let timer = extra
         .timer
         .map(|timer| SessionTimer::restore(timer, written));
-    let min_se = more
+    let min_se = extra
         .marks
         .iter()
         .find(|(key, _)| key.branch.is_empty() && &*key.method == MIN_SE_MARK);
@@ -199,23 +222,27 @@ fn restore_session_timer(more: &LegSnapshotExt, written: Instant) -> SessionTime
 
 fn restore_clients(
     snapshots: Vec<ClientTxSnapshot>,
-    more: &LegSnapshotExt,
+    extra: &LegSnapshotExt,
     written: Instant,
 ) -> ClientTransactions {
     let purpose = |key: &ClientKey| {
-        let found = more.purposes.iter().find(|(other, _)| other == key);
+        let found = extra.purposes.iter().find(|(other, _)| other == key);
         found.map_or(RequestPurpose::App, |(_, purpose)| *purpose)
     };
-    let others = snapshots.into_iter();
-    let others = others.map(|one| ClientTx::restore(purpose(&one.key), one, written));
-    let invites = more.invites.iter().cloned();
-    let invites = invites.map(|one| ClientTx::restore_invite(one, written));
-    let marked = |one: ClientTx| {
-        let mark = more.marks.iter().find(|(key, _)| *key == one.key);
+    let with_mark = |client: ClientTx| {
+        let found = extra.marks.iter().find(|(key, _)| *key == client.key);
         ClientTx {
-            mark: mark.map_or(0, |(_, mark)| *mark),
-            ..one
+            mark: found.map_or(0, |(_, mark)| *mark),
+            ..client
         }
     };
-    ClientTransactions::restore(others.chain(invites).map(marked))
+
+    let non_invites = snapshots
+        .into_iter()
+        .map(|snapshot| ClientTx::restore(purpose(&snapshot.key), snapshot, written));
+    let invites = extra
+        .invites
+        .iter()
+        .map(|snapshot| ClientTx::restore_invite(snapshot.clone(), written));
+    ClientTransactions::restore(non_invites.chain(invites).map(with_mark))
 }

@@ -48,17 +48,33 @@ enum ByeReason {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Teardown {
     bye: ByeReason,
-    pub(super) options: HangupOptions,
+    options: HangupOptions,
 }
 
 impl Teardown {
+    /// Sets the extra content, unless an earlier hangup has set some.
+    pub(super) fn set_options(&mut self, options: HangupOptions) {
+        if self.options == HangupOptions::default() {
+            self.options = options;
+        }
+    }
+
+    /// The application's header fields for the BYE, CANCEL or rejection.
+    pub(super) fn headers(&self) -> &[(String, String)] {
+        &self.options.headers
+    }
+
+    pub(super) fn take_headers(&mut self) -> Vec<(String, String)> {
+        std::mem::take(&mut self.options.headers)
+    }
+
     /// Requests a BYE. Returns false if one was already requested.
     pub(super) fn want(&mut self) -> bool {
-        let new = !self.is_wanted();
-        if new {
+        let is_new = !self.is_wanted();
+        if is_new {
             self.bye = ByeReason::Wanted;
         }
-        new
+        is_new
     }
 
     /// Requests a BYE because no ACK arrived.
@@ -96,9 +112,16 @@ impl Teardown {
         egress: Egress,
     ) -> (Result<(), CallError>, EndCause) {
         let Self { bye, options } = std::mem::take(self);
-        let kind = (Method::Bye, RequestPurpose::App);
-        let sent = writer.write(kind, &options.headers, as_body(&options.body), egress);
+        let body = as_body(&options.body);
+        let sent = writer.write(
+            Method::Bye,
+            RequestPurpose::App,
+            &options.headers,
+            body,
+            egress,
+        );
         writer.out.mark_changed();
+
         let cause = match bye {
             ByeReason::DialogLost => EndCause::Lost,
             _ => EndCause::OwnBye,
@@ -111,10 +134,10 @@ impl Teardown {
     }
 
     pub(super) fn restore(wanted: bool) -> Self {
-        let mut bye_wanted = Self::default();
+        let mut teardown = Self::default();
         if wanted {
-            bye_wanted.want();
+            teardown.want();
         }
-        bye_wanted
+        teardown
     }
 }

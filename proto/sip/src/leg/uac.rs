@@ -38,7 +38,8 @@ pub struct Egress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRequest {
     /// A fixed CSeq, for a leg's first request or a failover. `None` allocates a new one.
-    pub(super) number: Option<u32>,
+    #[serde(rename = "number")]
+    fixed_cseq: Option<u32>,
     method: Method,
     headers: Vec<(String, String)>,
     body: Option<(String, Bytes)>,
@@ -56,7 +57,7 @@ impl PendingRequest {
     /// The first attempt of a leg's initial INVITE.
     pub(super) fn first(dial: &Dial) -> Self {
         Self {
-            number: Some(1),
+            fixed_cseq: Some(1),
             method: Method::Invite,
             headers: dial.fields(),
             body: dial.body.clone(),
@@ -69,16 +70,20 @@ impl PendingRequest {
     /// The same request for another server. Only the branch changes (RFC 3263 4.3), so that a UA
     /// behind both servers rings once (RFC 3261 8.2.2.2).
     pub(super) fn for_next_target(client: &ClientTx) -> Option<Self> {
-        let number = client.cseq();
-        Self::from_transaction(client).map(|pending| Self { number, ..pending })
+        let fixed_cseq = client.cseq();
+        Self::from_transaction(client).map(|pending| Self {
+            fixed_cseq,
+            ..pending
+        })
     }
 
     pub(super) fn from_transaction(client: &ClientTx) -> Option<Self> {
         let request = client.message()?;
+
         // If we authenticate, drop the existing credentials.
         let has_digest = client.digest.is_some();
         // The headers that `write` generates.
-        let own = |field: &Field<'_>| match field.name {
+        let is_generated = |field: &Field<'_>| match field.name {
             HeaderName::Via
             | HeaderName::MaxForwards
             | HeaderName::Route
@@ -93,19 +98,26 @@ impl PendingRequest {
             HeaderName::Supported => is_own_supported(field.value),
             name => has_digest && CREDENTIALS.contains(&name),
         };
-        let fields = request.fields().filter(|field| !own(field));
-        let kind = request.content_type().map(str::to_owned);
+
+        let fields = request.fields().filter(|field| !is_generated(field));
+        let content_type = request.content_type().map(str::to_owned);
         Some(Self {
-            number: None,
+            fixed_cseq: None,
             method: client.method.clone(),
             headers: fields
                 .map(|field| (field.name_text.to_owned(), field.value.to_owned()))
                 .collect(),
-            body: kind.map(|kind| (kind, Bytes::copy_from_slice(request.body()))),
+            body: content_type
+                .map(|content_type| (content_type, Bytes::copy_from_slice(request.body()))),
             purpose: client.purpose,
             mark: client.mark,
             digest: client.digest.clone(),
         })
+    }
+
+    /// The CSeq number that the request must use, if any.
+    pub(super) fn fixed_cseq(&self) -> Option<u32> {
+        self.fixed_cseq
     }
 
     /// Returns a copy without Authorization and Proxy-Authorization.
@@ -148,7 +160,8 @@ impl RequestWriter<'_> {
     /// Builds and queues an in-dialog request or the initial INVITE.
     pub(super) fn write(
         &mut self,
-        (method, purpose): (Method, RequestPurpose),
+        method: Method,
+        purpose: RequestPurpose,
         headers: &[(String, String)],
         body: Option<(&str, &[u8])>,
         egress: Egress,
@@ -158,18 +171,25 @@ impl RequestWriter<'_> {
         // S6).
         let flow = request_flow(&egress.flow, self.dialog, &hop);
         let cseq = self.dialog.next_seq(egress.cseq_floor);
+
         let offer = self.offer(&method, body, cseq);
-        let body = body.map(|(kind, body)| (kind, offer.as_deref().unwrap_or(body)));
+        let body =
+            body.map(|(content_type, body)| (content_type, offer.as_deref().unwrap_or(body)));
+
         let signed = SignedRequest {
             method: method.as_str(),
             uri: &hop.uri,
-            body: body.unwrap_or_default().1,
+            body: body.map(|(_, body)| body).unwrap_or_default(),
         };
-        let credentials = self.digest.as_mut();
-        let credentials = credentials.map(|one| one.show(&signed, &egress.branch));
+        let credentials = self
+            .digest
+            .as_mut()
+            .map(|digest| digest.show(&signed, &egress.branch));
+
         if is_target_refresh(&method) {
             self.dialog.set_contact(&flow);
         }
+
         let dialog = &self.dialog;
         let mut builder = dialog.request(method.clone(), hop, &flow, &egress.branch);
         if purpose == RequestPurpose::Dial {
@@ -192,15 +212,23 @@ impl RequestWriter<'_> {
                 builder = builder.header("Supported", "timer");
             }
         }
+
         builder = builder.headers(headers.iter().chain(credentials.iter().flatten()));
-        if let Some((kind, body)) = body {
-            builder = builder.body(kind, body);
+        if let Some((content_type, body)) = body {
+            builder = builder.body(content_type, body);
         }
         let request = builder.cseq(cseq).build()?;
-        let (branch, ack_branch) = (&egress.branch, egress.ack_branch);
+
         let client = ClientTx {
             digest: self.digest.take(),
-            ..ClientTx::new(branch, method, flow, request, purpose, ack_branch)
+            ..ClientTx::new(
+                &egress.branch,
+                method,
+                flow,
+                request,
+                purpose,
+                egress.ack_branch,
+            )
         };
         Ok(self.clients.begin(client, self.out))
     }
@@ -212,16 +240,25 @@ impl RequestWriter<'_> {
         egress: Egress,
     ) -> Result<(), CallError> {
         self.digest.clone_from(&request.digest);
-        let kind = (request.method.clone(), request.purpose);
-        let id = self.write(kind, &request.headers, as_body(&request.body), egress)?;
+        let id = self.write(
+            request.method.clone(),
+            request.purpose,
+            &request.headers,
+            as_body(&request.body),
+            egress,
+        )?;
         self.clients.mark(id, request.mark);
         Ok(())
     }
 
     /// Records an offer in our request and returns the body with the correct SDP version.
     fn offer(&mut self, method: &Method, body: Option<(&str, &[u8])>, cseq: u32) -> Option<Bytes> {
-        let (kind, body) = body.filter(|_| is_session_refresh(method))?;
-        let offer = map_sdp(kind, body, |offer| {
+        if !is_session_refresh(method) {
+            return None;
+        }
+
+        let (content_type, body) = body?;
+        let offer = map_sdp(content_type, body, |offer| {
             version_sdp(self.negotiation, &self.dialog.session, offer)
         })?;
         self.negotiation.on_our_offer(cseq);
@@ -234,34 +271,38 @@ impl RequestWriter<'_> {
         let Some(later) = self
             .clients
             .find(later)
-            .filter(|one| is_session_refresh(&one.method))
+            .filter(|client| is_session_refresh(&client.method))
         else {
             return;
         };
-        let is_cut_off = |one: &&ClientTx| {
-            let has_moved = one.flow.is_stream() || one.flow.advertise != later.flow.advertise;
-            one.is_abandoned_reinvite() && has_moved
+
+        let is_cut_off = |client: &&ClientTx| {
+            let has_moved =
+                client.flow.is_stream() || client.flow.advertise != later.flow.advertise;
+            client.is_abandoned_reinvite() && has_moved
         };
-        let ids = Vec::from_iter(self.clients.iter().filter(is_cut_off).map(|one| one.id));
+        let ids = Vec::from_iter(
+            self.clients
+                .iter()
+                .filter(is_cut_off)
+                .map(|client| client.id),
+        );
         if ids.is_empty() || later.is_given_up() {
             return;
         }
+
         // A peer accepts an INVITE only after its final response to the last (RFC 3261 14.2).
-        let (flow, is_over) = (
-            later.flow.clone(),
-            later.method == Method::Invite && status < 300,
-        );
+        let is_completed = later.method == Method::Invite && status < 300;
+        let flow = later.flow.clone();
         for id in ids {
-            match self
-                .clients
-                .find(id)
-                .and_then(ClientTx::invite)
-                .map(|one| &one.ack)
-            {
+            let invite = self.clients.find(id).and_then(ClientTx::invite);
+            match invite.map(|invite| &invite.ack) {
                 Some(AckState::Absent) => self.acknowledge(id, Some(&flow)),
                 Some(AckState::Sent(_)) => {
                     self.clients.retransmit_ack(id, self.out);
-                    self.clients.remove_if(|one| is_over && one.id == id);
+                    if is_completed {
+                        self.clients.remove(id);
+                    }
                 }
                 _ => {}
             }
@@ -271,26 +312,31 @@ impl RequestWriter<'_> {
     /// Builds the ACK for a 2xx, which is a separate in-dialog request (RFC 3261 13.2.2.4). It
     /// confirms the change, so it waits at the gate. It uses the given flow, or else the INVITE's.
     pub(super) fn acknowledge(&mut self, id: ClientRequestId, egress: Option<&Flow>) {
-        let client = self.clients.find(id);
-        let Some((client, invite)) = client.zip(client.and_then(ClientTx::message)) else {
+        let Some(client) = self.clients.find(id) else {
             return;
         };
-        let number = invite.cseq_number();
+        let Some(invite) = client.message() else {
+            return;
+        };
+
+        let cseq = invite.cseq_number();
         let session = &mut self.dialog.session;
         let answer = if client.is_unanswered() {
             // The 2xx is unknown. If it has an offer, the last SDP answers it until the refresh.
-            let had_prack = client.invite().is_some_and(|one| one.rseq.is_some());
+            let had_prack = client.invite().is_some_and(|state| state.rseq.is_some());
             let is_owed = !client.has_offer() && !had_prack && !session.local.is_empty();
             is_owed.then(|| session.local.clone())
         } else {
-            self.answer.take(number, self.negotiation, session)
+            self.answer.take(cseq, self.negotiation, session)
         };
+
         let hop = next_hop(self.dialog);
-        let Some(branch) = client.invite().and_then(|one| one.ack_branch.as_ref()) else {
+        let Some(branch) = client.invite().and_then(|state| state.ack_branch.as_ref()) else {
             return;
         };
         let flow = request_flow(egress.unwrap_or(&client.flow), self.dialog, &hop);
         let mut ack = self.dialog.request(Method::Ack, hop, &flow, branch);
+
         // An ACK cannot be challenged, so it copies the INVITE's credentials (RFC 3261 13.2.2.4).
         for name in CREDENTIALS {
             for value in invite.headers(name) {
@@ -300,7 +346,8 @@ impl RequestWriter<'_> {
         if let Some(answer) = &answer {
             ack = ack.body("application/sdp", answer.as_ref());
         }
-        let Ok(bytes) = ack.cseq(number).build() else {
+
+        let Ok(bytes) = ack.cseq(cseq).build() else {
             return;
         };
         self.clients
@@ -315,5 +362,6 @@ fn is_own_supported(value: &str) -> bool {
 
 /// Borrows a stored Content-Type and body.
 pub(super) fn as_body(body: &Option<(String, Bytes)>) -> Option<(&str, &[u8])> {
-    body.as_ref().map(|(kind, body)| (&**kind, &**body))
+    body.as_ref()
+        .map(|(content_type, body)| (&**content_type, &**body))
 }

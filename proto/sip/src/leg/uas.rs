@@ -56,6 +56,7 @@ impl RequestHandler<'_> {
                 .servers
                 .adopt_sent_by(&mut key, request.cseq_number());
         }
+
         let ended = self.uas.lifecycle.end_cause();
         let mut handled = Handled::default();
         match request.method() {
@@ -84,12 +85,13 @@ impl RequestHandler<'_> {
             }
             _ => handled.end = self.on_new_request(request),
         }
+
         handled
     }
 
     /// Whether a request may belong to a REFER subscription, which a BYE does not end.
     fn outlives_bye(&self, request: &Message) -> bool {
-        let subscribed = self.referring || !self.uas.subscriptions.referrals.is_empty();
+        let subscribed = self.referring || self.uas.subscriptions.has_referrals();
         let is_event = matches!(request.method(), Method::Notify | Method::Subscribe);
         subscribed && is_event && !is_other_package(request)
     }
@@ -114,17 +116,23 @@ impl RequestHandler<'_> {
     /// lost. Both will be retransmitted, the response first. A 481 would end a call that was just
     /// answered.
     fn is_from_unknown_fork(&self, request: &Message) -> bool {
-        let ours = request.to_tag() == Some(&self.uas.dialog.local_tag);
-        let other = request.from_tag() != Some(&self.uas.dialog.remote_tag);
-        ours && other && self.dialing
+        let has_our_tag = request.to_tag() == Some(&self.uas.dialog.local_tag);
+        let is_other_dialog = request.from_tag() != Some(&self.uas.dialog.remote_tag);
+        has_our_tag && is_other_dialog && self.dialing
     }
 
     /// Handles a retransmission or the ACK for a non-2xx response. Returns whether a transaction
     /// consumed it.
     fn absorb_retransmission(&mut self, request: &Message, key: &TransactionKey) -> bool {
         let success = self.uas.lifecycle.up().and_then(|up| up.unacked.response());
-        let (servers, out) = (&mut *self.uas.servers, &mut *self.uas.out);
-        servers.absorb_retransmission(request, key, self.flow, success, self.now, out)
+        self.uas.servers.absorb_retransmission(
+            request,
+            key,
+            self.flow,
+            success,
+            self.now,
+            self.uas.out,
+        )
     }
 
     /// Handles a request that the peer re-sent with a new branch after failing over to another
@@ -132,26 +140,30 @@ impl RequestHandler<'_> {
     /// and the original's responses are redirected to the new branch. Returns false for any other
     /// request.
     fn absorb_duplicate(&mut self, request: &Message) -> bool {
-        let known = self.uas.servers.has_same_cseq(request);
-        let Some(vias) = known.then(|| vias(request, self.flow)).flatten() else {
+        if !self.uas.servers.has_same_cseq(request) {
+            return false;
+        }
+        let Some(vias) = vias(request, self.flow) else {
             return false;
         };
+
         let rewrite = |response: &Bytes| with_vias(response, &vias);
         self.uas.servers.move_to(request, rewrite);
         if let Some(up) = self.uas.lifecycle.up_mut() {
             up.unacked.rewrite(request.cseq_number(), rewrite);
         }
         self.uas.out.mark_changed();
+
         self.absorb_retransmission(request, &server_key(request))
     }
 
     /// Handles an in-order request of the dialog. Returns it if it ends the leg.
     fn on_new_request(&mut self, request: Message) -> Option<(EndCause, Message)> {
-        let standalone = self.uas.origin.notifier().is_some();
+        let standalone = self.uas.subscriptions.is_standalone();
         match (self.screen(&request), request.method()) {
             (Err(rejection), _) => self.reject(request, &rejection),
             (_, Method::Subscribe | Method::Notify)
-                if self.uas.subscriptions.forwarded
+                if self.uas.subscriptions.forwards_events()
                     && !standalone
                     && is_other_package(&request) =>
             {
@@ -170,8 +182,9 @@ impl RequestHandler<'_> {
 
     /// Rejects unsupported extensions and too short a session interval.
     fn screen(&self, request: &Message) -> Result<(), Reply> {
-        let unknown = unsupported(request);
-        if let Some(unknown) = unknown.filter(|tags| !self.uas.dialog.has_required(tags)) {
+        if let Some(unknown) = unsupported(request)
+            && !self.uas.dialog.has_required(&unknown)
+        {
             return Err(Reply::new(420).header("Unsupported", &unknown)); // RFC 3261 8.2.2.3
         }
         if is_session_refresh(request.method()) && is_too_small(request) {
@@ -182,13 +195,13 @@ impl RequestHandler<'_> {
 
     /// Decides whether the application gets a request.
     fn admit(&mut self, request: &Message) -> Result<(), Reply> {
-        let referrals = &mut self.uas.subscriptions.referrals;
+        let subscriptions = &mut self.uas.subscriptions;
         match request.method() {
-            _ if self.uas.origin.notifier().is_some() => Notifier::admit(request),
+            _ if subscriptions.is_standalone() => Notifier::admit(request),
             Method::Invite | Method::Update => self.admit_offer(request),
             Method::Info | Method::Options | Method::Message => Ok(()),
-            Method::Refer => referrals.admit(request),
-            Method::Notify => referrals.on_notify(request, self.referring),
+            Method::Refer => subscriptions.admit_refer(request),
+            Method::Notify => subscriptions.on_notify(request, self.referring),
             _ => Err(Reply::new(405).header("Allow", ALLOW)),
         }
     }
@@ -196,19 +209,25 @@ impl RequestHandler<'_> {
     /// Checks an INVITE or UPDATE against pending transactions and offers.
     fn admit_offer(&self, request: &Message) -> Result<(), Reply> {
         let method = request.method();
-        let invite = *method == Method::Invite;
-        let mut open = self.uas.servers.open();
-        // The peer's INVITE crosses ours (RFC 3261 14.2).
-        let admission = if invite && self.inviting {
+        let is_invite = *method == Method::Invite;
+
+        let admission = if is_invite && self.inviting {
+            // The peer's INVITE crosses ours (RFC 3261 14.2).
             OfferAdmission::Glare
-        // RFC 3261 14.2, RFC 3311 5.2: one at a time.
-        } else if open.any(|one| one.request.method() == method) {
+        } else if self
+            .uas
+            .servers
+            .open()
+            .any(|open| open.request.method() == method)
+        {
+            // Only one may be pending at a time (RFC 3261 14.2, RFC 3311 5.2).
             OfferAdmission::Busy
-        } else if invite || has_sdp(request) {
+        } else if is_invite || has_sdp(request) {
             self.uas.negotiation.admits()
         } else {
             OfferAdmission::Take
         };
+
         match admission {
             OfferAdmission::Take => Ok(()),
             OfferAdmission::Glare => Err(Reply::new(491)),
@@ -216,44 +235,47 @@ impl RequestHandler<'_> {
         }
     }
 
+    /// Applies an admitted request to the dialog and passes it to the application.
     fn accept(&mut self, request: Message) {
-        let (uas, method) = (&mut self.uas, request.method());
+        let uas = &mut self.uas;
+        let method = request.method();
+
         uas.dialog.on_request(&request, self.flow);
         if is_session_refresh(method) {
             uas.dialog.set_contact(self.flow); // only these refresh our target
         }
         uas.out.mark_changed();
+
         if let (Method::Invite, Some(up)) = (method, uas.lifecycle.up_mut()) {
             up.unacked.on_session_confirmed(); // it got our 2xx (RFC 3261 14.1)
         }
         if is_session_refresh(method) && has_sdp(&request) {
             uas.negotiation.on_their_offer(request.cseq_number());
         }
-        if uas.lifecycle.up().is_none() && !uas.subscriptions.forwarded {
+
+        if uas.lifecycle.is_ended() && !uas.subscriptions.forwards_events() {
             // This application expects no events from a leg that has ended.
             return self.auto_respond(request, &Reply::new(200));
         }
-        uas.deliver(request, self.flow, self.now, false);
+        uas.deliver(request, self.flow, self.now);
     }
 
     /// Refreshes or ends a REFER subscription or the leg's own subscription.
     fn on_subscribe(&mut self, request: Message) {
-        let (uas, now) = (&mut self.uas, self.now);
-        let renewed = match uas.origin.notifier_mut() {
-            Some(notifier) => notifier.refresh(&request, now),
-            None => uas.subscriptions.referrals.refresh(&request, now, uas.out),
-        };
-        let reply = match renewed {
+        let uas = &mut self.uas;
+        let reply = match uas.subscriptions.refresh(&request, self.now, uas.out) {
             Ok(seconds) => Reply::new(200).header("Expires", &seconds.to_string()),
             Err(rejection) => return self.reject(request, &rejection),
         };
+
         uas.dialog.on_request(&request, self.flow);
         uas.out.mark_changed();
-        if uas.origin.notifier().is_none() {
+        if !uas.subscriptions.is_standalone() {
             return self.auto_respond(request, &reply);
         }
+
         uas.dialog.set_contact(self.flow);
-        let id = uas.begin(request, self.flow, now);
+        let id = uas.begin(request, self.flow, self.now);
         // Cannot fail or end the leg: the request is pending and the reply is a minimal 2xx.
         let _ = uas.respond(id, &reply);
     }
@@ -263,33 +285,38 @@ impl RequestHandler<'_> {
         let Some(Ok(rack)) = request.header(HeaderName::RAck).map(RAck::parse) else {
             return self.reject(request, &Reply::new(400));
         };
+
         let uas = &mut self.uas;
         if !uas.provisionals.acknowledge(&rack) {
             return self.reject(request, &Reply::new(481));
         }
+
         uas.dialog.on_request(&request, self.flow);
         uas.out.mark_changed();
+
         let answered = uas.negotiation.on_their_ack(rack.cseq.number);
         if answered && has_sdp(&request) {
             uas.dialog.take_remote_session(&request);
             let message = request.clone();
             uas.out.report(Event::Redescribed { message });
         }
+
         if answered || !has_sdp(&request) {
             self.auto_respond(request, &Reply::new(200));
         } else if uas.negotiation.admits() == OfferAdmission::Take {
             // The PRACK carries a new offer, which our 2xx answers (RFC 3262 5).
             uas.negotiation.on_their_offer(request.cseq_number());
-            uas.deliver(request, self.flow, self.now, false);
+            uas.deliver(request, self.flow, self.now);
         } else {
             let rejection = busy(&request);
             self.reject(request, &rejection);
         }
+
         self.uas.provisionals.advance(self.uas.out);
         self.uas.release_success();
     }
 
-    /// RFC 3261 15.1.2.
+    /// Responds to a BYE, and with 487 to the pending requests (RFC 3261 15.1.2).
     fn on_bye(&mut self, bye: Message) -> (EndCause, Message) {
         self.uas.dialog.on_request(&bye, self.flow);
         self.uas.auto_respond_all(&Reply::new(487));
@@ -300,26 +327,36 @@ impl RequestHandler<'_> {
     /// Responds to a CANCEL, and with 487 to its INVITE if still pending (RFC 3261 9.2). Returns it
     /// if it ends the leg.
     fn on_cancel(&mut self, cancel: Message, key: &TransactionKey) -> Option<(EndCause, Message)> {
-        let invite = key.cancelled_invite();
-        let Some((id, open)) = invite.and_then(|key| self.uas.servers.id_of(&key)) else {
+        let invite_key = key.cancelled_invite();
+        let Some(id) = invite_key
+            .as_ref()
+            .and_then(|key| self.uas.servers.id_of(key))
+        else {
             self.respond(&cancel, 481, Class::Refusal);
             return None;
         };
+
+        let is_open = invite_key.is_some_and(|key| self.uas.servers.is_open(&key));
+        let ends_leg = is_open && self.uas.dialog.stage == DialogState::Early;
         // If the call is replicated, a successor must know that it was cancelled.
-        let ends = open && self.uas.dialog.stage == DialogState::Early;
-        self.respond(&cancel, 200, if ends { Class::End } else { Class::Refusal });
-        if open {
+        let class = if ends_leg { Class::End } else { Class::Refusal };
+        self.respond(&cancel, 200, class);
+
+        if is_open {
             self.uas.auto_respond(id, &Reply::new(487));
-            if !ends {
+            if !ends_leg {
                 self.uas.out.report(Event::Cancelled(id));
             }
         }
-        ends.then_some((EndCause::Cancelled, cancel))
+
+        ends_leg.then_some((EndCause::Cancelled, cancel))
     }
 
     fn on_ack(&mut self, ack: &Message) {
+        let uas = &mut self.uas;
+        let cseq = ack.cseq_number();
+
         // The ACK for a 2xx has the INVITE's CSeq and no transaction (RFC 3261 13.3.1.4).
-        let (uas, cseq) = (&mut self.uas, ack.cseq_number());
         if let Some(up) = uas.lifecycle.up_mut()
             && up.unacked.has_cseq(cseq)
             && uas.dialog.matches(ack)
@@ -328,6 +365,7 @@ impl RequestHandler<'_> {
             uas.dialog.take_remote_session(ack);
             uas.negotiation.on_their_ack(cseq);
             uas.out.mark_changed();
+
             let message = ack.clone();
             uas.out.report(Event::Ack { message });
         }

@@ -3,11 +3,8 @@
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, Event};
 use crate::leg::auth_retry::AuthRetries;
-use crate::leg::client_transaction::{ClientTx, RequestPurpose};
 use crate::leg::dialler::Dialler;
-use crate::leg::lifecycle::{EndState, LegOrigin, Lifecycle};
-use crate::leg::notify::Subscriptions;
-use crate::leg::server_transactions::OpenRequest;
+use crate::leg::lifecycle::Lifecycle;
 use crate::leg::{CallError, Egress, HangupOptions, Leg, Reply};
 use crate::message::Message;
 use crate::method::Method;
@@ -17,44 +14,38 @@ impl Leg {
     /// Ends the leg: with BYE if confirmed, otherwise with 480 or CANCEL. After an unacknowledged
     /// 2xx, the BYE waits for the ACK (RFC 3261 15). Returns true if a BYE is due at once.
     pub fn hang_up(&mut self) -> bool {
-        let Lifecycle::Up(up) = &mut self.lifecycle else {
+        let Some(up) = self.lifecycle.up_mut() else {
             return false;
         };
-        match (&mut self.origin, self.dialog.stage) {
-            (_, DialogState::Ended) => {}
-            (LegOrigin::Outgoing(_), DialogState::Early) => {
-                let end = self.dialler().and_then(Dialler::cancel);
-                self.end_if(end);
+
+        let end_cause = match self.dialog.stage {
+            DialogState::Ended => None,
+            DialogState::Early if self.dialing.is_some() => {
+                self.dialler().and_then(Dialler::cancel)
             }
-            (LegOrigin::Incoming | LegOrigin::Subscribed(_), DialogState::Early) => {
-                self.provisionals.drop_all_held(); // discard a held 2xx
-                let begins = |one: &OpenRequest<'_>| one.request.method().may_begin();
-                let open = self.servers.open().find(begins).map(|one| one.id);
-                if let Some(id) = open {
-                    // Cannot fail: the request is pending and the reply is minimal.
-                    let mut reply = Reply::new(480);
-                    reply.headers = std::mem::take(&mut up.teardown.options.headers);
-                    let _ = self.respond(id, &reply);
-                }
+            DialogState::Early => self.responder().decline_initial(),
+            DialogState::Confirmed if self.subscriptions.is_standalone() => {
+                self.subscriptions.stop_standalone(&mut self.out);
+                None
             }
-            (LegOrigin::Subscribed(notifier), DialogState::Confirmed) => {
-                notifier.stop(&mut self.out);
-            }
-            (LegOrigin::Incoming | LegOrigin::Outgoing(_), DialogState::Confirmed) => {
+            DialogState::Confirmed => {
                 self.answer.stop_waiting(); // RFC 3261 13.2.2.4: ACK first, then BYE
-                self.out.mark_changed_if(up.teardown.want());
+                let is_new = up.teardown.want();
+                self.out.mark_changed_if(is_new);
                 return self.owes_bye();
             }
+        };
+
+        if let Some(cause) = end_cause {
+            self.end(cause);
         }
         false
     }
 
     /// Like [`Leg::hang_up`], with extra content for the BYE, CANCEL or rejection.
     pub fn hang_up_with(&mut self, options: HangupOptions) -> bool {
-        if let Some(up) = self.lifecycle.up_mut()
-            && up.teardown.options == HangupOptions::default()
-        {
-            up.teardown.options = options;
+        if let Some(up) = self.lifecycle.up_mut() {
+            up.teardown.set_options(options);
         }
         self.hang_up()
     }
@@ -62,8 +53,10 @@ impl Leg {
     /// Whether our BYE is due: it was requested, and no ACK is outstanding in either direction.
     #[must_use]
     pub fn owes_bye(&self) -> bool {
-        let up = self.lifecycle.up();
-        let wanted = up.is_some_and(|up| up.teardown.is_wanted());
+        let wanted = self
+            .lifecycle
+            .up()
+            .is_some_and(|up| up.teardown.is_wanted());
         wanted && !self.is_unacked() && !self.owes_ack()
     }
 
@@ -79,11 +72,26 @@ impl Leg {
     /// # Errors
     /// [`CallError`] if the leg has ended or the BYE cannot be built.
     pub fn bye(&mut self, egress: Egress) -> Result<(), CallError> {
-        let (writer, up, _) = self.split();
-        let up = up.ok_or(CallError::Ended)?;
+        let (writer, lifecycle, _) = self.writer_with_senders();
+        let up = lifecycle.up_mut().ok_or(CallError::Ended)?;
+
         let (sent, cause) = up.teardown.send_bye(writer, egress);
         self.end(cause);
         sent
+    }
+
+    /// Whether our BYE has had no final response yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_bye_response(&self) -> bool {
+        self.clients.has_open(&Method::Bye)
+    }
+
+    /// Stops retransmitting our BYE, because another owner of the call has used its CSeq number.
+    #[doc(hidden)]
+    pub fn drop_bye(&mut self) {
+        self.clients
+            .remove_if(|client| client.method == Method::Bye);
     }
 
     /// Ends the leg without a BYE, because another member accepted the peer's (PROTOCOL.md rule
@@ -136,16 +144,10 @@ impl Leg {
         if self.dialog.stage != DialogState::Confirmed || self.is_subscription() {
             return self.end(EndCause::Lost);
         }
+
         self.hang_up();
         if let Some(up) = self.lifecycle.up_mut() {
             up.teardown.on_dialog_lost();
-        }
-    }
-
-    /// Ends the leg if a part has returned a cause.
-    pub(in crate::leg) fn end_if(&mut self, cause: Option<EndCause>) {
-        if let Some(cause) = cause {
-            self.end(cause);
         }
     }
 
@@ -156,40 +158,30 @@ impl Leg {
 
     /// Ends the leg and reports the peer's BYE or CANCEL, if any, to the application.
     pub(in crate::leg) fn end_by(&mut self, cause: EndCause, request: Option<Message>) {
-        if self.ended().is_some() {
+        if self.lifecycle.is_ended() {
             return;
         }
+
         // Respond to all pending requests (RFC 3261 15.1.2).
         self.responder().auto_respond_all(&Reply::new(487));
+
+        self.lifecycle = Lifecycle::ended(cause);
         // A rejection does not count (PROTOCOL.md rule 22): a successor may have redialled and been
         // answered.
-        let known_to_peer =
-            request.is_some() || matches!(cause, EndCause::PeerBye | EndCause::Unsubscribed);
-        self.lifecycle = Lifecycle::Ended(EndState {
-            cause,
-            known_to_peer,
-        });
+        if request.is_some() || matches!(cause, EndCause::PeerBye | EndCause::Unsubscribed) {
+            self.lifecycle.confirm_end();
+        }
+
         self.dialog.stage = DialogState::Ended;
         self.provisionals.drop_all_held();
-        if let LegOrigin::Outgoing(dialing) = &mut self.origin {
+        if let Some(dialing) = &mut self.dialing {
             dialing.take_retry();
         }
         self.answer.give_up(&mut self.out);
         self.auth_retries = AuthRetries::default();
-        if self.is_subscription() || !matches!(cause, EndCause::PeerBye | EndCause::OwnBye) {
-            self.subscriptions = Subscriptions::default();
-        }
-        // A ringing INVITE has no timeout, so it would be retransmitted for ever.
-        let rings = |one: &ClientTx| one.method == Method::Invite && one.is_unanswered();
-        self.clients.remove_if(rings);
-        if cause == EndCause::PeerBye {
-            // A refresh that leaves through another node could arrive after the 200 to the BYE.
-            self.clients.remove_if(|client| {
-                client.purpose == RequestPurpose::Refresh
-                    && client.method == Method::Update
-                    && !client.is_sent()
-            });
-        }
+        self.subscriptions.on_leg_ended(cause);
+        self.clients.on_leg_ended(cause);
+
         self.out.mark_changed();
         self.out.report(Event::Ended {
             cause,

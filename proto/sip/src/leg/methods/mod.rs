@@ -1,4 +1,5 @@
-//! The methods of [`Leg`](super::Leg) by responsibility. Each borrows the parts that it needs.
+//! The public commands and queries of [`Leg`](super::Leg), by topic. Each passes its input to the
+//! part that owns the state, and applies the result to the other parts.
 
 mod connections;
 mod ending;

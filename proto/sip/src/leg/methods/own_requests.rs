@@ -6,14 +6,13 @@ use bytes::Bytes;
 
 use crate::dialog::body::find_sdp;
 use crate::dialog::{DialogState, is_session_refresh};
-use crate::digest::{ChallengeOutcome, DigestClient, Login};
+use crate::digest::{ChallengeOutcome, Login};
 use crate::effect::ClientRequestId;
 use crate::leg::client_transaction::{ClientTx, RequestPurpose};
 use crate::leg::lifecycle::ActiveState;
 use crate::leg::{CallError, Egress, Leg, PendingRequest};
 use crate::message::Message;
 use crate::method::Method;
-use crate::transaction::key::ClientKey;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
 
@@ -35,16 +34,19 @@ impl Leg {
         if self.dialog.stage == DialogState::Ended {
             return Err(CallError::Ended);
         }
-        let with_sdp = body.is_some_and(|(kind, body)| find_sdp(kind, body).is_some());
+        let with_sdp =
+            body.is_some_and(|(content_type, body)| find_sdp(content_type, body).is_some());
         if !self.may_request(&method, with_sdp) {
             return Err(CallError::Busy);
         }
-        let headers = match self.lifecycle.up().filter(|_| is_session_refresh(&method)) {
-            Some(up) => up.refresher.session.add_fields(headers),
-            None => headers.into(),
+
+        let headers = match self.lifecycle.refresher() {
+            Some(refresher) if is_session_refresh(&method) => refresher.add_timer_fields(headers),
+            _ => headers.into(),
         };
-        let kind = (method, RequestPurpose::App);
-        let id = self.writer().write(kind, &headers, body, egress)?;
+        let id = self
+            .writer()
+            .write(method, RequestPurpose::App, &headers, body, egress)?;
         self.clients.mark(id, mark);
         Ok(id)
     }
@@ -56,16 +58,17 @@ impl Leg {
         if !self.dialog.is_established() {
             return false;
         }
+
         let confirmed = self.dialog.stage == DialogState::Confirmed;
-        let offers = self.negotiation.may_offer(confirmed) && !self.provisionals.has_unacked_sdp();
+        let may_offer =
+            self.negotiation.may_offer(confirmed) && !self.provisionals.has_unacked_sdp();
         match method {
             Method::Invite => {
-                let theirs = |(_, open): &(_, Method)| *open == Method::Invite;
-                let open = self.clients.has_open(&Method::Invite);
-                let open = open || self.open_requests().iter().any(theirs);
-                confirmed && offers && !open && !self.is_unacked()
+                let has_open_invite = self.clients.has_open(&Method::Invite)
+                    || self.provisionals.unanswered_invite(&self.servers).is_some();
+                confirmed && may_offer && !has_open_invite && !self.is_unacked()
             }
-            Method::Update if with_sdp => offers,
+            Method::Update if with_sdp => may_offer,
             _ => true,
         }
     }
@@ -73,7 +76,7 @@ impl Leg {
     /// Whether a client transaction with this application label exists.
     #[must_use]
     pub fn has_labelled_request(&self, mark: u32) -> bool {
-        self.clients.iter().any(|client| client.mark == mark)
+        self.clients.has_mark(mark)
     }
 
     /// Whether a request that this side sent in the confirmed dialog has no final response.
@@ -92,16 +95,7 @@ impl Leg {
     /// Whether a response matches one of this leg's client transactions.
     #[must_use]
     pub fn matches_response(&self, response: &Message) -> bool {
-        let branch = response.branch().unwrap_or_default();
-        let key = ClientKey::new(branch, response.method().as_str());
-        let success = matches!(response.status(), Some(200..=299));
-        self.clients.iter().any(|client| {
-            // A 2xx that follows the rejection of a retried INVITE does not belong to this leg (RFC
-            // 3261 16.7).
-            let superseded =
-                client.method == Method::Invite && client.purpose == RequestPurpose::Cancel;
-            client.key == key && !(success && superseded)
-        })
+        self.clients.matches(response)
     }
 
     /// Re-issues a request, such as one returned by [`Leg::take_unanswered`].
@@ -128,18 +122,15 @@ impl Leg {
         rejection: &Message,
         login: &dyn Fn(&Flow) -> Option<Arc<Login>>,
     ) -> Option<ChallengeOutcome> {
-        let client = self.clients.pending_for(rejection)?;
-        if client.digest.is_none() {
-            client.digest = Some(Box::new(DigestClient::new(login(&client.flow)?)));
-        }
-        client.digest.as_mut().map(|one| one.hear(rejection))
+        self.clients
+            .pending_for(rejection)?
+            .on_challenge(rejection, login)
     }
 
     /// Whether a retry with credentials is due.
     #[must_use]
     pub fn owes_auth_retry(&self, now: Instant) -> bool {
-        let at = self.auth_retries.next_deadline();
-        at.is_some_and(|at| at <= now)
+        self.auth_retries.is_due(now)
     }
 
     /// Postpones the next retry with credentials.
@@ -156,11 +147,14 @@ impl Leg {
         let Some(pending) = self.auth_retries.take() else {
             return Ok(());
         };
-        self.reissue(&pending, egress).inspect_err(|_| {
-            if let Some((mark, method)) = pending.reported_as() {
-                self.out.report_timeout(mark, method);
-            }
-        })
+
+        let sent = self.reissue(&pending, egress);
+        if sent.is_err()
+            && let Some((mark, method)) = pending.reported_as()
+        {
+            self.out.report_timeout(mark, method);
+        }
+        sent
     }
 
     /// Whether a PRACK of ours is due.
@@ -182,8 +176,11 @@ impl Leg {
     /// # Errors
     /// [`CallError`] if it cannot be built; it is then dropped.
     pub fn send_prack(&mut self, egress: Egress) -> Result<(), CallError> {
-        let (writer, up, _) = self.split();
-        up.map_or(Ok(()), |up| up.pracks.send(writer, egress))
+        let (writer, lifecycle, _) = self.writer_with_senders();
+        match lifecycle.up_mut() {
+            Some(up) => up.pracks.send(writer, egress),
+            None => Ok(()),
+        }
     }
 
     /// Stores the application's answer to an offer in a response, for the next PRACK or ACK. Empty
@@ -195,8 +192,9 @@ impl Leg {
     /// Delays the ACK or PRACK for the response just received until the application answers its
     /// offer. Has no effect once the leg has ended.
     pub fn await_answer(&mut self) {
-        let up = self.lifecycle.up();
-        if up.is_some_and(|up| self.owes_ack() || !up.pracks.is_empty()) {
+        if let Some(up) = self.lifecycle.up()
+            && (self.owes_ack() || !up.pracks.is_empty())
+        {
             self.answer.wait(&mut self.out);
         }
     }
@@ -219,6 +217,7 @@ impl Leg {
         for id in self.clients.take_owed_acks() {
             self.writer().acknowledge(id, flow);
         }
+
         if !self.clients.has_unsent_ack() {
             self.sweep(); // some only waited for their ACK
         }

@@ -14,8 +14,9 @@ impl Leg {
     /// # Errors
     /// [`CallError`] if the request already has a final response or the response cannot be built.
     pub fn respond(&mut self, id: RequestId, reply: &Reply) -> Result<(), CallError> {
-        let end = self.responder().respond(id, reply)?;
-        self.end_if(end);
+        if let Some(cause) = self.responder().respond(id, reply)? {
+            self.end(cause);
+        }
         Ok(())
     }
 
@@ -23,8 +24,9 @@ impl Leg {
     /// not resume.
     #[must_use]
     pub fn open_requests(&self) -> Vec<(RequestId, Method)> {
-        let open = self.provisionals.unanswered(&self.servers);
-        open.map(|one| (one.id, one.request.method().clone()))
+        self.provisionals
+            .unanswered(&self.servers)
+            .map(|open| (open.id, open.request.method().clone()))
             .collect()
     }
 
@@ -38,8 +40,7 @@ impl Leg {
     /// The received INVITE that has no final response yet, if any.
     #[must_use]
     pub fn open_invite(&self) -> Option<(RequestId, Message)> {
-        let mut open = self.provisionals.unanswered(&self.servers);
-        let invite = open.find(|one| *one.request.method() == Method::Invite)?;
+        let invite = self.provisionals.unanswered_invite(&self.servers)?;
         Some((invite.id, invite.request.clone()))
     }
 
@@ -51,6 +52,7 @@ impl Leg {
         if let Some((_, pending)) = self.open_invite() {
             return Some(pending);
         }
+
         let success = || self.lifecycle.up()?.unacked.response();
         let bytes = self.servers.incomplete_invite().or_else(success)?;
         Message::parse(bytes.clone()).ok()
@@ -65,17 +67,20 @@ impl Leg {
     /// The key of the initial INVITE or SUBSCRIBE server transaction, while it lives.
     #[must_use]
     pub fn invite_key(&self) -> Option<&TransactionKey> {
-        self.servers.first_of(self.origin.method())
+        self.servers.first_of(self.subscriptions.initial_method())
     }
 
     /// For the leg's initial transaction `key`, returns `Some(true)` if a 2xx was released,
     /// `Some(false)` if it failed or is pending, and `None` once it has terminated.
     #[must_use]
     pub fn outcome_of(&self, key: &TransactionKey) -> Option<bool> {
+        if !self.servers.has(key) {
+            return None;
+        }
+
         let refused = self.ended() == Some(EndCause::Refused);
         let accepted = self.dialog.stage != DialogState::Early && !refused;
-        let known = || self.servers.has(key).then_some(accepted);
-        self.servers.is_accepted(key).or_else(known)
+        Some(self.servers.is_accepted(key).unwrap_or(accepted))
     }
 
     /// Whether the final response of the transaction `key` has been released.
@@ -93,8 +98,9 @@ impl Leg {
     /// Whether a 2xx that we have queued or sent is waiting for its ACK.
     #[must_use]
     pub fn is_unacked(&self) -> bool {
-        let up = self.lifecycle.up();
-        let waits = up.is_some_and(|up| up.unacked.is_waiting());
-        waits || self.servers.queued_success().is_some()
+        match self.lifecycle.up() {
+            Some(up) => up.is_unacked(&self.servers),
+            None => self.servers.queued_success().is_some(),
+        }
     }
 }

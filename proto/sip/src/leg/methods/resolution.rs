@@ -2,13 +2,11 @@
 
 use crate::effect::{EndCause, Outgoing, OutgoingKind};
 use crate::leg::client_transaction::ClientTx;
-use crate::leg::remote_target_dns::{
-    TargetLookup, hop_uri, is_named_hop, target_on_other_transport,
-};
+use crate::leg::dialler::DialState;
+use crate::leg::remote_target_dns::{named_hop, target_on_other_transport};
 use crate::leg::{Egress, Leg};
 use crate::message::Message;
 use crate::resolve::{Target, TargetSet};
-use crate::transaction::key::ClientKey;
 use callring_base::flow::Flow;
 
 /// # DNS resolution and target failover
@@ -16,26 +14,27 @@ impl Leg {
     /// The URI that must be resolved before the initial INVITE can be sent, if any.
     #[must_use]
     pub fn uri_to_resolve(&self) -> Option<String> {
-        let dialing = self.origin.dialing().filter(|one| one.is_resolving())?;
-        self.ended().is_none().then(|| dialing.next_hop())
+        let dialing = self.dialing.as_ref()?;
+        (dialing.is_resolving() && !self.lifecycle.is_ended()).then(|| dialing.next_hop())
     }
 
     /// The address of the peer. It is `None` until the initial INVITE has been sent to a target.
     #[must_use]
     pub fn remote_address(&self) -> Option<std::net::SocketAddr> {
         let is_unsent = self.is_outgoing() && self.dialog.local_seq == 0;
-        Some(self.dialog.flow.remote).filter(|one| !is_unsent && !one.ip().is_unspecified())
+        let remote = self.dialog.flow.remote;
+        (!is_unsent && !remote.ip().is_unspecified()).then_some(remote)
     }
 
     /// The host of the initial INVITE's next hop, for an outgoing leg.
     #[must_use]
     pub fn next_hop_host(&self) -> Option<String> {
-        self.origin.dialing()?.host()
+        self.dialing.as_ref()?.host()
     }
 
     /// Supplies the resolved targets, which makes the initial INVITE due.
     pub fn set_targets(&mut self, targets: TargetSet) {
-        if let Some(dialing) = self.origin.dialing_mut() {
+        if let Some(dialing) = &mut self.dialing {
             dialing.set_targets(targets);
             self.out.mark_changed();
         }
@@ -57,7 +56,10 @@ impl Leg {
     /// The exact size in bytes that the unsent INVITE would have with this egress.
     #[must_use]
     pub fn invite_size(&self, egress: &Egress) -> Option<usize> {
-        self.origin.dialing().filter(|one| one.is_unsent())?;
+        if !self.dialing.as_ref()?.is_unsent() {
+            return None;
+        }
+
         let mut trial = self.clone();
         trial.send_invite(egress.clone()).ok()?;
         Some(trial.clients.open_dial()?.request.len())
@@ -66,7 +68,7 @@ impl Leg {
     /// Directs the unsent INVITE to TCP at its current target's address, with UDP as the fallback.
     /// Returns false if TCP has already failed.
     pub fn try_tcp_first(&mut self) -> bool {
-        self.targets_mut().is_some_and(TargetSet::try_tcp_first)
+        self.dialing.as_mut().is_some_and(DialState::try_tcp_first)
     }
 
     /// Moves a queued in-dialog request to the connection that `select` returns for its flow and
@@ -83,44 +85,46 @@ impl Leg {
 
     /// Skips the unsent INVITE's current target. The leg ends if that was the last.
     pub fn skip_target(&mut self) {
-        if self.targets_mut().and_then(TargetSet::advance).is_none() {
+        if self
+            .dialing
+            .as_mut()
+            .and_then(DialState::next_target)
+            .is_none()
+        {
             self.end_early_fork(EndCause::Rejected);
         }
-    }
-
-    fn targets_mut(&mut self) -> Option<&mut TargetSet> {
-        self.origin.dialing_mut()?.target_set.as_mut()
     }
 
     /// The flow of the pending initial INVITE, if `response` belongs to it.
     #[must_use]
     pub fn dial_flow_of(&self, response: &Message) -> Option<&Flow> {
-        let key = ClientKey::new(response.branch()?, response.method().as_str());
-        let invite = self.clients.open_dial()?;
-        (invite.key == key).then_some(&invite.flow)
+        self.clients.dial_flow_of(response)
     }
 
     /// The initial INVITE's current target, if it was resolved.
     #[must_use]
     pub fn target(&self) -> Option<Target> {
-        self.origin.dialing()?.target_set.as_ref()?.target()
+        self.dialing.as_ref()?.target()
     }
 
     /// Whether the INVITE has failed over from a server, which may still respond.
     #[must_use]
     pub fn has_failed_over(&self) -> bool {
-        let dialing = self.origin.dialing();
-        let targets = dialing.and_then(|one| one.target_set.as_ref());
-        targets.is_some_and(TargetSet::has_advanced)
+        self.dialing
+            .as_ref()
+            .is_some_and(DialState::has_failed_over)
     }
 
     /// For a leg lost with its owner, returns the next-hop URI and target set, so that a new
     /// attempt can continue from the same position.
     #[must_use]
     pub fn resolved_targets(&self) -> Option<(String, TargetSet)> {
-        let lost = self.ended() == Some(EndCause::Lost);
-        let dialing = self.origin.dialing().filter(|_| lost)?;
-        Some((dialing.next_hop(), dialing.target_set.clone()?))
+        if self.ended() != Some(EndCause::Lost) {
+            return None;
+        }
+
+        let dialing = self.dialing.as_ref()?;
+        Some((dialing.next_hop(), dialing.targets()?.clone()))
     }
 
     /// The target for in-dialog requests, if it needs a different transport from the current flow.
@@ -132,12 +136,12 @@ impl Leg {
     /// The next-hop URI that must be resolved, if any.
     #[must_use]
     pub fn next_hop_to_resolve(&self) -> Option<String> {
-        matches!(self.target_lookup, TargetLookup::Wanted).then(|| hop_uri(&self.dialog))
+        self.target_lookup.uri_to_resolve(&self.dialog)
     }
 
     /// Records that the lookup has started.
     pub fn start_next_hop_lookup(&mut self) {
-        self.target_lookup = TargetLookup::Resolving;
+        self.target_lookup.start();
     }
 
     /// Whether the ACK is waiting for the lookup.
@@ -161,7 +165,7 @@ impl Leg {
     /// The resolved flow, if it replaced the INVITE's.
     #[must_use]
     pub fn resolved_flow(&self) -> Option<&Flow> {
-        matches!(self.target_lookup, TargetLookup::Switched(_)).then_some(&self.dialog.flow)
+        self.target_lookup.resolved_flow(&self.dialog)
     }
 
     /// The address to which the initial INVITE went, if a host name in the peer's Contact or
@@ -169,16 +173,17 @@ impl Leg {
     #[doc(hidden)]
     #[must_use]
     pub fn address_before_lookup(&self) -> Option<std::net::IpAddr> {
-        if let TargetLookup::Switched(before) = &self.target_lookup {
-            return Some(before.remote.ip());
+        if let Some(previous) = self.target_lookup.previous_flow() {
+            return Some(previous.remote.ip());
         }
 
         // A restored leg has the moved flow, but not the state of the lookup.
         if let Some(target) = self.target() {
             return Some(target.address.ip());
         }
-        let is_named = is_named_hop(&self.dialog, &hop_uri(&self.dialog), |_| true);
-        let host = self.next_hop_host().filter(|_| is_named)?;
+
+        named_hop(&self.dialog)?;
+        let host = self.next_hop_host()?;
         host.trim_matches(['[', ']']).parse().ok()
     }
 
@@ -202,20 +207,14 @@ impl Leg {
     /// name.
     pub fn take_unresponsive_hop(&mut self) -> Option<String> {
         self.clients.reset_retransmits();
-        Some(hop_uri(&self.dialog)).filter(|hop| is_named_hop(&self.dialog, hop, |_| true))
+        named_hop(&self.dialog)
     }
 
     /// Re-sends unanswered requests to another server of the same host, and uses it from then on.
     pub fn try_server(&mut self, flow: Flow) {
-        if !self.clients.iter().any(ClientTx::is_unanswered_udp) {
-            return;
+        if self.clients.resend_unanswered_udp(&flow, &mut self.out) {
+            self.dialog.flow = flow;
+            self.out.mark_changed();
         }
-        self.clients.reset_digests(ClientTx::is_unanswered_udp);
-        self.clients.set_flow(&flow, ClientTx::is_unanswered_udp);
-        for client in self.clients.iter().filter(|one| one.is_unanswered_udp()) {
-            self.out.send(flow.clone(), client.request.clone());
-        }
-        self.dialog.flow = flow;
-        self.out.mark_changed();
     }
 }

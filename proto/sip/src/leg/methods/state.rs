@@ -3,8 +3,8 @@
 use crate::dialog::{Dialog, DialogState, Session};
 use crate::effect::EndCause;
 use crate::leg::Leg;
-use crate::leg::client_transaction::ClientTx;
-use crate::leg::lifecycle::{ActiveState, Lifecycle};
+use crate::leg::dialler::DialState;
+use crate::leg::lifecycle::ActiveState;
 use crate::method::Method;
 
 /// # State
@@ -25,15 +25,15 @@ impl Leg {
     /// the record has its own flag.
     #[must_use]
     pub fn is_end_confirmed(&self) -> bool {
-        matches!(&self.lifecycle, Lifecycle::Ended(end) if end.known_to_peer)
+        self.lifecycle.is_end_confirmed()
     }
 
     /// Whether the leg has ended and all its transactions and subscriptions have terminated.
     #[must_use]
     pub fn is_terminated(&self) -> bool {
-        let quiet = self.servers.is_empty() && self.clients.is_empty();
-        self.ended().is_some()
-            && quiet
+        self.lifecycle.is_ended()
+            && self.servers.is_empty()
+            && self.clients.is_empty()
             && self.auth_retries.is_empty()
             && self.subscriptions.is_idle()
     }
@@ -47,7 +47,7 @@ impl Leg {
     /// Whether the leg is a standalone subscription.
     #[must_use]
     pub fn is_subscription(&self) -> bool {
-        self.origin.notifier().is_some()
+        self.subscriptions.is_standalone()
     }
 
     /// The final status of the initial INVITE or SUBSCRIBE, if any. Always 200 for an answered leg
@@ -73,23 +73,25 @@ impl Leg {
             && self.next_reconnect_at().is_none()
             && self.is_drained()
             && self.lifecycle.up().is_none_or(ActiveState::is_idle)
-            && self.subscriptions.is_quiet()
-            && self.origin.is_settled()
+            && self.subscriptions.is_quiescent()
+            && !self.dialing.as_ref().is_some_and(DialState::is_unsent)
             && self.answer.is_idle()
             && self.auth_retries.is_empty()
             && self.provisionals.is_empty()
             && self.servers.are_complete()
-            && self.clients.iter().all(ClientTx::is_complete)
+            && self.clients.are_complete()
     }
 
     /// Whether the leg can be dropped because all retransmissions can be answered statelessly: it
     /// has ended, and only an accepted INVITE or a BYE with a plain 200 remains.
     #[must_use]
     pub fn can_be_dropped(&self) -> bool {
-        // Every retransmitted response to our INVITE needs an ACK.
-        let ours = |one: &ClientTx| one.method != Method::Invite;
-        let known = self.servers.only_invite_or_bye() && self.clients.iter().all(ours);
-        self.ended().is_some() && self.is_quiescent() && known && self.subscriptions.is_idle()
+        self.lifecycle.is_ended()
+&& self.is_quiescent()
+&& self.servers.only_invite_or_bye()
+// Every retransmitted response to our INVITE needs an ACK.
+&& !self.clients.has_invite()
+&& self.subscriptions.is_idle()
     }
 
     /// Whether the peer has sent a BYE or responded to ours, and nothing else remains to be sent.
@@ -99,15 +101,14 @@ impl Leg {
             && self.subscriptions.is_idle()
             && self.auth_retries.is_empty()
             && !self.clients.has_unsent_ack()
-            && self.clients.iter().all(ClientTx::is_complete)
+            && self.clients.are_complete()
     }
 
     /// See [`crate::call::SipCall::compact`]. A re-INVITE stays, because the ACK for its rejection
     /// cannot be built from the response alone.
     pub(crate) fn compact(&mut self) {
         self.dialog.session = Session::default();
-        self.clients
-            .remove_if(|one| one.is_dial() || one.method != Method::Invite);
+        self.clients.retain_reinvites();
     }
 
     /// Whether the peer's last Allow header lists this method. Without one, all methods but UPDATE

@@ -3,9 +3,9 @@
 use crate::dialog::offer::PendingOffer;
 use crate::dialog::{DialogState, contact_value, next_hop};
 use crate::effect::EndCause;
-use crate::leg::client_transaction::{ClientTx, RequestPurpose};
+use crate::leg::client_transaction::ClientTx;
 use crate::leg::dialler::DialState;
-use crate::leg::lifecycle::LegOrigin;
+use crate::leg::methods::initial_invite::LostDial;
 use crate::leg::rewrite::with_contact;
 use crate::leg::{Leg, PendingInviteSnapshot, PendingRequest};
 use crate::method::Method;
@@ -18,14 +18,16 @@ impl Leg {
     /// snapshot.
     #[must_use]
     pub fn dial_snapshot(&self) -> Option<PendingInviteSnapshot> {
-        let dialing = self.origin.dialing().filter(|_| self.ended().is_none())?;
-        dialing.pending_snapshot(&self.dialog)
+        if self.lifecycle.is_ended() {
+            return None;
+        }
+        self.dialing.as_ref()?.pending_snapshot(&self.dialog)
     }
 
     /// Restores the unsent INVITE and target set.
-    pub fn restore_dial(&mut self, course: PendingInviteSnapshot, now: Instant) {
-        if let LegOrigin::Outgoing(dialing) = &mut self.origin {
-            dialing.restore_pending(course, now);
+    pub fn restore_dial(&mut self, snapshot: PendingInviteSnapshot, now: Instant) {
+        if let Some(dialing) = &mut self.dialing {
+            dialing.restore_pending(snapshot, now);
         }
     }
 
@@ -35,22 +37,29 @@ impl Leg {
     /// response could arrive, so the INVITE is cancelled and the leg is lost. With `None`, the leg
     /// keeps waiting. An unsent INVITE is sent from this member.
     pub fn adopt_dial(&mut self, flow: Option<&Flow>) {
-        let Some(unsent) = self.origin.dialing().map(DialState::is_unsent) else {
+        let Some(unsent) = self.dialing.as_ref().map(DialState::is_unsent) else {
             return;
         };
+
         self.clients.send_unsent_cancel(flow, &mut self.out);
         if self.dialog.stage != DialogState::Early {
             return;
         }
+
         let Some(id) = self.clients.open_dial().map(|invite| invite.id) else {
             if !unsent || self.is_cancelled() {
                 self.end(EndCause::Rejected);
             }
             return;
         };
+
         if let Some(flow) = flow {
             self.clients.reroute(flow, |_| true);
-            self.lose_dial(id, self.is_cancelled(), true);
+            let lost = LostDial {
+                was_cancelled: self.is_cancelled(),
+                send_cancel: true,
+            };
+            self.lose_dial(id, lost);
         } else if let Some(mut dialler) = self.dialler() {
             dialler.send_wanted_cancel();
         }
@@ -79,22 +88,22 @@ impl Leg {
     /// A refresh is dropped, since the successor schedules its own.
     pub fn take_unanswered(&mut self) -> Vec<PendingRequest> {
         // A standalone subscription drops its pending NOTIFY and schedules a new one.
-        if let Some(notifier) = self.origin.notifier_mut()
-            && self.clients.has_open(&Method::Notify)
-        {
-            let open = |one: &ClientTx| one.method == Method::Notify && one.is_open();
-            self.clients.remove_if(open);
-            notifier.request_notify();
-            self.subscriptions.notify_at = None;
+        if self.is_subscription() && self.clients.has_open(&Method::Notify) {
+            self.clients.remove_open(&Method::Notify);
+            self.subscriptions.repeat_notify(None);
         }
-        let pending = self.clients.take_unanswered();
+
+        let unanswered = self.clients.take_unanswered();
         if let Some(PendingOffer::Ours(_)) = self.negotiation.open()
             && !self.clients.has_open(&Method::Invite)
         {
             self.negotiation.forget_ours(); // the offer is re-issued
         }
-        let pending = pending.iter().filter_map(PendingRequest::from_transaction);
-        pending.collect()
+
+        unanswered
+            .iter()
+            .filter_map(PendingRequest::from_transaction)
+            .collect()
     }
 
     /// Retransmits our last ACK for a 2xx after a takeover. Normally a retransmitted 2xx triggers
@@ -120,13 +129,14 @@ impl Leg {
     /// successor resynchronises with its own offer. While such a transaction lives, it is
     /// retransmitted and its 2xx is acknowledged.
     pub fn abandon_reinvites(&mut self) -> bool {
-        let lost = self.clients.give_up_invites(&mut self.out);
-        for &(purpose, mark) in &lost {
+        let abandoned = self.clients.give_up_reinvites(&mut self.out);
+        for reinvite in &abandoned {
             self.negotiation.forget_ours();
-            if purpose == RequestPurpose::App {
+            if let Some(mark) = reinvite.app_mark {
                 self.out.report_timeout(mark, Method::Invite);
             }
         }
-        !lost.is_empty()
+
+        !abandoned.is_empty()
     }
 }
