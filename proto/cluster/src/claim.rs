@@ -7,7 +7,7 @@
 use crate::context::{ClusterContext, ENDED, MemberShard, ReleaseMark};
 use crate::message_queue::{MessageQueue, WAIT_MAX};
 use crate::owner::OwnedCall;
-use crate::records::{ClaimStatus, PendingClaim, RecordTable, Replica, Role};
+use crate::records::{ClaimStatus, PendingClaim, Recipients, RecordTable, Replica, Role};
 use crate::sabotage::Break;
 use crate::wire::{ClaimRejection, Frame, Promise, RejectionReason, TakeOver};
 use crate::work_queue::Work;
@@ -37,7 +37,7 @@ impl<H> ClaimHandler<'_, H> {
         now: Instant,
     ) {
         let key = take_over.key;
-        let refusal = match self.records.role(key) {
+        let reason = match self.records.role(key) {
             None | Some(Role::None) if is_parked => None,
             None | Some(Role::None) => Some(RejectionReason::NoCopy),
             Some(Role::Owned(owned)) if owned.is_active() => Some(RejectionReason::Owner {
@@ -51,11 +51,10 @@ impl<H> ClaimHandler<'_, H> {
             }
             Some(Role::Replica(replica)) => {
                 let owner = replica.record.ballot.owner;
-                let until = self
-                    .records
-                    .get(key)
-                    .and_then(|one| one.backoff_until(self.cx));
-                if self.cx.is_unreachable(owner, key) && until.is_none_or(|until| now >= until) {
+                let backoff_until = self.records.backoff_until(key, self.cx);
+                if self.cx.is_unreachable(owner, key)
+                    && backoff_until.is_none_or(|until| now >= until)
+                {
                     self.start_claim(key, MessageQueue::default(), None, now);
                 } else {
                     // The message that follows will wait for local evidence, so start probing now.
@@ -64,14 +63,14 @@ impl<H> ClaimHandler<'_, H> {
                 None
             }
         };
-        if let Some(refusal) = refusal {
-            let ballot = take_over.ballot;
-            let refuse = ClaimRejection {
+
+        if let Some(reason) = reason {
+            let rejection = ClaimRejection {
                 key,
-                ballot,
-                refusal,
+                ballot: take_over.ballot,
+                refusal: reason,
             };
-            self.cx.send_shard(shard, Frame::Refuse(refuse));
+            self.cx.send_shard(shard, Frame::Refuse(rejection));
         }
     }
 
@@ -82,73 +81,96 @@ impl<H> ClaimHandler<'_, H> {
         &mut self,
         key: CallId,
         mut queue: MessageQueue,
-        invited_by: Option<MemberId>,
+        handover_from: Option<MemberId>,
         now: Instant,
     ) {
-        let is_prompted = key.is_name() || invited_by.is_some() || queue.has_external();
-        let owner = self.records.replica(key).map(|one| one.record.ballot.owner);
+        let is_prompted = key.is_name() || handover_from.is_some() || queue.has_external();
+        let owner = self
+            .records
+            .replica(key)
+            .map(|replica| replica.record.ballot.owner);
         if is_prompted || owner.is_none_or(|owner| self.cx.may_claim(owner, key, now)) {
-            return self.start_claim(key, queue, invited_by, now);
+            return self.start_claim(key, queue, handover_from, now);
         }
+
         self.cx.retry_initiative(key, now);
-        let (mut queue, ballot) = (queue.take(), Ballot::default());
-        queue.retain(|one| one.is_sent_once() && now.since(one.since) < WAIT_MAX);
-        if !queue.is_empty() {
-            self.cx.work.add(Work::Later { key, queue, ballot });
+
+        let mut reports = queue.take();
+        reports.retain(|routed| routed.is_sent_once() && now.since(routed.since) < WAIT_MAX);
+        if !reports.is_empty() {
+            self.cx.work.add(Work::Later {
+                key,
+                queue: reports,
+                ballot: Ballot::default(),
+            });
         }
     }
 
     /// Starts a claim above every epoch seen (rule 10). It needs a local replica, except for a
-    /// named record or an originated call. A live owner's call is claimed only if the owner is
-    /// `invited_by`, and the owner is then asked first.
+    /// named record or an originated call. A live owner's call is claimed only in a handover, and
+    /// the owner, `handover_from`, is then asked first.
     pub(super) fn start_claim(
         &mut self,
         key: CallId,
         mut queue: MessageQueue,
-        invited_by: Option<MemberId>,
+        handover_from: Option<MemberId>,
         now: Instant,
     ) {
-        let (me, of_copy) = (self.cx.me(), self.cx.breaks(Break::EpochOfTheCopy));
         if key.is_name() {
             self.records.entry(key, now); // NAMES.md N2: the claim may create it.
         }
         let Some(entry) = self.records.get_mut(key) else {
             return;
         };
+
         let replica = match std::mem::replace(&mut entry.role, Role::None) {
             Role::Replica(replica) => replica,
             Role::None if key.is_name() => Box::new(Replica::empty(key, now)),
             Role::None if queue.originate_payload().is_some() => {
-                let order = queue.originate_payload().cloned().unwrap_or_default();
-                Box::new(Replica::empty(key, now).with_state(order, now))
+                let payload = queue.originate_payload().cloned().unwrap_or_default();
+                Box::new(Replica::empty(key, now).with_state(payload, now))
             }
             role => {
                 entry.role = role;
                 return self.cx.work.route_all(key, queue.take());
             }
         };
-        let promised = if of_copy { 0 } else { entry.promised.epoch };
-        let known = promised.max(replica.record.ballot.epoch);
-        let epoch = known.max(entry.seen_epoch).saturating_add(1);
+
+        let promised_epoch = if self.cx.breaks(Break::EpochOfTheCopy) {
+            0
+        } else {
+            entry.promised.epoch
+        };
+        let highest_epoch = promised_epoch
+            .max(replica.record.ballot.epoch)
+            .max(entry.seen_epoch);
+        let ballot = Ballot {
+            epoch: highest_epoch.saturating_add(1),
+            owner: self.cx.me(),
+        };
+
         // Rule 22: a member that was declared down may have missed any update.
-        let missed = self.cx.topology.may_be_stale(replica.at);
+        let may_be_stale = self.cx.topology.may_be_stale(replica.at);
         // Unlike a named record, a call can be far from its ring position.
-        let originated = replica.is_placeholder() && !key.is_name();
-        let ask_all = missed || originated || entry.promised > replica.record.ballot;
-        let ballot = Ballot { epoch, owner: me };
-        if invited_by.is_none() {
+        let is_originated = replica.is_placeholder() && !key.is_name();
+        let ask_all = may_be_stale || is_originated || entry.promised > replica.record.ballot;
+
+        // In a handover, the owner's records are stored until it has promised (rule 16).
+        if handover_from.is_none() {
             entry.promised = ballot;
         }
         entry.since = now;
-        let claim = PendingClaim::new(*replica, ballot, ask_all, (queue, invited_by), now);
+        let claim = PendingClaim::new(*replica, ballot, ask_all, queue, handover_from, now);
         entry.role = Role::Claiming(Box::new(claim));
+
         tracing::debug!(?key, ?ballot, "claim");
         self.cx.stats.claimed += 1;
         if self.cx.breaks(Break::ResumeFenced) && self.resume_fenced(key, now) {
             return;
         }
+
         if let Some(claim) = self.records.claiming_mut(key) {
-            claim.send_claims(self.cx, false, now);
+            claim.send_claims(self.cx, Recipients::Unasked, now);
         }
         self.advance_claim(key, now);
     }
@@ -156,16 +178,18 @@ impl<H> ClaimHandler<'_, H> {
     pub(super) fn on_promise(&mut self, from: MemberId, promise: Promise, now: Instant) {
         let key = promise.key;
         let claim = self.records.claiming_mut(key);
-        let Some(claim) = claim.filter(|one| one.ballot() == promise.ballot) else {
+        let Some(claim) = claim.filter(|claim| claim.ballot() == promise.ballot) else {
             return;
         };
-        if claim.cannot_date(self.cx, &promise.record, now) {
+
+        if claim.has_unknown_age(self.cx, &promise.record, now) {
             // The next claim has another ballot, and so gets fresh promises.
             let ballot = claim.replica().record.ballot;
             return self.abort_claim(key, ballot, now);
         }
+
         claim.grant(self.cx, from, promise.record, now);
-        if claim.accept_inviter_promise(from) {
+        if claim.accept_owner_promise(from) {
             self.continue_handover(key, promise.ballot, now);
         }
         self.advance_claim(key, now);
@@ -177,15 +201,17 @@ impl<H> ClaimHandler<'_, H> {
         let Some(entry) = self.records.get_mut(key) else {
             return;
         };
+
         // The ballot was not promised locally yet, so that the owner's records could still be
         // stored.
         if entry.promised.epoch >= ballot.epoch {
             let promised = entry.promised;
             return self.abort_claim(key, promised, now);
         }
+
         entry.promised = ballot;
         if let Role::Claiming(claim) = &mut entry.role {
-            claim.send_claims(self.cx, false, now);
+            claim.send_claims(self.cx, Recipients::Unasked, now);
         }
     }
 
@@ -193,38 +219,43 @@ impl<H> ClaimHandler<'_, H> {
     pub(super) fn on_rejection(
         &mut self,
         from: MemberId,
-        refuse: &ClaimRejection,
+        rejection: &ClaimRejection,
         now: Instant,
     ) -> bool {
-        let key = refuse.key;
+        let key = rejection.key;
         let claim = self.records.claiming(key);
-        if claim.is_none_or(|claim| claim.ballot() != refuse.ballot) {
+        if claim.is_none_or(|claim| claim.ballot() != rejection.ballot) {
             return false;
         }
+
         self.cx.stats.claims_refused += 1;
-        let ballot = match refuse.refusal {
+        let ballot = match rejection.refusal {
             RejectionReason::Alive { ballot }
             | RejectionReason::Owner { ballot }
             | RejectionReason::Promised { ballot } => ballot,
             RejectionReason::NoCopy => return true,
         };
+
         if let Some(entry) = self.records.get_mut(key) {
             // Rule 15: claims of one epoch reject each other, so the higher one skips the next.
-            let wins_tie = ballot.epoch == refuse.ballot.epoch
-                && ballot < refuse.ballot
-                && matches!(refuse.refusal, RejectionReason::Promised { .. });
+            let wins_tie = ballot.epoch == rejection.ballot.epoch
+                && ballot < rejection.ballot
+                && matches!(rejection.refusal, RejectionReason::Promised { .. });
             let epoch = ballot.epoch.saturating_add(wins_tie.into());
             entry.seen_epoch = entry.seen_epoch.max(epoch);
         }
+
         self.abort_claim(key, ballot, now);
         if key.is_name() {
             self.cx.work.add(Work::Merge(key, ballot.owner));
         }
-        let alive = matches!(refuse.refusal, RejectionReason::Alive { .. });
-        if alive && self.cx.is_unreachable(ballot.owner, key) {
+
+        let is_owner_alive = matches!(rejection.refusal, RejectionReason::Alive { .. });
+        if is_owner_alive && self.cx.is_unreachable(ballot.owner, key) {
             // Rule 11: the sender can reach the owner, so relay messages through it.
             self.cx.work.add(Work::Via(key, from));
         }
+
         true
     }
 
@@ -255,11 +286,13 @@ impl<H> ClaimHandler<'_, H> {
         let Some(claim) = entry.take_claim(now) else {
             return;
         };
+
         self.cx
             .report_superseded(&claim.replica().record, claim.best().ballot);
         let won = claim.win(self.cx, now);
-        let (ballot, version) = (won.record.ballot, won.record.version);
+        let (ballot, version) = won.record.rank();
         tracing::debug!(?key, ?ballot, version, "taking over call");
+
         let mut owned = Box::new(OwnedCall::from_claim(won, now));
         owned.begin(self.cx, now);
         entry.role = Role::Owned(owned);
@@ -277,20 +310,22 @@ impl<H> ClaimHandler<'_, H> {
         let Some(claim) = entry.take_claim(now) else {
             return;
         };
+
         let (replica, queue) = claim.abort();
-        let mark = entry.released.as_deref().copied();
-        let mark = mark.filter(|_| !key.is_name() || replica.is_placeholder());
-        match mark.filter(|mark| replica.record.rank() <= *mark) {
+        // A replica of a named record stays until the owner has its state (NAMES.md N5).
+        let may_drop = !key.is_name() || replica.is_placeholder();
+        match entry.released.as_deref().copied() {
             // The replica was released during the claim.
-            Some(mark) => {
-                self.cx.report_superseded(&replica.record, mark.0);
+            Some(mark) if may_drop && replica.record.rank() <= mark => {
+                let (released_ballot, _) = mark;
+                self.cx.report_superseded(&replica.record, released_ballot);
                 self.records.set_mark(key, mark);
                 self.cx.timers.revisit(now + T1_X64, key);
             }
-            None if replica.is_placeholder() => {
+            _ if replica.is_placeholder() => {
                 self.cx.timers.revisit(now + T1_X64, key);
             }
-            None => {
+            _ => {
                 let owner = replica.record.ballot.owner;
                 entry.role = Role::Replica(Box::new(replica));
                 if owner.node == self.cx.me().node {
@@ -299,9 +334,10 @@ impl<H> ClaimHandler<'_, H> {
                     self.cx.timers.revisit(now + CLAIM_RETRY_DELAY, key);
                 }
                 // The orphan scan skipped the call while it was being claimed.
-                self.cx.note_orphan(owner, now);
+                self.cx.scan_if_orphaned(owner, now);
             }
         }
+
         tracing::debug!(?key, ?ballot, "claim aborted");
         self.cx.work.add(Work::Later { key, queue, ballot });
     }
@@ -313,21 +349,27 @@ impl<H> ClaimHandler<'_, H> {
         let Some(claim) = entry.and_then(|entry| entry.take_claim(now)) else {
             return;
         };
+
         let (replica, queue) = claim.abort();
-        self.cx.report_superseded(&replica.record, mark.0);
-        let own = replica.record.rank();
-        self.records
-            .set_mark(key, if mark.1 == ENDED { mark } else { own });
+        let (released_ballot, released_version) = mark;
+        self.cx.report_superseded(&replica.record, released_ballot);
+
+        let own_mark = if released_version == ENDED {
+            mark
+        } else {
+            replica.record.rank()
+        };
+        self.records.set_mark(key, own_mark);
         self.cx.timers.revisit(now + T1_X64, key);
         self.cx.work.route_all(key, queue);
     }
 
     /// Removes an entry that has held only a promise or release mark for 64*T1.
-    fn drop_bare(&mut self, key: CallId, now: Instant) {
-        let bare = self.records.get(key).is_some_and(|entry| {
+    fn drop_expired_entry(&mut self, key: CallId, now: Instant) {
+        let is_expired = self.records.get(key).is_some_and(|entry| {
             matches!(entry.role, Role::None) && now.since(entry.since) >= T1_X64
         });
-        if bare {
+        if is_expired {
             self.records.remove(key);
         }
     }
@@ -335,28 +377,30 @@ impl<H> ClaimHandler<'_, H> {
     /// Reclaims a call that this node was fenced from, if no record of the higher ballot has
     /// arrived (rule 15).
     pub(super) fn advance_orphan(&mut self, key: CallId, now: Instant) {
-        self.drop_bare(key, now);
+        self.drop_expired_entry(key, now);
+
         let Some(entry) = self.records.get(key) else {
             return;
         };
         let Role::Replica(replica) = &entry.role else {
             return;
         };
-        let owner = replica.record.ballot.owner;
-        let was_ours = owner.node == self.cx.me().node;
-        let pause = self.cx.orphan_after();
-        if !was_ours {
+        if replica.record.ballot.owner.node != self.cx.me().node {
             return;
         }
+
+        let pause = self.cx.orphan_after();
         let until = entry.backoff_until(self.cx).unwrap_or(entry.since + pause);
         if now < until {
             return self.cx.timers.revisit(until, key);
         }
+
         // A responsive successor is only slow, and reclaiming the call would slow it further.
-        let successor = entry.successor();
-        let slow = successor.filter(|one| self.cx.is_present(*one, key));
-        let wait = slow.map(|one| self.cx.claim_time(one, key).max(pause * 10));
-        if wait.is_some_and(|wait| now < entry.since + wait) {
+        let awaits_successor = entry.successor().is_some_and(|successor| {
+            self.cx.is_present(successor, key)
+                && now < entry.since + self.cx.claim_time(successor, key).max(pause * 10)
+        });
+        if awaits_successor {
             self.cx.timers.revisit(now + pause, key);
         } else {
             self.try_claim(key, MessageQueue::default(), None, now);
@@ -373,6 +417,7 @@ impl<H> ClaimHandler<'_, H> {
         if claim.replica().record.ballot.owner != me {
             return false;
         }
+
         claim.resume();
         self.activate(key, now);
         if let Some(owned) = self.records.owned_mut(key) {

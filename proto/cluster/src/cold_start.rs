@@ -5,7 +5,7 @@ use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
 pub use crate::view::ColdStartState;
-use crate::view::{MemberInfo, View};
+use crate::view::{MemberInfo, Metadata, View};
 use callring_base::ids::MemberId;
 
 /// The members with a store that were live at this member's last write. After a restart, comparing
@@ -33,7 +33,7 @@ pub enum RecoveryDecision {
 }
 
 fn has_store(info: &&MemberInfo) -> bool {
-    info.known && info.meta.night != ColdStartState::None
+    info.known && *info.meta.cold_start() != ColdStartState::None
 }
 
 impl LastMembership {
@@ -43,22 +43,26 @@ impl LastMembership {
     /// has just started keeps the nodes that are not back yet, in case the power fails again.
     #[must_use]
     pub fn next(&self, view: &View) -> Self {
-        let me = view.member(view.me).map(|me| &me.meta);
-        let draining = me.is_some_and(|me| me.draining);
-        let mut members: Vec<MemberId> = view.live().filter(has_store).map(|one| one.id).collect();
+        let own_meta = view.member(view.me).map(|info| &info.meta);
+        let mut members: Vec<MemberId> =
+            view.live().filter(has_store).map(|info| info.id).collect();
+
+        let is_draining = own_meta.is_some_and(|meta| meta.draining);
         let is_missed =
-            |old: &&MemberId| draining && members.iter().all(|one| one.node != old.node);
+            |old: &&MemberId| is_draining && members.iter().all(|member| member.node != old.node);
         let missed: Vec<MemberId> = self.lives.iter().filter(is_missed).copied().collect();
         members.extend(missed);
+
         if let Some(ColdStartState::Waits(last) | ColdStartState::Woke(last)) =
-            me.map(|me| &me.night)
+            own_meta.map(Metadata::cold_start)
         {
             let is_expected = |old: &&MemberId| {
-                let is_back = view.node(old.node).is_some_and(|one| one.id != **old);
+                let is_back = view.node(old.node).is_some_and(|info| info.id != **old);
                 **old != MemberId::DARK && !is_back
             };
             members.extend(last.iter().filter(is_expected));
         }
+
         members.push(view.me);
         members.dyn_sort();
         members.dedup();
@@ -73,41 +77,50 @@ impl LastMembership {
     #[deprecated(note = "use `recovery::Evidence`, which decides per record")]
     #[must_use]
     pub fn judge(&self, view: &View) -> RecoveryDecision {
-        let others = view.live().filter(has_store);
-        let others: Vec<&MemberInfo> = others.filter(|one| one.id != view.me).collect();
-        let lives_on = |one: &&MemberInfo| {
-            one.meta.night == ColdStartState::Over || self.lives.contains(&one.id)
+        let others: Vec<&MemberInfo> = view
+            .live()
+            .filter(has_store)
+            .filter(|other| other.id != view.me)
+            .collect();
+        let has_survived = |other: &&MemberInfo| {
+            *other.meta.cold_start() == ColdStartState::Over || self.lives.contains(&other.id)
         };
-        if others.iter().any(lives_on) {
+        if others.iter().any(has_survived) {
             return RecoveryDecision::LivedOn;
         }
+
         let mut has_begun = false;
         for other in &others {
             let (ColdStartState::Waits(members) | ColdStartState::Woke(members)) =
-                &other.meta.night
+                other.meta.cold_start()
             else {
                 continue;
             };
+
             // Two members that each dropped the other were partitioned, and both have served.
-            let was_there = self.lives.iter().any(|one| one.node == other.id.node);
+            let was_there = self.lives.iter().any(|former| former.node == other.id.node);
             if was_there && !members.is_empty() && !members.contains(&self.me) {
                 return RecoveryDecision::Outlived;
             }
-            has_begun |= !other.meta.night.waits() && members.contains(&self.me);
+            has_begun |= !other.meta.cold_start().waits() && members.contains(&self.me);
         }
+
         let is_back = |incarnation: &MemberId| {
             incarnation.node == view.me.node
                 || view
                     .live()
-                    .any(|one| one.known && one.id.node == incarnation.node)
+                    .any(|info| info.known && info.id.node == incarnation.node)
         };
-        let missing = self
+        let missing: Vec<MemberId> = self
             .lives
             .iter()
-            .filter(|incarnation| !is_back(incarnation));
-        match missing.copied().collect::<Vec<_>>() {
-            missing if missing.is_empty() || has_begun => RecoveryDecision::Restore,
-            missing => RecoveryDecision::Wait(missing),
+            .filter(|incarnation| !is_back(incarnation))
+            .copied()
+            .collect();
+        if missing.is_empty() || has_begun {
+            RecoveryDecision::Restore
+        } else {
+            RecoveryDecision::Wait(missing)
         }
     }
 }
@@ -122,7 +135,6 @@ mod tests {
 
     use super::*;
     use crate::test_fixtures::alive;
-    use crate::view::Metadata;
     use callring_base::ids::{Incarnation, NodeId};
 
     /// For example, 21 is the first incarnation of node 2.

@@ -59,13 +59,16 @@ impl<H> Cluster<H> {
     /// Creates the empty state of one `shard`. `kinds` defines how named records are merged.
     #[must_use]
     pub fn new(
-        (view, shard): (Arc<View>, u16),
+        view_and_shard: (Arc<View>, u16),
         policy: Replication,
         kinds: &'static dyn NamedRecordMerge,
         mut rng: Rng,
     ) -> Self {
         use rand::Rng as _;
+
+        let (view, shard) = view_and_shard;
         let hasher = KeyedState::new(rng.next_u64(), rng.next_u64());
+
         Self {
             cx: ClusterContext::new(view, shard, policy, RecordKinds(kinds), rng),
             records: RecordTable::new(hasher),
@@ -154,14 +157,19 @@ impl<H> Cluster<H> {
         if moved {
             // Do this before a reservation is granted for lack of arbiters.
             let me = self.cx.me().node;
-            let is_ours = |key| self.records.is_with(key, me);
-            let (cx, setup) = (&mut self.cx, &mut self.setup);
-            SetupHandler { cx, setup }.on_ring_change(is_ours, now);
+            let is_ours = |key| self.records.belongs_to_node(key, me);
+            SetupHandler {
+                cx: &mut self.cx,
+                setup: &mut self.setup,
+            }
+            .on_ring_change(is_ours, now);
         }
+
         if self.records.unstored.is_some() {
-            let gone = gone.iter().map(|member| member.node);
-            self.absent_stores.on_view(self.cx.view(), gone, now);
+            let gone_nodes = gone.iter().map(|member| member.node);
+            self.absent_stores.on_view(self.cx.view(), gone_nodes, now);
         }
+
         for member in gone {
             self.cx.forget(member);
             self.maintenance().clear_abandoned(member);
@@ -172,30 +180,36 @@ impl<H> Cluster<H> {
             self.maintenance().start_resend(member, now);
             self.maintenance().compare_soon(now);
         }
+
         self.cx.streams.redirect_releases(&self.cx.topology, now);
         self.cx.settle_view();
         self.cx.update_initiative(now);
         self.maintenance().note_draining(now);
+
         if moved {
             self.maintenance().start_sweep(now);
             self.maintenance().scan_for_orphans(now);
             self.maintenance().plan_rebalance(now);
         }
+
         self.run_pending(now);
     }
 
     /// Continues as the new incarnation `me` after a false Down, and claims the calls that this
     /// member owned again. It keeps all records (rules 15 and 22).
     pub fn on_renamed(&mut self, me: MemberId, now: Instant) {
-        let runs = |role: &Role<H>| matches!(role, Role::Owned(_) | Role::Claiming(_));
-        let owned = self.records.keys_where(|_, entry| runs(&entry.role));
+        let is_ours = |role: &Role<H>| matches!(role, Role::Owned(_) | Role::Claiming(_));
+        let owned = self.records.keys_where(|_, entry| is_ours(&entry.role));
+
         self.cx.topology.rejoin_as(me, now);
         // Its links must reconnect (rule 26).
         self.start_grace_period(GracePeriod::after_stall(RECONNECT_TIME, now), now);
+
         for key in owned {
             let Some(ballot) = self.records.get(key).map(|entry| entry.promised) else {
                 continue;
             };
+
             let is_new = |owned: &OwnedCall<H>| owned.is_early() || owned.is_tentative();
             if self.records.owned(key).is_some_and(is_new) || self.setup.is_undecided(key) {
                 // Nothing depends on its record yet, so it simply moves to the new incarnation.
@@ -207,10 +221,12 @@ impl<H> Cluster<H> {
                 }
                 continue;
             }
+
             self.claimant().abort_claim(key, ballot, now);
             self.owner().yield_to(key, ballot, now);
             self.maintenance().schedule_reclaim(key);
         }
+
         self.maintenance().adopt_some(now);
         self.run_pending(now);
     }
@@ -221,6 +237,7 @@ impl<H> Cluster<H> {
         for shard in 0..shards {
             self.resend_reservations(MemberShard { member, shard }, now);
         }
+
         self.maintenance().start_resend(member, now);
         self.maintenance().compare_soon(now);
         // The member may have been in the view for long, but can hold replicas only now.
@@ -260,6 +277,7 @@ impl<H> Cluster<H> {
             member: from,
             shard: address.from_shard,
         };
+
         // Rule 1: ignore frames from an incarnation that is gone.
         if self.cx.view().is_finally_gone(from) {
             return;
@@ -267,31 +285,46 @@ impl<H> Cluster<H> {
         if let Frame::Deaf(isolated) = frame {
             return self.cx.links().on_isolated(shard, isolated.session, now);
         }
+
         let was_missed = || !self.cx.detector.is_responsive(shard);
-        let outages = &mut self.cx.streams.outages;
-        outages.on_frame((from.node, session), was_missed, now);
+        self.cx
+            .streams
+            .outages
+            .on_frame(from.node, session, was_missed, now);
+
+        // This must be decided before the frame updates the failure detector.
+        let is_stale = self.is_stale_egress(shard, &frame, now);
         let is_echo = matches!(frame, Frame::Ack(_) | Frame::Pong(_));
-        let rtt = || self.cx.detector.rtt(shard).unwrap_or_default();
-        let is_stale = matches!(&frame, Frame::Egress(egress) if !egress.flow.is_stream())
-            && self
-                .cx
-                .detector
-                .is_overdue(shard, STALE_EGRESS + rtt(), now);
         // A keep-alive stands in for the echo of a busy shard.
         let is_keep_alive = matches!(&frame, Frame::Ping(ping) if ping.session != session);
+
+        // Each of these steps updates state, and runs only if the previous one permits it.
         let is_one_way = !is_keep_alive && self.cx.detector.check_one_way(shard, is_echo, now);
         let is_alive = !is_one_way && self.cx.paths.on_direct_frame(shard, is_echo);
         let was_silent = is_alive && self.cx.on_received(shard, now);
+
         if !is_stale {
             self.handle_frame(shard, session, frame, now);
         }
+
         if is_echo && self.cx.readiness.on_echo(from) && self.cx.readiness.is_aside() {
             self.cx.complete_round(now);
         }
         if was_silent {
             self.on_responding_again(shard, now);
         }
+
         self.run_pending(now);
+    }
+
+    /// Returns whether `frame` is a datagram that has waited too long; see [`STALE_EGRESS`].
+    fn is_stale_egress(&self, from: MemberShard, frame: &Frame, now: Instant) -> bool {
+        if !matches!(frame, Frame::Egress(egress) if !egress.flow.is_stream()) {
+            return false;
+        }
+
+        let rtt = self.cx.detector.rtt(from).unwrap_or_default();
+        self.cx.detector.is_overdue(from, STALE_EGRESS + rtt, now)
     }
 
     /// Handles a frame that has arrived on the direct link or through a witness.
@@ -317,7 +350,7 @@ impl<H> Cluster<H> {
             }
             Frame::Release(release) => self.replicas().on_release(shard, release, now),
             Frame::Locate(locate) => self.replicas().on_locate(shard, locate.key, now),
-            Frame::LocateAll(all) => self.replicas().on_locate_all(shard, all, now),
+            Frame::LocateAll(query) => self.replicas().on_locate_all(shard, query, now),
             Frame::Unknown(unknown) => {
                 for key in &unknown.keys {
                     self.recovery()
@@ -338,21 +371,21 @@ impl<H> Cluster<H> {
             }
             Frame::Claim(claim) => self.replicas().on_claim(from, &claim, now),
             Frame::Promise(promise) => self.on_promise(from, promise, now),
-            Frame::Refuse(refuse) => {
-                if !self.claimant().on_rejection(from, &refuse, now) {
-                    self.lookups().on_takeover_rejected(from, &refuse, now);
+            Frame::Refuse(rejection) => {
+                if !self.claimant().on_rejection(from, &rejection, now) {
+                    self.lookups().on_takeover_rejected(from, &rejection, now);
                 }
             }
-            Frame::Invite(invite) => self.maintenance().on_handover_request(from, &invite),
+            Frame::Invite(request) => self.maintenance().on_handover_request(from, &request),
             Frame::Relay(relay) if relay.key == Forwarded::KEY => {
                 self.on_forwarded(shard, session, &relay, now);
             }
             Frame::Relay(relay) => self.lookups().on_relay(from, relay, now),
             Frame::NotOwner(not_owner) => self.on_not_owner(from, &not_owner, now),
-            Frame::Offer(offer) => self.replicas().on_merge_request(shard, &offer, now),
-            Frame::Taken(taken) => {
-                self.recovery().on_merge_ack(&taken, now);
-                self.replicas().on_merge_ack(&taken, now);
+            Frame::Offer(request) => self.replicas().on_merge_request(shard, &request, now),
+            Frame::Taken(ack) => {
+                self.recovery().on_merge_ack(&ack, now);
+                self.replicas().on_merge_ack(&ack, now);
             }
             Frame::Egress(egress) => self.cx.effects.push(Effect::Egress(egress)),
             Frame::SignalAnswer(answer) => self.cx.effects.push(Effect::SignalAnswer(answer)),
@@ -386,6 +419,7 @@ impl<H> Cluster<H> {
         if let Frame::Vouched(reply) = frame {
             self.maintenance().on_witness_reply(from.member, reply, now);
         }
+
         if let Frame::Verdicts(verdicts) = &frame {
             for verdict in &verdicts.verdicts {
                 let owned = self.records.owned(verdict.key);
@@ -396,6 +430,7 @@ impl<H> Cluster<H> {
                 }
             }
         }
+
         self.setup().on_frame(from, frame, now);
     }
 
@@ -408,6 +443,7 @@ impl<H> Cluster<H> {
         self.maintenance().start_sweep(now);
     }
 
+    /// Handles a frame that counts only in the current session of its link.
     fn on_session_frame(&mut self, shard: MemberShard, session: u64, frame: Frame, now: Instant) {
         match frame {
             Frame::Ack(ack) if ack.session == session => {
@@ -418,8 +454,10 @@ impl<H> Cluster<H> {
             Frame::Ping(ping) if ping.session == session => {
                 self.cx.streams.clocks.on_stamp(shard, ping.stamp, now);
                 // The shard's own thread replies, so a hung shard is silent.
-                let echo = ping.stamp;
-                let pong = Frame::Pong(Pong { session, echo });
+                let pong = Frame::Pong(Pong {
+                    session,
+                    echo: ping.stamp,
+                });
                 self.cx.streams.to(shard).push_control(pong);
             }
             Frame::Pong(pong) if pong.session == session => {
@@ -427,8 +465,8 @@ impl<H> Cluster<H> {
                 self.cx.on_pong(shard, now);
                 self.wake_on_echo(shard, now);
             }
-            Frame::Digest(digest) if digest.session == session => {
-                self.maintenance().on_summary(shard, &digest);
+            Frame::Digest(summary) if summary.session == session => {
+                self.maintenance().on_summary(shard, &summary);
             }
             Frame::Gaps(gaps) if gaps.session == session => {
                 self.maintenance().on_gaps(shard, &gaps, now);
@@ -440,7 +478,7 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Handles a hint that `node` has failed: a client has disconnected to it, or an address
+    /// Handles a hint that `node` has failed: a client has lost its connection to it, or an address
     /// that it may have had has moved.
     pub fn on_failure_hint(&mut self, node: NodeId, now: Instant) {
         self.cx.initiative.on_address_arrived(now);
@@ -472,74 +510,91 @@ impl<H> Cluster<H> {
         let stalled = self.detect_stall(now);
         let cut_off = self.cx.witnesses().on_timeout(stalled, now);
         let timeouts = self.cx.detector.expire(stalled, now);
+
         if timeouts.isolated {
             tracing::debug!("no member is responding; their state is unknown");
             self.start_grace_period(GracePeriod::for_isolation(now), now);
         }
+
         for shard in timeouts.ping_again {
             self.cx.links().send_ping(shard, now);
         }
         for shard in timeouts.silent.into_iter().chain(cut_off) {
             self.on_silent(shard, now);
         }
-        while let Some(wake) = self.cx.timers.pop_due(now) {
-            match wake {
-                ClusterTimer::Key(key) => self.advance(key, now),
-                ClusterTimer::Purge(key) => self.purge(key, now),
-                ClusterTimer::Sweep => self.maintenance().sweep_some(now),
-                ClusterTimer::Pings => {
-                    let is_empty = self.records.is_empty() && self.setup.is_idle();
-                    if is_empty && self.lookups.len() == 0 {
-                        self.cx.waiters.clear();
-                    }
-                    self.cx.send_heartbeats(is_empty, now);
+
+        while let Some(timer) = self.cx.timers.pop_due(now) {
+            self.on_timer(timer, now);
+            self.run_pending(now);
+        }
+    }
+
+    fn on_timer(&mut self, timer: ClusterTimer, now: Instant) {
+        match timer {
+            ClusterTimer::Key(key) => self.advance(key, now),
+            ClusterTimer::Purge(key) => self.purge(key, now),
+            ClusterTimer::Sweep => self.maintenance().sweep_some(now),
+            ClusterTimer::Pings => {
+                let is_empty = self.records.is_empty() && self.setup.is_idle();
+                if is_empty && self.lookups.len() == 0 {
+                    self.cx.waiters.clear();
                 }
-                ClusterTimer::Readiness => {
-                    if self.cx.check_readiness(now) {
-                        self.drop_held(|_, message| is_sip(message), now);
-                    }
-                }
-                ClusterTimer::HandOver => self.maintenance().hand_over_some(now),
-                ClusterTimer::Adopt => self.maintenance().adopt_some(now),
-                ClusterTimer::Rebalance => self.maintenance().rebalance_some(now),
-                ClusterTimer::Balance => self.maintenance().balance_some(now),
-                ClusterTimer::AntiEntropy => self.maintenance().send_summaries(now),
-                ClusterTimer::Setup => self.tick_setup(now),
-                ClusterTimer::TakeoverLog => self.cx.takeovers.flush(&self.cx.topology.view),
-                ClusterTimer::Resend => self.maintenance().resend_some(now),
-                ClusterTimer::Merges => self.replicas().send_due_merges(now),
-                ClusterTimer::Queries => self.lookups().send_batched(now),
-                ClusterTimer::Expire => self.maintenance().expire_some(now),
-                ClusterTimer::Recovery => self.recovery().recover_some(now),
-                ClusterTimer::Suspicions => self.maintenance().query_witnesses(now),
-                ClusterTimer::WithheldAcks => self.cx.ping_withholding(now),
-                ClusterTimer::Waiters => {
-                    let woken = self.cx.waiters.next_batch();
-                    self.cx.waiters.schedule(&mut self.cx.timers, now);
-                    woken.into_iter().for_each(|key| self.advance(key, now));
+                self.cx.send_heartbeats(is_empty, now);
+            }
+            ClusterTimer::Readiness => {
+                let has_stepped_aside = self.cx.check_readiness(now);
+                if has_stepped_aside {
+                    self.drop_held(|_, message| is_sip(message), now);
                 }
             }
-            self.run_pending(now);
+            ClusterTimer::HandOver => self.maintenance().hand_over_some(now),
+            ClusterTimer::Adopt => self.maintenance().adopt_some(now),
+            ClusterTimer::Rebalance => self.maintenance().rebalance_some(now),
+            ClusterTimer::Balance => self.maintenance().balance_some(now),
+            ClusterTimer::AntiEntropy => self.maintenance().send_summaries(now),
+            ClusterTimer::Setup => self.tick_setup(now),
+            ClusterTimer::TakeoverLog => self.cx.takeovers.flush(&self.cx.topology.view),
+            ClusterTimer::Resend => self.maintenance().resend_some(now),
+            ClusterTimer::Merges => self.replicas().send_due_merges(now),
+            ClusterTimer::Queries => self.lookups().send_batched(now),
+            ClusterTimer::Expire => self.maintenance().expire_some(now),
+            ClusterTimer::Recovery => self.recovery().recover_some(now),
+            ClusterTimer::Suspicions => self.maintenance().query_witnesses(now),
+            ClusterTimer::WithheldAcks => self.cx.ping_withholding(now),
+            ClusterTimer::Waiters => {
+                let woken = self.cx.waiters.next_batch();
+                self.cx.waiters.schedule(&mut self.cx.timers, now);
+                for key in woken {
+                    self.advance(key, now);
+                }
+            }
         }
     }
 
     fn resend_reservations(&mut self, to: MemberShard, now: Instant) {
         let me = self.cx.me().node;
-        let is_ours = |key| self.records.is_with(key, me);
-        let (cx, setup) = (&mut self.cx, &mut self.setup);
-        SetupHandler { cx, setup }.resend_reservations(to, is_ours, now);
+        let is_ours = |key| self.records.belongs_to_node(key, me);
+        SetupHandler {
+            cx: &mut self.cx,
+            setup: &mut self.setup,
+        }
+        .resend_reservations(to, is_ours, now);
     }
 
     fn tick_setup(&mut self, now: Instant) {
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
-        let (cx, setup) = (&mut self.cx, &mut self.setup);
-        SetupHandler { cx, setup }.tick(is_early, now);
+        SetupHandler {
+            cx: &mut self.cx,
+            setup: &mut self.setup,
+        }
+        .tick(is_early, now);
     }
 
     /// Purges a tombstone if it is due (rule 20).
     fn purge(&mut self, key: CallId, now: Instant) {
-        let owned = self.records.owned_mut(key);
-        if let Some(mark) = owned.and_then(|owned| owned.purge(&mut self.cx, now)) {
+        if let Some(owned) = self.records.owned_mut(key)
+            && let Some(mark) = owned.purge(&mut self.cx, now)
+        {
             self.records.remove(key);
             self.records.set_mark(key, mark);
         }
@@ -559,14 +614,16 @@ impl<H> Cluster<H> {
             self.detect_stall(now);
             self.run_pending(now);
         }
+
         if self.cx.effects.is_empty() && !self.cx.detector.is_isolated() {
             self.setup().flush();
-            let record = |key, member| {
+            let record_for = |key, member| {
                 let owned = self.records.owned(key)?;
                 owned.record().lists(member).then(|| owned.aged(now))
             };
-            self.cx.links().flush(record, now);
+            self.cx.links().flush(record_for, now);
         }
+
         self.cx.effects.poll()
     }
 
@@ -588,15 +645,20 @@ impl<H> Cluster<H> {
         if self.cx.breaks(Break::WakeKnowsAll) {
             return self.cx.detector.assume_alone();
         }
+
         self.cx.links().start_grace_period(grace, now);
         self.cx.paths.start_grace_period(now);
         self.cx.update_initiative(now);
         self.setup().give_up_backlog(&grace, now);
 
         let is_early = |key| self.records.owned(key).is_some_and(OwnedCall::is_early);
-        let (cx, setup) = (&mut self.cx, &mut self.setup);
         let expired = grace.follows_stall_of(T1_X64);
-        SetupHandler { cx, setup }.reopen_reservations(expired, is_early, now);
+        SetupHandler {
+            cx: &mut self.cx,
+            setup: &mut self.setup,
+        }
+        .reopen_reservations(expired, is_early, now);
+
         if expired {
             // So late, a REGISTER with an old CSeq would count as a restart (NAMES.md N13).
             self.drop_held(|key, message| key.is_name() || is_sip(message), now);
@@ -611,6 +673,7 @@ impl<H> Cluster<H> {
             Role::Owned(owned) => !owned.is_running(),
             Role::Replica(_) | Role::None => false,
         };
+
         for key in self.records.keys_where(|_, entry| has_queue(&entry.role)) {
             if let Some(claim) = self.records.claiming(key) {
                 let ballot = claim.replica().record.ballot;
@@ -629,6 +692,7 @@ impl<H> Cluster<H> {
         tracing::debug!(?shard, "member is not responding");
         self.cx.witnesses().log_path(shard);
         self.cx.streams.send_missed(shard);
+
         self.cx.update_initiative(now);
         self.maintenance().suspect(shard, now);
         self.maintenance().check_abandoned(shard.member, now);
@@ -654,17 +718,17 @@ impl<H> Cluster<H> {
                 Work::Claim {
                     key,
                     queue,
-                    invited_by,
-                } => self.claimant().try_claim(key, queue, invited_by, now),
+                    handover_from,
+                } => self.claimant().try_claim(key, queue, handover_from, now),
                 Work::Follow(key) => self.lookups().advance_lookup(key, now),
                 Work::Route {
                     key,
                     hint,
                     routed,
-                    paced,
+                    rate_limit,
                 } => self
                     .lookups()
-                    .route_message(key, (hint, paced), routed, now),
+                    .route_message(key, hint, rate_limit, routed, now),
                 Work::Later { key, queue, ballot } => {
                     self.lookups().route_later(key, queue, ballot, now);
                 }
@@ -674,8 +738,11 @@ impl<H> Cluster<H> {
                     self.cx.work.route_all(key, vec![routed]);
                 }
                 Work::NotFound(key, routed) => {
-                    let (view, copies) = (self.cx.view(), self.cx.policy.copies);
-                    let may_return = self.absent_stores.may_hold_calls(view, copies, now);
+                    let may_return = self.absent_stores.may_hold_calls(
+                        self.cx.view(),
+                        self.cx.policy.copies,
+                        now,
+                    );
                     if may_return {
                         // A cached negative result would become a 481 once the store is back.
                         self.lookups.clear_not_found();
@@ -692,6 +759,7 @@ impl<H> Cluster<H> {
         }
     }
 
+    /// Returns whether the call is known here only from a stored record that is not restored yet.
     fn is_stored_only(&self, key: CallId) -> bool {
         self.pending.parks(key) && !self.records.has_role(key)
     }
@@ -713,6 +781,7 @@ impl<H> Cluster<H> {
             Some(Role::Claiming(_)) => self.claimant().advance_claim(key, now),
             Some(Role::Replica(_) | Role::None) | None => {}
         }
+
         self.replicas().advance_deferred_claims(key, now);
         if !self.merges.has(key) {
             self.claimant().advance_orphan(key, now);

@@ -28,22 +28,25 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    pub(crate) fn new((ballot, version): (Ballot, Version)) -> Self {
-        let node = u32::try_from(ballot.owner.node.0 >> 33).unwrap_or(0) + 1;
+    pub(crate) fn new(rank: (Ballot, Version)) -> Self {
+        let (ballot, version) = rank;
+        let owner = if ballot.owner == MemberId::DARK {
+            0
+        } else {
+            u32::try_from(ballot.owner.node.0 >> 33).unwrap_or(0) + 1
+        };
+
         Self {
             epoch: ballot.epoch,
-            owner: if ballot.owner == MemberId::DARK {
-                0
-            } else {
-                node
-            },
+            owner,
             version,
         }
     }
 
+    /// Returns whether both steps may belong to one ballot. An unknown owner matches any.
     fn has_ballot_of(self, other: Self) -> bool {
-        let owners = [self.owner, other.owner];
-        self.epoch == other.epoch && (self.owner == other.owner || owners.contains(&0))
+        let is_owner_unknown = self.owner == 0 || other.owner == 0;
+        self.epoch == other.epoch && (self.owner == other.owner || is_owner_unknown)
     }
 }
 
@@ -73,12 +76,14 @@ impl Lineage {
 
     /// Reads the lineage of a record. If it has none, every step counts as served.
     pub(crate) fn of(record: &Record) -> Self {
-        let read = record.extensions().and_then(|fields| fields.get(TAG));
-        let lineage = read.unwrap_or_else(|error| {
-            tracing::warn!(key = ?record.key, %error, "ignoring the damaged lineage of a call");
-            None
-        });
-        lineage.unwrap_or_else(|| Self::new(record.rank()))
+        match record.extensions().and_then(|fields| fields.get(TAG)) {
+            Ok(Some(lineage)) => lineage,
+            Ok(None) => Self::new(record.rank()),
+            Err(error) => {
+                tracing::warn!(key = ?record.key, %error, "ignoring the damaged lineage of a call");
+                Self::new(record.rank())
+            }
+        }
     }
 
     /// Writes the lineage into a record.
@@ -90,17 +95,24 @@ impl Lineage {
 
     /// Returns whether the record of rank `own` that has this lineage contains `step`.
     pub(crate) fn contains(&self, own: (Ballot, Version), step: Step) -> bool {
-        let mut ballots = self.history.iter().copied().chain([Step::new(own)]);
-        ballots.any(|last| last.has_ballot_of(step) && last.version >= step.version)
+        self.history
+            .iter()
+            .copied()
+            .chain([Step::new(own)])
+            .any(|last| last.has_ballot_of(step) && last.version >= step.version)
     }
 
     /// Notes that the record contains `step`.
     pub(crate) fn add(&mut self, step: Step) {
-        let is_same = |one: &&mut Step| (one.epoch, one.owner) == (step.epoch, step.owner);
-        match self.history.iter_mut().find(is_same) {
+        let same_ballot = self
+            .history
+            .iter_mut()
+            .find(|last| last.epoch == step.epoch && last.owner == step.owner);
+        match same_ballot {
             Some(last) => last.version = last.version.max(step.version),
             None => self.history.push(step),
         }
+
         self.history.sort_unstable();
         if self.history.len() > HISTORY_MAX {
             self.history.remove(0);
@@ -110,7 +122,10 @@ impl Lineage {
     /// Notes that the record has been reconciled with one of rank `rank` and lineage `other`. That
     /// one is added last, so that it is never the ballot that is dropped.
     pub(crate) fn merge(&mut self, other: &Self, rank: (Ballot, Version)) {
-        other.history.iter().for_each(|step| self.add(*step));
+        for step in &other.history {
+            self.add(*step);
+        }
+
         if self.history.len() >= HISTORY_MAX {
             self.history.remove(0);
         }

@@ -33,7 +33,7 @@ pub use self::config::{GOSSIP_BYTES_MAX, MembershipConfig};
 use self::identity::GossipCodec;
 pub use self::identity::{Identity, NAME_BYTES_MAX};
 use self::outbox::{KIND_ABSENTEES, KIND_LEAVING, KIND_SWIM, Outbox, datagram};
-use self::roster::Roster;
+use self::roster::{Collision, Roster};
 use super::context::stall::RECONNECT_TIME;
 use super::sabotage::Sabotage;
 use super::view::{MemberState, Metadata, View};
@@ -83,6 +83,7 @@ pub struct MembershipCounts {
     pub faults: u64,
 }
 
+/// A timer of membership.
 #[derive(Clone, Debug)]
 enum Alarm {
     Swim(Timer<Identity>),
@@ -107,12 +108,14 @@ pub struct Membership {
     /// The incarnation in which each node last responded over its own link, and when.
     linked: BTreeMap<NodeId, (Incarnation, Instant)>,
     /// This node has left, and ignores all input.
-    left: bool,
+    has_left: bool,
     /// When this node last revoked its verdicts.
     revoked_at: Option<Instant>,
     sabotage: Sabotage,
     outbox: Outbox,
+    /// The alarms, by their time and the order in which they were set.
     alarms: BTreeMap<(Instant, u64), Alarm>,
+    /// The number of alarms that have ever been set.
     alarms_set: u64,
     view: Arc<View>,
     effects: VecDeque<MembershipEffect>,
@@ -128,6 +131,7 @@ impl Membership {
         let codec = GossipCodec {
             name: me.name.clone(),
         };
+
         let mut membership = Self {
             foca: Foca::new(me, config.to_foca(SWIM_BYTES_MAX), rng, codec),
             config,
@@ -136,7 +140,7 @@ impl Membership {
             seeds: Vec::new(),
             ceiling: u32::MAX / 2,
             linked: BTreeMap::new(),
-            left: false,
+            has_left: false,
             revoked_at: None,
             sabotage: Sabotage::default(),
             outbox: Outbox::default(),
@@ -146,6 +150,7 @@ impl Membership {
             effects: VecDeque::from([MembershipEffect::View(view)]),
             counts: MembershipCounts::default(),
         };
+
         membership.set_alarm(now + SWEEP_PERIOD, Alarm::Sweep);
         membership.set_alarm(now + config.join_period, Alarm::Join);
         membership
@@ -160,7 +165,7 @@ impl Membership {
     /// Contacts the seeds at once, and again for as long as no member has their address.
     pub fn join(&mut self, seeds: &[SocketAddr], now: Instant) {
         self.seeds = seeds.to_vec();
-        if !self.left {
+        if !self.has_left {
             self.contact_seeds();
             self.reconcile(now);
         }
@@ -168,15 +173,17 @@ impl Membership {
 
     /// Handles a datagram. `from` is the node that the connection's certificate identifies.
     pub fn handle_gossip(&mut self, from: NodeId, bytes: &[u8], now: Instant) {
-        if self.left {
+        if self.has_left {
             return;
         }
+
         let accepted = match bytes.split_first() {
             Some((&KIND_SWIM, message)) => self.on_swim(from, message, now),
             Some((&KIND_LEAVING, identity)) => self.on_leaving(from, identity),
             Some((&KIND_ABSENTEES, report)) => self.on_absentees(report, now),
             _ => false,
         };
+
         self.roster.note_contact(now);
         self.counts.refused += u64::from(!accepted);
         self.reconcile(now);
@@ -189,8 +196,10 @@ impl Membership {
     /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.grant_missed_time(now);
+
         let later = self.alarms.split_off(&(now + Duration::from_nanos(1), 0));
         let due = std::mem::replace(&mut self.alarms, later);
+
         let mut timers = Vec::new();
         for alarm in due.into_values() {
             match alarm {
@@ -199,12 +208,14 @@ impl Membership {
                 Alarm::Sweep => self.on_sweep(now),
             }
         }
+
         // foca requires late timers in its own order. The stable sort keeps equal ones in deadline
         // order.
         timers.dyn_sort();
         for timer in timers {
             self.on_timer(timer, now);
         }
+
         self.reconcile(now);
     }
 
@@ -216,18 +227,21 @@ impl Membership {
 
     /// Leaves the cluster gracefully. Only the remaining effects need to be drained afterwards.
     pub fn leave(&mut self, now: Instant) {
-        if self.left {
+        if self.has_left {
             return;
         }
-        self.left = true;
+        self.has_left = true;
+
         let me = self.foca.identity().clone();
         let bytes = datagram(KIND_LEAVING, &postcard::to_stdvec(&me).unwrap_or_default());
         for other in self.roster.live_others() {
             self.outbox.sends.push((other.addr, bytes.clone()));
         }
+
         let result = self.foca.leave_cluster(&mut self.outbox);
         self.note_fault(result);
         self.drain_outbox(now);
+
         self.alarms.clear();
         self.roster.set_me(me, MemberState::Left, now);
         self.publish();
@@ -240,10 +254,18 @@ impl Membership {
             self.publish();
             return true;
         }
-        let is_gone = self.view.node(node).is_some_and(|one| !one.state.is_live());
-        let Some(identity) = self.roster.identity(node).filter(|_| is_gone).cloned() else {
+
+        let is_gone = self
+            .view
+            .node(node)
+            .is_some_and(|info| !info.state.is_live());
+        if !is_gone {
+            return false;
+        }
+        let Some(identity) = self.roster.identity(node).cloned() else {
             return false;
         };
+
         self.roster.set_leaving(&identity);
         if let Ok(true) = self.roster.observe(&identity, MemberState::Down, now) {
             self.publish();
@@ -307,6 +329,7 @@ impl Membership {
             if !self.foca.iter_members().any(|member| *member == suspect) {
                 return;
             }
+
             if self.may_be_alive(member_id, now) || self.has_just_revoked(now) {
                 self.counts.put_off += 1;
                 return self.postpone_down(timer, now);
@@ -316,6 +339,7 @@ impl Membership {
                 return self.postpone_down(timer, now);
             }
         }
+
         let result = self.foca.handle_timer(timer, &mut self.outbox);
         self.note_fault(result);
     }
@@ -342,21 +366,24 @@ impl Membership {
         if now.since(due) < self.config.probe_rtt {
             return;
         }
+
         // Links may have been lost, and more refutations with them (PROTOCOL.md rule 26).
         let missed = now.since(due) + now.since(due).min(RECONNECT_TIME);
-        let shifted = std::mem::take(&mut self.alarms).into_iter();
-        let shifted = shifted.map(|((at, nth), alarm)| {
-            let suspicion = matches!(alarm, Alarm::Swim(Timer::ChangeSuspectToDown { .. }));
-            let later = if suspicion { missed } else { Duration::ZERO };
-            ((at + later, nth), alarm)
-        });
-        self.alarms = shifted.collect();
+        self.alarms = std::mem::take(&mut self.alarms)
+            .into_iter()
+            .map(|((at, sequence), alarm)| {
+                let is_suspicion = matches!(alarm, Alarm::Swim(Timer::ChangeSuspectToDown { .. }));
+                let delay = if is_suspicion { missed } else { Duration::ZERO };
+                ((at + delay, sequence), alarm)
+            })
+            .collect();
     }
 
     fn on_join(&mut self, now: Instant) {
         self.contact_seeds();
-        let alone = self.roster.live_others().next().is_none();
-        if alone {
+
+        let is_alone = self.roster.live_others().next().is_none();
+        if is_alone {
             // With no live member foca stops its timers, including the one that contacts Down
             // members.
             for down in self
@@ -368,7 +395,8 @@ impl Membership {
                 self.announce_to(down);
             }
         }
-        let period = if alone {
+
+        let period = if is_alone {
             self.config.join_period
         } else {
             self.config.announce_period
@@ -378,14 +406,16 @@ impl Membership {
 
     fn contact_seeds(&mut self) {
         let me = self.foca.identity().addr;
-        let seen = |seed: SocketAddr| self.roster.live_others().any(|other| other.addr == seed);
-        let unseen: Vec<SocketAddr> = self
+        let is_member =
+            |seed: SocketAddr| self.roster.live_others().any(|other| other.addr == seed);
+        let unknown: Vec<SocketAddr> = self
             .seeds
             .iter()
             .copied()
-            .filter(|&seed| seed != me && !seen(seed))
+            .filter(|&seed| seed != me && !is_member(seed))
             .collect();
-        for seed in unseen {
+
+        for seed in unknown {
             self.announce_to(Identity::anonymous(seed));
         }
     }
@@ -401,6 +431,7 @@ impl Membership {
         self.set_alarm(now + SWEEP_PERIOD, Alarm::Sweep);
     }
 
+    /// Removes the nodes that have long been gone, from both the roster and foca.
     fn forget(&mut self, now: Instant) {
         self.compared.clear();
         for gone in self.roster.forget(now) {
@@ -416,17 +447,20 @@ impl Membership {
     /// Copies foca's changes into the roster, the alarms and the effects. It compares all members,
     /// because foca's notifications omit suspicion and do not always cover a change of identity.
     fn reconcile(&mut self, now: Instant) {
-        if self.left {
+        if self.has_left {
             return;
         }
+
         let mut changed = self.update_incarnation(now);
-        let (mut collisions, mut has_returned) = (0, false);
-        for (nth, member) in self.foca.iter_membership_state().enumerate() {
-            match self.compared.get_mut(nth) {
+        let mut collisions = 0;
+        let mut has_returned = false;
+        for (index, member) in self.foca.iter_membership_state().enumerate() {
+            match self.compared.get_mut(index) {
                 Some(compared) if compared == member => continue,
                 Some(compared) => compared.clone_from(member),
                 None => self.compared.push(member.clone()),
             }
+
             if member.id().name == self.foca.identity().name {
                 continue;
             }
@@ -437,18 +471,19 @@ impl Membership {
             };
             has_returned |= state == MemberState::Alive && self.roster.has_returned(member.id());
             match self.roster.observe(member.id(), state, now) {
-                Ok(news) => changed |= news,
-                Err(accepted) => {
+                Ok(is_change) => changed |= is_change,
+                Err(Collision(accepted)) => {
                     collisions += 1;
                     let refused = &member.id().name;
                     tracing::warn!(
                         %refused,
-                        by = %accepted.0,
+                        by = %accepted,
                         "two node names hash to the same ID; rename one of the nodes"
                     );
                 }
             }
         }
+
         self.counts.collisions += collisions;
         if has_returned {
             self.revoked_at = Some(now);
@@ -458,6 +493,7 @@ impl Membership {
             self.forget(now);
             self.publish();
         }
+
         self.drain_outbox(now);
     }
 
@@ -465,30 +501,34 @@ impl Membership {
     /// changed.
     fn update_incarnation(&mut self, now: Instant) -> bool {
         let me = self.foca.identity().clone();
-        let own = self
+        let highest = self
             .foca
             .iter_membership_state()
-            .filter(|member| member.id().name == me.name);
-        let highest = own.map(|member| member.id().incarnation).max();
-        if let Some(number) = highest
-            .filter(|highest| *highest > me.incarnation)
-            .and_then(|highest| highest.number.checked_add(1))
+            .filter(|member| member.id().name == me.name)
+            .map(|member| member.id().incarnation)
+            .max();
+        if let Some(highest) = highest
+            && highest > me.incarnation
+            && let Some(number) = highest.number.checked_add(1)
         {
             let result = self
                 .foca
                 .change_identity(me.raised_to(number), &mut self.outbox);
             self.note_fault(result);
         }
+
         let me = self.foca.identity().clone();
         if me.member() == self.view.me {
             return false;
         }
+
         // foca treats a changed identity as disconnected until the next message. This makes it
         // check again.
         let result = self
             .foca
             .apply_many(std::iter::empty(), true, &mut self.outbox);
         self.note_fault(result);
+
         self.counts.renamed += 1;
         tracing::info!(
             incarnation = me.incarnation.number,
@@ -496,12 +536,14 @@ impl Membership {
         );
         self.effects
             .push_back(MembershipEffect::Renamed(me.member()));
+
         self.compared.clear();
         self.revoke_verdicts(now);
         self.roster.set_me(me, MemberState::Alive, now);
         true
     }
 
+    /// Builds a new view and emits it, replacing one that has not been polled yet.
     fn publish(&mut self) {
         self.view = Arc::new(self.roster.view(self.view.epoch + 1));
         if matches!(self.effects.back(), Some(MembershipEffect::View(_))) {

@@ -23,13 +23,24 @@ pub(super) struct RoutedMessage {
 }
 
 impl RoutedMessage {
-    /// Wraps a message that entered the cluster at this member.
-    pub(super) const fn local(message: RelayPayload, miss_is_final: bool, since: Instant) -> Self {
+    /// Wraps a message that entered the cluster at this member, for a call that should exist.
+    pub(super) const fn local(message: RelayPayload, since: Instant) -> Self {
         Self {
             message,
             hops: 0,
             since,
-            miss_is_final,
+            miss_is_final: true,
+        }
+    }
+
+    /// Like [`RoutedMessage::local`], for a call that may have no record yet. If it is not found,
+    /// the message can start it again.
+    pub(super) const fn for_call_setup(message: RelayPayload, since: Instant) -> Self {
+        Self {
+            message,
+            hops: 0,
+            since,
+            miss_is_final: false,
         }
     }
 
@@ -86,6 +97,7 @@ impl MessageQueue {
         if self.0.iter().any(|known| known.message == routed.message) {
             return true;
         }
+
         // The copies of a repeated report would fill the queue.
         if let Some(known) = self
             .0
@@ -95,18 +107,22 @@ impl MessageQueue {
             *known = routed;
             return true;
         }
-        let has_space = self.0.len() < QUEUED_INPUTS_PER_CALL_MAX;
-        if has_space {
-            // The owner must reconcile a reported state before it serves the call from its own.
-            let reports = self.0.iter().take_while(|one| is_report(&one.message));
-            let at = if is_report(&routed.message) {
-                reports.count()
-            } else {
-                self.0.len()
-            };
-            self.0.insert(at, routed);
+
+        if self.0.len() >= QUEUED_INPUTS_PER_CALL_MAX {
+            return false;
         }
-        has_space
+
+        // The owner must reconcile a reported state before it serves the call from its own.
+        let at = if is_report(&routed.message) {
+            self.0
+                .iter()
+                .take_while(|queued| is_report(&queued.message))
+                .count()
+        } else {
+            self.0.len()
+        };
+        self.0.insert(at, routed);
+        true
     }
 
     /// Like `push`, when all queued messages have already been sent to the owner. If the queue is

@@ -49,10 +49,10 @@ pub(super) fn fingerprint(state: &[u8]) -> u64 {
 }
 
 impl<'a> From<&'a MergeRequest> for AgedState<'a> {
-    fn from(offer: &'a MergeRequest) -> Self {
+    fn from(request: &'a MergeRequest) -> Self {
         Self {
-            state: &offer.state,
-            age_ms: offer.age_ms,
+            state: &request.state,
+            age_ms: request.age_ms,
         }
     }
 }
@@ -82,13 +82,14 @@ impl RecordKinds {
     /// Returns whether a state expired at least `for_ms` ago. Owners pass a positive time,
     /// replicas 0.
     pub(crate) fn has_expired(self, key: CallId, aged: AgedState<'_>, for_ms: u32) -> bool {
-        let lasts = match aged.state {
+        let lifetime_ms = match aged.state {
             [] => 0,
             state => self.0.lasts_ms(kind(key), state),
         };
+
         // A replica's age lags a little behind the owner's.
-        let grace = if for_ms == 0 { EXPIRY_SKEW_MS } else { 0 };
-        aged.age_ms.saturating_add(grace) >= lasts.saturating_add(for_ms)
+        let skew_ms = if for_ms == 0 { EXPIRY_SKEW_MS } else { 0 };
+        aged.age_ms.saturating_add(skew_ms) >= lifetime_ms.saturating_add(for_ms)
     }
 }
 

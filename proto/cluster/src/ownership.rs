@@ -4,6 +4,7 @@
 
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
+use crate::owner::YieldCause;
 use crate::records::{RecordTable, Replica, Role};
 use crate::sabotage::Break;
 use crate::wire::ReplicationAck;
@@ -30,15 +31,17 @@ impl<H> OwnerHandler<'_, H> {
                 self.fenced(sent.key, rejected.promised, now);
                 continue;
             }
+
             let Some(owned) = self.records.owned_mut(sent.key) else {
                 continue;
             };
+
             let ballot = Ballot {
                 epoch: sent.epoch,
                 owner: self.cx.me(),
             };
             let stamp = Instant::from_nanos(ack.echo);
-            if owned.ack(self.cx, shard.member, (ballot, sent.version), stamp) {
+            if owned.ack(self.cx, shard.member, ballot, sent.version, stamp) {
                 owned.advance(self.cx, now);
             }
         }
@@ -50,9 +53,11 @@ impl<H> OwnerHandler<'_, H> {
         if owned.is_none_or(|owned| owned.record().ballot >= promised) {
             return;
         }
+
         self.cx.stats.fenced += 1;
         tracing::debug!(?key, ?promised, "fenced");
         self.yield_to(key, promised, now);
+
         // Rule 15: reclaim the call if no owner emerges from that promise.
         let until = now + self.cx.orphan_after();
         self.cx.timers.revisit(until, key);
@@ -64,23 +69,32 @@ impl<H> OwnerHandler<'_, H> {
             return;
         };
         entry.promise(ballot);
-        match std::mem::replace(&mut entry.role, Role::None) {
-            Role::Owned(owned) => {
-                entry.since = now;
-                if owned.is_tentative() {
-                    self.cx.work.add(Work::Yielded(key));
-                }
-                // After a handover, the successor has the whole state already.
-                let handed = entry.is_handed_to(ballot);
-                let record = owned.step_down(self.cx, (ballot, handed), now);
-                entry.role = Role::Replica(Box::new(Replica { record, at: now }));
-                self.records.yielded_at = Some(now);
-                // NAMES.md N4
-                if key.is_name() && !handed {
-                    self.cx.work.add(Work::Merge(key, ballot.owner));
-                }
+
+        let owned = match std::mem::replace(&mut entry.role, Role::None) {
+            Role::Owned(owned) => owned,
+            other => {
+                entry.role = other;
+                return;
             }
-            other => entry.role = other,
+        };
+
+        entry.since = now;
+        if owned.is_tentative() {
+            self.cx.work.add(Work::Yielded(key));
+        }
+
+        let cause = if entry.is_handed_to(ballot) {
+            YieldCause::Handover
+        } else {
+            YieldCause::Superseded
+        };
+        let record = owned.step_down(self.cx, ballot, cause, now);
+        entry.role = Role::Replica(Box::new(Replica { record, at: now }));
+        self.records.yielded_at = Some(now);
+
+        // After a handover, the successor has the whole state already (NAMES.md N4).
+        if key.is_name() && cause != YieldCause::Handover {
+            self.cx.work.add(Work::Merge(key, ballot.owner));
         }
     }
 
@@ -94,18 +108,21 @@ impl<H> OwnerHandler<'_, H> {
     /// Removes a tentative call and its held outputs, and releases its replicas. A tombstone could
     /// end the call at a replica that has taken it over.
     pub(crate) fn withdraw(&mut self, key: CallId, now: Instant) {
-        let Some(record) = self.records.owned(key).map(|one| one.record().clone()) else {
+        let Some(record) = self.records.owned(key).map(|owned| owned.record().clone()) else {
             return;
         };
-        let reports = self.cx.discarded.len();
+
+        // The call has had no effect, so drop any report that yielding it queues.
+        let earlier_reports = self.cx.discarded.len();
         self.yield_to(key, record.ballot, now);
-        self.cx.discarded.truncate(reports);
+        self.cx.discarded.truncate(earlier_reports);
+
         self.records.remove(key);
         self.records.set_mark(key, record.rank());
         self.cx.release_listed(&record, record.rank(), now);
     }
 
-    /// Removes a named record whose state has expired (NAMES.md N7).  The next write recreates it.
+    /// Removes a named record whose state has expired (NAMES.md N7). The next write recreates it.
     pub(crate) fn expire(&mut self, key: CallId, now: Instant) {
         let Some(entry) = self.records.get_mut(key) else {
             return;
@@ -113,14 +130,17 @@ impl<H> OwnerHandler<'_, H> {
         let Role::Owned(owned) = &entry.role else {
             return;
         };
+
         if !owned.may_expire(self.cx, now) {
             return;
         }
+
         let mark = owned.record().rank();
         self.cx.release_listed(owned.record(), mark, now);
         entry.role = Role::None;
         entry.since = now;
         self.records.set_mark(key, mark);
+
         self.cx.effects.push(Effect::Yielded { key });
         self.cx.timers.revisit(now + T1_X64, key);
     }

@@ -39,6 +39,7 @@ impl Ring {
         for (&(node, weight), index) in members.iter().zip(0_u16..) {
             points.extend((0..points_of(weight)).map(|nth| (point(node, nth), node, index)));
         }
+
         // The node ID breaks ties, so that the order of `members` does not matter.
         points.sort_unstable();
         Self {
@@ -93,10 +94,13 @@ impl Iterator for Walk<'_> {
     fn next(&mut self) -> Option<usize> {
         while self.unseen > 0 && self.steps > 0 {
             let at = self.next % self.ring.points.len();
-            let index = usize::from(self.ring.points[at].1);
+            let (_, index) = self.ring.points[at];
+            let index = usize::from(index);
             self.next = at + 1;
             self.steps -= 1;
-            let (word, bit) = (index / 64, 1_u64 << (index % 64));
+
+            let word = index / 64;
+            let bit = 1_u64 << (index % 64);
             if self.seen[word] & bit == 0 {
                 self.seen[word] |= bit;
                 self.unseen -= 1;

@@ -45,8 +45,8 @@ pub enum Break {
     AnySession,
     /// Rule 10: a claim's epoch is one above the replica's, ignoring later promises.
     EpochOfTheCopy,
-    /// Rules 26 and 27: after a stall there is no grace period, so members that have not been
-    /// heard count as silent. Isolation is not detected either.
+    /// Rules 26 and 27: after a stall there is no grace period, so members that have not responded
+    /// count as silent. Isolation is not detected either.
     WakeKnowsAll,
 }
 

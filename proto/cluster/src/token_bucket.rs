@@ -6,7 +6,7 @@ use callring_base::time::Instant;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TokenBucket {
     tokens: u32,
-    filled: Instant,
+    filled_at: Instant,
     per_second: u32,
     max: u32,
 }
@@ -16,18 +16,18 @@ impl TokenBucket {
     pub(super) fn new(per_second: u32, max: u32) -> Self {
         Self {
             tokens: max,
-            filled: Instant::START,
+            filled_at: Instant::START,
             per_second,
             max,
         }
     }
 
     fn fill(&mut self, now: Instant) {
-        let millis = u32::try_from(now.since(self.filled).as_millis()).unwrap_or(u32::MAX);
-        let fresh = millis.saturating_mul(self.per_second) / 1_000;
-        if fresh > 0 {
-            self.tokens = self.tokens.saturating_add(fresh).min(self.max);
-            self.filled = now;
+        let elapsed_ms = u32::try_from(now.since(self.filled_at).as_millis()).unwrap_or(u32::MAX);
+        let refill = elapsed_ms.saturating_mul(self.per_second) / 1_000;
+        if refill > 0 {
+            self.tokens = self.tokens.saturating_add(refill).min(self.max);
+            self.filled_at = now;
         }
     }
 

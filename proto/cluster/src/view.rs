@@ -150,6 +150,11 @@ impl Metadata {
             ..Self::default()
         }
     }
+
+    /// Returns the state of the member's store.
+    pub(crate) const fn cold_start(&self) -> &ColdStartState {
+        &self.night
+    }
 }
 
 /// One member of a view.
@@ -185,6 +190,11 @@ impl MemberInfo {
     fn takes_replicas(&self) -> bool {
         self.may_hold() && self.known && !self.meta.draining
     }
+
+    /// Returns whether this member would take new replicas if it were not draining.
+    fn is_draining_holder(&self) -> bool {
+        self.may_hold() && self.known && self.meta.draining
+    }
 }
 
 /// The members as one node sees them at one moment.
@@ -219,25 +229,30 @@ impl View {
                 .then(other.id.incarnation.cmp(&one.id.incarnation))
         });
         members.dedup_by_key(|member| member.id.node);
+
         let weights: Vec<(NodeId, u16)> = members
             .iter()
             .map(|member| {
-                (
-                    member.id.node,
-                    if member.may_hold() {
-                        member.meta.weight
-                    } else {
-                        0
-                    },
-                )
+                let weight = if member.may_hold() {
+                    member.meta.weight
+                } else {
+                    0
+                };
+                (member.id.node, weight)
             })
             .collect();
-        let mut sites = members.iter().filter(|one| one.may_hold());
-        let first = sites.next().map(|one| &one.meta.site);
+
+        let mut sites = members
+            .iter()
+            .filter(|member| member.may_hold())
+            .map(|member| &member.meta.site);
+        let first_site = sites.next();
+        let has_sites = sites.any(|site| Some(site) != first_site);
+
         Self {
             epoch,
             me,
-            has_sites: sites.any(|one| Some(&one.meta.site) != first),
+            has_sites,
             members,
             ring: Ring::new(&weights),
             names: Arc::default(),
@@ -339,8 +354,8 @@ impl View {
     /// traffic.
     #[must_use]
     pub fn leads_elsewhere(&self) -> bool {
-        let mut others = self.live().filter(|info| info.id != self.me);
-        others.any(|info| !info.meta.draining)
+        self.live()
+            .any(|info| info.id != self.me && !info.meta.draining)
     }
 
     /// Returns whether the members on the ring span more than one site.
@@ -369,16 +384,19 @@ impl View {
         avoid: impl Fn(MemberId) -> bool,
         owner: MemberId,
     ) -> SmallVec<[MemberId; 4]> {
-        let candidates = |draining: bool| {
-            self.clockwise(position).filter(move |member| {
-                member.may_hold() && member.known && member.meta.draining == draining
-            })
-        };
-        let own = self.node(owner.node);
-        let wanted = |member: &&MemberInfo| member.id != owner && !avoid(member.id);
-        let mut chosen = self.spread(candidates(false).filter(wanted), count, own);
+        let is_eligible = |member: &&MemberInfo| member.id != owner && !avoid(member.id);
+        let candidates = self
+            .clockwise(position)
+            .filter(|member| member.takes_replicas())
+            .filter(is_eligible);
+        let mut chosen = self.spread(candidates, count, self.node(owner.node));
+
         let missing = count.saturating_sub(chosen.len());
-        let reserve = candidates(true).filter(wanted).take(missing);
+        let reserve = self
+            .clockwise(position)
+            .filter(|member| member.is_draining_holder())
+            .filter(is_eligible)
+            .take(missing);
         chosen.extend(reserve.map(|member| member.id));
         chosen
     }
@@ -396,7 +414,9 @@ impl View {
             copies,
             None,
         );
-        let (mut counted, mut others) = (0, 0);
+
+        let mut counted = 0;
+        let mut others = 0;
         for member in self.clockwise(position) {
             if counted >= copies || others >= copies {
                 break;
@@ -415,12 +435,16 @@ impl View {
     /// (NAMES.md N8): clockwise, distinct zones first and draining members last.
     #[must_use]
     pub fn places(&self, position: u64, count: usize) -> SmallVec<[MemberId; 4]> {
-        let fit = |member: &&MemberInfo| member.takes_replicas();
-        let mut places = self.spread(self.clockwise(position).filter(fit), count, None);
-        let drains =
-            |member: &&MemberInfo| member.may_hold() && member.known && member.meta.draining;
+        let candidates = self
+            .clockwise(position)
+            .filter(|member| member.takes_replicas());
+        let mut places = self.spread(candidates, count, None);
+
         let missing = count.saturating_sub(places.len());
-        let reserve = self.clockwise(position).filter(drains).take(missing);
+        let reserve = self
+            .clockwise(position)
+            .filter(|member| member.is_draining_holder())
+            .take(missing);
         places.extend(reserve.map(|member| member.id));
         places
     }
@@ -441,14 +465,21 @@ impl View {
         let mut chosen: Chosen<'a> = taken.into_iter().collect();
         let before = chosen.len();
         let full = before.saturating_add(count);
+
         let rest = if self.has_sites {
             let rest = choose(candidates, &mut chosen, full, |meta| &*meta.site);
             choose(rest, &mut chosen, full, |meta| (&*meta.site, &*meta.zone))
         } else {
             choose(candidates, &mut chosen, full, |meta| &*meta.zone)
         };
-        let all = chosen.iter().skip(before).chain(&rest);
-        all.take(count).map(|member| member.id).collect()
+
+        chosen
+            .iter()
+            .skip(before)
+            .chain(&rest)
+            .take(count)
+            .map(|member| member.id)
+            .collect()
     }
 }
 

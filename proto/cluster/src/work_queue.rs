@@ -30,7 +30,7 @@ pub(super) enum Work {
         /// The messages that wait for it.
         queue: MessageQueue,
         /// The owner, if it requested a handover (rule 16).
-        invited_by: Option<MemberId>,
+        handover_from: Option<MemberId>,
     },
     /// The call has an owner, or is about to. Forward the messages that wait for it.
     Follow(CallId),
@@ -40,8 +40,7 @@ pub(super) enum Work {
         /// The presumed owner.
         hint: Option<MemberId>,
         routed: RoutedMessage,
-        /// The sender limits its own rate.
-        paced: bool,
+        rate_limit: RateLimit,
     },
     /// Route messages to the owner of `ballot` after a short delay, so that two claimants do not
     /// collide again.
@@ -66,28 +65,37 @@ pub(super) enum Work {
     Yielded(CallId),
 }
 
+/// What limits the rate at which a lookup may query all members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RateLimit {
+    /// The token bucket that all lookups share.
+    Shared,
+    /// The sender limits its own rate.
+    BySender,
+}
+
 /// The pending work. Work that one item causes runs before the next item.
 #[derive(Debug, Default)]
 pub(super) struct WorkQueue {
     /// A stack, with the next item last.
-    due: Vec<Work>,
+    stack: Vec<Work>,
     /// Items added since the last one was taken, oldest first.
-    fresh: Vec<Work>,
+    added: Vec<Work>,
 }
 
 impl WorkQueue {
     pub(super) fn add(&mut self, work: Work) {
-        self.fresh.push(work);
+        self.added.push(work);
     }
 
     /// Queues messages for routing to the owner of a call.
     pub(super) fn route_all(&mut self, key: CallId, queue: Vec<RoutedMessage>) {
-        self.fresh
+        self.added
             .extend(queue.into_iter().map(|routed| Work::Route {
                 key,
                 hint: None,
                 routed,
-                paced: false,
+                rate_limit: RateLimit::Shared,
             }));
     }
 
@@ -96,29 +104,29 @@ impl WorkQueue {
         self.add(Work::Claim {
             key,
             queue,
-            invited_by: None,
+            handover_from: None,
         });
     }
 
     /// Queues a claim for which no message is waiting.
-    pub(super) fn claim(&mut self, key: CallId, invited_by: Option<MemberId>) {
+    pub(super) fn claim(&mut self, key: CallId, handover_from: Option<MemberId>) {
         self.add(Work::Claim {
             key,
             queue: MessageQueue::default(),
-            invited_by,
+            handover_from,
         });
     }
 
     /// Reports messages whose call no member has.
     pub(super) fn not_found(&mut self, key: CallId, queue: Vec<RoutedMessage>) {
         let work = queue.into_iter().map(|routed| Work::NotFound(key, routed));
-        self.fresh.extend(work);
+        self.added.extend(work);
     }
 
     pub(super) fn next(&mut self) -> Option<Work> {
-        if !self.fresh.is_empty() {
-            self.due.extend(self.fresh.drain(..).rev());
+        if !self.added.is_empty() {
+            self.stack.extend(self.added.drain(..).rev());
         }
-        self.due.pop()
+        self.stack.pop()
     }
 }

@@ -4,7 +4,7 @@
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
-use crate::records::{RecordEntry, Role};
+use crate::records::Role;
 use crate::stats::Stats;
 use crate::wire::{Members, Record};
 use callring_base::ids::{Ballot, CallId, MemberId, NodeId, SHARED, SUBSCRIPTION, USER, Version};
@@ -108,6 +108,7 @@ impl<H> Cluster<H> {
         let entry = self.records.get(key)?;
         let record = entry.record()?;
         let owned = self.records.owned(key);
+
         Some(RecordStatus {
             owned: owned.is_some(),
             active: owned.is_some_and(OwnedCall::is_active),
@@ -124,16 +125,22 @@ impl<H> Cluster<H> {
     }
 
     fn has_no_other_replica(&self, record: &Record) -> bool {
-        let mut others = record.listed().filter(|member| *member != self.cx.me());
-        others.all(|member| self.cx.is_absent(member, record.key))
+        record
+            .listed()
+            .filter(|member| *member != self.cx.me())
+            .all(|member| self.cx.is_absent(member, record.key))
     }
 
     /// Returns the sizes of the tables.
     #[must_use]
     pub fn table_sizes(&self) -> TableSizes {
         let all = self.records.iter().count();
-        let bare = |(_, entry): &(CallId, &RecordEntry<H>)| matches!(entry.role, Role::None);
-        let bare = self.records.iter().filter(bare).count();
+        let bare = self
+            .records
+            .iter()
+            .filter(|(_, entry)| matches!(entry.role, Role::None))
+            .count();
+
         TableSizes {
             records: all - bare,
             bare,
@@ -154,25 +161,37 @@ impl<H> Cluster<H> {
     /// visited.
     #[must_use]
     pub fn gauges_in(&self, segment: u8, count: u8) -> (Gauges, usize) {
-        let (mut gauges, mut visited) = (Gauges::default(), 0);
+        let mut gauges = Gauges::default();
+        let mut visited = 0;
         for (key, entry) in self.records.segment(segment, count) {
             visited += 1;
             if !key.is_name() {
                 self.gauge(&entry.role, &mut gauges);
             } else if let Some(kind @ (USER | SHARED | SUBSCRIPTION)) = key.kind() {
-                let mut name = Gauges::default();
-                self.gauge(&entry.role, &mut name);
-                gauges.ownerless += name.ownerless;
-                let (owned, uncovered) = match kind {
-                    USER => (&mut gauges.names, &mut gauges.names_uncovered),
-                    SUBSCRIPTION => (&mut 0, &mut gauges.names_uncovered),
-                    _ => (&mut gauges.shared, &mut gauges.shared_uncovered),
-                };
-                *owned += name.owned;
-                *uncovered += name.uncovered;
+                self.gauge_named_record(kind, &entry.role, &mut gauges);
             }
         }
+
         (gauges, visited)
+    }
+
+    /// Counts a named record like a call, and adds the result to the gauges of its kind.
+    fn gauge_named_record(&self, kind: u8, role: &Role<H>, gauges: &mut Gauges) {
+        let mut counted = Gauges::default();
+        self.gauge(role, &mut counted);
+
+        gauges.ownerless += counted.ownerless;
+        match kind {
+            USER => {
+                gauges.names += counted.owned;
+                gauges.names_uncovered += counted.uncovered;
+            }
+            SUBSCRIPTION => gauges.names_uncovered += counted.uncovered,
+            _ => {
+                gauges.shared += counted.owned;
+                gauges.shared_uncovered += counted.uncovered;
+            }
+        }
     }
 
     fn gauge(&self, role: &Role<H>, gauges: &mut Gauges) {
@@ -201,42 +220,45 @@ impl<H> Cluster<H> {
             return;
         }
         gauges.owned += 1;
+
         // No answer has been released yet, so none can be lost.
         let is_blank = record.key.is_name() && record.state.is_empty();
-        let uncommitted = is_blank || (owned.is_active() && owned.committed() == 0);
-        let early = owned.is_early() && !owned.is_unshared();
-        gauges.in_setup += u64::from(uncommitted || early);
-        if early {
+        let is_uncommitted = is_blank || (owned.is_active() && owned.committed() == 0);
+        let is_early = owned.is_early() && !owned.is_unshared();
+        gauges.in_setup += u64::from(is_uncommitted || is_early);
+        if is_early {
             return;
         }
+
         let is_present = |member: &&MemberId| !self.cx.is_absent(**member, record.key);
         let copies = record.members.iter().filter(is_present).count();
         gauges.under_replicated += u64::from(copies + 1 < self.cx.policy.copies);
-        let covered = record.listed().any(|member| {
+
+        let is_covered = record.listed().any(|member| {
             let has_committed = owned.acks.version(member) >= Some(owned.committed().max(1));
             member != self.cx.me() && has_committed && is_present(&&member)
         });
-        gauges.uncovered += u64::from(!covered && !uncommitted);
+        gauges.uncovered += u64::from(!is_covered && !is_uncommitted);
     }
 
     fn gauge_replica(&self, record: &Record, gauges: &mut Gauges) {
         if record.has_ended() {
             return;
         }
+
         gauges.copies += 1;
         let orphaned = self.cx.is_absent(record.ballot.owner, record.key);
         gauges.uncovered += u64::from(orphaned && self.has_no_other_replica(record));
     }
 
     /// Returns the keys of the calls, or with `names` of the named records, in one segment of the
-    /// ring.
-    pub fn keys_in(
-        &self,
-        (segment, count): (u8, u8),
-        names: bool,
-    ) -> impl Iterator<Item = CallId> + '_ {
-        let keys = self.records.segment(segment, count).map(|(key, _)| key);
-        keys.filter(move |key| key.is_name() == names)
+    /// ring. `segment` is its index and the number of segments.
+    pub fn keys_in(&self, segment: (u8, u8), names: bool) -> impl Iterator<Item = CallId> + '_ {
+        let (index, count) = segment;
+        self.records
+            .segment(index, count)
+            .map(|(key, _)| key)
+            .filter(move |key| key.is_name() == names)
     }
 
     /// Returns every local record, and whether this member owns it.
@@ -288,9 +310,12 @@ impl<H> Cluster<H> {
     /// Returns whether another member could replicate this member's calls and take them over.
     #[must_use]
     pub fn has_successors(&self) -> bool {
-        let mut members = self.cx.view().live();
         self.cx.policy.copies > 1
-            && members.any(|info| info.id != self.cx.me() && info.takes_calls())
+            && self
+                .cx
+                .view()
+                .live()
+                .any(|info| info.id != self.cx.me() && info.takes_calls())
     }
 
     /// Returns whether too few members respond to act for the cluster, regardless of the call.
@@ -308,8 +333,12 @@ impl<H> Cluster<H> {
     /// Returns the members that have a silent shard.
     #[must_use]
     pub fn silent_members(&self) -> Vec<MemberId> {
-        let silent = self.cx.detector.silent();
-        let mut members: Vec<MemberId> = silent.map(|shard| shard.member).collect();
+        let mut members: Vec<MemberId> = self
+            .cx
+            .detector
+            .silent()
+            .map(|shard| shard.member)
+            .collect();
         members.dedup();
         members
     }
@@ -332,10 +361,12 @@ impl<H> Cluster<H> {
         let member = self.cx.view().node(node)?.id;
         let first = MemberShard::first(member);
         let shard = key.map_or(first, |key| self.cx.topology.shard_of(member, key));
-        let linked = self.cx.streams.session(first).is_some()
+
+        let is_linked = self.cx.streams.session(first).is_some()
             || self.cx.paths.witness(shard, &self.cx.detector).is_some();
-        let silent = self.cx.is_cut_off(first) || self.cx.is_cut_off(shard);
-        (self.cx.view().is_live(member) && linked && !silent).then_some(member)
+        let is_silent = self.cx.is_cut_off(first) || self.cx.is_cut_off(shard);
+
+        (self.cx.view().is_live(member) && is_linked && !is_silent).then_some(member)
     }
 
     /// Pings a member, so that [`Cluster::reachable`] soon reflects a failure.

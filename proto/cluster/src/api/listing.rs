@@ -18,7 +18,8 @@ impl<H> Cluster<H> {
             return false;
         };
 
-        let (owner, me) = (record.ballot.owner, self.cx.me().node);
+        let owner = record.ballot.owner;
+        let me = self.cx.me().node;
         match entry.role {
             Role::Claiming(_) => true,
             // A former owner's record is current after a handover, and outdated after a takeover.
@@ -42,8 +43,10 @@ impl<H> Cluster<H> {
             return Vec::new();
         }
 
-        let members = self.cx.view().members().iter();
-        members
+        self.cx
+            .view()
+            .members()
+            .iter()
             .filter(|member| member.state == MemberState::Down && !self.cx.has_stopped(member.id))
             .map(|member| member.id.node)
             .collect()

@@ -20,6 +20,7 @@ impl<H> Cluster<H> {
             epoch: 1,
             owner: self.cx.me(),
         };
+
         let mut entry = RecordEntry::new(now);
         entry.promised = ballot;
         entry.role = Role::Owned(Box::new(OwnedCall::new_call(key, ballot, now)));
@@ -63,8 +64,9 @@ impl<H> Cluster<H> {
 
     /// Keeps the tombstone of an ended call as if it had ended at `then` (rule 30).
     pub fn keep_tombstone(&mut self, key: CallId, then: Instant, now: Instant) {
-        let owned = self.records.owned_mut(key);
-        if let Some(at) = owned.and_then(|owned| owned.ended_at.as_mut()) {
+        if let Some(owned) = self.records.owned_mut(key)
+            && let Some(at) = &mut owned.ended_at
+        {
             let purge = ClusterTimer::Purge(key);
             self.cx.timers.cancel(*at + T1_X64, purge);
             *at = then.max(now);
@@ -114,8 +116,9 @@ impl<H> Cluster<H> {
     /// Returns whether the call's current version is committed, or the call is not replicated yet.
     #[must_use]
     pub fn is_committed(&self, key: CallId) -> bool {
-        let owned = self.records.owned(key);
-        owned.is_some_and(|owned| owned.is_early() || owned.committed() >= owned.record().version)
+        self.records
+            .owned(key)
+            .is_some_and(|owned| owned.is_early() || owned.committed() >= owned.record().version)
     }
 
     /// Returns the committed version, and the replicas that have acknowledged it.
@@ -124,9 +127,10 @@ impl<H> Cluster<H> {
         let Some(owned) = self.records.owned(key) else {
             return (0, Members::new());
         };
-        let has = |member: &MemberId| owned.acks.version(*member) >= Some(owned.committed());
-        let witnesses = owned.record().listed().filter(has).collect();
-        (owned.committed(), witnesses)
+
+        let has_acked = |member: &MemberId| owned.acks.version(*member) >= Some(owned.committed());
+        let replicas = owned.record().listed().filter(has_acked).collect();
+        (owned.committed(), replicas)
     }
 
     /// Returns the epoch at which this member owns the call.
@@ -157,8 +161,7 @@ impl<H> Cluster<H> {
     /// Returns whether the policy requires replicas and no other member can hold one.
     #[must_use]
     pub fn is_alone(&self, key: CallId) -> bool {
-        let alone = || self.cx.propose(key, &Members::new()).is_empty();
-        self.cx.policy.copies > 1 && alone()
+        self.cx.policy.copies > 1 && self.cx.propose(key, &Members::new()).is_empty()
     }
 
     // ---- calls that are hibernated, or unreplicated because this member is alone ----
@@ -194,8 +197,9 @@ impl<H> Cluster<H> {
 
     /// Starts to replicate the stored state of a call that was kept local.
     pub fn publish(&mut self, key: CallId, now: Instant) {
-        let is_live = |owned: &&mut OwnedCall<H>| !owned.record().has_ended();
-        if let Some(owned) = self.records.owned_mut(key).filter(is_live) {
+        if let Some(owned) = self.records.owned_mut(key)
+            && !owned.record().has_ended()
+        {
             owned.start_replication(&self.cx);
             owned.begin(&mut self.cx, now);
             self.run_pending(now);
@@ -214,10 +218,13 @@ impl<H> Cluster<H> {
         let Some(owned) = self.records.owned(key) else {
             return (0, false);
         };
-        let is_needed = |one: &MemberId| *one != self.cx.me() && !self.cx.is_absent(*one, key);
-        let mut needed = owned.record().listed().filter(is_needed);
-        let known = needed.all(|member| owned.is_lease_known_to(member));
-        (owned.record().lease, known)
+
+        let is_known = owned
+            .record()
+            .listed()
+            .filter(|member| *member != self.cx.me() && !self.cx.is_absent(*member, key))
+            .all(|member| owned.is_lease_known_to(member));
+        (owned.record().lease, is_known)
     }
 
     /// Leases another block, which is replicated with the next change, or alone if none follows.

@@ -3,7 +3,7 @@
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
-use crate::owner::{Fork, OwnedCall, Reconciled};
+use crate::owner::{Fork, OwnedCall, Reconciled, StepCause};
 use crate::sabotage::Revert;
 use crate::wire::Record;
 use callring_base::ids::{Ballot, CallId, NodeId};
@@ -33,11 +33,12 @@ impl<H> Cluster<H> {
         let Some(owned) = self.records.owned(key) else {
             return false;
         };
-        if self.cx.seems_unplugged(now) {
+        if self.cx.seems_disconnected(now) {
             return false;
         }
 
-        let (cx, served_at) = (&self.cx, owned.served_at);
+        let cx = &self.cx;
+        let served_at = owned.served_at;
         let since = cx.initiative.minority_since();
         match since.max(cx.readiness.returned_at()) {
             Some(since) => served_at >= since && !cx.detector.is_in_grace_period(),
@@ -51,11 +52,13 @@ impl<H> Cluster<H> {
         let is_outdated = |owned: &OwnedCall<H>| {
             initiative.is_in_minority() || initiative.has_regained_since(owned.served_at)
         };
+        // Check before the mutable access, which marks the record for the store.
         if self.records.owned(key).is_some_and(is_outdated)
             && let Some(owned) = self.records.owned_mut(key)
         {
             owned.served_at = now;
         }
+
         self.note_served(key);
     }
 
@@ -73,8 +76,13 @@ impl<H> Cluster<H> {
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
         let is_named = |node: &NodeId| node.0 & 0xffff == u64::from(hint);
-        let mut members = self.cx.view().members().iter().map(|one| one.id);
-        if let Some(named) = members.find(|member| is_named(&member.node)) {
+        let named = self
+            .cx
+            .view()
+            .members()
+            .iter()
+            .find(|info| is_named(&info.id.node));
+        if let Some(named) = named.map(|info| info.id) {
             return self.cx.is_unreachable(named, key) && self.cx.may_run_unseen(named, key);
         }
         self.cx.has_started_alone() || self.cx.view().absentees.iter().any(is_named)
@@ -84,10 +92,10 @@ impl<H> Cluster<H> {
     #[doc(hidden)]
     #[must_use]
     pub fn may_any_run_unseen(&self, key: CallId) -> bool {
-        let (cx, view) = (&self.cx, self.cx.view());
-        let mut members = view.members().iter().map(|one| one.id);
-        !view.absentees.is_empty()
-            || members.any(|one| cx.is_unreachable(one, key) && cx.may_run_unseen(one, key))
+        let view = self.cx.view();
+        let may_run =
+            |member| self.cx.is_unreachable(member, key) && self.cx.may_run_unseen(member, key);
+        !view.absentees.is_empty() || view.members().iter().any(|info| may_run(info.id))
     }
 
     /// Returns whether at most half of the members respond, and the others may be running.
@@ -102,8 +110,10 @@ impl<H> Cluster<H> {
     #[must_use]
     pub fn has_overdue_member(&self, key: CallId, now: Instant) -> bool {
         let topology = &self.cx.topology;
-        let mut shards = topology.others().map(|one| topology.shard_of(one, key));
-        shards.any(|shard| self.cx.detector.is_overdue(shard, T1 / 2, now))
+        topology
+            .others()
+            .map(|member| topology.shard_of(member, key))
+            .any(|shard| self.cx.detector.is_overdue(shard, T1 / 2, now))
     }
 
     /// Sets whether this member, once it has stepped aside, waits for the majority (rule 39).
@@ -125,7 +135,10 @@ impl<H> Cluster<H> {
 
     /// Returns whether it has stepped aside, and has since reached neither members nor endpoints.
     pub fn is_out_of_service(&mut self) -> bool {
-        self.is_aside() || (self.has_returned_alone() && self.cx.initiative.seems_unplugged(false))
+        let is_falling_silent = false;
+        self.is_aside()
+            || (self.has_returned_alone()
+                && self.cx.initiative.seems_disconnected(is_falling_silent))
     }
 
     /// Returns whether it has stepped aside, and its endpoints may have moved to other members.
@@ -154,9 +167,11 @@ impl<H> Cluster<H> {
 
     /// Returns the records of the calls whose endpoints can be probed for contact.
     pub fn probe_candidates(&self) -> impl Iterator<Item = &Record> {
-        let running = self.records.iter().filter_map(|(_, entry)| entry.record());
-        let all = running.chain(self.pending.records());
-        all.filter(|record| !record.key.is_name())
+        self.records
+            .iter()
+            .filter_map(|(_, entry)| entry.record())
+            .chain(self.pending.records())
+            .filter(|record| !record.key.is_name())
     }
 
     /// Notes that an endpoint of some call has sent a message to this node.
@@ -167,15 +182,18 @@ impl<H> Cluster<H> {
 
     /// Counts as having contact, without a message from an endpoint.
     pub fn assume_contact(&mut self, now: Instant) {
-        if self.cx.initiative.on_contact(now) {
-            for shard in Vec::from_iter(self.cx.detector.silent()) {
-                self.wake_waiters(shard, now);
-            }
-            self.maintenance().scan_for_orphans(now);
-            self.maintenance().start_sweep(now);
-            // The scan may be pausing after its last refusal.
-            self.cx.timers.set(now, ClusterTimer::Adopt);
+        let has_begun = self.cx.initiative.on_contact(now);
+        if !has_begun {
+            return;
         }
+
+        for shard in Vec::from_iter(self.cx.detector.silent()) {
+            self.wake_waiters(shard, now);
+        }
+        self.maintenance().scan_for_orphans(now);
+        self.maintenance().start_sweep(now);
+        // The scan may be pausing after its last refusal.
+        self.cx.timers.set(now, ClusterTimer::Adopt);
     }
 
     /// Returns whether the shard should probe some endpoints now.
@@ -195,24 +213,25 @@ impl<H> Cluster<H> {
 
     /// Notes that the call's current version follows a message from an endpoint or an operator.
     pub fn note_served(&mut self, key: CallId) {
-        self.note_step(key, true);
+        self.note_step(key, StepCause::Input);
     }
 
     /// Notes that the call's current version sends the caller a final response. The caller acts on
     /// that even if only a timer has caused it.
     pub fn note_final_response(&mut self, key: CallId) {
-        self.note_step(key, false);
+        self.note_step(key, StepCause::FinalResponse);
     }
 
-    fn note_step(&mut self, key: CallId, follows_input: bool) {
+    fn note_step(&mut self, key: CallId, cause: StepCause) {
         let is_cut_off = self.cx.initiative.is_in_minority();
         let matters = |owned: &OwnedCall<H>| {
             is_cut_off || owned.has_lineage() || owned.committed() < owned.record().version
         };
+        // Check before the mutable access, which marks the record for the store.
         if self.records.owned(key).is_some_and(matters)
             && let Some(owned) = self.records.owned_mut(key)
         {
-            owned.note_served(is_cut_off, follows_input);
+            owned.note_served(cause, is_cut_off);
         }
     }
 
@@ -243,10 +262,13 @@ impl<H> Cluster<H> {
         if let Some(former) = owned.diverged(other.ballot.owner, now) {
             self.cx.discarded.push_back((former, owned.record().ballot));
         }
+
         owned.reconcile(other, result, now);
         let ballot = owned.record().ballot;
+
         let entry = self.records.entry(key, now);
         entry.seen_epoch = entry.seen_epoch.max(other.ballot.epoch);
+
         // A member that is alone wins the claim at once, while the shard has the former state.
         let queue = self.cx.effects.recall(key, &mut self.cx.stats.dropped);
         self.owner().yield_to(key, ballot, now);
@@ -257,8 +279,9 @@ impl<H> Cluster<H> {
     /// Returns whether the call has ended, and is remembered only for an absent member (rule 20).
     #[must_use]
     pub fn is_kept_for_absent(&self, key: CallId, now: Instant) -> bool {
-        let owned = self.records.owned(key);
-        owned.is_some_and(|owned| owned.is_kept_for_absent(now))
+        self.records
+            .owned(key)
+            .is_some_and(|owned| owned.is_kept_for_absent(now))
     }
 
     /// Returns whether an owned call has steps that are not committed for lack of contact.
@@ -270,8 +293,9 @@ impl<H> Cluster<H> {
     /// Returns whether a member that was absent may yet report its state of an owned call.
     #[must_use]
     pub fn awaits_report(&self, key: CallId, now: Instant) -> bool {
-        let owned = self.records.owned(key);
-        owned.is_some_and(|owned| owned.awaits_report(now))
+        self.records
+            .owned(key)
+            .is_some_and(|owned| owned.awaits_report(now))
     }
 
     /// Returns the revision of an owned call's CDR.

@@ -4,6 +4,7 @@ use crate::context::MemberShard;
 use crate::dispatch::Cluster;
 use crate::message_queue::{MessageQueue, RoutedMessage};
 use crate::wire::{Egress, Frame, RelayPayload, SignalAnswer};
+use crate::work_queue::RateLimit;
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
@@ -11,12 +12,13 @@ impl<H> Cluster<H> {
     /// Routes `message` to the owner of `key`. `hint` is the owner named in the message's locator.
     pub fn route(&mut self, key: CallId, hint: Option<u16>, message: RelayPayload, now: Instant) {
         let hint = hint.and_then(|hint| self.cx.view().by_hint(hint));
-        let routed = RoutedMessage::local(message, true, now);
+        let routed = RoutedMessage::local(message, now);
         if key.is_name() {
             self.lookups.note_named(key);
         }
+
         self.lookups()
-            .route_message(key, (hint, false), routed, now);
+            .route_message(key, hint, RateLimit::Shared, routed, now);
         self.run_pending(now);
     }
 
@@ -39,7 +41,8 @@ impl<H> Cluster<H> {
         if self.lookups.is_relaying_report(key, &message) {
             return;
         }
-        let routed = RoutedMessage::local(message, true, now);
+
+        let routed = RoutedMessage::local(message, now);
         self.lookups().route_later(key, vec![routed], ballot, now);
         self.run_pending(now);
     }
@@ -73,11 +76,13 @@ impl<H> Cluster<H> {
         if self.records.has_role(key) {
             return self.route(key, None, order, now);
         }
-        let spent = self.records.mark(key).map_or(0, |(ballot, _)| ballot.epoch);
+
+        let used_epoch = self.records.mark(key).map_or(0, |(ballot, _)| ballot.epoch);
         let entry = self.records.entry(key, now);
-        entry.seen_epoch = entry.seen_epoch.max(spent);
+        entry.seen_epoch = entry.seen_epoch.max(used_epoch);
+
         let mut queue = MessageQueue::default();
-        queue.push(RoutedMessage::local(order, true, now));
+        queue.push(RoutedMessage::local(order, now));
         self.claimant().start_claim(key, queue, None, now);
         self.run_pending(now);
     }

@@ -4,8 +4,8 @@ use crate::dispatch::Cluster;
 #[cfg(doc)]
 use crate::effect::Effect;
 use crate::policy::MergedPolicy;
-use crate::setup::{PlacementConstraint, key_at, place};
-use crate::view::{MemberInfo, Role};
+use crate::setup::{Destination, PlacementConstraint, key_at, place};
+use crate::view::Role;
 use crate::wire::{Frame, InviteOutcome, RelayPayload, Reservation, Submit};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
@@ -79,8 +79,8 @@ impl<H> Cluster<H> {
     /// Chooses the member that serves a new call at `position`. Returns `None` if no member accepts
     /// it.
     #[must_use]
-    pub fn place(&self, position: u64, wanted: PlacementConstraint<'_>) -> Option<MemberId> {
-        place(&self.cx, position, wanted)
+    pub fn place(&self, position: u64, constraint: PlacementConstraint<'_>) -> Option<MemberId> {
+        place(&self.cx, position, constraint)
     }
 
     /// Returns whether this draining member must serve a call that it could not place. Other
@@ -88,12 +88,12 @@ impl<H> Cluster<H> {
     /// not support that).
     #[must_use]
     pub fn must_serve(&self) -> bool {
-        let (view, me) = (self.cx.view(), self.cx.me());
-        let drains = view
+        let view = self.cx.view();
+        let me = self.cx.me();
+        let is_member = view
             .member(me)
             .is_some_and(|info| info.meta.role == Role::Member);
-        let mut others = view.live().filter(|info| info.id != me);
-        drains && others.any(MemberInfo::takes_calls)
+        is_member && view.live().any(|info| info.id != me && info.takes_calls())
     }
 
     /// Submits a request to the member that is to serve it, and keeps it for resubmission.
@@ -106,7 +106,13 @@ impl<H> Cluster<H> {
         submit: Submit,
         now: Instant,
     ) {
-        self.setup().submit(transaction, placement, to, submit, now);
+        let (position, label) = placement;
+        let destination = Destination {
+            member: to,
+            position,
+            label,
+        };
+        self.setup().submit(transaction, destination, submit, now);
     }
 
     /// Forwards a message that belongs to a request already submitted to `to`, or a response to
@@ -118,8 +124,9 @@ impl<H> Cluster<H> {
     /// Returns the member that this transaction was submitted to, if it is still present.
     #[must_use]
     pub fn submitted_to(&self, transaction: u128, position: u64) -> Option<MemberId> {
-        let kept = &self.setup.kept;
-        kept.submitted_to(transaction, position, &self.cx)
+        self.setup
+            .kept
+            .submitted_to(transaction, position, &self.cx)
     }
 
     /// Returns whether a new call was submitted to a member that is silent but not gone, and no
@@ -138,7 +145,10 @@ impl<H> Cluster<H> {
         message: (Flow, bytes::Bytes),
         now: Instant,
     ) {
-        self.setup().route_invite(transaction, call, message, now);
+        let (key, owner) = call;
+        let (flow, bytes) = message;
+        self.setup()
+            .route_invite(transaction, key, owner, flow, bytes, now);
         self.run_pending(now);
     }
 

@@ -25,30 +25,36 @@ impl<H> Cluster<H> {
     /// Returns whether [`Cluster::take_unstored`] has any keys to check.
     #[must_use]
     pub fn has_unstored(&self) -> bool {
-        let unstored = self.records.unstored.as_ref();
-        unstored.is_some_and(|one| one.has_dirty())
+        self.records
+            .unstored
+            .as_deref()
+            .is_some_and(StoreTracker::has_dirty)
     }
 
-    /// Checks up to `most` keys, and returns the records to write. `None` means that the key must
+    /// Checks up to `limit` keys, and returns the records to write. `None` means that the key must
     /// be deleted.
-    pub fn take_unstored(&mut self, most: usize, now: Instant) -> Vec<(CallId, Option<Record>)> {
-        let keys = std::iter::from_fn(|| self.records.unstored.as_mut()?.pop());
-        let keys = Vec::from_iter(keys.take(most));
-        let changes = keys.into_iter().filter_map(|key| self.change(key, now));
-        changes.collect()
+    pub fn take_unstored(&mut self, limit: usize, now: Instant) -> Vec<(CallId, Option<Record>)> {
+        let keys: Vec<CallId> = std::iter::from_fn(|| self.records.unstored.as_mut()?.pop())
+            .take(limit)
+            .collect();
+        keys.into_iter()
+            .filter_map(|key| self.change(key, now))
+            .collect()
     }
 
     /// Returns what to write under `key`, unless the store has been given that already.
     fn change(&mut self, key: CallId, now: Instant) -> Option<(CallId, Option<Record>)> {
         // After a restart, nothing would show that a first record needs a new verdict of the
         // arbiters (SIP.md S3.9).
-        let owned = self.records.owned(key);
-        let is_in_doubt = owned.is_some_and(OwnedCall::is_tentative);
-        let entry = self.records.get(key).filter(|_| !is_in_doubt);
-        let record = entry.and_then(|entry| entry.stored(now));
+        let is_tentative = self.records.owned(key).is_some_and(OwnedCall::is_tentative);
+        let record = match self.records.get(key) {
+            Some(entry) if !is_tentative => entry.stored(now),
+            _ => None,
+        };
         if record.is_none() && self.pending.contains(key) {
             return None;
         }
+
         let unstored = self.records.unstored.as_mut()?;
         let is_change = unstored.update(key, record.as_ref());
         is_change.then_some((key, record))
@@ -58,7 +64,9 @@ impl<H> Cluster<H> {
     /// waited proceed.
     #[doc(hidden)]
     pub fn wait_for_store(&mut self, waits: bool, now: Instant) {
-        if std::mem::replace(&mut self.cx.writes.is_enabled, waits) && !waits {
+        let was_enabled = std::mem::replace(&mut self.cx.writes.is_enabled, waits);
+        if was_enabled && !waits {
+            // End both the write under way and the next one.
             self.end_durable_write(now);
             self.cx.writes.current = Some(std::mem::take(&mut self.cx.writes.next));
             self.end_durable_write(now);
@@ -72,13 +80,18 @@ impl<H> Cluster<H> {
         if !self.cx.writes.is_due() {
             return None;
         }
-        let (mut write, mut changes) = (std::mem::take(&mut self.cx.writes.next), Vec::new());
+
+        let mut write = std::mem::take(&mut self.cx.writes.next);
+        let mut changes = Vec::new();
         for &key in &write.keys {
             changes.extend(self.change(key, now));
-            let owned = self.records.owned(key).filter(|one| !one.is_tentative());
-            let rank = owned.map(|owned| (key, owned.record().rank()));
-            write.owned.extend(rank);
+            if let Some(owned) = self.records.owned(key)
+                && !owned.is_tentative()
+            {
+                write.owned.push((key, owned.record().rank()));
+            }
         }
+
         self.cx.writes.current = Some(write);
         Some(changes)
     }
@@ -90,16 +103,19 @@ impl<H> Cluster<H> {
         for (to, ack) in write.acks {
             self.cx.send_ack(to, ack);
         }
-        for (key, rank) in write.owned {
+
+        for (key, (ballot, version)) in write.owned {
             if let Some(owned) = self.records.owned_mut(key) {
-                owned.on_stored(rank);
+                owned.on_stored(ballot, version);
             }
         }
+
         for key in write.keys {
             if self.records.owned(key).is_some() {
                 self.cx.work.add(Work::Advance(key));
             }
         }
+
         self.run_pending(now);
     }
 
@@ -110,6 +126,7 @@ impl<H> Cluster<H> {
         if let Some(unstored) = &mut self.records.unstored {
             unstored.note_stored(key);
         }
+
         if self.records.get(key).is_none() && self.records.mark(key).is_none() {
             self.recovery().insert_orphan(record, &[], now);
         }

@@ -20,6 +20,7 @@ struct AckValidity {
     session: u64,
     /// Acks of records sent after this time are valid.
     since: Instant,
+    /// When the latest echo arrived.
     echoed: Instant,
 }
 
@@ -48,8 +49,9 @@ impl AckValidities {
 
     /// Returns whether `shard` has reported no silence since it acknowledged `stamp`.
     pub(super) fn is_valid(&self, shard: MemberShard, session: u64, stamp: Instant) -> bool {
-        let known = self.0.get(&shard);
-        known.is_some_and(|known| known.session == session && stamp > known.since)
+        self.0
+            .get(&shard)
+            .is_some_and(|validity| validity.session == session && stamp > validity.since)
     }
 
     pub(super) fn forget(&mut self, member: MemberId) {

@@ -39,19 +39,19 @@ pub(crate) struct RemoteClocks {
 impl RemoteClocks {
     /// Notes the stamp of an ordered frame. Returns the time since that frame was sent.
     pub(crate) fn on_stamp(&mut self, from: MemberShard, stamp: u64, now: Instant) -> Duration {
-        let (clock, stamp) = (
-            self.clocks.entry(from).or_default(),
-            Instant::from_nanos(stamp),
-        );
+        let clock = self.clocks.entry(from).or_default();
+        let stamp = Instant::from_nanos(stamp);
         let expected = clock.reference.map_or(now, |(before, arrival)| {
-            let later = stamp.since(before);
-            arrival + later + later / DRIFT_DIVISOR - before.since(stamp)
+            let elapsed = stamp.since(before);
+            arrival + elapsed + elapsed / DRIFT_DIVISOR - before.since(stamp)
         });
+
         // The frame was sent after the echoes that precede it on the stream. This corrects the
         // estimate if the sender's clock has stood still, as in a suspended virtual machine.
         let arrival = clock.echo.map_or(expected, |echo| expected.max(echo));
         let arrival = arrival.min(now);
         clock.reference = Some((stamp, arrival));
+
         now.since(arrival) + self.latency(from)
     }
 
@@ -60,7 +60,9 @@ impl RemoteClocks {
         if echo > now {
             return;
         }
-        let (clock, sample) = (self.clocks.entry(from).or_default(), now.since(echo));
+
+        let clock = self.clocks.entry(from).or_default();
+        let sample = now.since(echo);
         clock.echo = clock.echo.max(Some(echo));
         let shortest = clock.shortest_round_trip.unwrap_or(sample);
         clock.shortest_round_trip = Some(shortest.min(sample));
@@ -75,8 +77,11 @@ impl RemoteClocks {
 
     /// Returns the latency of the most distant shard.
     pub(super) fn longest_latency(&self) -> Duration {
-        let latencies = self.clocks.keys().map(|shard| self.latency(*shard));
-        latencies.max().unwrap_or_default()
+        self.clocks
+            .keys()
+            .map(|shard| self.latency(*shard))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns whether a shard without calls must send stamps now.

@@ -48,8 +48,11 @@ impl<H> ClusterContext<H> {
         if !self.writes.is_enabled {
             return self.send_ack(to, ack);
         }
-        let (session, echo) = (ack.session, ack.echo);
-        let pong = Frame::Pong(Pong { session, echo });
+
+        let pong = Frame::Pong(Pong {
+            session: ack.session,
+            echo: ack.echo,
+        });
         self.streams.to(to).push_control(pong);
         self.writes.next.acks.push((to, ack));
     }

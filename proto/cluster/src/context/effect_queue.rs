@@ -47,8 +47,9 @@ impl<H> EffectQueue<H> {
         for effect in std::mem::take(&mut self.effects) {
             match effect {
                 (Effect::Deliver { key, message }, Some(since)) if key == call => {
-                    let routed = RoutedMessage::local(message, true, since);
-                    *dropped += u64::from(!recalled.push(routed));
+                    if !recalled.push(RoutedMessage::local(message, since)) {
+                        *dropped += 1;
+                    }
                 }
                 (Effect::Release { key, output, .. }, _) if key == call => {
                     self.push(Effect::Drop { key, output });
@@ -79,7 +80,10 @@ impl<H> EffectQueue<H> {
 
     /// Sends a frame, even if this member is isolated.
     pub(super) fn send(&mut self, to: MemberShard, frame: Frame) {
-        let (to, address) = (to.member, self.address(to));
-        self.push(Effect::Frame { to, address, frame });
+        self.push(Effect::Frame {
+            to: to.member,
+            address: self.address(to),
+            frame,
+        });
     }
 }

@@ -20,7 +20,7 @@ use callring_base::time::{Duration, Instant};
 const BACKOFF_MAX: u32 = 4;
 /// The multiple of `floor` beyond which false alarms do not raise `silence`, and for which a shard
 /// may send frames without an echo.
-const PATIENCE_FACTOR: u32 = 24;
+const SILENCE_MAX_FACTOR: u32 = 24;
 /// A round trip of more than this multiple of `floor` is taken for an outage of the link.
 const OUTAGE_FACTOR: u32 = 8;
 /// A false alarm is forgotten after this long without another.
@@ -55,16 +55,50 @@ struct ContactState {
     missed_grace: bool,
     /// A connection to its address was refused.
     port_closed: bool,
+    /// The smoothed round-trip time.
     rtt: Option<Duration>,
     /// When an echo last counted towards `rtt`.
     sampled_at: Instant,
+    /// How often the shard has recently responded again after it was found silent.
     false_alarms: u32,
+    /// When `false_alarms` last changed.
     alarm_at: Instant,
     /// When the last silence or outage of the link ended.
     returned_at: Instant,
     /// The shard has kept sending frames but no echo, so only an echo is a sign of life.
     is_one_way: bool,
+    /// How many times in a row the timeout was restarted because this member handled it late.
     late: u8,
+}
+
+/// The echo that a caller of [`FailureDetector::expect_reply`] waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ExpectedEcho {
+    pub(crate) stamp: Instant,
+    /// No ping with that timestamp has been sent yet.
+    pub(crate) must_ping: bool,
+}
+
+impl ContactState {
+    /// Updates the smoothed round-trip time from the echo of `stamp`.
+    fn sample_round_trip(&mut self, stamp: Instant, floor: Duration, now: Instant) {
+        // After an outage, the link delivers all its pings together, and each would count. A link
+        // that has become slow delivers them one by one.
+        let is_in_burst =
+            stamp < self.returned_at && now.since(self.sampled_at.max(self.returned_at)) < floor;
+
+        // Cap the sample. A stall at either end must not stretch `silence`, nor keep an ack fresh
+        // for longer than the other end takes to find this member silent.
+        let sample = now.since(stamp);
+        self.rtt = Some(match self.rtt {
+            None => sample.min(floor),
+            Some(rtt) if is_in_burst => rtt,
+            Some(rtt) => (rtt * 7 + sample.min(rtt * 2)) / 8,
+        });
+        if !is_in_burst {
+            self.sampled_at = now;
+        }
+    }
 }
 
 /// The result of running the timeouts.
@@ -81,6 +115,7 @@ pub(crate) struct Timeouts {
 /// Tracks contact with each member shard.
 #[derive(Debug)]
 pub(crate) struct FailureDetector {
+    /// The minimum time after which a shard that owes a reply is silent.
     floor: Duration,
     contacts: BTreeMap<MemberShard, ContactState>,
     /// The shards from which a reply is due, in order. Only they can have a deadline.
@@ -145,17 +180,19 @@ impl FailureDetector {
         contact.map_or(self.floor, |contact| self.base_timeout(contact))
     }
 
+    /// Returns how long the shard may owe a reply before it is silent.
     fn silence(&self, contact: &ContactState) -> Duration {
         if contact.received.is_none() {
             return self.floor * FIRST_CONTACT_FACTOR;
         }
+
         let base = self.base_timeout(contact);
         let backed_off = base * (1 << contact.false_alarms.min(BACKOFF_MAX));
-        backed_off.min(self.patience(contact))
+        backed_off.min(self.silence_max(contact))
     }
 
-    fn patience(&self, contact: &ContactState) -> Duration {
-        (self.floor * PATIENCE_FACTOR).max(self.base_timeout(contact) * 2)
+    fn silence_max(&self, contact: &ContactState) -> Duration {
+        (self.floor * SILENCE_MAX_FACTOR).max(self.base_timeout(contact) * 2)
     }
 
     /// Notes a frame, and returns whether the link seems to work only from `shard` to this member.
@@ -169,45 +206,58 @@ impl FailureDetector {
         let Some(contact) = self.contacts.get(&shard) else {
             return false;
         };
+
         let is_overdue = |due: Instant| {
             let since = due.max(contact.returned_at).max(self.grace_ended_at);
-            !contact.silent && now.since(since) >= self.patience(contact)
+            !contact.silent && now.since(since) >= self.silence_max(contact)
         };
         let is_one_way = !is_echo
             && self.grace.is_none()
             && (contact.is_one_way || contact.due_since.is_some_and(is_overdue));
+
         if is_one_way != contact.is_one_way {
             self.contact(shard).is_one_way = is_one_way;
         }
         is_one_way
     }
 
-    /// Notes that a reply is due from `shard`. Returns the timestamp whose echo to wait for,
-    /// and whether a ping with it must be sent.
-    pub(crate) fn expect_reply(&mut self, shard: MemberShard, now: Instant) -> (Instant, bool) {
+    /// Notes that a reply is due from `shard`.
+    pub(crate) fn expect_reply(&mut self, shard: MemberShard, now: Instant) -> ExpectedEcho {
         let contact = self.contact(shard);
         if let Some(pinged) = contact.pinged
             && now.since(pinged) < PING_SPACING
             && contact.due_since.is_some()
         {
-            return (pinged, false);
+            return ExpectedEcho {
+                stamp: pinged,
+                must_ping: false,
+            };
         }
+
         self.on_stamp_sent(shard, now);
-        (now, true)
+        ExpectedEcho {
+            stamp: now,
+            must_ping: true,
+        }
     }
 
     /// Notes a received frame, which is a sign of life. Returns whether its sender was silent.
     pub(crate) fn on_received(&mut self, shard: MemberShard, now: Instant) -> bool {
         self.alone = false;
-        self.grace.iter_mut().for_each(GracePeriod::on_frame);
+        if let Some(grace) = &mut self.grace {
+            grace.on_frame();
+        }
+
         let contact = self.contact(shard);
         contact.received = Some(now);
         contact.port_closed = false;
         contact.missed_grace = false;
+
         let was_silent = std::mem::take(&mut contact.silent);
         if was_silent {
             contact.false_alarms = (contact.false_alarms + 1).min(BACKOFF_MAX);
-            (contact.alarm_at, contact.returned_at) = (now, now);
+            contact.alarm_at = now;
+            contact.returned_at = now;
         } else if contact.false_alarms > 0 && now.since(contact.alarm_at) > BACKOFF_DECAY {
             contact.false_alarms -= 1;
             contact.alarm_at = now;
@@ -217,9 +267,13 @@ impl FailureDetector {
 
     /// Notes an echoed timestamp.
     pub(crate) fn on_echo(&mut self, shard: MemberShard, stamp: Instant, now: Instant) {
-        let (floor, in_grace) = (self.floor, self.grace.is_some());
-        let proves = self.grace.as_mut();
-        let proves = proves.is_none_or(|grace| stamp <= now && grace.proves(stamp, now));
+        let floor = self.floor;
+        let in_grace = self.grace.is_some();
+        let proves_liveness = match &mut self.grace {
+            Some(grace) => stamp <= now && grace.proves(stamp, now),
+            None => true,
+        };
+
         let base = self
             .contacts
             .get(&shard)
@@ -228,38 +282,29 @@ impl FailureDetector {
         if contact.echo.is_some_and(|echo| echo >= stamp) || stamp > now {
             return;
         }
+
         // The shard received from this member no earlier than `before` and no later than `now`. To
         // find it silent in between, it needed its own `silence`, which is close to the local one.
-        let unbroken = contact
+        let is_unbroken = contact
             .echo
             .is_some_and(|before| now.since(before) < base / 4 * 3);
-        if !unbroken {
+        if !is_unbroken {
             contact.unbroken_since = stamp;
         }
+
         contact.echo = Some(stamp);
         contact.late = 0;
-        contact.unconfirmed &= !proves;
+        contact.unconfirmed &= !proves_liveness;
         if contact.due_since.is_some_and(|asked| asked <= stamp) {
             contact.due_since = contact.pinged.filter(|pinged| *pinged > stamp);
         }
-        // Cap the sample. A stall at either end must not stretch `silence`, nor keep an ack fresh
-        // for longer than the other end takes to find this member silent.
-        let sample = now.since(stamp);
-        // After an outage, the link delivers all its pings together, and each would count. A link
-        // that has become slow delivers them one by one.
-        let is_in_burst = stamp < contact.returned_at
-            && now.since(contact.sampled_at.max(contact.returned_at)) < floor;
-        contact.rtt = Some(match contact.rtt {
-            None => sample.min(floor),
-            Some(rtt) if is_in_burst => rtt,
-            Some(rtt) => (rtt * 7 + sample.min(rtt * 2)) / 8,
-        });
-        if !is_in_burst {
-            contact.sampled_at = now;
-        }
-        if !in_grace && sample > floor * OUTAGE_FACTOR && stamp >= contact.returned_at {
+
+        contact.sample_round_trip(stamp, floor, now);
+        let is_outage = now.since(stamp) > floor * OUTAGE_FACTOR;
+        if !in_grace && is_outage && stamp >= contact.returned_at {
             contact.returned_at = now;
         }
+
         if contact.due_since.is_none() {
             self.awaited.retain(|other| *other != shard);
         }
@@ -290,7 +335,10 @@ impl FailureDetector {
 
     /// Returns whether `shard` has owed a reply for `span`.
     pub(crate) fn is_overdue(&self, shard: MemberShard, span: Duration, now: Instant) -> bool {
-        let since = self.contacts.get(&shard).and_then(|one| one.due_since);
+        let since = self
+            .contacts
+            .get(&shard)
+            .and_then(|contact| contact.due_since);
         since.is_some_and(|since| now.since(since) >= span)
     }
 
@@ -304,18 +352,30 @@ impl FailureDetector {
 
     /// Returns whether nothing has arrived for `floor`, although some shards are not silent yet.
     pub(crate) fn is_falling_silent(&self, now: Instant) -> bool {
-        let is_quiet =
-            |one: &ContactState| one.received.is_none_or(|at| now.since(at) >= self.floor);
-        // On an idle link, a ping that has just left is no sign of a fault.
-        let patience = self.floor / 4 * u32::from(self.is_calm());
-        let is_awaited = |one: &ContactState| {
-            !one.silent && one.due_since.is_some_and(|at| now.since(at) >= patience)
+        let is_quiet = |contact: &ContactState| {
+            contact
+                .received
+                .is_none_or(|at| now.since(at) >= self.floor)
         };
+
+        // On an idle link, a ping that has just left is no sign of a fault.
+        let min_wait = if self.suspects_no_shard() {
+            self.floor / 4
+        } else {
+            Duration::ZERO
+        };
+        let is_awaited = |contact: &ContactState| {
+            !contact.silent
+                && contact
+                    .due_since
+                    .is_some_and(|at| now.since(at) >= min_wait)
+        };
+
         self.contacts.values().all(is_quiet) && self.contacts.values().any(is_awaited)
     }
 
     /// Returns whether no shard is silent or unconfirmed.
-    pub(super) fn is_calm(&self) -> bool {
+    pub(super) fn suspects_no_shard(&self) -> bool {
         self.grace.is_none() && self.silent().next().is_none()
     }
 
@@ -329,7 +389,8 @@ impl FailureDetector {
     #[must_use]
     pub(crate) fn is_responsive(&self, shard: MemberShard) -> bool {
         let contact = self.contacts.get(&shard);
-        contact.is_none_or(|one| !one.silent && !one.unconfirmed && !one.missed_grace)
+        contact
+            .is_none_or(|contact| !contact.silent && !contact.unconfirmed && !contact.missed_grace)
     }
 
     /// Returns whether this member receives nothing, and therefore sends nothing.
@@ -361,13 +422,19 @@ impl FailureDetector {
 
     /// Starts a grace period, and marks the other members as unconfirmed.
     pub(super) fn start_grace_period(&mut self, grace: GracePeriod, now: Instant) {
-        let forgets = grace.forgets_silence();
-        let affected = |contact: &&mut ContactState| forgets || !contact.silent;
-        for contact in self.contacts.values_mut().filter(affected) {
-            (contact.silent, contact.unconfirmed, contact.late) = (false, true, 0);
-            (contact.due_since, contact.pinged) = (Some(now), Some(now));
+        let forgets_silence = grace.forgets_silence();
+        for contact in self.contacts.values_mut() {
+            if forgets_silence || !contact.silent {
+                contact.silent = false;
+                contact.unconfirmed = true;
+                contact.late = 0;
+                contact.due_since = Some(now);
+                contact.pinged = Some(now);
+            }
         }
+
         self.awaited = self.contacts.keys().copied().collect();
+
         // Keep the earlier span, because links that were lost need just as long to reconnect.
         let before = self.grace.take();
         self.grace = Some(before.map_or(grace, |before| grace.after(&before)));
@@ -388,6 +455,7 @@ impl FailureDetector {
             if shard.member != member {
                 break;
             }
+
             let base = self.floor.max(contact.rtt.unwrap_or_default() * 8);
             let is_overdue = |due: Instant| match contact.received {
                 Some(at) if contact.unconfirmed => now.since(at) >= base,
@@ -395,12 +463,16 @@ impl FailureDetector {
                 None => true,
             };
             if contact.due_since.is_some_and(is_overdue) && !contact.silent {
-                (contact.silent, contact.unconfirmed) = (true, false);
+                contact.silent = true;
+                contact.unconfirmed = false;
                 silent.push(*shard);
             }
             contact.port_closed = true;
         }
-        if let Some(grace) = self.grace.as_mut().filter(|_| !silent.is_empty()) {
+
+        if !silent.is_empty()
+            && let Some(grace) = &mut self.grace
+        {
             grace.on_response(now);
         }
         if !self.contacts.values().any(|contact| contact.unconfirmed) {
@@ -411,15 +483,20 @@ impl FailureDetector {
 
     /// Notes that a link was lost.
     pub(crate) fn lost_link(&mut self) {
-        self.grace.iter_mut().for_each(GracePeriod::lose_link);
+        if let Some(grace) = &mut self.grace {
+            grace.lose_link();
+        }
     }
 
     /// Returns whether two or more members that have ever responded have a shard that matches.
     fn has_several(&self, matches: impl Fn(&ContactState) -> bool) -> bool {
-        let known = self.contacts.iter();
-        let mut known = known.filter(|(_, one)| one.received.is_some() && matches(one));
-        let first = known.next().map(|(shard, _)| shard.member);
-        known.any(|(shard, _)| Some(shard.member) != first)
+        let mut members = self
+            .contacts
+            .iter()
+            .filter(|(_, contact)| contact.received.is_some() && matches(contact))
+            .map(|(shard, _)| shard.member);
+        let first = members.next();
+        members.any(|member| Some(member) != first)
     }
 
     fn grace_deadline(&self) -> Option<Instant> {
@@ -501,10 +578,13 @@ impl FailureDetector {
             .map(|(shard, _)| *shard)
     }
 
+    /// Returns when the shard becomes silent, if its timeout is running.
     fn due(&self, contact: &ContactState) -> Option<Instant> {
-        let asked = contact
-            .due_since
-            .filter(|_| !contact.silent && !contact.unconfirmed)?;
+        if contact.silent || contact.unconfirmed {
+            return None;
+        }
+
+        let asked = contact.due_since?;
         let due = asked.max(contact.received.unwrap_or(asked)) + self.silence(contact);
         Some(due.max(self.grace_ended_at))
     }
@@ -519,9 +599,10 @@ impl FailureDetector {
                 .max(contact.received.unwrap_or(Instant::START));
             let lead = self.base_timeout(contact) / 4 * 3;
             // A grace period may end at any moment.
-            let timeout = match contact.unconfirmed {
-                true => self.base_timeout(contact),
-                false => self.silence(contact),
+            let timeout = if contact.unconfirmed {
+                self.base_timeout(contact)
+            } else {
+                self.silence(contact)
             };
             Some((*shard, since + timeout.saturating_sub(lead)))
         })
@@ -530,9 +611,11 @@ impl FailureDetector {
     /// Returns when a shard may next become silent, or the grace period ends.
     #[must_use]
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let awaited = self.awaited.iter();
-        let due = awaited.filter_map(|shard| self.due(self.contacts.get(shard)?));
-        due.chain(self.grace_deadline()).min()
+        self.awaited
+            .iter()
+            .filter_map(|shard| self.due(self.contacts.get(shard)?))
+            .chain(self.grace_deadline())
+            .min()
     }
 
     /// Returns when to wake: shortly before the next deadline, or at it. Missing the earlier time
@@ -551,6 +634,7 @@ impl FailureDetector {
     /// Runs the timeouts that are due. `stalled` means that this member has just stalled.
     pub(crate) fn expire(&mut self, stalled: bool, now: Instant) -> Timeouts {
         self.end_grace_period(now);
+
         let mut expired = Timeouts::default();
         let due: Vec<(MemberShard, Instant, Duration)> = self
             .awaited
@@ -561,13 +645,17 @@ impl FailureDetector {
             })
             .filter(|(_, due, _)| *due <= now)
             .collect();
+
         if !due.is_empty() && !stalled && self.seems_isolated(now) {
             expired.isolated = true;
             return expired;
         }
+
         for (shard, due, silence) in due {
             let contact = self.contact(shard);
-            if (stalled || now.since(due) > silence / 4) && contact.late < LATE_MAX {
+            // A timeout that this member handles late may be its own fault, so it starts again.
+            let is_handled_late = stalled || now.since(due) > silence / 4;
+            if is_handled_late && contact.late < LATE_MAX {
                 contact.late += 1;
                 contact.due_since = Some(now);
                 contact.pinged = Some(now);
@@ -585,6 +673,7 @@ impl FailureDetector {
         let Some(until) = self.grace_deadline().filter(|until| *until <= now) else {
             return;
         };
+
         self.alone = self.grace.as_ref().is_some_and(GracePeriod::is_unanswered);
         self.grace = None;
         self.grace_ended_at = until;

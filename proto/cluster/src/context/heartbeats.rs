@@ -30,15 +30,17 @@ impl<H> ClusterContext<H> {
     pub(crate) fn send_heartbeats(&mut self, is_empty: bool, now: Instant) {
         let interval = self.heartbeat_interval();
         self.sends_heartbeats = !is_empty || self.streams.releases.due(self.view()) > 0;
+
         if !self.sends_heartbeats {
             if self.streams.clocks.take_idle_turn(now) {
                 self.links().send_stamps(now);
             }
-        } else if self.detector.is_calm() && self.paths.is_empty() {
+        } else if self.detector.suspects_no_shard() && self.paths.is_empty() {
             self.ping_quiet(interval, now);
         } else {
             self.ping_idle(interval / 2, now);
         }
+
         self.settle_view();
         self.update_initiative(now);
         self.timers.arm(now + interval, ClusterTimer::Pings);
@@ -57,8 +59,13 @@ impl<H> ClusterContext<H> {
 
     /// Pings each linked shard for which `is_due` holds.
     pub(super) fn ping_if(&mut self, is_due: impl Fn(&Self, MemberShard) -> bool, now: Instant) {
-        let linked = self.streams.linked().map(|(shard, _)| shard);
-        for shard in Vec::from_iter(linked.filter(|shard| is_due(self, *shard))) {
+        let due: Vec<MemberShard> = self
+            .streams
+            .linked()
+            .map(|(shard, _)| shard)
+            .filter(|shard| is_due(self, *shard))
+            .collect();
+        for shard in due {
             self.links().ping(shard, now);
         }
     }
@@ -72,7 +79,8 @@ impl<H> ClusterContext<H> {
     /// Pings the shards that can have calls in common with this one, and have sent nothing lately.
     fn ping_quiet(&mut self, interval: Duration, now: Instant) {
         let is_due = |cx: &Self, shard| {
-            let (pinged, received) = (cx.detector.pinged(shard), cx.detector.received(shard));
+            let pinged = cx.detector.pinged(shard);
+            let received = cx.detector.received(shard);
             let is_in_contact =
                 is_within(received, interval * 3 / 2, now) && is_within(pinged, ECHO_INTERVAL, now);
             !is_within(pinged, interval / 2, now) && !is_in_contact && cx.shares_calls_with(shard)

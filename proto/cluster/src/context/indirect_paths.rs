@@ -101,8 +101,8 @@ impl IndirectPaths {
         detector: &FailureDetector,
     ) -> Option<MemberShard> {
         let path = self.all.get(&shard)?;
-        path.witness
-            .filter(|_| path.is_requested || detector.is_silent(shard))
+        let is_in_use = path.is_requested || detector.is_silent(shard);
+        if is_in_use { path.witness } else { None }
     }
 
     /// Returns whether `shard` responds through a witness.
@@ -132,8 +132,9 @@ impl IndirectPaths {
 
     /// Returns whether `shard` has echoed a timestamp at or after `since` through a witness.
     pub(crate) fn echoed_since(&self, shard: MemberShard, since: Instant) -> bool {
-        let path = self.all.get(&shard);
-        path.is_some_and(|path| path.echo >= Some(since))
+        self.all
+            .get(&shard)
+            .is_some_and(|path| path.echo >= Some(since))
     }
 
     /// Notes a frame on the direct link, and returns whether it counts as a sign of life.
@@ -143,7 +144,10 @@ impl IndirectPaths {
     pub(crate) fn on_direct_frame(&mut self, shard: MemberShard, is_echo: bool) -> bool {
         match self.all.get(&shard) {
             Some(path) if path.is_requested && !is_echo => path.echo.is_none(),
-            Some(_) => self.all.remove(&shard).is_some(),
+            Some(_) => {
+                self.all.remove(&shard);
+                true
+            }
             None => true,
         }
     }
@@ -152,7 +156,8 @@ impl IndirectPaths {
     pub(crate) fn start_grace_period(&mut self, now: Instant) {
         self.all.retain(|_, path| path.echo.is_some());
         for path in self.all.values_mut() {
-            (path.phase, path.due) = (Phase::Confirmed, Some(now));
+            path.phase = Phase::Confirmed;
+            path.due = Some(now);
         }
     }
 
@@ -173,9 +178,12 @@ impl IndirectPaths {
         if self.all.is_empty() && detector.awaits_nothing() {
             return None;
         }
-        let overdue = detector.overdue();
-        let new = overdue.filter(|(shard, _)| !self.all.contains_key(shard));
+
+        let new_searches = detector
+            .overdue()
+            .filter(|(shard, _)| !self.all.contains_key(shard))
+            .map(|(_, at)| at);
         let steps = self.all.values().filter_map(|path| path.due);
-        new.map(|(_, at)| at).chain(steps).min()
+        new_searches.chain(steps).min()
     }
 }

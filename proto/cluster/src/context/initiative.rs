@@ -6,10 +6,12 @@
 
 use callring_base::time::{Duration, Instant};
 
+use super::majority::Headcount;
 use super::stall::RECONNECT_TIME;
 
-/// The interval between probes of endpoints grows from the first value to the second.
-const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// The interval between probes of endpoints grows from this value to the next.
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// A member that has been alone for this long probes even if no action waits for contact.
 const FIRST_PROBE_AFTER: Duration = Duration::from_secs(3);
 /// A member warns once if its probes have had no response for this long.
@@ -18,7 +20,7 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A member that has met no other since its start must also find them first, so only the first
 /// probe counts for it.
-const PROBE_TIMEOUT_AFTER_START: Duration = PROBE_INTERVAL.0;
+const PROBE_TIMEOUT_AFTER_START: Duration = PROBE_INTERVAL_MIN;
 /// Such contact counts only after this long, in which the links to the other members return.
 const PROBATION: Duration = Duration::from_secs(3);
 /// In a larger cluster, the others may have declared this member down and contact it less often.
@@ -36,9 +38,9 @@ const ADOPTION_AFTER: Duration = Duration::from_millis(800);
 /// before it, at another member.
 const FORWARDING_TIME: Duration = Duration::from_millis(1_250);
 /// A member that is outnumbered waits this long for its links before it takes a call over.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LINK_WAIT: Duration = Duration::from_secs(2);
 /// It waits this long if it was in a minority within [`FLAP_MEMORY`] before.
-const PATIENCE_WHILE_FLAPPING: Duration = Duration::from_secs(10);
+const LINK_WAIT_WHILE_FLAPPING: Duration = Duration::from_secs(10);
 const FLAP_MEMORY: Duration = Duration::from_secs(30);
 
 /// A period in which at most half of the members respond.
@@ -49,9 +51,9 @@ struct Minority {
     responding: usize,
     /// When that number last changed.
     changed_at: Instant,
+    /// The number of members that count towards the majority.
     total: usize,
-    /// When the first probe was sent, and when the next may be.
-    probes: Option<(Instant, Instant)>,
+    probes: Option<ProbeSchedule>,
     /// An action has been refused since the last probe.
     wants_probe: bool,
     has_warned: bool,
@@ -60,6 +62,15 @@ struct Minority {
     has_contact: bool,
     /// The wait before the next contact counts, if this member has stepped aside (rule 39).
     probation: Option<Probation>,
+}
+
+/// The probes of endpoints during one minority.
+#[derive(Clone, Copy, Debug)]
+struct ProbeSchedule {
+    /// When the first was sent.
+    first: Instant,
+    /// When the next may be sent.
+    next: Instant,
 }
 
 /// What a member that has stepped aside knows about its network.
@@ -81,7 +92,7 @@ pub(crate) struct Initiative {
     regained_at: Option<Instant>,
     /// When the last long time without members and endpoints ended. While the links come back one
     /// by one, a new minority can begin.
-    replugged_at: Option<Instant>,
+    reconnected_at: Option<Instant>,
     /// Another member has responded since the start.
     pub(super) has_met_others: bool,
     /// When the first message of an endpoint arrived.
@@ -93,44 +104,61 @@ pub(crate) struct Initiative {
 }
 
 impl Initiative {
-    /// Takes how many of the `total` members are `responding`, and whether that is more than half.
-    pub(super) fn update(
-        &mut self,
-        (responding, is_most): (usize, bool),
-        total: usize,
-        now: Instant,
-    ) {
+    /// Notes how many of the `total` members respond, which may begin or end a minority.
+    pub(super) fn update(&mut self, headcount: Headcount, total: usize, now: Instant) {
+        let Headcount {
+            responding,
+            is_majority,
+        } = headcount;
         self.resumes_at.take_if(|at| *at <= now);
         self.has_met_others |= responding > 1;
-        if is_most == self.minority.is_some() {
-            tracing::debug!(responding, total, is_most, "the majority has changed");
-        }
-        if !is_most {
-            let minority = self.minority.get_or_insert(Minority {
-                since: now,
+        if is_majority == self.minority.is_some() {
+            tracing::debug!(
                 responding,
                 total,
-                changed_at: now,
-                probes: None,
-                wants_probe: false,
-                has_warned: false,
-                contact_from: None,
-                has_contact: false,
-                probation: None,
-            });
-            minority.total = total;
-            if std::mem::replace(&mut minority.responding, responding) != responding {
-                minority.changed_at = now;
-            }
-            minority.has_contact = minority.contact_from.is_some_and(|at| at <= now);
-        } else if let Some(past) = self.minority.take() {
-            self.regained_at = Some(now);
-            let is_healed = responding > past.responding;
-            let has_acted = past.has_contact && total == 2;
-            if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
-                self.resumes_at = Some(now + RECONNECT_TIME);
-                self.replugged_at = Some(now).filter(|_| !past.has_contact && past.responding <= 1);
-            }
+                is_most = is_majority,
+                "the majority has changed"
+            );
+        }
+
+        if is_majority {
+            return self.end_minority(responding, total, now);
+        }
+
+        let minority = self.minority.get_or_insert(Minority {
+            since: now,
+            responding,
+            total,
+            changed_at: now,
+            probes: None,
+            wants_probe: false,
+            has_warned: false,
+            contact_from: None,
+            has_contact: false,
+            probation: None,
+        });
+        minority.total = total;
+        if minority.responding != responding {
+            minority.responding = responding;
+            minority.changed_at = now;
+        }
+        minority.has_contact = minority.contact_from.is_some_and(|at| at <= now);
+    }
+
+    /// Ends the current minority, if there is one. If the others may have adopted this member's
+    /// calls meanwhile, it waits for them to fence it before it acts again.
+    fn end_minority(&mut self, responding: usize, total: usize, now: Instant) {
+        let Some(past) = self.minority.take() else {
+            return;
+        };
+        self.regained_at = Some(now);
+
+        let is_healed = responding > past.responding;
+        let has_acted = past.has_contact && total == 2;
+        if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
+            self.resumes_at = Some(now + RECONNECT_TIME);
+            let was_disconnected = !past.has_contact && past.responding <= 1;
+            self.reconnected_at = was_disconnected.then_some(now);
         }
     }
 
@@ -145,12 +173,15 @@ impl Initiative {
     pub(super) fn end_step_aside(&mut self, now: Instant) {
         self.is_aside = false;
         if let Some(minority) = &mut self.minority {
-            minority.probation = Some(match minority.has_contact {
-                true => Probation::Waived,
-                false => Probation::ShortSince(now),
+            minority.probation = Some(if minority.has_contact {
+                Probation::Waived
+            } else {
+                Probation::ShortSince(now)
             });
-            (minority.has_contact, minority.contact_from) = (false, None);
-            (minority.probes, minority.wants_probe) = (None, true);
+            minority.has_contact = false;
+            minority.contact_from = None;
+            minority.probes = None;
+            minority.wants_probe = true;
         }
     }
 
@@ -160,19 +191,23 @@ impl Initiative {
 
     /// Returns when the current minority began.
     pub(crate) fn minority_since(&self) -> Option<Instant> {
-        self.minority.as_ref().map(|one| one.since)
+        self.minority.as_ref().map(|minority| minority.since)
     }
 
     /// Returns whether this member is in a minority that is not just being joined by the others.
     pub(super) fn is_lasting(&self, now: Instant) -> bool {
-        let minority = self.minority.as_ref();
-        minority.is_some_and(|one| now.since(one.changed_at) >= RECONNECT_TIME)
+        self.minority
+            .as_ref()
+            .is_some_and(|minority| now.since(minority.changed_at) >= RECONNECT_TIME)
     }
 
     /// Returns whether the previous minority ended shortly before the current one began, or before
     /// `now` if there is none.
     pub(super) fn is_flapping(&self, now: Instant) -> bool {
-        let since = self.minority.as_ref().map_or(now, |one| one.since);
+        let since = self
+            .minority
+            .as_ref()
+            .map_or(now, |minority| minority.since);
         self.regained_at
             .is_some_and(|at| since.since(at) < FLAP_MEMORY)
     }
@@ -180,12 +215,13 @@ impl Initiative {
     /// Returns whether fewer than half of the members respond, and their links may still return
     /// soon.
     pub(super) fn is_briefly_outnumbered(&self, now: Instant) -> bool {
-        let patience = match self.is_flapping(now) {
-            true => PATIENCE_WHILE_FLAPPING,
-            false => PATIENCE,
+        let link_wait = if self.is_flapping(now) {
+            LINK_WAIT_WHILE_FLAPPING
+        } else {
+            LINK_WAIT
         };
         self.minority.as_ref().is_some_and(|minority| {
-            minority.responding * 2 < minority.total && now.since(minority.since) < patience
+            minority.responding * 2 < minority.total && now.since(minority.since) < link_wait
         })
     }
 
@@ -197,40 +233,42 @@ impl Initiative {
     /// Returns whether this member has just regained the majority. Until the next update, it still
     /// seems to lack it.
     pub(super) fn is_resuming(&self, now: Instant) -> bool {
-        let is_long = |one: &Minority| now.since(one.since) >= ADOPTION_AFTER;
+        let is_long = |minority: &Minority| now.since(minority.since) >= ADOPTION_AFTER;
         self.resumes_at.is_some_and(|at| now < at) || self.minority.as_ref().is_some_and(is_long)
     }
 
     /// Returns whether endpoints have responded since the majority was lost. If not, asks for a
     /// probe.
     pub(crate) fn check_contact(&mut self) -> bool {
-        self.minority.as_mut().is_some_and(|minority| {
-            minority.wants_probe = minority.contact_from.is_none();
-            minority.has_contact && !self.is_aside
-        })
+        let Some(minority) = &mut self.minority else {
+            return false;
+        };
+
+        minority.wants_probe = minority.contact_from.is_none();
+        minority.has_contact && !self.is_aside
     }
 
-    /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so. It
-    /// `is_undecided` while the last members are about to become silent.
-    pub(crate) fn seems_unplugged(&mut self, is_undecided: bool) -> bool {
+    /// Returns whether neither another node nor an endpoint responds. Asks for a probe if so.
+    /// `is_falling_silent` means that the last members are about to become silent.
+    pub(crate) fn seems_disconnected(&mut self, is_falling_silent: bool) -> bool {
         let is_alone = self
             .minority
             .as_ref()
-            .is_some_and(|one| one.responding <= 1);
-        (is_alone || is_undecided || self.is_aside) && self.can_probe && !self.check_contact()
+            .is_some_and(|minority| minority.responding <= 1);
+        (is_alone || is_falling_silent || self.is_aside) && self.can_probe && !self.check_contact()
     }
 
     /// Returns whether fewer than half of the members respond, and they may have lost the endpoints
     /// too, just after the `arrival` of a message. Asks for a probe if so.
-    pub(crate) fn may_be_unplugged_since(&mut self, arrival: Instant) -> bool {
-        let is_older = self.minority.as_ref().is_some_and(|one| {
-            one.responding * 2 < one.total && arrival < one.since + FORWARDING_TIME
+    pub(crate) fn may_be_disconnected_since(&mut self, arrival: Instant) -> bool {
+        let is_older = self.minority.as_ref().is_some_and(|minority| {
+            minority.responding * 2 < minority.total && arrival < minority.since + FORWARDING_TIME
         });
         is_older && self.can_probe && !self.check_contact()
     }
 
     /// Returns whether the first endpoint has reached this member so recently that it may have been
-    /// unplugged until then.
+    /// disconnected until then.
     pub(crate) fn may_be_joining(&self, now: Instant) -> bool {
         self.first_contact_at
             .is_some_and(|at| now.since(at) < JOIN_TIME)
@@ -239,18 +277,22 @@ impl Initiative {
     /// Notes a message from an endpoint of a call. Returns whether contact has just begun to count.
     pub(crate) fn on_contact(&mut self, now: Instant) -> bool {
         self.first_contact_at.get_or_insert(now);
+
         let minority = self.minority.as_mut();
-        let Some(minority) = minority.filter(|one| one.contact_from.is_none()) else {
+        let Some(minority) = minority.filter(|minority| minority.contact_from.is_none()) else {
             return false;
         };
-        let first_probe = minority.probes.map_or(now, |(first, _)| first);
+
+        let first_probe = minority.probes.map_or(now, |probes| probes.first);
         let has_just_returned = self
-            .replugged_at
+            .reconnected_at
             .is_some_and(|at| now.since(at) < RECONNECT_TIME);
-        let timeout = match self.has_met_others {
-            true => PROBE_TIMEOUT,
-            false => PROBE_TIMEOUT_AFTER_START,
+        let timeout = if self.has_met_others {
+            PROBE_TIMEOUT
+        } else {
+            PROBE_TIMEOUT_AFTER_START
         };
+
         let probation = match minority.probation {
             Some(Probation::Waived) => Duration::ZERO,
             Some(Probation::ShortSince(at)) if now.since(at) < ADDRESS_RETURN => PROBATION,
@@ -258,6 +300,7 @@ impl Initiative {
             _ if minority.total <= 2 || self.is_aside => PROBATION,
             _ => PROBATION_AMONG_MANY,
         };
+
         minority.has_contact = probation.is_zero();
         minority.contact_from = Some(now + probation);
         minority.wants_probe = false;
@@ -267,8 +310,9 @@ impl Initiative {
 
     /// Notes that an address has moved to this node, which earlier probes could not use.
     pub(crate) fn on_address_arrived(&mut self, now: Instant) {
-        let is_failover = |one: &&mut Minority| now.since(one.since) < ADDRESS_FAILOVER;
-        if let Some(minority) = self.minority.as_mut().filter(is_failover) {
+        if let Some(minority) = &mut self.minority
+            && now.since(minority.since) < ADDRESS_FAILOVER
+        {
             minority.probes = None;
         }
     }
@@ -276,29 +320,42 @@ impl Initiative {
     /// Returns whether endpoints should be probed now.
     pub(crate) fn poll_probe(&mut self, now: Instant) -> bool {
         self.can_probe = true;
-        // A member that stays alone probes in any case, so that it can tell if contact is late.
-        let is_due = |one: &&mut Minority| {
-            one.wants_probe
-                || (one.responding <= 1
-                    && now.since(one.since) >= FIRST_PROBE_AFTER
-                    && one.probes.is_none()
-                    && one.contact_from.is_none())
-        };
-        let Some(minority) = self.minority.as_mut().filter(is_due) else {
+        let Some(minority) = &mut self.minority else {
             return false;
         };
-        let (first, next) = minority.probes.unwrap_or((now, now));
-        if now.since(first) >= WARN_AFTER && !std::mem::replace(&mut minority.has_warned, true) {
+
+        // A member that stays alone probes in any case, so that it can tell if contact is late.
+        let needs_first_probe = minority.responding <= 1
+            && now.since(minority.since) >= FIRST_PROBE_AFTER
+            && minority.probes.is_none()
+            && minority.contact_from.is_none();
+        if !minority.wants_probe && !needs_first_probe {
+            return false;
+        }
+
+        let ProbeSchedule { first, next } = minority.probes.unwrap_or(ProbeSchedule {
+            first: now,
+            next: now,
+        });
+        if now.since(first) >= WARN_AFTER && !minority.has_warned {
+            minority.has_warned = true;
+
             tracing::warn!(
                 "calls wait, because most members are lost and no endpoint responds to OPTIONS; \
                  check this node's network, or run `callring members forget NAME` for each member \
                  that is switched off"
             );
         }
-        if now >= next {
-            let interval = (now.since(first) / 4).clamp(PROBE_INTERVAL.0, PROBE_INTERVAL.1);
-            (minority.probes, minority.wants_probe) = (Some((first, now + interval)), false);
+        if now < next {
+            return false;
         }
-        now >= next
+
+        let interval = (now.since(first) / 4).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX);
+        minority.probes = Some(ProbeSchedule {
+            first,
+            next: now + interval,
+        });
+        minority.wants_probe = false;
+        true
     }
 }

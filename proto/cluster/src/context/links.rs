@@ -45,11 +45,11 @@ impl<H> LinkHandler<'_, H> {
     /// Pings `shard` unless a ping has just been sent. Returns the timestamp whose echo proves
     /// liveness.
     pub(crate) fn ping(&mut self, shard: MemberShard, now: Instant) -> Instant {
-        let (stamp, send) = self.detector.expect_reply(shard, now);
-        if send {
-            self.send_ping(shard, stamp);
+        let expected = self.detector.expect_reply(shard, now);
+        if expected.must_ping {
+            self.send_ping(shard, expected.stamp);
         }
-        stamp
+        expected.stamp
     }
 
     /// Sends a ping that the failure detector already expects a reply to.
@@ -61,6 +61,7 @@ impl<H> LinkHandler<'_, H> {
         if self.detector.is_isolated() {
             return self.effects.send(to, Frame::Deaf(Isolated { session }));
         }
+
         let stamp = stamp.as_nanos();
         stream.push_control(Frame::Ping(Ping { session, stamp }));
     }
@@ -112,6 +113,7 @@ impl<H> LinkHandler<'_, H> {
         if self.streams.session(from) != Some(session) {
             return;
         }
+
         if self.detector.is_isolated() {
             // If all links were lost at once, all members are isolated and one must send first.
             let stamp = now.as_nanos();
@@ -133,6 +135,8 @@ impl<H> LinkHandler<'_, H> {
     ) {
         let streams = &mut *self.streams;
         streams.lingering = None;
+
+        // Only the streams that linger stay pending.
         streams.pending.retain(|&to| {
             let Some(stream) = streams.senders.get_mut(&to) else {
                 return false;
@@ -141,6 +145,7 @@ impl<H> LinkHandler<'_, H> {
                 streams.lingering = Some(streams.lingering.map_or(until, |at| at.min(until)));
                 return true;
             }
+
             while let Some(frame) = stream.poll_control() {
                 self.effects.send(to, frame);
             }

@@ -8,6 +8,15 @@ use crate::view::{MemberInfo, MemberState, View};
 use callring_base::ids::{MemberId, NodeId};
 use callring_base::time::Instant;
 
+/// How many members of the settled view respond.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Headcount {
+    /// Their number, counting this member.
+    pub(super) responding: usize,
+    /// They are more than half. One of two is, if the port of the other is closed.
+    pub(super) is_majority: bool,
+}
+
 /// The nodes that count towards the majority.
 #[derive(Debug, Default)]
 pub(crate) struct Majority {
@@ -41,29 +50,35 @@ impl Majority {
         if view.live().count() == self.settled.len() && view.live().all(is_known) {
             return false;
         }
+
         let mut before = self.settled.clone();
         before.retain(|node| view.node(*node).is_none_or(|info| !self.has_stopped(info)));
         let live: BTreeSet<NodeId> = view.live().map(|info| info.id.node).collect();
-        let is_most = |of: &BTreeSet<NodeId>| live.intersection(of).count() * 2 > of.len();
+        let are_most_live =
+            |nodes: &BTreeSet<NodeId>| live.intersection(nodes).count() * 2 > nodes.len();
         // An operator who starts replacements for lost members has chosen the side that continues.
-        let enough = before.len() <= 1 || is_most(&before) || is_most(&(&before | &live));
+        let are_enough =
+            before.len() <= 1 || are_most_live(&before) || are_most_live(&(&before | &live));
+
         let was_held = self.is_held(topology, &responds);
         // A partition removes members one by one, and an idle shard may not find the rest silent.
         let may_lose_more =
             !before.is_subset(&live) && view.live().any(|info| info.state == MemberState::Suspect);
-        let settles = enough && !may_lose_more && topology.others().all(&responds);
+        let settles = are_enough && !may_lose_more && topology.others().all(&responds);
         self.settled = if settles { live } else { before };
         self.expects_others &= self.settled.len() <= 1;
+
         !was_held && self.is_held(topology, responds)
     }
 
     /// Returns whether more than half of the settled view responds, counting this member. One of
     /// two is enough.
     pub(crate) fn is_held(&self, topology: &Topology, responds: impl Fn(MemberId) -> bool) -> bool {
-        let (present, is_most) = self.count(topology, responds);
-        is_most || (self.is_of_two() && present == 1)
+        let headcount = self.count(topology, responds);
+        headcount.is_majority || (self.is_of_two() && headcount.responding == 1)
     }
 
+    /// Returns the number of members that count towards the majority.
     pub(crate) fn total(&self) -> usize {
         self.settled.len() + usize::from(self.expects_others)
     }
@@ -72,23 +87,29 @@ impl Majority {
         self.total() == 2
     }
 
-    /// Returns how many of the settled view respond, counting this member, and whether they are
-    /// more than half. One of two is, if the port of the other is closed.
+    /// Counts this member and those of the settled view for which `responds` holds.
     pub(super) fn count(
         &self,
         topology: &Topology,
         responds: impl Fn(MemberId) -> bool,
-    ) -> (usize, bool) {
+    ) -> Headcount {
         let members = || {
             self.settled
                 .iter()
                 .filter_map(|node| topology.view.node(*node))
         };
-        let present = members().filter(|info| info.id == topology.me || responds(info.id));
-        let (present, total) = (present.count(), self.total());
-        let is_closed = || members().any(|info| self.port_closed.contains(&info.id));
-        let is_last = self.is_of_two() && present == 1 && is_closed();
-        (present, present * 2 > total || total == 0 || is_last)
+        let responding = members()
+            .filter(|info| info.id == topology.me || responds(info.id))
+            .count();
+
+        let total = self.total();
+        let is_last_of_two = self.is_of_two()
+            && responding == 1
+            && members().any(|info| self.port_closed.contains(&info.id));
+        Headcount {
+            responding,
+            is_majority: responding * 2 > total || total == 0 || is_last_of_two,
+        }
     }
 
     /// Returns whether the member has left, or is down with its port closed. It cannot be across a

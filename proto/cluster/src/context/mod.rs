@@ -79,6 +79,14 @@ const INITIATIVE_RETRY_NS: u64 = 500_000_000;
 /// majority may be back.
 pub(crate) const RESCAN_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Whether a record must be sent at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Immediate,
+    /// No output waits for the ack, so on a busy stream the record may wait for the next batch.
+    MayLinger,
+}
+
 /// The state shared by all handlers. `H` is the type of the outputs held at the gate.
 #[derive(Debug)]
 pub(crate) struct ClusterContext<H> {
@@ -185,16 +193,18 @@ impl<H> ClusterContext<H> {
     /// Compares by ballot, then by version (rule 2).
     pub(crate) fn is_newer(&self, one: (Ballot, Version), other: (Ballot, Version)) -> bool {
         if self.breaks(Break::VersionBeforeBallot) {
-            return (one.1, one.0) > (other.1, other.0);
+            let (ballot, version) = one;
+            let (other_ballot, other_version) = other;
+            return (version, ballot) > (other_version, other_ballot);
         }
         one > other
     }
 
     /// Returns whether frames to `member` take the direct link, and it has yet to echo `stamp`.
     pub(crate) fn awaits_echo(&self, member: MemberId, key: CallId, stamp: Instant) -> bool {
-        let (shard, detector) = (self.topology.shard_of(member, key), &self.detector);
-        detector.owes_reply(shard)
-            && !detector.echoed_since(shard, stamp)
+        let shard = self.topology.shard_of(member, key);
+        self.detector.owes_reply(shard)
+            && !self.detector.echoed_since(shard, stamp)
             && self.witness(member, key).is_none()
     }
 
@@ -211,12 +221,17 @@ impl<H> ClusterContext<H> {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let (timer, silence) = (self.timers.next_deadline(), self.detector.next_wakeup());
-        // An isolated member sends nothing.
-        let sends = |_: &Instant| !self.detector.is_isolated();
-        let lingering = self.streams.lingering.filter(sends);
-        let paths = self.paths.next_deadline(&self.detector).filter(sends);
-        earlier(earlier(timer, silence), earlier(lingering, paths))
+        let local = earlier(self.timers.next_deadline(), self.detector.next_wakeup());
+        if self.detector.is_isolated() {
+            // An isolated member sends nothing, so the streams and paths have no deadline.
+            return local;
+        }
+
+        let sending = earlier(
+            self.streams.lingering,
+            self.paths.next_deadline(&self.detector),
+        );
+        earlier(local, sending)
     }
 
     // ---- views and links ----
@@ -231,22 +246,32 @@ impl<H> ClusterContext<H> {
             self.timers.arm(now, ClusterTimer::Readiness);
         }
         self.paths.on_view(now);
-        let port_closed = &mut self.majority.port_closed;
-        port_closed.retain(|one| view.member(*one).is_some());
-        let linked = self.streams.shards().map(|shard| shard.member);
-        let gone = linked.filter(|one| view.is_gone(*one)).collect();
+        self.majority
+            .port_closed
+            .retain(|member| view.member(*member).is_some());
+
+        let gone = self
+            .streams
+            .shards()
+            .map(|shard| shard.member)
+            .filter(|member| view.is_gone(*member))
+            .collect();
         (self.topology.set_view(view, now), gone)
     }
 
     /// Starts a session with each shard of `member`.
     pub(crate) fn link_up(&mut self, member: MemberId, session: u64, shards: u16, now: Instant) {
-        if self.topology.shards.insert(member, shards) != Some(shards) {
-            let senders = &mut self.streams.senders;
-            senders.retain(|to, _| to.member != member || to.shard < shards);
+        let previous_shards = self.topology.shards.insert(member, shards);
+        if previous_shards != Some(shards) {
+            self.streams
+                .senders
+                .retain(|to, _| to.member != member || to.shard < shards);
         }
+
         for shard in 0..shards {
             self.links().up(MemberShard { member, shard }, session, now);
         }
+
         self.timers.arm(now, ClusterTimer::Pings);
         self.timers.arm(now, ClusterTimer::Readiness);
     }
@@ -256,6 +281,7 @@ impl<H> ClusterContext<H> {
     pub(crate) fn forget(&mut self, member: MemberId) {
         self.detector.forget(member);
         self.paths.forget(member);
+
         let is_linked = self.streams.session(MemberShard::first(member)).is_some();
         if self.view().is_finally_gone(member) || !is_linked {
             self.streams.forget(member);
@@ -274,10 +300,12 @@ impl<H> ClusterContext<H> {
 
     /// Notes a received frame. Returns whether its sender was silent.
     pub(crate) fn on_received(&mut self, from: MemberShard, now: Instant) -> bool {
+        // A frame that was in flight when the port was found closed disproves nothing.
         let is_in_flight = |at| now.since(at) < self.policy.silence / 4;
         if !self.majority.port_closed_at.is_some_and(is_in_flight) {
             self.majority.port_closed.remove(&from.member);
         }
+
         self.links().on_received(from, now)
     }
 
@@ -343,9 +371,9 @@ impl<H> ClusterContext<H> {
 
     /// Returns whether membership reports the member as gone, or has forgotten it.
     pub(crate) fn is_gone_for_good(&self, shard: MemberShard) -> bool {
-        let linked = self.streams.session(shard).is_some();
-        let forgotten = self.view().node(shard.member.node).is_none() && !linked;
-        forgotten || self.view().is_gone(shard.member)
+        let is_linked = self.streams.session(shard).is_some();
+        let is_forgotten = self.view().node(shard.member.node).is_none() && !is_linked;
+        is_forgotten || self.view().is_gone(shard.member)
     }
 
     /// Returns whether an ack of `key` that echoed `stamp` is still valid (rule 6, NAMES.md N9).
@@ -357,11 +385,14 @@ impl<H> ClusterContext<H> {
         now: Instant,
     ) -> bool {
         let shard = self.topology.shard_of(from, key);
+        if self.detector.is_ack_valid(shard, stamp, now) {
+            return true;
+        }
+
         let is_valid = |session| self.streams.ack_validity.is_valid(shard, session, stamp);
-        self.detector.is_ack_valid(shard, stamp, now)
-            || key.is_name()
-                && self.detector.is_fresh(shard, now)
-                && self.streams.session(shard).is_some_and(is_valid)
+        key.is_name()
+            && self.detector.is_fresh(shard, now)
+            && self.streams.session(shard).is_some_and(is_valid)
     }
 
     // ---- the majority ----
@@ -372,9 +403,10 @@ impl<H> ClusterContext<H> {
             self.majority.port_closed.clear();
         }
 
+        let needs_frame = false;
         let responds = |member| {
             !self.topology.view.is_gone(member)
-                && self.streams.responds(member, &self.detector, false)
+                && self.streams.responds(member, &self.detector, needs_frame)
         };
         if self.majority.settle(&self.topology, responds) {
             // No frame has arrived, so nothing else would release the outputs that timers caused.
@@ -405,22 +437,27 @@ impl<H> ClusterContext<H> {
     /// Returns whether some shard of `member` responds, on its link or through a witness.
     fn responds(&self, member: MemberId) -> bool {
         // A member that is Down in this view alone keeps its session (rule 37).
+        if self.view().is_gone(member) {
+            return false;
+        }
+
         // When that verdict is revoked, only a frame ends the minority: it may have restarted.
         let needs_frame = self.initiative.is_in_minority();
-        !self.view().is_gone(member)
-            && (self.streams.responds(member, &self.detector, needs_frame)
-                || self
-                    .paths
-                    .witnessed(member, &self.detector)
-                    .next()
-                    .is_some())
+        self.streams.responds(member, &self.detector, needs_frame)
+            || self
+                .paths
+                .witnessed(member, &self.detector)
+                .next()
+                .is_some()
     }
 
     /// Returns whether `owner` has restarted or left, and so cannot be across a partition.
     fn has_ceased(&self, owner: MemberId) -> bool {
         self.view().node(owner.node).is_some_and(|known| {
-            let (now, then) = (known.id.incarnation, owner.incarnation);
-            (now > then && now.boot != then.boot) || known.state == MemberState::Left
+            let current = known.id.incarnation;
+            let has_restarted =
+                current > owner.incarnation && current.boot != owner.incarnation.boot;
+            has_restarted || known.state == MemberState::Left
         })
     }
 
@@ -445,12 +482,14 @@ impl<H> ClusterContext<H> {
         if !holds_majority || key.is_name() || self.sabotage.reverts(Revert::ActsWhileCutOff) {
             return holds_majority;
         }
+
         if self.majority.is_of_two() {
             self.update_initiative(now);
         }
-        match self.initiative.is_in_minority() && self.majority.is_of_two() {
-            true => self.initiative.check_contact(),
-            false => !self.initiative.is_resuming(now),
+        if self.initiative.is_in_minority() && self.majority.is_of_two() {
+            self.initiative.check_contact()
+        } else {
+            !self.initiative.is_resuming(now)
         }
     }
 
@@ -467,24 +506,33 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns whether no other node responds, and no endpoint has since they stopped.
-    pub(crate) fn seems_unplugged(&mut self, now: Instant) -> bool {
+    pub(crate) fn seems_disconnected(&mut self, now: Instant) -> bool {
         self.update_initiative(now);
-        let is_undecided =
+        let is_falling_silent =
             !self.initiative.is_in_minority() && self.detector.is_falling_silent(now);
-        self.initiative.seems_unplugged(is_undecided)
+        self.initiative.seems_disconnected(is_falling_silent)
             && !self.sabotage.reverts(Revert::ActsWhileCutOff)
     }
 
-    /// Returns whether this member may claim a call of `owner` without such a message.
+    /// Returns whether this member may claim a call of `owner` without a message from an endpoint.
     pub(crate) fn may_claim(&mut self, owner: MemberId, key: CallId, now: Instant) -> bool {
         let is_reverted = self.sabotage.reverts(Revert::ActsWhileCutOff);
         let is_own = owner.node == self.me().node;
-        (is_own && (is_reverted || key.is_name()))
-            || (self.has_ceased(owner) && (is_reverted || !self.initiative.is_resuming(now)))
-            || (self.has_ceased(owner)
-                && self.present_as(owner, key).is_some()
-                && self.initiative.is_lasting(now))
-            || self.may_act(key, now)
+        if is_own && (is_reverted || key.is_name()) {
+            return true;
+        }
+
+        // An owner that has restarted or left cannot be serving the call across a partition.
+        if self.has_ceased(owner) {
+            if is_reverted || !self.initiative.is_resuming(now) {
+                return true;
+            }
+            if self.present_as(owner, key).is_some() && self.initiative.is_lasting(now) {
+                return true;
+            }
+        }
+
+        self.may_act(key, now)
     }
 
     /// Returns whether a claim that lacks the promise of a running member must wait, because most
@@ -498,8 +546,8 @@ impl<H> ClusterContext<H> {
     /// Returns whether this member has lacked the majority recently, and so waits for links that
     /// have failed again. The shards of one call fall silent before their members do.
     pub(crate) fn awaits_flapping_link(&mut self, now: Instant) -> bool {
-        let is_patient = self.must_await_majority(now) || !self.initiative.is_in_minority();
-        is_patient && self.majority.total() > 2 && self.initiative.is_flapping(now)
+        let may_wait = self.must_await_majority(now) || !self.initiative.is_in_minority();
+        may_wait && self.majority.total() > 2 && self.initiative.is_flapping(now)
     }
 
     /// Re-evaluates a call for which this member could not act. All such calls share the times, so
@@ -551,6 +599,7 @@ impl<H> ClusterContext<H> {
         if member == self.me() {
             return now;
         }
+
         let shard = self.topology.shard_of(member, key);
         self.waiters.insert(shard, key);
         self.witnesses().expedite(shard, now);
@@ -561,15 +610,21 @@ impl<H> ClusterContext<H> {
     /// that could. Otherwise pings some. To an isolated member the others become silent one by one,
     /// and until the last has, it cannot tell that the fault is its own (rule 12).
     pub(crate) fn is_answered_since(&mut self, since: Instant, key: CallId, now: Instant) -> bool {
-        let others = self.topology.others();
-        let others: Vec<_> = others.filter(|one| !self.is_absent(*one, key)).collect();
-        let shard = |one: &MemberId| self.topology.shard_of(*one, key);
-        let answered = |one| self.detector.echoed_since(shard(one), since);
-        if others.is_empty() || others.iter().any(answered) {
+        let others: Vec<_> = self
+            .topology
+            .others()
+            .filter(|member| !self.is_absent(*member, key))
+            .collect();
+        let has_echoed = |member: &MemberId| {
+            let shard = self.topology.shard_of(*member, key);
+            self.detector.echoed_since(shard, since)
+        };
+        if others.is_empty() || others.iter().any(has_echoed) {
             return true;
         }
-        for one in others.into_iter().take(ISOLATION_PROBES) {
-            self.probe(one, key, now);
+
+        for member in others.into_iter().take(ISOLATION_PROBES) {
+            self.probe(member, key, now);
         }
         false
     }
@@ -584,17 +639,17 @@ impl<H> ClusterContext<H> {
 
     /// Returns how many calls may wait for members before maintenance slows down.
     pub(crate) fn work_window(&self) -> usize {
-        let latency = self.streams.clocks.longest_latency().as_millis();
-        let latency = usize::try_from(latency).unwrap_or_default();
-        (WORK_WINDOW + latency * WORK_WINDOW_PER_MS).min(WORK_WINDOW_MAX)
+        let latency = self.streams.clocks.longest_latency();
+        let latency_ms = usize::try_from(latency.as_millis()).unwrap_or_default();
+        (WORK_WINDOW + latency_ms * WORK_WINDOW_PER_MS).min(WORK_WINDOW_MAX)
     }
 
-    /// Returns how many calls, up to `most`, maintenance may start on now. Silent members send no
+    /// Returns how many calls, up to `limit`, maintenance may start on now. Silent members send no
     /// replies, and calls that wait for them do not count. The budget never drops to zero, because
     /// an awaited member may never reply.
-    pub(crate) fn work_budget(&self, most: usize) -> usize {
+    pub(crate) fn work_budget(&self, limit: usize) -> usize {
         let room = self.work_window().saturating_sub(self.active_waits());
-        room.clamp(most / 32, most)
+        room.clamp(limit / 32, limit)
     }
 
     /// Returns how many calls wait for members that are not silent.
@@ -624,16 +679,19 @@ impl<H> ClusterContext<H> {
             .filter(|member| !self.is_absent(*member, key))
             .collect();
         members.truncate(count);
+
         let missing = count.saturating_sub(members.len());
         let avoid = |member| members.contains(&member) || self.is_absent(member, key);
-        let fresh = self.topology.proposed(key, missing, avoid);
-        members.extend(fresh);
+        let proposed = self.topology.proposed(key, missing, avoid);
+        members.extend(proposed);
+
         // Do this last. The ring proposes a member of another site first, whatever is listed, which
         // would add a second one.
         if let Some(off_site) = self.missing_off_site(key, &members) {
             members.insert(0, off_site);
             members.truncate(count);
         }
+
         members
     }
 
@@ -644,6 +702,7 @@ impl<H> ClusterContext<H> {
         if !self.view().has_sites() || key.is_name() || members.iter().any(is_off_site) {
             return None;
         }
+
         let avoid = |member| !is_off_site(&member) || self.is_absent(member, key);
         self.topology.proposed(key, 1, avoid).first().copied()
     }
@@ -651,14 +710,15 @@ impl<H> ClusterContext<H> {
     /// Returns the first member at the record's position that is neither unreachable nor in
     /// `excluded` (NAMES.md N2).
     pub(crate) fn first_at(&self, key: CallId, excluded: &[MemberId]) -> Option<MemberId> {
-        let places = self.view().places(key.position, usize::MAX);
-        let is_present = |one: &MemberId| *one == self.me() || !self.is_unreachable(*one, key);
-        let mut places = places.into_iter();
-        places.find(|one| is_present(one) && !excluded.contains(one))
+        let is_present =
+            |member: &MemberId| *member == self.me() || !self.is_unreachable(*member, key);
+        self.view()
+            .places(key.position, usize::MAX)
+            .into_iter()
+            .find(|member| is_present(member) && !excluded.contains(member))
     }
 
     /// Queues the latest version of `key` for `member`, and wakes the call on its reply.
-    /// `may_linger` means that no output waits for the ack.
     ///
     /// A record still lists a member that is gone while its replica set changes. Expecting that
     /// member's ack would recreate the state that [`Self::forget`] has dropped, and it would stay
@@ -667,23 +727,25 @@ impl<H> ClusterContext<H> {
         &mut self,
         member: MemberId,
         key: CallId,
-        may_linger: bool,
+        urgency: Urgency,
         now: Instant,
     ) {
         if self.view().is_gone(member) {
             return;
         }
+
         let shard = self.topology.shard_of(member, key);
         let stream = self.streams.to(shard);
-        if may_linger {
-            stream.enqueue_lazily(key, now);
-        } else {
-            stream.enqueue(key);
+        match urgency {
+            Urgency::Immediate => stream.enqueue(key),
+            Urgency::MayLinger => stream.enqueue_lazily(key, now),
         }
+
         if stream.session().is_none() {
             // An ack is still due: having no link for `silence` counts as silence.
             self.detector.expect_reply(shard, now);
         }
+
         self.watch(member, key);
     }
 
@@ -705,14 +767,17 @@ impl<H> ClusterContext<H> {
     ) {
         // A member that was declared down may rejoin with its replica, and gets the release then.
         let member = self.topology.live_incarnation(member).unwrap_or(member);
-        if member != self.me() && self.topology.may_return(member) {
-            let to = self.topology.shard_of(member, key);
-            self.streams.releases.insert(to, key, mark);
-            // Rule 18: a silent member may still receive, and its side may need the replica.
-            let responds = |one| !self.is_absent(one, key);
-            if responds(member) || self.majority.count(&self.topology, responds).1 {
-                self.streams.send_releases(to, now);
-            }
+        if member == self.me() || !self.topology.may_return(member) {
+            return;
+        }
+
+        let to = self.topology.shard_of(member, key);
+        self.streams.releases.insert(to, key, mark);
+
+        // Rule 18: a silent member may still receive, and its side may need the replica.
+        let responds = |other| !self.is_absent(other, key);
+        if responds(member) || self.majority.count(&self.topology, responds).is_majority {
+            self.streams.send_releases(to, now);
         }
     }
 
@@ -733,7 +798,7 @@ impl<H> ClusterContext<H> {
 
     /// Schedules a scan for orphans if a replica's `owner` is gone. The record may have been in
     /// flight when that was declared.
-    pub(crate) fn note_orphan(&mut self, owner: MemberId, now: Instant) {
+    pub(crate) fn scan_if_orphaned(&mut self, owner: MemberId, now: Instant) {
         if self.view().is_gone(owner) {
             self.timers.arm(now + RESCAN_INTERVAL, ClusterTimer::Adopt);
         }
@@ -747,6 +812,7 @@ impl<H> ClusterContext<H> {
         if former.end != Ending::ByPhone {
             return;
         }
+
         if self.reports_discarded {
             self.discarded.push_back((former.clone(), ballot));
         } else if ballot.owner != self.me() {
@@ -760,18 +826,22 @@ impl<H> ClusterContext<H> {
         if former.ballot >= ballot || former.key.is_name() {
             return;
         }
+
         if self.reports_discarded {
             self.report_ended(former, ballot);
         }
+
         // The owner of that record reports it whole, and the call may yet continue from it.
         let owner = former.ballot.owner;
-        let is_same_process = |one: MemberId| one.incarnation.boot == owner.incarnation.boot;
+        let is_same_process =
+            |current: MemberId| current.incarnation.boot == owner.incarnation.boot;
         let is_reported = self.reports_discarded
             && owner.node != self.me().node
             && owner.node != ballot.owner.node
             && self
                 .present_as(owner, former.key)
                 .is_some_and(is_same_process);
+
         if self.reports_superseded && !is_reported {
             let former = Box::new(former.clone());
             self.effects.push(Effect::Outbid { former, ballot });
@@ -787,6 +857,7 @@ impl<H> ClusterContext<H> {
         if let Some(witness) = self.paths.witness(to, &self.detector) {
             return self.witnesses().send(witness, to, &frame);
         }
+
         // Rule 26: an isolated member sends nothing, so that the others take over.
         if !self.detector.is_isolated() {
             self.effects.send(to, frame);

@@ -35,14 +35,17 @@ impl Outages {
     /// Notes a frame on the direct link. `was_missed` distinguishes an outage from an idle link.
     pub(crate) fn on_frame(
         &mut self,
-        (from, session): (NodeId, u64),
+        from: NodeId,
+        session: u64,
         was_missed: impl FnOnce() -> bool,
         now: Instant,
     ) {
-        let known = self.links.get_mut(&from);
-        if let Some(link) = known.filter(|link| link.session == session) {
+        if let Some(link) = self.links.get_mut(&from)
+            && link.session == session
+        {
             if now.since(link.received_at) >= OUTAGE_MIN && was_missed() {
-                (link.resumed_at, self.reconnected_at) = (Some(now), Some(now));
+                link.resumed_at = Some(now);
+                self.reconnected_at = Some(now);
             }
             link.received_at = now;
         } else {
@@ -59,12 +62,12 @@ impl Outages {
     /// Returns until when a message must wait if another member may yet report a state of its call.
     pub(crate) fn hold_until(&self, routed: &RoutedMessage, now: Instant) -> Option<Instant> {
         let ended_at = match &routed.message {
-            RelayPayload::Sip { flow, .. } => self.links.get(&flow.ingress)?.resumed_at,
-            signal @ RelayPayload::Signal { .. } => {
-                self.reconnected_at.filter(|_| is_record_response(signal))
-            }
+            RelayPayload::Sip { flow, .. } => self.links.get(&flow.ingress)?.resumed_at?,
+            signal if is_record_response(signal) => self.reconnected_at?,
+            RelayPayload::Signal { .. } => return None,
         };
-        let until = (ended_at? + HOLD).min(routed.since + HOLD_MAX);
+
+        let until = (ended_at + HOLD).min(routed.since + HOLD_MAX);
         (now < until).then_some(until)
     }
 

@@ -128,9 +128,14 @@ impl<H> ClusterContext<H> {
         true
     }
 
+    /// Returns whether `member` has echoed in this round, or responds through a witness.
     fn has_echoed(&self, member: MemberId) -> bool {
-        let mut paths = self.paths.witnessed(member, &self.detector);
-        self.readiness.echoed.contains(&member) || paths.next().is_some()
+        self.readiness.echoed.contains(&member)
+            || self
+                .paths
+                .witnessed(member, &self.detector)
+                .next()
+                .is_some()
     }
 
     /// Returns whether the members without an echo may be serving the calls instead of this one.
@@ -142,15 +147,15 @@ impl<H> ClusterContext<H> {
         }
 
         let has_echoed = |member| self.has_echoed(member);
-        let (responding, is_most) = self.majority.count(&self.topology, has_echoed);
+        let headcount = self.majority.count(&self.topology, has_echoed);
         if self.readiness.needs_majority {
-            return !is_most;
+            return !headcount.is_majority;
         }
 
         // Members that reach each other still replicate, and serve their calls without a pause.
         let is_closed = |member| self.majority.port_closed.contains(&member);
-        let unknown = total - self.majority.count(&self.topology, is_closed).0;
-        responding <= 1 && unknown * 2 > total
+        let accounted_for = self.majority.count(&self.topology, is_closed).responding;
+        headcount.responding <= 1 && (total - accounted_for) * 2 > total
     }
 
     /// Returns whether rules 26 and 36 still keep this member from continuing without the others.

@@ -42,8 +42,7 @@ impl ReleaseQueue {
 
     /// Marks all releases as unsent.
     fn requeue(&mut self) {
-        let sent = std::mem::take(&mut self.sent).into_iter();
-        for (key, (mark, _)) in sent {
+        for (key, (mark, _)) in std::mem::take(&mut self.sent) {
             self.unsent.entry(key).or_insert(mark);
         }
     }
@@ -54,9 +53,11 @@ impl ReleaseQueue {
             self.requeue();
             self.session = session;
         }
+
         if self.sent.len() >= IN_FLIGHT_MAX {
             return None;
         }
+
         let (key, mark) = self.unsent.pop_first()?;
         self.sent.insert(key, (mark, now));
         Some((key, mark))
@@ -69,17 +70,21 @@ pub(crate) struct PendingReleases(BTreeMap<MemberShard, ReleaseQueue>);
 
 impl PendingReleases {
     pub(super) fn insert(&mut self, to: MemberShard, key: CallId, mark: ReleaseMark) {
-        let due = self.0.entry(to).or_default();
-        due.sent.remove(&key);
-        due.unsent.insert(key, mark);
+        let queue = self.0.entry(to).or_default();
+        queue.sent.remove(&key);
+        queue.unsent.insert(key, mark);
     }
 
     /// Sends the releases not yet sent in the stream's session, as far as the window allows.
     pub(super) fn send(&mut self, to: MemberShard, stream: &mut ReplicationStream, now: Instant) {
-        let (Some(due), Some(session)) = (self.0.get_mut(&to), stream.session()) else {
+        let Some(queue) = self.0.get_mut(&to) else {
             return;
         };
-        while let Some((key, (ballot, version))) = due.next(session, now) {
+        let Some(session) = stream.session() else {
+            return;
+        };
+
+        while let Some((key, (ballot, version))) = queue.next(session, now) {
             stream.push_control(Frame::Release(Release {
                 key,
                 ballot,
@@ -102,11 +107,12 @@ impl PendingReleases {
     pub(super) fn forget(&mut self, member: MemberId, later: Option<MemberId>) {
         let gone: Vec<_> = self.shards().filter(|to| to.member == member).collect();
         for shard in gone {
-            let mut due = self.0.remove(&shard).unwrap_or_default();
+            let mut queue = self.0.remove(&shard).unwrap_or_default();
             let Some(member) = later else { continue };
-            due.requeue();
+
+            queue.requeue();
             let known = self.0.entry(MemberShard { member, ..shard }).or_default();
-            for (key, mark) in due.unsent {
+            for (key, mark) in queue.unsent {
                 if !known.sent.contains_key(&key) {
                     known.unsent.entry(key).or_insert(mark);
                 }
@@ -116,28 +122,31 @@ impl PendingReleases {
 
     /// Returns the mark of a release of `key` that `to` has not confirmed.
     pub(super) fn mark(&self, to: MemberShard, key: CallId) -> Option<ReleaseMark> {
-        let due = self.0.get(&to)?;
-        let sent = || due.sent.get(&key).map(|(mark, _)| *mark);
-        due.unsent.get(&key).copied().or_else(sent)
+        let queue = self.0.get(&to)?;
+        let sent = || queue.sent.get(&key).map(|(mark, _)| *mark);
+        queue.unsent.get(&key).copied().or_else(sent)
     }
 
     /// The members that have not confirmed a release of `key`.
     pub(crate) fn awaiting(&self, key: CallId) -> impl Iterator<Item = MemberId> + '_ {
-        let has =
-            move |due: &ReleaseQueue| due.unsent.contains_key(&key) || due.sent.contains_key(&key);
-        let shards = self.0.iter().filter(move |(_, due)| has(due));
-        shards.map(|(shard, _)| shard.member)
+        self.0
+            .iter()
+            .filter(move |(_, queue)| {
+                queue.unsent.contains_key(&key) || queue.sent.contains_key(&key)
+            })
+            .map(|(shard, _)| shard.member)
     }
 
     /// Confirms all releases sent in this session before `echo`.
     pub(super) fn on_echo(&mut self, shard: MemberShard, session: u64, echo: Instant) {
-        let Some(due) = self.0.get_mut(&shard) else {
+        let Some(queue) = self.0.get_mut(&shard) else {
             return;
         };
-        if due.session == session {
-            due.sent.retain(|_, (_, at)| *at >= echo);
+
+        if queue.session == session {
+            queue.sent.retain(|_, (_, at)| *at >= echo);
         }
-        if due.is_empty() {
+        if queue.is_empty() {
             self.0.remove(&shard);
         }
     }

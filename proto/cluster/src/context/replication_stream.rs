@@ -108,8 +108,8 @@ impl ReplicationStream {
 
     /// Queues `key`, which may wait for the next batch if the stream is busy.
     pub(crate) fn enqueue_lazily(&mut self, key: CallId, now: Instant) {
-        let busy = self.pace.pause <= BUSY;
-        self.enqueue_by(key, if busy { now + LINGER } else { AT_ONCE });
+        let is_busy = self.pace.pause <= BUSY;
+        self.enqueue_by(key, if is_busy { now + LINGER } else { AT_ONCE });
     }
 
     fn enqueue_by(&mut self, key: CallId, by: Instant) {
@@ -154,6 +154,7 @@ impl ReplicationStream {
         if !self.is_ready() {
             return None;
         }
+
         let key = self.queue.pop_front()?;
         self.queued.remove(&key);
         if self.queue.is_empty() {
@@ -168,8 +169,11 @@ impl ReplicationStream {
         record: impl Fn(CallId) -> Option<Record>,
         now: Instant,
     ) -> Option<Batch> {
-        let (session, first) = (self.session?, self.next);
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let session = self.session?;
+        let first = self.next;
+
+        let mut records = Vec::new();
+        let mut bytes = 0;
         while records.len() < BATCH_RECORDS_MAX && bytes < BATCH_BYTES_MAX {
             let Some(key) = self.poll_key() else { break };
             let Some(record) = record(key) else { continue };
@@ -181,9 +185,11 @@ impl ReplicationStream {
             bytes += record.state.len();
             records.push(record);
         }
+
         if records.is_empty() {
             return None;
         }
+
         self.pace.note(now);
         Some(Batch {
             session,

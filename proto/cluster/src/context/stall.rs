@@ -107,11 +107,13 @@ impl GracePeriod {
     /// lasted. Without any echo, a member that `had_several` others waits for `ISOLATION_TIMEOUT`;
     /// in a cluster of two, the other member is simply taken as gone.
     pub(super) fn until(&self, had_several: bool, silence: Duration) -> Instant {
-        let (least, most) = (silence.min(RECONNECT_TIME), RECONNECT_TIME.max(silence));
+        let shortest = silence.min(RECONNECT_TIME);
+        let longest = silence.max(RECONNECT_TIME);
+
         match self.echoed {
-            Some(at) => at + self.span.max(at.since(self.since)).clamp(least, most),
+            Some(at) => at + self.span.max(at.since(self.since)).clamp(shortest, longest),
             None if had_several => self.since + ISOLATION_TIMEOUT,
-            None => self.since + self.span.clamp(least, most),
+            None => self.since + self.span.clamp(shortest, longest),
         }
     }
 }
@@ -135,6 +137,7 @@ impl StallCheck {
                 "process stalled; the state of other members is unknown"
             );
         }
+
         Self {
             stalled: span > silence / 4,
             grace: needs_grace.then(|| GracePeriod::after_stall(span, now)),

@@ -51,8 +51,9 @@ impl Streams {
 
     /// Returns the shards that have a session, each with that session.
     pub(crate) fn linked(&self) -> impl Iterator<Item = (MemberShard, u64)> + '_ {
-        let streams = self.senders.iter();
-        streams.filter_map(|(shard, stream)| Some((*shard, stream.session()?)))
+        self.senders
+            .iter()
+            .filter_map(|(shard, stream)| Some((*shard, stream.session()?)))
     }
 
     /// Returns the session of the link to `shard`, if there is one.
@@ -60,15 +61,15 @@ impl Streams {
         self.senders.get(&shard)?.session()
     }
 
-    /// Returns whether some shard of `member` is linked and responsive.
+    /// Returns whether some shard of `member` is linked and responsive. With `needs_frame`, a frame
+    /// must also have arrived from that shard.
     pub(crate) fn responds(
         &self,
         member: MemberId,
         detector: &FailureDetector,
         needs_frame: bool,
     ) -> bool {
-        let mut linked = self.linked();
-        linked.any(|(shard, _)| {
+        self.linked().any(|(shard, _)| {
             shard.member == member
                 && detector.is_responsive(shard)
                 && (!needs_frame || detector.has_responded(shard))
@@ -102,9 +103,11 @@ impl Streams {
     /// Returns the records that an ack covers, or none if it is from another session.
     pub(crate) fn acked(&mut self, shard: MemberShard, ack: &ReplicationAck) -> Vec<InFlight> {
         self.mark_pending(shard); // The window may open.
-        let stream = self.senders.get_mut(&shard);
-        let stream = stream.filter(|stream| stream.session() == Some(ack.session));
-        stream.map_or_else(Vec::new, |stream| stream.acked(ack.upto))
+
+        match self.senders.get_mut(&shard) {
+            Some(stream) if stream.session() == Some(ack.session) => stream.acked(ack.upto),
+            _ => Vec::new(),
+        }
     }
 
     /// Accepts a batch if it is the next in `session`, and returns the position to acknowledge.
@@ -119,6 +122,7 @@ impl Streams {
         if session.is_some_and(|session| batch.session != session || batch.first != *next) {
             return None;
         }
+
         *next = batch.first + batch.records.len() as u64;
         Some(*next)
     }
@@ -135,16 +139,28 @@ impl Streams {
     pub(crate) fn redirect_releases(&mut self, topology: &Topology, now: Instant) {
         let is_unknown = |member: MemberId| topology.view.node(member.node).is_none();
         let is_lost = |member: &MemberId| topology.view.is_gone(*member) || is_unknown(*member);
-        let members = self.releases.shards().map(|shard| shard.member);
-        for member in members.filter(is_lost).collect::<BTreeSet<_>>() {
-            let later = topology.live_incarnation(member);
-            let later = later.filter(|later| *later != member);
+        let lost: BTreeSet<MemberId> = self
+            .releases
+            .shards()
+            .map(|shard| shard.member)
+            .filter(is_lost)
+            .collect();
+
+        for member in lost {
+            let later = topology
+                .live_incarnation(member)
+                .filter(|later| *later != member);
             if later.is_none() && !is_unknown(member) && topology.may_return(member) {
                 continue;
             }
+
             self.releases.forget(member, later);
-            let shards = self.releases.shards().filter(|to| Some(to.member) == later);
-            for shard in shards.collect::<Vec<_>>() {
+            let shards: Vec<MemberShard> = self
+                .releases
+                .shards()
+                .filter(|to| Some(to.member) == later)
+                .collect();
+            for shard in shards {
                 self.send_releases(shard, now);
             }
         }

@@ -28,8 +28,8 @@ impl TakeoverLog {
         for (owner, calls) in std::mem::take(&mut self.0) {
             // Look up by node, because it may have returned as a new incarnation.
             let known = view.node(owner.node);
-            let of = known.map_or_else(|| format!("{owner:?}"), |info| info.name.to_string());
-            tracing::info!(target: "callring::members", calls, of, "took over");
+            let name = known.map_or_else(|| format!("{owner:?}"), |info| info.name.to_string());
+            tracing::info!(target: "callring::members", calls, of = name, "took over");
         }
     }
 }

@@ -83,7 +83,10 @@ impl Timers {
 
     /// Pops the next timer that is due.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<ClusterTimer> {
-        self.next_deadline().filter(|at| *at <= now)?;
+        if self.next_deadline()? > now {
+            return None;
+        }
+
         let (_, timer) = self.due.pop_first()?;
         self.armed.remove(&timer);
         Some(timer)

@@ -63,8 +63,10 @@ impl Topology {
     /// Installs a new view, and returns what has changed.
     pub(super) fn set_view(&mut self, view: Arc<View>, now: Instant) -> ViewChange {
         self.previous_view = std::mem::replace(&mut self.view, view);
+
         let is_alone = self.others().next().is_none();
         self.alone_since = is_alone.then(|| self.alone_since.unwrap_or(now));
+
         let is_known = |info: &MemberInfo| self.previous_view.is_live(info.id);
         ViewChange {
             joined: !self.view.live().all(is_known),
@@ -81,8 +83,10 @@ impl Topology {
 
     /// Returns the live members except this one.
     pub(crate) fn others(&self) -> impl Iterator<Item = MemberId> + '_ {
-        let live = self.view.live().map(|info| info.id);
-        live.filter(|member| *member != self.me)
+        self.view
+            .live()
+            .map(|info| info.id)
+            .filter(|member| *member != self.me)
     }
 
     /// Returns this member's entry in the view.
@@ -122,8 +126,8 @@ impl Topology {
     /// Maps an earlier incarnation of this rejoined node to the current one, which still has its
     /// replicas. Returns other members unchanged.
     pub(crate) fn current_id(&self, member: MemberId) -> MemberId {
-        let ours = self.rejoined_at.is_some() && member.node == self.me.node;
-        if ours { self.me } else { member }
+        let is_own_node = self.rejoined_at.is_some() && member.node == self.me.node;
+        if is_own_node { self.me } else { member }
     }
 
     /// Returns the member, or the live incarnation that has replaced it and may have kept its
@@ -132,6 +136,7 @@ impl Topology {
         if !self.view.is_gone(member) {
             return Some(member);
         }
+
         let known = self.view.node(member.node)?;
         (known.state.is_live() && known.id != member).then_some(known.id)
     }
@@ -139,8 +144,8 @@ impl Topology {
     /// Returns whether a member is live, or was declared down and may still be running.
     pub(super) fn may_return(&self, member: MemberId) -> bool {
         let known = self.view.node(member.node);
-        let down = |known: &MemberInfo| known.id == member && known.state == MemberState::Down;
-        !self.view.is_gone(member) || known.is_some_and(down)
+        let is_down = |known: &MemberInfo| known.id == member && known.state == MemberState::Down;
+        !self.view.is_gone(member) || known.is_some_and(is_down)
     }
 
     /// Returns whether a member that is gone, or a later incarnation of it, may still have its
@@ -172,9 +177,13 @@ impl Topology {
         if !key.is_name() {
             return self.view.replicas(key.position, count, avoid, self.me);
         }
-        let places = self.view.places(key.position, usize::MAX).into_iter();
-        let others = places.filter(|one| *one != self.me && !avoid(*one));
-        others.take(count).collect()
+
+        self.view
+            .places(key.position, usize::MAX)
+            .into_iter()
+            .filter(|member| *member != self.me && !avoid(*member))
+            .take(count)
+            .collect()
     }
 
     /// Returns the members whose metadata has not arrived. They may have any named record, but are

@@ -56,11 +56,13 @@ impl Waiters {
         let Some(list) = self.0.get_mut(&shard) else {
             return BTreeSet::new();
         };
+
         if list.len() <= WAKE_BATCH {
             let mut list = self.0.remove(&shard).unwrap_or_default();
             list.waits.append(&mut list.woken);
             return list.waits;
         }
+
         list.wake();
         BTreeSet::new()
     }
@@ -96,24 +98,27 @@ impl Waiters {
                 list.wake();
             }
         }
+
         self.0.retain(|_, list| list.len() > 0);
         batch
     }
 
     /// Returns the shards of `member` that calls wait for.
     pub(crate) fn shards(&self, member: MemberId) -> Vec<MemberShard> {
-        let shards = self.0.keys().copied();
-        shards.filter(|shard| shard.member == member).collect()
+        self.0
+            .keys()
+            .copied()
+            .filter(|shard| shard.member == member)
+            .collect()
     }
 
     /// Returns the calls that wait for `member`, with the shard of each.
     pub(crate) fn calls(&self, member: MemberId) -> Vec<(MemberShard, CallId)> {
-        let lists = self.0.iter().filter(|(shard, _)| shard.member == member);
-        let calls = lists.flat_map(|(shard, list)| {
-            let all = list.waits.union(&list.woken);
-            all.map(|key| (*shard, *key))
-        });
-        calls.collect()
+        self.0
+            .iter()
+            .filter(|(shard, _)| shard.member == member)
+            .flat_map(|(shard, list)| list.waits.union(&list.woken).map(|key| (*shard, *key)))
+            .collect()
     }
 
     /// Clears the waiters. Used when the shard is empty and sends no pings whose replies would
@@ -124,8 +129,11 @@ impl Waiters {
 
     /// Returns how many calls wait for the shards that match.
     pub(crate) fn count(&self, matches: impl Fn(MemberShard) -> bool) -> usize {
-        let lists = self.0.iter().filter(|(shard, _)| matches(**shard));
-        lists.map(|(_, list)| list.len()).sum()
+        self.0
+            .iter()
+            .filter(|(shard, _)| matches(**shard))
+            .map(|(_, list)| list.len())
+            .sum()
     }
 }
 

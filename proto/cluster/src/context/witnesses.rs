@@ -18,11 +18,21 @@ use callring_base::time::{Duration, Instant};
 const FIRST_WITNESSES: usize = 2;
 /// For how many times `silence` a proven path may return no echo, once the search for another has
 /// asked all witnesses. A takeover would leave two owners until the direct link is back.
-const PATIENCE: u32 = 3;
+const PROVEN_PATH_WAIT: u32 = 3;
 /// The highest power of two by which `silence` is multiplied between the retries of a search.
 const BACKOFF_MAX: u32 = 4;
 /// How many times in a row a search is restarted because this member stalled.
 const RESTARTS_MAX: u8 = 3;
+
+/// The next step of the search for a path, or of its check.
+#[derive(Debug)]
+struct Step {
+    phase: Phase,
+    /// The witnesses to ping now.
+    witnesses: Vec<MemberShard>,
+    /// How long the phase lasts.
+    wait: Duration,
+}
 
 /// Handles indirect paths, with access to the context only.
 #[derive(Debug)]
@@ -36,27 +46,40 @@ impl<H> WitnessHandler<'_, H> {
     /// Starts and continues the searches that are due. Returns the silent shards for which none has
     /// found a path. `stalled` means that this member has just stalled.
     pub(crate) fn on_timeout(&mut self, stalled: bool, now: Instant) -> Vec<MemberShard> {
-        let (detector, paths) = (&self.cx.detector, &mut self.cx.paths.all);
+        let detector = &self.cx.detector;
+        let paths = &mut self.cx.paths.all;
         if detector.is_isolated() {
             return Vec::new();
         }
-        let known = paths.len();
+
+        let paths_before = paths.len();
         for (shard, _) in detector.overdue().filter(|(_, at)| *at <= now) {
             // A takeover that may have begun is not interrupted by a search.
-            let phase = match detector.is_silent(shard) {
-                true => Phase::Failed(0),
-                false => Phase::New,
+            let phase = if detector.is_silent(shard) {
+                Phase::Failed(0)
+            } else {
+                Phase::New
             };
             paths.entry(shard).or_insert_with(|| Path::new(phase, now));
         }
-        let is_due = |path: &Path| path.due.is_some_and(|due| due <= now);
-        let due = paths.iter().filter(|(_, path)| is_due(path));
-        let mut due: Vec<MemberShard> = due.map(|(shard, _)| *shard).collect();
-        if paths.len() > known {
+
+        let due: Vec<MemberShard> = paths
+            .iter()
+            .filter(|(_, path)| path.due.is_some_and(|due| due <= now))
+            .map(|(shard, _)| *shard)
+            .collect();
+        if paths.len() > paths_before {
             self.cx.ping_linked(now);
         }
-        due.retain(|shard| self.step(*shard, stalled, now) && self.cx.detector.is_silent(*shard));
-        due
+
+        let mut cut_off = Vec::new();
+        for shard in due {
+            let has_failed = self.step(shard, stalled, now);
+            if has_failed && self.cx.detector.is_silent(shard) {
+                cut_off.push(shard);
+            }
+        }
+        cut_off
     }
 
     /// Takes the next step for the path to `shard`. Returns whether its search has failed.
@@ -64,111 +87,160 @@ impl<H> WitnessHandler<'_, H> {
         let Some(mut path) = self.cx.paths.all.remove(&shard) else {
             return false;
         };
+
         let was_searching = path.is_searching();
         if stalled && path.phase == Phase::AskedAll && path.restarts < RESTARTS_MAX {
             // The echo may be waiting in a buffer.
-            (path.phase, path.restarts) = (Phase::New, path.restarts + 1);
+            path.phase = Phase::New;
+            path.restarts += 1;
         }
-        let (phase, asked, wait) = self.plan(shard, &path, now);
-        for witness in asked {
+
+        let Step {
+            phase,
+            witnesses,
+            wait,
+        } = self.plan(shard, &path, now);
+        for witness in witnesses {
             let stamp = now.as_nanos();
             self.send(witness, shard, &Frame::Ping(Ping { session: 0, stamp }));
         }
+
         let has_failed = matches!(phase, Phase::Failed(_));
         if has_failed {
             if path.echo.take().is_some() {
                 self.log(shard, "member no longer responds through another member");
                 path.since = now;
             }
-            (path.witness, path.is_requested) = (None, false);
+            path.witness = None;
+            path.is_requested = false;
         } else if path.is_requested {
             // Only a direct echo ends the path, and a shard without records sends no heartbeats.
             self.cx.links().ping(shard, now);
         }
-        (path.phase, path.pinged) = (phase, now);
+
+        path.phase = phase;
+        path.pinged = now;
         path.due = (!self.cx.is_gone_for_good(shard)).then_some(now + wait);
         self.cx.paths.all.insert(shard, path);
         has_failed && was_searching
     }
 
-    /// Returns the next phase of `path`, the witnesses to ping now, and the duration of that phase.
-    fn plan(
-        &mut self,
-        shard: MemberShard,
-        path: &Path,
-        now: Instant,
-    ) -> (Phase, Vec<MemberShard>, Duration) {
+    /// Returns the next step for `path`.
+    fn plan(&mut self, shard: MemberShard, path: &Path, now: Instant) -> Step {
         let silence = self.cx.policy.silence;
         if let (Phase::Confirmed, Some(witness)) = (path.phase, path.witness) {
-            let wait = silence + self.round_trip(shard, &[witness]);
-            return (Phase::Checking, vec![witness], wait);
+            return Step {
+                phase: Phase::Checking,
+                witnesses: vec![witness],
+                wait: silence + self.round_trip(shard, &[witness]),
+            };
         }
-        let mut asked = self.candidates(shard, path.witness);
+
+        let mut witnesses = self.candidates(shard, path.witness);
         match path.phase {
-            Phase::New | Phase::Confirmed | Phase::Checking if !asked.is_empty() => {
-                asked.truncate(FIRST_WITNESSES);
-                (Phase::AskedFew, asked, silence / 4)
+            Phase::New | Phase::Confirmed | Phase::Checking if !witnesses.is_empty() => {
+                witnesses.truncate(FIRST_WITNESSES);
+                Step {
+                    phase: Phase::AskedFew,
+                    witnesses,
+                    wait: silence / 4,
+                }
             }
-            Phase::AskedFew if !asked.is_empty() => {
-                let mut wait = self.round_trip(shard, &asked);
+            Phase::AskedFew if !witnesses.is_empty() => {
+                let mut wait = self.round_trip(shard, &witnesses);
                 wait += match path.echo {
-                    Some(_) => silence * PATIENCE,
+                    Some(_) => silence * PROVEN_PATH_WAIT,
                     None => silence / 4,
                 };
+
                 // A stalled witness may have been replaced among the first, so they are repeated.
-                let mut others = asked.split_off(asked.len().min(FIRST_WITNESSES));
+                let mut others = witnesses.split_off(witnesses.len().min(FIRST_WITNESSES));
                 others.retain(|_| self.cx.paths.budget.take(now));
-                asked.append(&mut others);
-                (Phase::AskedAll, asked, wait)
+                witnesses.append(&mut others);
+                Step {
+                    phase: Phase::AskedAll,
+                    witnesses,
+                    wait,
+                }
             }
             Phase::Failed(retries) => {
                 // Ask the most likely witness, and one of the others in turn.
-                if asked.len() > 2 {
-                    let turn = 1 + retries as usize % (asked.len() - 1);
-                    asked = vec![asked[0], asked[turn]];
+                if witnesses.len() > 2 {
+                    let turn = 1 + retries as usize % (witnesses.len() - 1);
+                    witnesses = vec![witnesses[0], witnesses[turn]];
                 }
+
                 let is_silent = self.cx.detector.is_silent(shard);
                 let factor = 1 << retries.min(if is_silent { BACKOFF_MAX } else { 0 });
                 let wait = self.interval().max(silence * factor);
-                (Phase::Failed(retries.saturating_add(1)), asked, wait)
+                Step {
+                    phase: Phase::Failed(retries.saturating_add(1)),
+                    witnesses,
+                    wait,
+                }
             }
-            _ => (Phase::Failed(0), Vec::new(), self.interval()),
+            _ => Step {
+                phase: Phase::Failed(0),
+                witnesses: Vec::new(),
+                wait: self.interval(),
+            },
         }
     }
 
     /// Returns one linked shard of each member that could reach `subject`, the most likely first:
     /// those that respond, and among them current witnesses, edges and members of a third site.
     fn candidates(&self, subject: MemberShard, current: Option<MemberShard>) -> Vec<MemberShard> {
-        let (cx, view) = (&*self.cx, self.cx.view());
+        let cx = &*self.cx;
+        let view = cx.view();
         if cx.sabotage.reverts(Revert::NoWitnesses) || cx.is_gone_for_good(subject) {
             return Vec::new();
         }
-        let paths = cx.paths.all.values().filter_map(|path| path.witness);
-        let mut in_use: Vec<MemberId> = paths.chain(current).map(|one| one.member).collect();
+
+        let mut in_use: Vec<MemberId> = cx
+            .paths
+            .all
+            .values()
+            .filter_map(|path| path.witness)
+            .chain(current)
+            .map(|witness| witness.member)
+            .collect();
         in_use.dyn_sort();
+
         let site = |member| view.member(member).map(|info| &*info.meta.site);
-        let ends = [site(cx.me()), site(subject.member)];
+        let end_sites = [site(cx.me()), site(subject.member)];
+
         let mut ranked = Vec::new();
         for info in view.live().filter(|info| info.id != subject.member) {
-            let (member, shards) = (info.id, cx.topology.shards.get(&info.id));
-            let shard = shards.and_then(|shards| subject.shard.checked_rem(*shards));
-            let Some(witness) = shard.map(|shard| MemberShard { member, shard }) else {
+            let member = info.id;
+            let shard_count = cx.topology.shards.get(&member);
+            let Some(shard) = shard_count.and_then(|count| subject.shard.checked_rem(*count))
+            else {
                 continue;
             };
+            let witness = MemberShard { member, shard };
+
             // The current witness may only have stalled.
             let responds = !cx.detector.is_silent(witness) || Some(witness) == current;
             if responds && cx.streams.session(witness).is_some() {
+                let is_in_doubt = cx.paths.all.contains_key(&witness);
+                let is_unused = in_use.binary_search(&member).is_err();
+                let is_not_edge = info.meta.role != Role::Edge;
+                let shares_site = end_sites.contains(&Some(&*info.meta.site));
+                // The members that follow this one come first, which spreads the load.
+                let precedes_me = member < cx.me();
+
+                // `false` sorts first, so each of these makes a witness less likely.
                 let rank = (
-                    cx.paths.all.contains_key(&witness),
-                    in_use.binary_search(&member).is_err(),
-                    info.meta.role != Role::Edge,
-                    ends.contains(&Some(&*info.meta.site)),
-                    // The members that follow this one, which spreads the load.
-                    member < cx.me(),
+                    is_in_doubt,
+                    is_unused,
+                    is_not_edge,
+                    shares_site,
+                    precedes_me,
                 );
                 ranked.push((rank, witness));
             }
         }
+
         ranked.dyn_sort();
         ranked.into_iter().map(|(_, witness)| witness).collect()
     }
@@ -197,7 +269,7 @@ impl<H> WitnessHandler<'_, H> {
     /// Logs a change of the path to a member, once per node.
     fn log(&self, shard: MemberShard, message: &str) {
         let is_first = self.cx.effects.address(shard).from_shard == 0 && shard.shard == 0;
-        if let Some(info) = self.cx.view().member(shard.member).filter(|_| is_first) {
+        if is_first && let Some(info) = self.cx.view().member(shard.member) {
             tracing::info!(member = %info.name, "{message}");
         }
     }
@@ -206,9 +278,10 @@ impl<H> WitnessHandler<'_, H> {
 
     /// Sends `frame` to `to` through `witness`.
     pub(super) fn send(&mut self, witness: MemberShard, to: MemberShard, frame: &Frame) {
-        let (ends, address) = ((self.cx.me(), to.member), self.cx.effects.address(to));
+        let address = self.cx.effects.address(to);
         let is_silent = self.cx.detector.is_silent(to);
-        if let Some(forwarded) = Forwarded::new(ends, address, is_silent, frame) {
+        if let Some(forwarded) = Forwarded::new(self.cx.me(), to.member, address, is_silent, frame)
+        {
             self.send_directly(witness, &forwarded);
         }
     }
@@ -228,94 +301,128 @@ impl<H> WitnessHandler<'_, H> {
         now: Instant,
     ) -> Option<(MemberShard, Frame)> {
         let Some(forwarded) = Forwarded::from_relay(relay) else {
-            return self.discard(sender);
+            self.discard(sender);
+            return None;
         };
-        let (from, to) = (forwarded.from, forwarded.to);
+
+        let Forwarded { from, to, .. } = forwarded;
         let is_for_former_self = to.node == self.cx.me().node && to != self.cx.me();
         if is_for_former_self || from == self.cx.me() || self.cx.view().is_gone(from) {
             return None; // Rule 1
         }
         if to != self.cx.me() {
-            let header = wire::peek(&forwarded.bytes).ok();
-            // A frame passes only one witness.
-            let Some(header) = header.filter(|_| from == sender.member) else {
-                return self.discard(sender);
-            };
-            let (member, shard) = (to, header.address.to_shard);
-            let to = MemberShard { member, shard };
-            if self.cx.streams.session(to).is_some() {
-                self.send_directly(to, &forwarded);
-                self.cx.ping_suspect(to, now);
-            }
+            self.forward(sender, &forwarded, now);
             return None;
         }
+
         let Some((address, frame)) = forwarded.open() else {
-            return self.discard(sender);
+            self.discard(sender);
+            return None;
         };
-        let (member, shard) = (from, address.from_shard);
-        let origin = MemberShard { member, shard };
+        let origin = MemberShard {
+            member: from,
+            shard: address.from_shard,
+        };
         if forwarded.is_silent {
             self.on_request(origin, sender, now);
         }
+
         match frame {
             Frame::Ping(Ping { session, stamp }) => {
-                let echo = stamp;
-                self.send(sender, origin, &Frame::Pong(Pong { session, echo }));
+                self.send(
+                    sender,
+                    origin,
+                    &Frame::Pong(Pong {
+                        session,
+                        echo: stamp,
+                    }),
+                );
                 None
             }
             Frame::Pong(ref pong) => {
                 let echo = Instant::from_nanos(pong.echo);
-                self.on_echo(origin, sender, echo, now)?;
-                Some((origin, frame))
+                let was_awaited = self.on_echo(origin, sender, echo, now);
+                was_awaited.then_some((origin, frame))
             }
             frame => Some((origin, frame)),
         }
     }
 
-    fn discard(&mut self, sender: MemberShard) -> Option<(MemberShard, Frame)> {
+    /// Passes a frame on to its destination, as its witness.
+    fn forward(&mut self, sender: MemberShard, forwarded: &Forwarded, now: Instant) {
+        let Ok(header) = wire::peek(&forwarded.bytes) else {
+            return self.discard(sender);
+        };
+        // A frame passes only one witness.
+        if forwarded.from != sender.member {
+            return self.discard(sender);
+        }
+
+        let to = MemberShard {
+            member: forwarded.to,
+            shard: header.address.to_shard,
+        };
+        if self.cx.streams.session(to).is_some() {
+            self.send_directly(to, forwarded);
+            self.cx.ping_suspect(to, now);
+        }
+    }
+
+    fn discard(&mut self, sender: MemberShard) {
         self.cx.stats.dropped += 1;
         tracing::warn!(from = ?sender.member, "dropping an invalid forwarded frame");
-        None
     }
 
     /// Uses `witness` for frames to `origin`, which finds this member silent. Replies are due at
     /// once, so this does not wait for an echo.
     fn on_request(&mut self, origin: MemberShard, witness: MemberShard, now: Instant) {
-        let paths = self.cx.paths.all.entry(origin);
-        let path = paths.or_insert_with(|| Path::new(Phase::Confirmed, now));
+        let path = self
+            .cx
+            .paths
+            .all
+            .entry(origin)
+            .or_insert_with(|| Path::new(Phase::Confirmed, now));
         path.is_requested = true;
+
         if path.witness.is_none() {
             path.witness = Some(witness);
             if !path.is_searching() {
-                (path.phase, path.due) = (Phase::Confirmed, Some(now));
+                path.phase = Phase::Confirmed;
+                path.due = Some(now);
             }
         }
     }
 
-    /// Notes an echo, and returns `None` if it is not awaited. The witness that returns the first
-    /// one is used.
+    /// Notes an echo, and returns whether it was awaited. The witness that returns the first one is
+    /// used.
     fn on_echo(
         &mut self,
         origin: MemberShard,
         witness: MemberShard,
         echo: Instant,
         now: Instant,
-    ) -> Option<()> {
+    ) -> bool {
         let interval = self.interval();
-        let path = self.cx.paths.all.get_mut(&origin)?;
+        let Some(path) = self.cx.paths.all.get_mut(&origin) else {
+            return false;
+        };
         if !(path.since..=now).contains(&echo) || path.phase == Phase::Confirmed {
-            return None;
+            return false;
         }
+
         let is_new = path.echo.is_none();
-        (path.witness, path.echo) = (Some(witness), path.echo.max(Some(echo)));
-        (path.phase, path.restarts) = (Phase::Confirmed, 0);
+        path.witness = Some(witness);
+        path.echo = path.echo.max(Some(echo));
+        path.phase = Phase::Confirmed;
+        path.restarts = 0;
         path.due = Some(now + interval);
+
         if is_new && self.cx.detector.is_silent(origin) {
             self.log_path(origin);
             // The path may restore the majority, for which outputs of timers wait.
             self.cx.work.add(Work::Sweep);
         }
-        Some(())
+        true
     }
 
     /// Logs that a silent shard responds through a witness, if it does.

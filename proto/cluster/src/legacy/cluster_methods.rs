@@ -18,13 +18,18 @@ impl<H> Cluster<H> {
     pub fn keep_alives(&self) -> impl Iterator<Item = (MemberId, Address, Frame)> + '_ {
         // A keep-alive is a ping of another session, which its receiver counts as a sign of life
         // and otherwise ignores. An isolated member sends none.
-        let linked = self.cx.streams.linked();
-        let linked = linked.filter(|_| !self.cx.detector.is_isolated());
-        linked.map(|(to, session)| {
-            let (session, stamp) = (!session, 0);
-            let ping = Frame::Ping(Ping { session, stamp });
-            (to.member, self.cx.effects.address(to), ping)
-        })
+        let is_isolated = self.cx.detector.is_isolated();
+        self.cx
+            .streams
+            .linked()
+            .filter(move |_| !is_isolated)
+            .map(|(to, session)| {
+                let ping = Frame::Ping(Ping {
+                    session: !session,
+                    stamp: 0,
+                });
+                (to.member, self.cx.effects.address(to), ping)
+            })
     }
 
     #[doc(hidden)]

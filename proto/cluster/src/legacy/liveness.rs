@@ -15,7 +15,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    fn of(MemberShard { member, shard }: MemberShard) -> Self {
+    fn of(id: MemberShard) -> Self {
+        let MemberShard { member, shard } = id;
         Self { member, shard }
     }
 
@@ -42,7 +43,8 @@ impl Liveness {
     }
 
     pub fn ask(&mut self, peer: Peer, now: Instant) -> (Instant, bool) {
-        self.0.expect_reply(peer.id(), now)
+        let expected = self.0.expect_reply(peer.id(), now);
+        (expected.stamp, expected.must_ping)
     }
 
     pub fn heard(&mut self, peer: Peer, now: Instant) -> Heard {

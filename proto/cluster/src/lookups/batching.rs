@@ -32,7 +32,9 @@ pub(super) struct QueryBatcher {
     pub(super) broadcasts: TokenBucket,
     /// The allowance for retransmitted queries.
     pub(super) retransmissions: TokenBucket,
+    /// Queries are batched until this time.
     until: Instant,
+    /// The queries of the next batch, by receiver.
     gathered: BTreeMap<MemberShard, Vec<CallId>>,
 }
 
@@ -74,15 +76,21 @@ impl NotFoundCache {
 
     pub(super) fn add(&mut self, key: CallId, now: Instant) {
         // Evict up to two per insertion, so that the cache also shrinks.
-        for full in [self.order.len() >= NOT_FOUND_MAX, false] {
-            if let Some((until, old)) = self.order.pop_front_if(|(until, _)| full || *until <= now)
-                && self.until.get(&old) == Some(&until)
-            {
-                self.until.remove(&old);
-            }
-        }
+        let is_full = self.order.len() >= NOT_FOUND_MAX;
+        self.evict_oldest_if(|until| is_full || until <= now);
+        self.evict_oldest_if(|until| until <= now);
+
         self.until.insert(key, now + NOT_FOUND_TTL);
         self.order.push_back((now + NOT_FOUND_TTL, key));
+    }
+
+    /// Evicts the oldest entry if its expiry time matches. A key that was added again since stays.
+    fn evict_oldest_if(&mut self, matches: impl FnOnce(Instant) -> bool) {
+        if let Some((until, key)) = self.order.pop_front_if(|(until, _)| matches(*until))
+            && self.until.get(&key) == Some(&until)
+        {
+            self.until.remove(&key);
+        }
     }
 }
 
@@ -93,11 +101,13 @@ impl<H> LookupHandler<'_, H> {
             self.cx.probe(member, key, now);
             return self.cx.send(member, key, Frame::Locate(Locate { key }));
         }
+
         let to = self.cx.topology.shard_of(member, key);
         let keys = self.lookups.batcher.gathered.entry(to).or_default();
         if keys.len() < KEYS_MAX {
             keys.push(key);
         }
+
         self.cx
             .timers
             .arm(now + BATCH_INTERVAL, ClusterTimer::Queries);
@@ -114,8 +124,11 @@ impl<H> LookupHandler<'_, H> {
 
     pub(crate) fn on_unknown(&mut self, from: MemberId, unknown: Keys, now: Instant) {
         for key in unknown.keys {
-            let standing = LocateResult::Unknown { let_go: None };
-            self.on_located(from, Located { key, standing }, now);
+            let located = Located {
+                key,
+                standing: LocateResult::Unknown { let_go: None },
+            };
+            self.on_located(from, located, now);
         }
     }
 }

@@ -66,12 +66,14 @@ pub(super) struct KnownOwner {
 /// A lookup, and afterwards the route that it found.
 #[derive(Debug)]
 pub(super) struct Lookup {
+    /// The presumed owner.
     pub(super) hint: Option<MemberId>,
     pub(super) phase: LookupPhase,
+    /// The members whose replies are awaited in this attempt, and when they were last queried.
     pub(super) asked: MemberList,
     pub(super) asked_at: Instant,
     pub(super) answered: MemberList,
-    /// One of them has the record.
+    /// One of the members that have answered has the record.
     pub(super) has_holder: bool,
     pub(super) known: Option<KnownOwner>,
     /// The ballot whose owner a replica has reported as silent.
@@ -79,8 +81,10 @@ pub(super) struct Lookup {
     /// Members that turned out neither to own the call nor to be able to take it over.
     pub(super) excluded: SmallVec<[MemberId; 4]>,
     pub(super) queue: MessageQueue,
+    /// When the queued messages began to wait.
     pub(super) since: Instant,
-    pub(super) used: Instant,
+    /// When the latest message was routed.
+    pub(super) used_at: Instant,
     /// The initiator limits its own rate, so the shared rate limit does not apply.
     pub(super) paced: bool,
 }
@@ -99,7 +103,7 @@ impl Lookup {
             excluded: SmallVec::new(),
             queue: MessageQueue::default(),
             since: now,
-            used: now,
+            used_at: now,
             paced: false,
         }
     }
@@ -108,6 +112,7 @@ impl Lookup {
         self.queue.is_empty()
     }
 
+    /// Notes a ballot of the call and, if it is known, its replica set. A lower ballot is ignored.
     pub(super) fn learn(&mut self, ballot: Ballot, members: Option<&Members>) {
         match &mut self.known {
             Some(known) if known.ballot > ballot => {}
@@ -123,6 +128,7 @@ impl Lookup {
         }
     }
 
+    /// Ends the current attempt. The messages and what is known of the owner stay.
     pub(super) fn reset(&mut self) {
         self.phase = LookupPhase::Idle;
         self.asked.clear();

@@ -69,8 +69,9 @@ impl Lookups {
 
     /// Returns whether a full window of such messages has followed one that is not served yet.
     pub(super) fn is_behind<H>(&self, records: &RecordTable<H>) -> bool {
-        let unserved = |key: &CallId| records.claiming(*key).is_some() || self.has_messages(*key);
-        self.names.len() >= NAMES_WINDOW && self.names.front().is_some_and(unserved)
+        let is_unserved =
+            |key: &CallId| records.claiming(*key).is_some() || self.has_messages(*key);
+        self.names.len() >= NAMES_WINDOW && self.names.front().is_some_and(is_unserved)
     }
 
     /// Drops the queued messages for `key` that match.
@@ -82,14 +83,14 @@ impl Lookups {
 
     /// Drops the matching messages of all lookups, and returns their number.
     pub(super) fn drop_all(&mut self, matches: fn(CallId, &RelayPayload) -> bool) -> u64 {
-        let lookups = self.open.iter_mut();
-        lookups
+        self.open
+            .iter_mut()
             .map(|(key, lookup)| lookup.queue.remove(|message| matches(*key, message)))
             .sum()
     }
 
     fn has_messages(&self, key: CallId) -> bool {
-        self.open.get(&key).is_some_and(|one| !one.is_idle())
+        self.open.get(&key).is_some_and(|lookup| !lookup.is_idle())
     }
 
     /// Returns whether an earlier copy of this report has been relayed, and will be resent if it is
@@ -97,7 +98,10 @@ impl Lookups {
     pub(crate) fn is_relaying_report(&self, key: CallId, report: &RelayPayload) -> bool {
         self.open.get(&key).is_some_and(|lookup| {
             matches!(lookup.phase, LookupPhase::Relayed(_))
-                && lookup.queue.iter().any(|one| one.is_same_report(report))
+                && lookup
+                    .queue
+                    .iter()
+                    .any(|routed| routed.is_same_report(report))
         })
     }
 
@@ -105,7 +109,7 @@ impl Lookups {
     fn close(&mut self, key: CallId) -> MessageQueue {
         self.open
             .remove(&key)
-            .map(|one| one.queue)
+            .map(|lookup| lookup.queue)
             .unwrap_or_default()
     }
 

@@ -31,6 +31,7 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return;
         };
+
         let first = self.cx.first_at(key, &lookup.excluded);
         match first.filter(|first| *first != self.cx.me()) {
             Some(first) => self.relay_all(key, first, None, now),
@@ -47,31 +48,33 @@ impl<H> LookupHandler<'_, H> {
 
     /// Returns whether any queued message creates the record if it does not exist.
     fn creates(&self, key: CallId) -> bool {
-        let lookup = self.lookups.open.get(&key);
-        lookup.is_some_and(|lookup| {
-            let mut queue = lookup.queue.iter();
-            queue.any(|one| creates(key, &one.message))
+        self.lookups.open.get(&key).is_some_and(|lookup| {
+            lookup
+                .queue
+                .iter()
+                .any(|routed| creates(key, &routed.message))
         })
     }
 
     fn create(&mut self, key: CallId) {
-        let routed = self.lookups.close(key).take();
-        self.claim_for(key, routed);
+        let messages = self.lookups.close(key).take();
+        self.claim_for(key, messages);
     }
 
     /// Starts a claim, which finds the record if any member has it and creates it otherwise.
-    pub(super) fn claim_for(&mut self, key: CallId, routed: Vec<RoutedMessage>) {
+    pub(super) fn claim_for(&mut self, key: CallId, messages: Vec<RoutedMessage>) {
         if !key.is_name() {
             // The shard decides whether it has capacity for a new call.
-            let (originates, others): (Vec<_>, _) = routed
+            let (originates, others): (Vec<_>, _) = messages
                 .into_iter()
-                .partition(|one| creates(key, &one.message));
+                .partition(|routed| creates(key, &routed.message));
             self.cx.work.not_found(key, originates);
             return self.cx.work.route_all(key, others);
         }
+
         let mut queue = MessageQueue::default();
-        for one in routed {
-            queue.push(one);
+        for routed in messages {
+            queue.push(routed);
         }
         self.cx.work.claim_for(key, queue);
     }
@@ -79,11 +82,16 @@ impl<H> LookupHandler<'_, H> {
     /// Handles a lookup that has found neither an owner nor a successor. The record still exists if
     /// any member has it, even under a lower ballot or without being listed (N9).
     pub(super) fn on_named_not_found(&mut self, key: CallId) {
-        let is_held = self.lookups.open.get(&key).is_some_and(|it| it.has_holder)
+        let is_held = self
+            .lookups
+            .open
+            .get(&key)
+            .is_some_and(|lookup| lookup.has_holder)
             || self.records.replica(key).is_some();
         if is_held || self.creates(key) {
             return self.create(key);
         }
+
         self.cx.work.not_found(key, self.lookups.close(key).take());
     }
 }

@@ -38,7 +38,8 @@ impl<H> LookupHandler<'_, H> {
                 self.locate(*member, key, now);
             }
         }
-        if let Some(lookup) = self.lookups.open.get_mut(&key).filter(|_| retransmit) {
+
+        if retransmit && let Some(lookup) = self.lookups.open.get_mut(&key) {
             lookup.asked_at = now;
             self.cx.timers.revisit(now + RETRANSMIT_INTERVAL, key);
         }
@@ -48,9 +49,12 @@ impl<H> LookupHandler<'_, H> {
     /// so it uses twice as many: the replacements of silent replicas follow them on the ring.
     fn likely_holders(&self, key: CallId) -> MemberList {
         let copies = self.cx.policy.copies.max(2);
-        let reach = copies.saturating_mul(if key.is_name() { 2 } else { 1 });
-        let holders = self.cx.topology.recent_holders(key.position, reach);
-        holders.chain(self.cx.topology.unplaced(key)).collect()
+        let count = copies.saturating_mul(if key.is_name() { 2 } else { 1 });
+        self.cx
+            .topology
+            .recent_holders(key.position, count)
+            .chain(self.cx.topology.unplaced(key))
+            .collect()
     }
 
     /// Queries the next, wider set of members, or concludes that the call does not exist.
@@ -58,8 +62,11 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return;
         };
-        let unanswered = lookup.asked.iter().copied();
-        let pending: MemberList = unanswered
+
+        let pending: MemberList = lookup
+            .asked
+            .iter()
+            .copied()
             .filter(|member| {
                 !lookup.answered.contains(member) && !self.cx.is_unreachable(*member, key)
             })
@@ -69,15 +76,18 @@ impl<H> LookupHandler<'_, H> {
             let retransmit = now.since(lookup.asked_at) >= RETRANSMIT_INTERVAL;
             return self.await_replies(key, &pending, retransmit, now);
         }
-        let (step, hint, paced) = (lookup.phase, lookup.hint, lookup.paced);
-        let targets: MemberList = match step {
+
+        let phase = lookup.phase;
+        let hint = lookup.hint;
+        let is_paced = lookup.paced;
+        let targets: MemberList = match phase {
             LookupPhase::Asking | LookupPhase::Everyone if self.routes_by_position(key) => {
                 return self.on_named_not_found(key);
             }
             LookupPhase::Everyone => return self.not_found(key, now),
             LookupPhase::Asking => {
                 self.lookups.batcher.note_miss(now);
-                if !paced && !self.lookups.batcher.broadcasts.take(now) {
+                if !is_paced && !self.lookups.batcher.broadcasts.take(now) {
                     return self.drop_lookup(key, now);
                 }
                 self.cx.view().live().map(|info| info.id).collect()
@@ -86,32 +96,36 @@ impl<H> LookupHandler<'_, H> {
                 self.likely_holders(key).into_iter().chain(hint).collect()
             }
         };
+
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
-        lookup.phase = if step == LookupPhase::Asking {
+        lookup.phase = if phase == LookupPhase::Asking {
             LookupPhase::Everyone
         } else {
             LookupPhase::Asking
         };
-        let mut fresh = MemberList::new();
+
+        let mut unasked = MemberList::new();
         for member in targets {
-            let known = fresh.contains(&member) || lookup.asked.contains(&member);
-            if member != self.cx.me() && !known && !self.cx.view().is_gone(member) {
-                fresh.push(member);
+            let is_duplicate = unasked.contains(&member) || lookup.asked.contains(&member);
+            if member != self.cx.me() && !is_duplicate && !self.cx.view().is_gone(member) {
+                unasked.push(member);
             }
         }
         lookup.asked_at = now;
+
         // Members that are already silent are queried but not waited for.
-        let mut waited = fresh.clone();
-        waited.retain(|member| !self.cx.is_unreachable(*member, key));
-        for member in &fresh {
+        let mut awaited = unasked.clone();
+        awaited.retain(|member| !self.cx.is_unreachable(*member, key));
+        for member in &unasked {
             self.locate(*member, key, now);
         }
-        let none_awaited = waited.is_empty();
+        let none_awaited = awaited.is_empty();
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
-            lookup.asked.extend(waited);
+            lookup.asked.extend(awaited);
         }
+
         if none_awaited {
             self.query_members(key, now);
         } else {
@@ -126,35 +140,41 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return Denial::None;
         };
+
         let others = self.cx.topology.others();
         let (answered, unanswered): (MemberList, MemberList) =
             others.partition(|member| lookup.answered.contains(member));
+
         // A member that became silent during the query may just have sent a replica to one that
         // denied having it.
-        let mut lost = unanswered.iter();
-        if lost.any(|member| lookup.asked.contains(member)) {
+        if unanswered
+            .iter()
+            .any(|member| lookup.asked.contains(member))
+        {
             return Denial::None;
         }
-        let responded = |member: &MemberId| {
-            let shard = self.cx.topology.shard_of(*member, key);
-            self.cx.detector.has_responded(shard)
-        };
+
         if answered.is_empty() && unanswered.is_empty() {
             // There is no other member, or none is known yet because this node has just started.
             let long_enough = |since| now.since(since) >= ISOLATION_TIMEOUT;
-            let alone = self.cx.policy.copies <= 1
+            let is_alone = self.cx.policy.copies <= 1
                 || self.cx.topology.alone_since().is_some_and(long_enough);
             let may_join = self.cx.has_started_alone() && self.cx.initiative.may_be_joining(now);
-            return if alone && !may_join {
+            return if is_alone && !may_join {
                 Denial::ByAll
             } else {
                 Denial::None
             };
         }
-        let covered = !answered.is_empty() && unanswered.len() < self.cx.policy.copies;
+
+        let has_responded = |member: &MemberId| {
+            let shard = self.cx.topology.shard_of(*member, key);
+            self.cx.detector.has_responded(shard)
+        };
+        let covers_a_replica = !answered.is_empty() && unanswered.len() < self.cx.policy.copies;
         if unanswered.is_empty() {
             Denial::ByAll
-        } else if covered && unanswered.iter().all(responded) {
+        } else if covers_a_replica && unanswered.iter().all(has_responded) {
             Denial::ByMost
         } else {
             Denial::None
@@ -163,9 +183,13 @@ impl<H> LookupHandler<'_, H> {
 
     /// Retries the lookup later. No response is safer than a 481, because the UA retransmits.
     pub(super) fn retry_later(&mut self, key: CallId, now: Instant) {
-        let slowly = self.lookups.known(key).is_none() && self.lookups.batcher.is_active(now);
-        let silence = self.cx.policy.silence;
-        self.retry_in(key, if slowly { RETRY_DELAY } else { silence }, now);
+        let is_flood = self.lookups.known(key).is_none() && self.lookups.batcher.is_active(now);
+        let pause = if is_flood {
+            RETRY_DELAY
+        } else {
+            self.cx.policy.silence
+        };
+        self.retry_in(key, pause, now);
     }
 
     /// Drops a lookup under overload, because a retry would add to the load. The UA retransmits. A
@@ -174,6 +198,7 @@ impl<H> LookupHandler<'_, H> {
         if self.lookups.known(key).is_some() {
             return self.retry_later(key, now);
         }
+
         self.cx.stats.dropped += self.lookups.close(key).take().len() as u64;
     }
 
@@ -187,28 +212,33 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
+    /// Handles a lookup in which all members have been queried, and none leads to an owner.
     pub(super) fn not_found(&mut self, key: CallId, now: Instant) {
-        // A call that was known may be changing owner; or too few members have replied.
-        let known = self.lookups.known(key).is_some();
+        let was_known = self.lookups.known(key).is_some();
         let denial = match self.denial(key, now) {
             // No third member can deny it, and a caller must not wait until the other is down.
             Denial::None if self.cx.continues_without_other(key, now) => Denial::ByMost,
             denial => denial,
         };
-        if known || denial == Denial::None {
+
+        // A call that was known may be changing owner, or too few members have replied.
+        if was_known || denial == Denial::None {
             self.forget_unconfirmed_owner(key);
             if denial == Denial::ByAll {
                 self.forget_route(key, now);
             }
             return self.retry_later(key, now);
         }
+
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
         let queue = lookup.queue.take();
+
         if denial == Denial::ByMost {
             return self.deny_some(key, queue, now);
         }
+
         self.lookups.open.remove(&key);
         self.lookups.not_found.add(key, now);
         self.cx.work.not_found(key, queue);
@@ -219,7 +249,8 @@ impl<H> LookupHandler<'_, H> {
     /// Other messages, such as an INVITE, fail at once.
     fn deny_some(&mut self, key: CallId, queue: Vec<RoutedMessage>, now: Instant) {
         let (waiting, others): (Vec<_>, Vec<_>) =
-            queue.into_iter().partition(|one| one.miss_is_final);
+            queue.into_iter().partition(|routed| routed.miss_is_final);
+
         if waiting.is_empty() {
             self.lookups.open.remove(&key);
         } else {
@@ -230,17 +261,17 @@ impl<H> LookupHandler<'_, H> {
             }
             self.retry_in(key, RETRY_DELAY, now);
         }
+
         self.cx.work.not_found(key, others);
     }
 
     /// Forgets the owner if it is absent and was the only source of information. It may have died
     /// before the call had a replica, so the other members' replies are evaluated again without it.
     fn forget_unconfirmed_owner(&mut self, key: CallId) {
-        let known = self.lookups.known(key);
-        let unconfirmed = known.is_some_and(|known| {
+        let is_unconfirmed = self.lookups.known(key).is_some_and(|known| {
             known.members.is_empty() && self.cx.is_unreachable(known.ballot.owner, key)
         });
-        if let Some(lookup) = self.lookups.open.get_mut(&key).filter(|_| unconfirmed) {
+        if is_unconfirmed && let Some(lookup) = self.lookups.open.get_mut(&key) {
             lookup.known = None;
         }
     }
@@ -248,8 +279,9 @@ impl<H> LookupHandler<'_, H> {
     /// Forgets a route that still leads nowhere after all members have replied repeatedly. The call
     /// may have been lost with its replicas. A member that knows the call will report it again.
     fn forget_route(&mut self, key: CallId, now: Instant) {
-        let lookup = self.lookups.open.get_mut(&key);
-        if let Some(lookup) = lookup.filter(|one| now.since(one.since) >= STALE_ROUTE_AFTER) {
+        if let Some(lookup) = self.lookups.open.get_mut(&key)
+            && now.since(lookup.since) >= STALE_ROUTE_AFTER
+        {
             lookup.known = None;
         }
     }
@@ -261,10 +293,12 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
+
         if !lookup.answered.contains(&from) {
             lookup.answered.push(from);
         }
         lookup.has_holder |= !matches!(located.standing, LocateResult::Unknown { .. });
+
         match located.standing {
             LocateResult::Owner { ballot } => {
                 lookup.excluded.retain(|member| *member != from);
@@ -285,6 +319,7 @@ impl<H> LookupHandler<'_, H> {
             }
             LocateResult::Unknown { .. } => {}
         }
+
         if matches!(lookup.phase, LookupPhase::Asking | LookupPhase::Everyone) {
             self.advance_lookup(key, now);
         }
@@ -298,8 +333,10 @@ impl<H> LookupHandler<'_, H> {
         if !matches!(lookup.phase, LookupPhase::Relayed(relayed) if relayed.to == from) {
             return;
         }
+
         lookup.reset();
         lookup.excluded.push(from);
+
         let owner = lookup.known.as_ref().map(|known| known.ballot.owner);
         match not_owner.ballot {
             Some(ballot) if ballot.owner != from => lookup.learn(ballot, None),
@@ -307,6 +344,7 @@ impl<H> LookupHandler<'_, H> {
             _ if owner == Some(from) => lookup.known = None,
             _ => {}
         }
+
         self.advance_lookup(key, now);
     }
 
@@ -314,14 +352,15 @@ impl<H> LookupHandler<'_, H> {
     pub(crate) fn on_takeover_rejected(
         &mut self,
         from: MemberId,
-        refuse: &ClaimRejection,
+        rejection: &ClaimRejection,
         now: Instant,
     ) {
-        let key = refuse.key;
+        let key = rejection.key;
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
-        match refuse.refusal {
+
+        match rejection.refusal {
             RejectionReason::Owner { ballot } => lookup.learn(ballot, None),
             RejectionReason::Promised { ballot } | RejectionReason::Alive { ballot } => {
                 lookup.learn(ballot, None);

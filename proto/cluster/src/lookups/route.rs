@@ -11,7 +11,7 @@ use super::named_record::creates;
 use crate::message_queue::{RoutedMessage, WAIT_MAX};
 use crate::records::{RecordEntry, Role};
 use crate::wire::{Frame, NotOwner, Relay, TakeOver};
-use crate::work_queue::Work;
+use crate::work_queue::{RateLimit, Work};
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
@@ -38,6 +38,7 @@ impl<H> LookupHandler<'_, H> {
         if queue.is_empty() && !self.lookups.open.contains_key(&key) {
             return;
         }
+
         let pause = Duration::from_micros(self.cx.rng.random_range(2_000..12_000));
         let me = self.cx.me();
         let lookup = self.lookups.entry(key, None, now);
@@ -46,11 +47,14 @@ impl<H> LookupHandler<'_, H> {
             let oldest = queue.iter().map(|routed| routed.since).min();
             lookup.since = lookup.since.max(oldest.unwrap_or(now));
         }
+
         if ballot.owner != me && ballot.epoch > 0 {
             lookup.learn(ballot, None);
         }
+
         lookup.reset();
         lookup.phase = LookupPhase::Paused(now + pause);
+
         for routed in queue {
             if !lookup.queue.push(routed) {
                 self.cx.stats.dropped += 1;
@@ -63,12 +67,13 @@ impl<H> LookupHandler<'_, H> {
     pub(crate) fn route_message(
         &mut self,
         key: CallId,
-        (hint, paced): (Option<MemberId>, bool),
+        hint: Option<MemberId>,
+        rate_limit: RateLimit,
         routed: RoutedMessage,
         now: Instant,
     ) {
         let is_pending = self.pending.parks(key);
-        let queued = match self.records.role_mut(key) {
+        let is_queued = match self.records.role_mut(key) {
             Some(Role::None) | None if is_pending => self.pending.park(key, routed),
             Some(Role::Owned(owned)) if owned.is_running() => {
                 if owned.awaits_report(now)
@@ -91,41 +96,58 @@ impl<H> LookupHandler<'_, H> {
                 {
                     return self.cx.work.add(Work::NotFound(key, routed));
                 }
-                let lookup = self.lookups.entry(key, hint, now);
-                if lookup.queue.is_empty() {
-                    lookup.since = now;
-                    lookup.excluded.clear();
-                    if !matches!(
-                        lookup.phase,
-                        LookupPhase::Relayed(..) | LookupPhase::Paused(_)
-                    ) {
-                        lookup.reset();
-                    }
-                }
-                lookup.used = now;
-                // Many calls on other shards can query one named record at the same time.
-                let is_sent = key.is_name() && matches!(lookup.phase, LookupPhase::Relayed(..));
-                let pushed = if is_sent {
-                    lookup.queue.push_sent(routed.clone())
-                } else {
-                    lookup.queue.push(routed.clone())
-                };
-                if let LookupPhase::Relayed(relayed) = lookup.phase {
-                    if pushed {
-                        self.relay_one(key, relayed.to, &routed, now);
-                    }
-                } else {
-                    self.advance_lookup(key, now);
-                }
-                pushed
+                self.add_to_lookup(key, hint, &routed, now)
             }
         };
-        if !queued {
+
+        if !is_queued {
             self.cx.stats.dropped += 1;
         }
-        if let Some(lookup) = self.lookups.open.get_mut(&key).filter(|_| paced) {
+        if rate_limit == RateLimit::BySender
+            && let Some(lookup) = self.lookups.open.get_mut(&key)
+        {
             lookup.paced = true;
         }
+    }
+
+    /// Queues a message in the lookup of its call, and relays it if the next hop is known. Returns
+    /// `false` if the queue is full.
+    fn add_to_lookup(
+        &mut self,
+        key: CallId,
+        hint: Option<MemberId>,
+        routed: &RoutedMessage,
+        now: Instant,
+    ) -> bool {
+        let lookup = self.lookups.entry(key, hint, now);
+        if lookup.queue.is_empty() {
+            lookup.since = now;
+            lookup.excluded.clear();
+            if !matches!(
+                lookup.phase,
+                LookupPhase::Relayed(..) | LookupPhase::Paused(_)
+            ) {
+                lookup.reset();
+            }
+        }
+        lookup.used_at = now;
+
+        // Many calls on other shards can query one named record at the same time.
+        let is_sent = key.is_name() && matches!(lookup.phase, LookupPhase::Relayed(..));
+        let is_queued = if is_sent {
+            lookup.queue.push_sent(routed.clone())
+        } else {
+            lookup.queue.push(routed.clone())
+        };
+
+        match lookup.phase {
+            LookupPhase::Relayed(relayed) if is_queued => {
+                self.relay_one(key, relayed.to, routed, now)
+            }
+            LookupPhase::Relayed(_) => {}
+            _ => self.advance_lookup(key, now),
+        }
+        is_queued
     }
 
     /// Caches an idle lookup as a route, if that is useful. Most named records are found through
@@ -134,9 +156,11 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return;
         };
-        let until = lookup.used + ROUTE_KEEP;
-        let plain = key.is_name() && (lookup.known.is_none() || self.records.record(key).is_some());
-        if plain || now >= until || self.lookups.open.len() > LOOKUPS_MAX {
+
+        let until = lookup.used_at + ROUTE_KEEP;
+        let is_redundant =
+            key.is_name() && (lookup.known.is_none() || self.records.record(key).is_some());
+        if is_redundant || now >= until || self.lookups.open.len() > LOOKUPS_MAX {
             self.lookups.open.remove(&key);
         } else {
             self.cx.timers.revisit(until, key);
@@ -150,7 +174,8 @@ impl<H> LookupHandler<'_, H> {
         if !self.lookups.open.contains_key(&key) {
             return;
         }
-        let known = match self.records.role(key) {
+
+        let replica_route = match self.records.role(key) {
             Some(Role::Owned(_) | Role::Claiming(_)) => {
                 return self.cx.work.route_all(key, self.lookups.close(key).take());
             }
@@ -159,20 +184,24 @@ impl<H> LookupHandler<'_, H> {
             }
             Some(Role::None) | None => None,
         };
+
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
-        if let Some((ballot, members)) = known {
+        if let Some((ballot, members)) = replica_route {
             lookup.learn(ballot, Some(&members));
         }
+
         if lookup.queue.is_empty() {
             return self.cache_route(key, now);
         }
+
         if now.since(lookup.since) >= WAIT_MAX {
             self.cx.stats.dropped += lookup.queue.take().len() as u64;
             lookup.reset();
             return self.cache_route(key, now);
         }
+
         match lookup.phase {
             LookupPhase::Paused(until) if now < until => {}
             LookupPhase::Relayed(relayed) => self.advance_relayed(key, relayed, now),
@@ -188,18 +217,23 @@ impl<H> LookupHandler<'_, H> {
             || sent.is_rerouted(self.cx.witness(sent.to, key))
     }
 
+    /// Resends the relayed messages if they may be lost, and drops them once they have arrived.
     fn advance_relayed(&mut self, key: CallId, relayed: RelayAttempt, now: Instant) {
         let RelayAttempt { to, stamp, .. } = relayed;
         let needs_resending = self.needs_resending(key, &relayed);
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
+
         let shard = self.cx.topology.shard_of(to, key);
         if self.cx.is_unreachable(to, key) {
             // Rule 9 and SIP.md S3.6: resend unanswered messages to the next owner.
             lookup.reset();
-            let known = lookup.known.as_ref();
-            if known.is_some_and(|known| known.ballot.owner != to) {
+            if lookup
+                .known
+                .as_ref()
+                .is_some_and(|known| known.ballot.owner != to)
+            {
                 lookup.excluded.push(to);
             }
             self.decide(key, now);
@@ -220,6 +254,8 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
+    /// Chooses where the queued messages go: to the owner, to its successor or into a claim. If
+    /// neither is known, queries the other members.
     fn decide(&mut self, key: CallId, now: Instant) {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return;
@@ -232,6 +268,7 @@ impl<H> LookupHandler<'_, H> {
             }
             return;
         };
+
         // A replica trusts only its own failure detector (rule 11).
         let has_replica = self.records.replica(key).is_some();
         let owner = known.ballot.owner;
@@ -244,19 +281,24 @@ impl<H> LookupHandler<'_, H> {
             }
             return;
         }
+
         let excluded = lookup.excluded.clone();
-        let reported = !has_replica && lookup.reported == Some(known.ballot);
-        let present = !reported && !self.cx.is_unreachable(owner, key);
-        if owner != self.cx.me() && !excluded.contains(&owner) && present {
+        let is_reported_silent = !has_replica && lookup.reported == Some(known.ballot);
+        let is_reachable = !is_reported_silent && !self.cx.is_unreachable(owner, key);
+        if owner != self.cx.me() && !excluded.contains(&owner) && is_reachable {
             return self.relay_all(key, owner, None, now);
         }
+
         if known.members.is_empty() {
             // Only the owner is known, and it is silent. Look for a replica.
             return self.query_members(key, now);
         }
+
         // Rule 9: the successor is the first listed member that is not silent.
-        let mut members = known.members.iter().copied();
-        let successor = members
+        let successor = known
+            .members
+            .iter()
+            .copied()
             .find(|member| !excluded.contains(member) && !self.cx.is_unreachable(*member, key));
         match successor {
             Some(successor) if successor == self.cx.me() => self.take_over(key, now),
@@ -299,24 +341,27 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
+
         if !has_replica {
             lookup.excluded.push(self.cx.me());
             return self.query_members(key, now);
         }
-        let until = self
-            .records
-            .get(key)
-            .and_then(|one| one.backoff_until(self.cx));
-        if let Some(until) = until.filter(|until| now < *until) {
+
+        if let Some(until) = self.records.backoff_until(key, self.cx)
+            && now < until
+        {
             // The claimant's record may arrive earlier.
             let until = until.min(now + self.cx.policy.silence);
             lookup.reset();
             lookup.phase = LookupPhase::Paused(until);
             return self.cx.timers.revisit(until, key);
         }
+
         self.cx.work.claim_for(key, self.lookups.close(key));
     }
 
+    /// Relays all queued messages. With `takeover`, first asks the receiver to take the call over
+    /// from the owner of that ballot.
     pub(super) fn relay_all(
         &mut self,
         key: CallId,
@@ -328,14 +373,16 @@ impl<H> LookupHandler<'_, H> {
             self.cx
                 .send(to, key, Frame::TakeOver(TakeOver { key, ballot }));
         }
+
         self.await_receipt(key, to, now);
         let lookup = self.lookups.open.get(&key);
-        for routed in lookup.into_iter().flat_map(|one| one.queue.iter()) {
+        for routed in lookup.into_iter().flat_map(|lookup| lookup.queue.iter()) {
             self.cx.stats.relayed += 1;
             self.cx.send(to, key, relay(key, routed));
         }
     }
 
+    /// Relays a further message to the member that the earlier ones were relayed to.
     fn relay_one(&mut self, key: CallId, to: MemberId, routed: &RoutedMessage, now: Instant) {
         let has_lost_earlier = self.lookups.open.get(&key).is_some_and(|lookup| {
             matches!(&lookup.phase, LookupPhase::Relayed(sent) if self.needs_resending(key, sent))
@@ -343,6 +390,7 @@ impl<H> LookupHandler<'_, H> {
         if has_lost_earlier || self.cx.is_unreachable(to, key) {
             return self.advance_lookup(key, now);
         }
+
         self.await_receipt(key, to, now);
         self.cx.stats.relayed += 1;
         self.cx.send(to, key, relay(key, routed));
@@ -354,7 +402,12 @@ impl<H> LookupHandler<'_, H> {
         let witness = self.cx.witness(to, key);
         // Rule 26: an isolated member sends nothing on its links.
         let is_sent = witness.is_some() || !self.cx.detector.is_isolated();
-        let session = self.cx.session(to, key).filter(|_| is_sent);
+        let session = if is_sent {
+            self.cx.session(to, key)
+        } else {
+            None
+        };
+
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
             lookup.phase = LookupPhase::Relayed(RelayAttempt {
                 to,
@@ -368,29 +421,29 @@ impl<H> LookupHandler<'_, H> {
 
     // ---- receiving relayed messages ----
 
+    /// Routes a relayed message further, or replies that this member is not the owner.
     pub(crate) fn on_relay(&mut self, from: MemberId, relay: Relay, now: Instant) {
         let key = relay.key;
         let hops = relay.hops.saturating_add(1);
         let role = self.records.role(key);
         let has_replica = matches!(role, Some(Role::Replica(_)));
-        let creates = creates(key, &relay.message);
-        let knows = matches!(role, Some(Role::Owned(_) | Role::Claiming(_)))
-            || self.pending.parks(key)
-            || ((has_replica || key.is_name() || creates) && hops <= HOPS_MAX);
-        let strays = !has_replica && creates;
-        if knows || strays {
-            let routed = RoutedMessage {
-                message: relay.message,
-                hops,
-                since: now,
-                miss_is_final: true,
-            };
-            if knows {
-                self.route_message(key, (None, false), routed, now);
-            } else {
-                // The members disagree on which of them is first.
-                self.claim_for(key, vec![routed]);
-            }
+        let creates_record = creates(key, &relay.message);
+
+        let is_local =
+            matches!(role, Some(Role::Owned(_) | Role::Claiming(_))) || self.pending.parks(key);
+        let may_forward = (has_replica || key.is_name() || creates_record) && hops <= HOPS_MAX;
+        let routed = RoutedMessage {
+            message: relay.message,
+            hops,
+            since: now,
+            miss_is_final: true,
+        };
+
+        if is_local || may_forward {
+            self.route_message(key, None, RateLimit::Shared, routed, now);
+        } else if !has_replica && creates_record {
+            // The members disagree on which of them is first.
+            self.claim_for(key, vec![routed]);
         } else {
             let ballot = self.records.get(key).map(RecordEntry::ballot);
             self.cx

@@ -11,10 +11,10 @@ use std::hash::Hasher as _;
 use siphasher::sip::SipHasher13;
 
 use super::MaintenanceHandler;
-use crate::context::{ClusterTimer, MemberShard};
+use crate::context::{ClusterTimer, MemberShard, ReleaseMark};
 use crate::owner::OwnedCall;
 use crate::wire::{AntiEntropySummary, Frame, Gaps, Record, ReplicaMark};
-use callring_base::ids::{Ballot, CallId, Version};
+use callring_base::ids::CallId;
 use callring_base::time::{Duration, Instant};
 
 /// The number of segments that the ring is divided into.
@@ -31,9 +31,11 @@ const MARKS_MAX: usize = 4_096;
 /// The schedule of anti-entropy.
 #[derive(Debug, Default)]
 pub(super) struct AntiEntropySchedule {
-    range: u8,
+    /// The next segment to compare.
+    segment: u8,
     /// The number of segments still to compare at the catch-up rate.
-    soon: u8,
+    catch_up_segments: u8,
+    /// When the next comparison is due.
     next: Option<Instant>,
 }
 
@@ -61,7 +63,7 @@ impl SegmentSum {
 impl<H> MaintenanceHandler<'_, H> {
     /// Schedules a fast comparison of the whole ring after a link has come up.
     pub(crate) fn compare_soon(&mut self, now: Instant) {
-        self.jobs.anti_entropy.soon = RING_SEGMENTS;
+        self.jobs.anti_entropy.catch_up_segments = RING_SEGMENTS;
         self.schedule_summaries(now + CATCH_UP_FROM);
     }
 
@@ -78,17 +80,49 @@ impl<H> MaintenanceHandler<'_, H> {
             return; // The timer is stale.
         }
         self.jobs.anti_entropy.next = None;
-        let range = self.jobs.anti_entropy.range;
-        self.jobs.anti_entropy.range = (range + 1) % RING_SEGMENTS;
-        // `None` means that a record is in flight, which alone would cause a mismatch.
-        let linked = self.cx.streams.linked();
-        let mut sums: BTreeMap<MemberShard, Option<SegmentSum>> = linked
-            .map(|(shard, _)| (shard, Some(SegmentSum::default())))
-            .collect();
-        if sums.is_empty() {
+        let segment = self.jobs.anti_entropy.segment;
+        self.jobs.anti_entropy.segment = (segment + 1) % RING_SEGMENTS;
+        if self.cx.streams.linked().next().is_none() {
             return; // The next link to come up restarts the schedule.
         }
-        for (key, entry) in self.records.segment(range, RING_SEGMENTS) {
+
+        for (shard, sum) in self.segment_sums(segment) {
+            let session = self.cx.streams.session(shard);
+            if let (Some(SegmentSum { calls, hash }), Some(session)) = (sum, session) {
+                let summary = AntiEntropySummary {
+                    session,
+                    range: segment,
+                    calls,
+                    hash,
+                };
+                self.cx
+                    .streams
+                    .to(shard)
+                    .push_control(Frame::Digest(summary));
+            }
+        }
+
+        let schedule = &mut self.jobs.anti_entropy;
+        let pause = if schedule.catch_up_segments > 0 {
+            CATCH_UP
+        } else {
+            INTERVAL
+        };
+        schedule.catch_up_segments = schedule.catch_up_segments.saturating_sub(1);
+        self.schedule_summaries(now + pause);
+    }
+
+    /// Returns, for each linked shard, the sum of the owned records in `segment` that it should
+    /// hold. `None` means that a record is in flight, which alone would cause a mismatch.
+    fn segment_sums(&self, segment: u8) -> BTreeMap<MemberShard, Option<SegmentSum>> {
+        let mut sums: BTreeMap<_, _> = self
+            .cx
+            .streams
+            .linked()
+            .map(|(shard, _)| (shard, Some(SegmentSum::default())))
+            .collect();
+
+        for (key, entry) in self.records.segment(segment, RING_SEGMENTS) {
             let Some(owned) = entry.owned() else { continue };
             for member in owned.record().listed() {
                 let Some(sum) = sums.get_mut(&self.cx.topology.shard_of(member, key)) else {
@@ -101,28 +135,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 }
             }
         }
-        for (shard, sum) in sums {
-            let session = self.cx.streams.session(shard);
-            if let (Some(SegmentSum { calls, hash }), Some(session)) = (sum, session) {
-                let summary = AntiEntropySummary {
-                    session,
-                    range,
-                    calls,
-                    hash,
-                };
-                self.cx
-                    .streams
-                    .to(shard)
-                    .push_control(Frame::Digest(summary));
-            }
-        }
-        let pause = if self.jobs.anti_entropy.soon > 0 {
-            CATCH_UP
-        } else {
-            INTERVAL
-        };
-        self.jobs.anti_entropy.soon = self.jobs.anti_entropy.soon.saturating_sub(1);
-        self.schedule_summaries(now + pause);
+        sums
     }
 
     /// Compares an owner's summary with the local replicas, and replies with their marks if it
@@ -130,14 +143,14 @@ impl<H> MaintenanceHandler<'_, H> {
     pub(crate) fn on_summary(&mut self, shard: MemberShard, summary: &AntiEntropySummary) {
         let mut sum = SegmentSum::default();
         let mut marks = Vec::new();
-        let range = summary.range % RING_SEGMENTS;
-        for (key, entry) in self.records.segment(range, RING_SEGMENTS) {
+        let segment = summary.range % RING_SEGMENTS;
+        for (key, entry) in self.records.segment(segment, RING_SEGMENTS) {
             let Some(replica) = entry.replica() else {
                 continue;
             };
             // Include the node's earlier incarnations, because it may have rejoined.
-            let theirs = replica.record.ballot.owner.node == shard.member.node;
-            if theirs && self.cx.topology.shard_of(shard.member, key) == shard {
+            let is_of_sender = replica.record.ballot.owner.node == shard.member.node;
+            if is_of_sender && self.cx.topology.shard_of(shard.member, key) == shard {
                 sum.add(&replica.record);
                 marks.push(ReplicaMark {
                     key,
@@ -146,9 +159,11 @@ impl<H> MaintenanceHandler<'_, H> {
                 });
             }
         }
+
         if (sum.calls, sum.hash) == (summary.calls, summary.hash) {
             return;
         }
+
         marks.sort_unstable();
         marks.truncate(MARKS_MAX);
         let gaps = Gaps {
@@ -162,27 +177,44 @@ impl<H> MaintenanceHandler<'_, H> {
     /// Handles a replica's marks: resends the records that it lacks, and releases those that it
     /// should not have.
     pub(crate) fn on_gaps(&mut self, shard: MemberShard, gaps: &Gaps, now: Instant) {
-        let whole = gaps.marks.len() < MARKS_MAX;
-        let held: BTreeMap<CallId, (Ballot, Version)> = gaps
+        let marks: BTreeMap<CallId, ReleaseMark> = gaps
             .marks
             .iter()
             .map(|mark| (mark.key, (mark.ballot, mark.version)))
             .collect();
-        let lacks = |record: &Record| match held.get(&record.key) {
+
+        self.resend_missing(shard, gaps, &marks);
+        self.release_obsolete(shard, marks, now);
+    }
+
+    /// Resends the records that `shard` has acknowledged but, according to its `marks`, lacks.
+    fn resend_missing(
+        &mut self,
+        shard: MemberShard,
+        gaps: &Gaps,
+        marks: &BTreeMap<CallId, ReleaseMark>,
+    ) {
+        // A truncated list does not show that a record is absent.
+        let is_complete = gaps.marks.len() < MARKS_MAX;
+        let lacks = |record: &Record| match marks.get(&record.key) {
             Some(mark) => *mark < record.rank(),
-            None => whole,
+            None => is_complete,
         };
-        let is_lacking = |owned: &&OwnedCall<H>| {
+        let is_lacking = |owned: &OwnedCall<H>| {
             owned.record().lists(shard.member)
                 && self.cx.topology.shard_of(shard.member, owned.record().key) == shard
                 && owned.is_known_to(shard.member)
                 && lacks(owned.record())
         };
-        let range = gaps.range % RING_SEGMENTS;
-        let near = self.records.segment(range, RING_SEGMENTS);
-        let lacking = near.filter_map(|(key, entry)| entry.owned().filter(is_lacking).map(|_| key));
-        let mut lacking: Vec<CallId> = lacking.collect();
+
+        let mut lacking: Vec<CallId> = self
+            .records
+            .segment(gaps.range % RING_SEGMENTS, RING_SEGMENTS)
+            .filter(|(_, entry)| entry.owned().is_some_and(is_lacking))
+            .map(|(key, _)| key)
+            .collect();
         lacking.sort_unstable();
+
         for key in lacking {
             self.cx.stats.gaps += 1;
             tracing::warn!(
@@ -195,16 +227,27 @@ impl<H> MaintenanceHandler<'_, H> {
             }
             self.cx.streams.to(shard).enqueue(key);
         }
-        for (key, mark) in held {
-            // Release replicas of calls that are known to have moved on or ended.
+    }
+
+    /// Releases the replicas on `shard` of calls that are known to have moved on or ended.
+    fn release_obsolete(
+        &mut self,
+        shard: MemberShard,
+        marks: BTreeMap<CallId, ReleaseMark>,
+        now: Instant,
+    ) {
+        for (key, mark) in marks {
             let known = match self.records.owned(key) {
                 Some(owned) if owned.record().lists(shard.member) => None,
                 Some(owned) => Some(owned.record().rank()),
                 None => {
                     // At the same ballot, the other replica may be needed for a takeover.
-                    let here = self.records.record(key);
-                    let here = here.filter(|record| record.ballot > mark.0);
-                    self.records.mark(key).max(here.map(Record::rank))
+                    let (ballot, _) = mark;
+                    let later = self
+                        .records
+                        .record(key)
+                        .filter(|record| record.ballot > ballot);
+                    self.records.mark(key).max(later.map(Record::rank))
                 }
             };
             if known.is_some_and(|known| known >= mark) {

@@ -41,32 +41,42 @@ impl Abandonments {
         owner: MemberId,
         key: CallId,
     ) -> bool {
-        let abandoned = !key.is_name() && self.is_confirmed(owner);
-        cx.view().is_gone(owner) || abandoned && cx.is_unreachable(owner, key)
+        let is_abandoned = !key.is_name() && self.is_confirmed(owner);
+        cx.view().is_gone(owner) || (is_abandoned && cx.is_unreachable(owner, key))
     }
 }
 
 impl<H> MaintenanceHandler<'_, H> {
+    /// Handles a hint that `member` has failed, from `reporter` or, if `None`, from this member.
+    /// Pings all its shards, because only their silence confirms the hint.
     pub(crate) fn on_abandoned(
         &mut self,
         member: MemberId,
         reporter: Option<MemberId>,
         now: Instant,
     ) {
-        let other = member != self.cx.me() && self.cx.view().is_live(member);
-        let known = &mut self.jobs.abandonments.0;
-        if other && known.get(&member) != Some(&Abandonment::Confirmed) {
-            known.insert(member, Abandonment::Hinted(now, reporter));
-            let first = MemberShard::first(member);
-            let linked = self.cx.streams.linked().map(|(to, _)| to);
-            let further: Vec<_> = linked
-                .filter(|to| to.member == member && *to != first)
-                .collect();
-            for to in [first].into_iter().chain(further) {
-                self.cx.links().ping(to, now);
-            }
-            self.check_abandoned(member, now);
+        let is_live_other = member != self.cx.me() && self.cx.view().is_live(member);
+        if !is_live_other || self.jobs.abandonments.is_confirmed(member) {
+            return;
         }
+        self.jobs
+            .abandonments
+            .0
+            .insert(member, Abandonment::Hinted(now, reporter));
+
+        let first = MemberShard::first(member);
+        let further: Vec<_> = self
+            .cx
+            .streams
+            .linked()
+            .map(|(to, _)| to)
+            .filter(|to| to.member == member && *to != first)
+            .collect();
+        for to in [first].into_iter().chain(further) {
+            self.cx.links().ping(to, now);
+        }
+
+        self.check_abandoned(member, now);
     }
 
     /// Confirms a hint if a shard of `member` is silent. Each call still depends on the silence of
@@ -79,10 +89,15 @@ impl<H> MaintenanceHandler<'_, H> {
             None => return,
         };
         if now.since(at) > HINT_LIFETIME
-            || self.cx.detector.silent().all(|one| one.member != member)
+            || self
+                .cx
+                .detector
+                .silent()
+                .all(|shard| shard.member != member)
         {
             return;
         }
+
         known.insert(member, Abandonment::Confirmed);
         // A reporter has notified all members, but not its own other shards.
         self.report_abandoned(member, reporter);
@@ -91,12 +106,16 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Asks the shards of all other members, or `only` of one, to check whether `member` is silent.
     pub(crate) fn report_abandoned(&mut self, member: MemberId, only: Option<MemberId>) {
-        let linked = self.cx.streams.linked().map(|(to, _)| to);
-        for to in linked.filter(|to| to.member != member).collect::<Vec<_>>() {
-            if only.is_none_or(|one| one == to.member) {
-                self.cx
-                    .send_shard(to, Frame::Deserted(Abandoned { member }));
-            }
+        let receivers: Vec<MemberShard> = self
+            .cx
+            .streams
+            .linked()
+            .map(|(to, _)| to)
+            .filter(|to| to.member != member && only.is_none_or(|only| only == to.member))
+            .collect();
+        for to in receivers {
+            self.cx
+                .send_shard(to, Frame::Deserted(Abandoned { member }));
         }
     }
 

@@ -30,18 +30,24 @@ impl<H> MaintenanceHandler<'_, H> {
         scan.cursor
             .scan_owned(self.records, RECORDS_PER_ROUND, is_named);
         scan.found_any |= scan.cursor.found() > 0;
+
         for _ in 0..RECORDS_PER_ROUND {
             let Some(key) = self.jobs.expiry.cursor.pop() else {
                 break;
             };
             self.owner().expire(key, now);
         }
+
         let scan = &mut self.jobs.expiry;
-        let over = scan.cursor.is_over();
-        // If there are none, stop. Activating a named record restarts the scan.
-        if !over || std::mem::take(&mut scan.found_any) {
-            let pause = if over { SCAN_INTERVAL } else { ROUND_INTERVAL };
-            self.cx.timers.arm(now + pause, ClusterTimer::Expire);
+        if !scan.cursor.is_over() {
+            self.cx
+                .timers
+                .arm(now + ROUND_INTERVAL, ClusterTimer::Expire);
+        } else if std::mem::take(&mut scan.found_any) {
+            // Without named records the scans stop, until activating one restarts them.
+            self.cx
+                .timers
+                .arm(now + SCAN_INTERVAL, ClusterTimer::Expire);
         }
     }
 }

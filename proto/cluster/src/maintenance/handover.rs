@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Debug, Default)]
 pub(super) struct DrainProgress {
     /// This member's metadata marks it as draining.
-    on: bool,
+    is_draining: bool,
     /// Scans for calls to hand over or, after a cancelled drain, for requests to withdraw.
     cursor: RingCursor,
 }
@@ -32,9 +32,9 @@ impl<H> MaintenanceHandler<'_, H> {
     /// Starts or stops the drain according to this member's metadata in the view.
     pub(crate) fn note_draining(&mut self, now: Instant) {
         let own = self.cx.topology.own_info();
-        let before = self.jobs.draining.on;
-        self.jobs.draining.on = own.is_some_and(|info| info.meta.draining);
-        if before != self.jobs.draining.on {
+        let was_draining = self.jobs.draining.is_draining;
+        self.jobs.draining.is_draining = own.is_some_and(|info| info.meta.draining);
+        if was_draining != self.jobs.draining.is_draining {
             self.jobs.draining.cursor.stop();
             self.jobs.draining.cursor.begin();
             // Run at once. Until the next round, claims for withdrawn requests would still be
@@ -51,6 +51,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 owned.cancel_handover();
             }
         }
+
         if !cursor.is_over() {
             self.cx
                 .timers
@@ -60,24 +61,29 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Requests the handover of a bounded number of owned calls.
     pub(crate) fn hand_over_some(&mut self, now: Instant) {
-        if !self.jobs.draining.on {
+        if !self.jobs.draining.is_draining {
             return self.cancel_handovers(now);
         }
+
         let is_live = |owned: &OwnedCall<H>| !owned.record().has_ended();
         let cursor = &mut self.jobs.draining.cursor;
         cursor.resume();
         cursor.scan_owned(self.records, HANDOVERS_PER_ROUND, is_live);
         let found = cursor.found() > 0;
+
         for _ in 0..HANDOVERS_PER_ROUND {
             let Some(key) = self.jobs.draining.cursor.pop() else {
                 break;
             };
             self.hand_over(key, now);
         }
-        let pause = match self.jobs.draining.cursor.is_over() {
-            true => RETRY_DELAY,
-            false if found => ROUND_INTERVAL,
-            false => STEP_INTERVAL,
+
+        let pause = if self.jobs.draining.cursor.is_over() {
+            RETRY_DELAY
+        } else if found {
+            ROUND_INTERVAL
+        } else {
+            STEP_INTERVAL
         };
         self.cx.timers.arm(now + pause, ClusterTimer::HandOver);
     }
@@ -94,12 +100,18 @@ impl<H> MaintenanceHandler<'_, H> {
         if !owned.is_quiescent() || !owned.may_hand_over(now) {
             return;
         }
+
         let takes_calls = |member: MemberId| {
             let info = self.cx.view().member(member);
             info.is_some_and(MemberInfo::takes_calls) && !self.cx.is_absent(member, key)
         };
-        let mut members = owned.record().members.iter().copied();
-        match members.find(|member| takes_calls(*member)) {
+        match owned
+            .record()
+            .members
+            .iter()
+            .copied()
+            .find(|member| takes_calls(*member))
+        {
             Some(successor) => owned.request_handover(self.cx, successor, now),
             // No replica can take the call, so move the replicas first.
             None => owned.move_replicas(self.cx, now),
@@ -116,9 +128,10 @@ impl<H> MaintenanceHandler<'_, H> {
         if key.is_name() && self.cx.is_congested() {
             return; // The owner will request it again.
         }
+
         let replica = self.records.replica(key);
-        let ours = replica.is_some_and(|one| one.record.ballot == request.ballot);
-        if ours && request.ballot.owner == from {
+        let is_current = replica.is_some_and(|replica| replica.record.ballot == request.ballot);
+        if is_current && request.ballot.owner == from {
             self.cx.work.claim(key, Some(from));
         }
     }

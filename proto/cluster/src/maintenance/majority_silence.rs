@@ -48,10 +48,12 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Queries the other members about one shard of each member that has been silent long enough.
     pub(crate) fn query_witnesses(&mut self, now: Instant) {
-        let (silence, mut subjects) = (self.cx.policy.silence, BTreeMap::new());
-        self.jobs.suspicions.retain(|shard, one| {
-            self.cx.is_cut_off(*shard) && now.since(one.since) < silence * QUERY_PERIOD.end
+        let silence = self.cx.policy.silence;
+        self.jobs.suspicions.retain(|shard, suspicion| {
+            self.cx.is_cut_off(*shard) && now.since(suspicion.since) < silence * QUERY_PERIOD.end
         });
+
+        let mut subjects = BTreeMap::new();
         for (shard, suspicion) in &mut self.jobs.suspicions {
             suspicion.witnesses.clear();
             if suspicion.is_due(silence, now) && !self.jobs.abandonments.is_confirmed(shard.member)
@@ -59,15 +61,22 @@ impl<H> MaintenanceHandler<'_, H> {
                 subjects.insert(shard.member, shard.shard);
             }
         }
+
         for (member, shard) in subjects {
-            let linked = self.cx.streams.linked().map(|(to, _)| to);
-            let responsive = linked.filter(|to| self.cx.detector.is_responsive(*to));
-            let witnesses = responsive.filter(|to| to.shard == 0 && to.member != member);
-            for to in Vec::from_iter(witnesses) {
+            let witnesses: Vec<MemberShard> = self
+                .cx
+                .streams
+                .linked()
+                .map(|(to, _)| to)
+                .filter(|to| self.cx.detector.is_responsive(*to))
+                .filter(|to| to.shard == 0 && to.member != member)
+                .collect();
+            for to in witnesses {
                 let query = SilenceQuery { member, shard };
                 self.cx.send_shard(to, Frame::Vouch(query));
             }
         }
+
         if !self.jobs.suspicions.is_empty() {
             self.schedule_round(now);
         }
@@ -81,10 +90,11 @@ impl<H> MaintenanceHandler<'_, H> {
         let Some(suspicion) = self.jobs.suspicions.get_mut(&subject) else {
             return;
         };
+
         let is_silent = !reply.heard && self.cx.detector.is_silent(subject);
         if is_silent && suspicion.is_due(self.cx.policy.silence, now) {
             suspicion.witnesses.insert(from);
-            let confirms = |one| suspicion.witnesses.contains(&one);
+            let confirms = |witness| suspicion.witnesses.contains(&witness);
             if self.cx.majority.is_held(&self.cx.topology, confirms) {
                 self.on_abandoned(member, None, now);
             }

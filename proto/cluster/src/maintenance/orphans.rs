@@ -23,7 +23,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(2);
 /// Undecided claims may fill one part in this many of the work window. Each causes further waits
 /// once it is won, and is retransmitted until then.
 const UNDECIDED_SHARE: usize = 4;
-/// The maximum number of random delay added to `RESCAN_INTERVAL`.
+/// The longest random delay, in milliseconds, added to `RESCAN_INTERVAL`.
 const RESCAN_JITTER_MS: u64 = 200;
 
 /// The progress of adoption.
@@ -53,15 +53,16 @@ impl<H> MaintenanceHandler<'_, H> {
         self.jobs.adoption.own.push_back(key);
     }
 
-    /// Claims up to `most` calls of the previous incarnation that no other member has taken over.
+    /// Claims up to `limit` calls of the previous incarnation that no other member has taken over.
     /// Returns how many.
-    fn claim_own(&mut self, most: usize) -> usize {
+    fn claim_own(&mut self, limit: usize) -> usize {
         let mut claims = 0;
-        while claims < most
+        while claims < limit
             && let Some(key) = self.jobs.adoption.own.pop_front()
         {
             let replica = self.records.replica(key);
-            if replica.is_some_and(|one| one.record.ballot.owner.node == self.cx.me().node) {
+            if replica.is_some_and(|replica| replica.record.ballot.owner.node == self.cx.me().node)
+            {
                 self.cx.work.claim(key, None);
                 self.jobs.adoption.claimed.push(key);
                 claims += 1;
@@ -72,34 +73,9 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Claims a bounded number of the orphans whose successor is this member.
     pub(crate) fn adopt_some(&mut self, now: Instant) {
-        self.jobs.adoption.cursor.resume();
-        let (cx, abandonments) = (&*self.cx, &self.jobs.abandonments);
-        let is_orphan =
-            |record: &Record| abandonments.is_orphaned(cx, record.ballot.owner, record.key);
-        let calls = &*self.records;
-        let cursor = &mut self.jobs.adoption.cursor;
-        cursor.scan(calls, CLAIMS_PER_ROUND, |entry| {
-            entry.replica().is_some_and(|one| is_orphan(&one.record))
-        });
-        let found = cursor.found() > 0;
-        self.jobs.adoption.found_any |= found;
-        let undecided = |key: &CallId| matches!(calls.role(*key), Some(Role::Claiming(_)));
-        self.jobs.adoption.claimed.retain(undecided);
-        let undecided_max = self.cx.work_window() / UNDECIDED_SHARE;
-        let room = undecided_max.saturating_sub(self.jobs.adoption.claimed.len());
-        let most = self.cx.work_budget(CLAIMS_PER_ROUND).min(room);
-        let mut claims = self.claim_own(most);
-        while claims < most
-            && let Some(key) = self.jobs.adoption.cursor.pop()
-        {
-            if self.may_adopt(key, now) {
-                self.jobs.adoption.passed.remove(&key);
-                self.cx.work.claim(key, None);
-                self.jobs.adoption.claimed.push(key);
-                claims += 1;
-                self.cx.stats.adopted += 1;
-            }
-        }
+        let found = self.find_orphans();
+        self.claim_orphans(now);
+
         let pause = if !self.jobs.adoption.own.is_empty() {
             ROUND_INTERVAL
         } else if self.jobs.adoption.cursor.is_over() {
@@ -107,6 +83,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 self.jobs.adoption.passed.clear();
                 return;
             }
+
             // Two members that both act as successor reject each other. Jitter prevents another
             // collision.
             let jitter = self.cx.rng.random_range(0..=RESCAN_JITTER_MS);
@@ -119,12 +96,56 @@ impl<H> MaintenanceHandler<'_, H> {
         self.cx.timers.arm(now + pause, ClusterTimer::Adopt);
     }
 
+    /// Continues the scan. Returns whether orphans await handling.
+    fn find_orphans(&mut self) -> bool {
+        let abandonments = &self.jobs.abandonments;
+        let is_orphan =
+            |record: &Record| abandonments.is_orphaned(self.cx, record.ballot.owner, record.key);
+
+        let adoption = &mut self.jobs.adoption;
+        adoption.cursor.resume();
+        adoption
+            .cursor
+            .scan(self.records, CLAIMS_PER_ROUND, |entry| {
+                entry
+                    .replica()
+                    .is_some_and(|replica| is_orphan(&replica.record))
+            });
+
+        let found = adoption.cursor.found() > 0;
+        adoption.found_any |= found;
+        found
+    }
+
+    /// Starts as many claims as the work window allows, first for this node's own calls.
+    fn claim_orphans(&mut self, now: Instant) {
+        let undecided = &mut self.jobs.adoption.claimed;
+        undecided.retain(|key| matches!(self.records.role(*key), Some(Role::Claiming(_))));
+        let undecided_max = self.cx.work_window() / UNDECIDED_SHARE;
+        let room = undecided_max.saturating_sub(undecided.len());
+        let limit = self.cx.work_budget(CLAIMS_PER_ROUND).min(room);
+
+        let mut claims = self.claim_own(limit);
+        while claims < limit
+            && let Some(key) = self.jobs.adoption.cursor.pop()
+        {
+            if self.may_adopt(key, now) {
+                self.jobs.adoption.passed.remove(&key);
+                self.cx.work.claim(key, None);
+                self.jobs.adoption.claimed.push(key);
+                claims += 1;
+                self.cx.stats.adopted += 1;
+            }
+        }
+    }
+
     /// Applies rule 9 and the majority rule. A leave or a new incarnation proves that the owner is
     /// gone, but `Down` may mean that this member is the one cut off.
     fn may_adopt(&mut self, key: CallId, now: Instant) -> bool {
         let Some(replica) = self.records.replica(key) else {
             return false;
         };
+
         let owner = replica.record.ballot.owner;
         self.jobs.abandonments.is_orphaned(self.cx, owner, key)
             && (self.records.is_successor(key, self.cx) || self.is_successor_overdue(key))
@@ -136,8 +157,11 @@ impl<H> MaintenanceHandler<'_, H> {
     /// is safe.
     fn is_successor_overdue(&mut self, key: CallId) -> bool {
         let listed = self.records.members_of(key, self.cx);
-        let rank = listed.iter().position(|one| *one == self.cx.me());
-        let rank = rank.unwrap_or(listed.len());
+        let rank = listed
+            .iter()
+            .position(|member| *member == self.cx.me())
+            .unwrap_or(listed.len());
+
         let rounds = self.jobs.adoption.passed.entry(key).or_insert(0);
         *rounds = rounds.saturating_add(1);
         usize::try_from(*rounds).is_ok_and(|rounds| rounds > 3 * (rank + 1))

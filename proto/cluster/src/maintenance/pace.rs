@@ -16,11 +16,15 @@ const ROUNDS_MAX: usize = 1_000;
 
 /// The number of calls whose replica set a job may change per round.
 #[derive(Debug)]
-pub(super) struct Pace(usize);
+pub(super) struct Pace {
+    round_size: usize,
+}
 
 impl Default for Pace {
     fn default() -> Self {
-        Self(FIRST_ROUND)
+        Self {
+            round_size: FIRST_ROUND,
+        }
     }
 }
 
@@ -37,16 +41,20 @@ impl Pace {
             !cx.detector.is_silent(shard) && cx.detector.is_overdue(shard, limit, now)
         });
         if is_queueing {
-            self.0 /= 2;
+            self.round_size /= 2;
         }
-        self.0 = self.0.max(SMALLEST_ROUND).max(records / ROUNDS_MAX);
-        self.0
+
+        self.round_size = self
+            .round_size
+            .max(SMALLEST_ROUND)
+            .max(records / ROUNDS_MAX);
+        self.round_size
     }
 
     /// Enlarges the next round if this one was full.
     pub(super) fn end_round(&mut self, changed: usize) {
-        if changed >= self.0 {
-            self.0 += self.0.div_ceil(8);
+        if changed >= self.round_size {
+            self.round_size += self.round_size.div_ceil(8);
         }
     }
 }

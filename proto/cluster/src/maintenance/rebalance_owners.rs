@@ -19,16 +19,17 @@ const START_DELAY: Duration = Duration::from_secs(2);
 const HANDOVERS_PER_ROUND: usize = 16;
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 /// A member with fewer calls than this above its fair share keeps them.
-const SPARE_MIN: u64 = 16;
+const SURPLUS_MIN: u64 = 16;
 
 /// The progress of rebalancing ownership.
 #[derive(Debug, Default)]
 pub(super) struct OwnerRebalance {
     /// How many of the calls owned here each member is to get.
-    due: Vec<(MemberId, u64)>,
+    quotas: Vec<(MemberId, u64)>,
     cursor: RingCursor,
     /// The movable calls are still being counted.
     counting: bool,
+    /// The earliest start.
     from: Option<Instant>,
 }
 
@@ -36,7 +37,7 @@ pub(super) struct OwnerRebalance {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Fraction {
     calls: u64,
-    of: u64,
+    total: u64,
 }
 
 impl<H> MaintenanceHandler<'_, H> {
@@ -66,18 +67,21 @@ impl<H> MaintenanceHandler<'_, H> {
             self.jobs.balancing.cursor.begin();
             self.jobs.balancing.counting = true;
         }
+
         if self.jobs.balancing.counting && !self.count_movable() {
             self.cx
                 .timers
                 .arm(now + STEP_INTERVAL, ClusterTimer::Balance);
             return;
         }
+
         let mut requested = 0;
         while requested < HANDOVERS_PER_ROUND
             && let Some(key) = self.jobs.balancing.cursor.pop()
         {
             requested += usize::from(self.try_hand_over(key, now));
         }
+
         if !self.jobs.balancing.cursor.is_over() {
             self.cx
                 .timers
@@ -96,12 +100,15 @@ impl<H> MaintenanceHandler<'_, H> {
         if !cursor.has_seen_all() {
             return false;
         }
+
         // The load is that of the whole node, and this is one of its shards.
-        let here = cursor.found() as u64;
+        let movable = cursor.found() as u64;
         let parts = parts_to_give(self.cx.view(), self.cx.me());
-        let share = |part: Fraction| here.saturating_mul(part.calls) / part.of.max(1);
-        let due = parts.into_iter().map(|(to, part)| (to, share(part)));
-        self.jobs.balancing.due = due.collect();
+        let share = |part: Fraction| movable.saturating_mul(part.calls) / part.total.max(1);
+        self.jobs.balancing.quotas = parts
+            .into_iter()
+            .map(|(to, part)| (to, share(part)))
+            .collect();
         self.jobs.balancing.counting = false;
         true
     }
@@ -110,17 +117,27 @@ impl<H> MaintenanceHandler<'_, H> {
     fn try_hand_over(&mut self, key: CallId, now: Instant) -> bool {
         let may_act =
             self.cx.may_act(key, now) || self.cx.sabotage.reverts(Revert::ActsWhileCutOff);
-        let owned = self.records.owned_mut(key).filter(|_| may_act);
-        let Some(owned) = owned.filter(|owned| owned.is_quiescent() && !owned.is_busy()) else {
+        let Some(owned) = self.records.owned_mut(key) else {
             return false;
         };
-        let holds = |member: MemberId| owned.record().members.contains(&member);
-        let mut due = self.jobs.balancing.due.iter_mut();
-        let to = due.find(|(one, left)| *left > 0 && holds(*one) && !self.cx.is_absent(*one, key));
-        let Some((member, left)) = to else {
+        if !may_act || !owned.is_quiescent() || owned.is_busy() {
+            return false;
+        }
+
+        let may_take = |member: MemberId| {
+            owned.record().members.contains(&member) && !self.cx.is_absent(member, key)
+        };
+        let successor = self
+            .jobs
+            .balancing
+            .quotas
+            .iter_mut()
+            .find(|(member, quota)| *quota > 0 && may_take(*member));
+        let Some((member, quota)) = successor else {
             return false;
         };
-        *left -= 1;
+
+        *quota -= 1;
         owned.request_handover(self.cx, *member, now);
         true
     }
@@ -130,39 +147,51 @@ impl<H> MaintenanceHandler<'_, H> {
 /// weights. Only a member that lacks over a quarter of its share gets any, because loads are not
 /// advertised more precisely.
 fn parts_to_give(view: &View, me: MemberId) -> Vec<(MemberId, Fraction)> {
-    let takers: Vec<&MemberInfo> = view
+    let members: Vec<&MemberInfo> = view
         .live()
         .filter(|info| info.takes_calls() && info.meta.weight > 0 && info.meta.intake > 0)
         .collect();
+
     let load = |info: &MemberInfo| u64::from(info.meta.load);
-    let weights: u64 = takers.iter().map(|info| u64::from(info.meta.weight)).sum();
-    let calls: u64 = takers.iter().map(|info| load(info)).sum();
-    let fair = |info: &MemberInfo| calls * u64::from(info.meta.weight) / weights.max(1);
-    let spare = |info: &MemberInfo| {
-        let spare = load(info).saturating_sub(fair(info));
-        if spare >= SPARE_MIN { spare } else { 0 }
+    let total_weight: u64 = members.iter().map(|info| u64::from(info.meta.weight)).sum();
+    let total_load: u64 = members.iter().map(|info| load(info)).sum();
+    let fair_share =
+        |info: &MemberInfo| total_load * u64::from(info.meta.weight) / total_weight.max(1);
+    let surplus = |info: &MemberInfo| {
+        let surplus = load(info).saturating_sub(fair_share(info));
+        if surplus >= SURPLUS_MIN { surplus } else { 0 }
     };
-    let lack = |info: &MemberInfo| {
-        let lack = fair(info).saturating_sub(load(info));
-        if lack * 4 > fair(info) { lack } else { 0 }
+    let deficit = |info: &MemberInfo| {
+        let deficit = fair_share(info).saturating_sub(load(info));
+        if deficit * 4 > fair_share(info) {
+            deficit
+        } else {
+            0
+        }
     };
-    let Some(own) = takers.iter().find(|info| info.id == me) else {
+
+    let Some(own) = members.iter().find(|info| info.id == me) else {
         return Vec::new();
     };
-    let spares: u64 = takers.iter().map(|info| spare(info)).sum();
-    let lacks: u64 = takers.iter().map(|info| lack(info)).sum();
-    if spare(own) == 0 || lacks == 0 {
+    let total_surplus: u64 = members.iter().map(|info| surplus(info)).sum();
+    let total_deficit: u64 = members.iter().map(|info| deficit(info)).sum();
+    if surplus(own) == 0 || total_deficit == 0 {
         return Vec::new();
     }
+
     // Give the whole surplus if that much is lacking, and otherwise a proportional part.
-    let given = spare(own) * lacks.min(spares) / spares;
-    let getters = takers.iter().filter(|info| lack(info) > 0);
-    let parts = getters.map(|info| {
-        let calls = given * lack(info) / lacks;
-        let of = load(own);
-        (info.id, Fraction { calls, of })
-    });
-    parts.collect()
+    let given = surplus(own) * total_deficit.min(total_surplus) / total_surplus;
+    members
+        .iter()
+        .filter(|info| deficit(info) > 0)
+        .map(|info| {
+            let part = Fraction {
+                calls: given * deficit(info) / total_deficit,
+                total: load(own),
+            };
+            (info.id, part)
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -52,6 +52,7 @@ impl<H> MaintenanceHandler<'_, H> {
             self.jobs.rebalancing.pace = Pace::default();
             self.jobs.rebalancing.cursor.begin();
         }
+
         let named_only = self.jobs.rebalancing.named_only;
         let is_candidate = |owned: &OwnedCall<H>| {
             owned.is_active() && (!named_only || owned.record().key.is_name())
@@ -66,8 +67,10 @@ impl<H> MaintenanceHandler<'_, H> {
         if cursor.is_over() {
             return self.end_rebalance(now);
         }
+
         let pace = &mut self.jobs.rebalancing.pace;
-        let (room, mut changed) = (pace.begin_round(self.cx, self.records.len(), now), 0);
+        let room = pace.begin_round(self.cx, self.records.len(), now);
+        let mut changed = 0;
         for _ in 0..self.cx.work_budget(CALLS_PER_ROUND) {
             let Some(key) = self.jobs.rebalancing.cursor.pop() else {
                 break;
@@ -75,6 +78,7 @@ impl<H> MaintenanceHandler<'_, H> {
             let Some(owned) = self.records.owned_mut(key) else {
                 continue;
             };
+
             let version = owned.record().version;
             if key.is_name() {
                 let in_place = owned.follow_ring(self.cx, now);
@@ -82,11 +86,13 @@ impl<H> MaintenanceHandler<'_, H> {
             } else {
                 owned.move_replicas(self.cx, now);
             }
+
             changed += usize::from(owned.record().version > version);
             if changed == room {
                 break;
             }
         }
+
         self.jobs.rebalancing.pace.end_round(changed);
         self.cx.timers.arm(now + pause, ClusterTimer::Rebalance);
     }

@@ -15,9 +15,9 @@ use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
 /// The maximum number of calls repaired per round.
-const SWEEP_KEYS: usize = 256;
+const CALLS_PER_ROUND: usize = 256;
 /// The interval between rounds.
-const SWEEP_EVERY: Duration = Duration::from_millis(10);
+const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The progress of repair.
 #[derive(Debug, Default)]
@@ -30,6 +30,7 @@ pub(super) struct Sweep {
     postponed: BTreeSet<CallId>,
 }
 
+/// Returns whether `member` is a replica that has not acknowledged the current version.
 fn lacks<H>(owned: &OwnedCall<H>, member: MemberId) -> bool {
     owned.record().lists(member) && !owned.is_known_to(member)
 }
@@ -38,26 +39,36 @@ impl<H> MaintenanceHandler<'_, H> {
     /// Starts a scan for under-replicated calls.
     pub(crate) fn start_sweep(&mut self, now: Instant) {
         self.jobs.sweep.cursor.begin();
-        self.cx.timers.arm(now + SWEEP_EVERY, ClusterTimer::Sweep);
+        self.cx
+            .timers
+            .arm(now + ROUND_INTERVAL, ClusterTimer::Sweep);
     }
 
     /// Repairs a bounded number of calls.
     pub(crate) fn sweep_some(&mut self, now: Instant) {
         let sweep = &mut self.jobs.sweep;
-        sweep.cursor.scan_owned(self.records, SWEEP_KEYS, |owned| {
-            owned.is_under_replicated(self.cx)
-                || owned.is_over_replicated(self.cx)
-                || owned.has_returned_holder(self.cx)
-        });
+        sweep
+            .cursor
+            .scan_owned(self.records, CALLS_PER_ROUND, |owned| {
+                owned.is_under_replicated(self.cx)
+                    || owned.is_over_replicated(self.cx)
+                    || owned.has_returned_holder(self.cx)
+            });
         let found = sweep.cursor.found() + sweep.postponed.len() > 0;
+
         let room = sweep.pace.begin_round(self.cx, self.records.len(), now);
         let mut changed = 0;
-        for _ in 0..self.cx.work_budget(SWEEP_KEYS) {
-            let (sweep, has_room) = (&mut self.jobs.sweep, changed < room);
-            let postponed = || has_room.then(|| sweep.postponed.pop_first()).flatten();
-            let Some(key) = sweep.cursor.pop().or_else(postponed) else {
+        for _ in 0..self.cx.work_budget(CALLS_PER_ROUND) {
+            let sweep = &mut self.jobs.sweep;
+            let has_room = changed < room;
+            let mut next = sweep.cursor.pop();
+            if next.is_none() && has_room {
+                next = sweep.postponed.pop_first();
+            }
+            let Some(key) = next else {
                 break;
             };
+
             let owned = self.records.owned(key);
             if has_room || owned.is_some_and(|owned| owned.has_surviving_holder(self.cx)) {
                 changed += usize::from(self.repair_call(key, now));
@@ -65,17 +76,18 @@ impl<H> MaintenanceHandler<'_, H> {
                 sweep.postponed.insert(key);
             }
         }
+
         let sweep = &mut self.jobs.sweep;
         sweep.pace.end_round(changed);
         if sweep.cursor.is_over() && sweep.postponed.is_empty() {
             sweep.pace = Pace::default();
         } else {
-            let pause = if found { SWEEP_EVERY } else { STEP_INTERVAL };
+            let pause = if found { ROUND_INTERVAL } else { STEP_INTERVAL };
             self.cx.timers.arm(now + pause, ClusterTimer::Sweep);
         }
     }
 
-    /// Returns whether the repair sends the call's record.
+    /// Repairs one call. Returns whether that sends its record.
     fn repair_call(&mut self, key: CallId, now: Instant) -> bool {
         let mut is_changed = false;
         if let Some(owned) = self.records.owned_mut(key) {
@@ -83,6 +95,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 self.cx.effects.push(Effect::Expose { key });
                 return true;
             }
+
             let version = owned.record().version;
             owned.repair(self.cx, now);
             if owned.is_over_replicated(self.cx) {
@@ -90,6 +103,7 @@ impl<H> MaintenanceHandler<'_, H> {
             }
             is_changed = owned.record().version > version;
         }
+
         self.cx.work.add(Work::Advance(key));
         is_changed
     }
@@ -102,6 +116,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 self.cx.streams.to(shard).enqueue(key);
             }
         }
+
         self.jobs.resends.entry(member).or_default().begin();
         self.resend_some(now);
     }
@@ -116,6 +131,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 cx.streams.to(to).enqueue(key);
             }
         }
+
         self.jobs.resends.retain(|_, cursor| !cursor.is_over());
         if !self.jobs.resends.is_empty() {
             cx.timers.arm(now + STEP_INTERVAL, ClusterTimer::Resend);

@@ -18,9 +18,10 @@ pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(2);
 /// The position of a scan, and the keys that it has found.
 #[derive(Debug, Default)]
 pub(super) struct RingCursor {
-    /// The next segment. `left` is the number that remain.
+    /// The next segment.
     next: u8,
-    left: u8,
+    /// The number of segments that remain.
+    remaining: u8,
     /// Matching keys that await handling, in ring order.
     found: VecDeque<CallId>,
 }
@@ -29,7 +30,7 @@ impl RingCursor {
     /// Starts a full pass. A scan in progress continues from its position; otherwise frequent
     /// restarts would never reach the end of the ring.
     pub(super) fn begin(&mut self) {
-        self.left = RING_SEGMENTS;
+        self.remaining = RING_SEGMENTS;
     }
 
     /// Starts a pass unless one is in progress.
@@ -46,12 +47,12 @@ impl RingCursor {
 
     /// Returns whether the scan is complete and all matches have been taken.
     pub(super) fn is_over(&self) -> bool {
-        self.left == 0 && self.found.is_empty()
+        self.remaining == 0 && self.found.is_empty()
     }
 
     /// Returns whether every entry has been visited.
     pub(super) fn has_seen_all(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     /// Returns the number of matches not yet taken.
@@ -67,23 +68,24 @@ impl RingCursor {
     /// Scans for matching entries until `enough` are queued or the step's budget is used.
     pub(super) fn scan<H>(
         &mut self,
-        calls: &RecordTable<H>,
+        records: &RecordTable<H>,
         enough: usize,
         matches: impl Fn(&RecordEntry<H>) -> bool,
     ) {
         let mut visited = 0;
-        while self.left > 0 && visited < ENTRIES_PER_STEP && self.found.len() < enough {
+        while self.remaining > 0 && visited < ENTRIES_PER_STEP && self.found.len() < enough {
             let before = self.found.len();
-            for (key, entry) in calls.segment(self.next, RING_SEGMENTS) {
+            for (key, entry) in records.segment(self.next, RING_SEGMENTS) {
                 visited += 1;
                 if matches(entry) {
                     self.found.push_back(key);
                 }
             }
+
             // Sort so that runs are deterministic.
             self.found.make_contiguous()[before..].sort_unstable();
             self.next = (self.next + 1) % RING_SEGMENTS;
-            self.left -= 1;
+            self.remaining -= 1;
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tells members which nodes were Down before they started (PROTOCOL.md rule 36).
+//! Informs members of which nodes were Down before they started (PROTOCOL.md rule 36).
 //!
 //! SWIM gives a joining node only the live members. A Down node may be serving calls behind a
 //! partition, and a member that did not know of it would deny those calls.
@@ -18,10 +18,14 @@ type Report = Vec<(NodeId, u64)>;
 impl Membership {
     /// Sends the most recent absentees to a member, if there are any.
     pub(super) fn report_absentees(&mut self, to: &Identity, now: Instant) {
-        let remaining = |(node, until): (NodeId, Instant)| (node, until.since(now).as_secs());
-        let mut report: Report = self.roster.absentees().map(remaining).collect();
+        let mut report: Report = self
+            .roster
+            .absentees()
+            .map(|(node, until)| (node, until.since(now).as_secs()))
+            .collect();
         report.dyn_sort_by_key(|(_, seconds)| std::cmp::Reverse(*seconds));
         report.truncate(REPORTED_MAX);
+
         if !report.is_empty() {
             let body = postcard::to_stdvec(&report).unwrap_or_default();
             let bytes = datagram(KIND_ABSENTEES, &body);
@@ -34,11 +38,13 @@ impl Membership {
         let Ok(report) = postcard::from_bytes::<Report>(report) else {
             return false;
         };
+
         let mut changed = false;
         for (node, seconds) in report {
             let remaining = Duration::from_secs(seconds);
             changed |= self.roster.add_absentee(node, remaining, now);
         }
+
         if changed {
             self.publish();
         }

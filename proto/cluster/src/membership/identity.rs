@@ -106,6 +106,7 @@ impl foca::Codec<Identity> for GossipCodec {
     fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Identity>, DecodeError> {
         let mut header: Header<Identity> = PostcardCodec.decode_header(buf)?;
         check_name(&header.src)?;
+
         // A joining node knows only the seed's address.
         if header.message == Message::Announce && header.dst.name.is_empty() {
             header.dst.name = self.name.clone();

@@ -48,11 +48,14 @@ pub(super) struct Roster {
     /// The nodes that are known only from reports that they are Down, and when each is forgotten.
     absentees: BTreeMap<NodeId, Instant>,
     metadata: BTreeMap<NodeId, (Incarnation, Metadata)>,
+    /// The names of forgotten nodes, and the order in which they were forgotten.
     names: Arc<BTreeMap<NodeId, Arc<str>>>,
     names_by_age: VecDeque<NodeId>,
+    /// The names that were rejected because another name has the same ID.
     refused: BTreeSet<Arc<str>>,
-    /// When any node last responded. `reconnected_at` is when that last ended a long total silence.
+    /// When any node last responded.
     last_contact: Option<Instant>,
+    /// When a response last ended a long silence of all nodes.
     reconnected_at: Option<Instant>,
 }
 
@@ -95,6 +98,7 @@ impl Roster {
             self.set(node, identity.clone(), state, now);
             return Ok(true);
         };
+
         if known.identity.name != identity.name {
             if self.refused.len() >= REFUSED_MAX {
                 self.refused.clear();
@@ -106,67 +110,78 @@ impl Roster {
                 Ok(false)
             };
         }
-        let left = known.leaving == Some(identity.incarnation);
-        let state = if state == MemberState::Down && left {
+
+        let has_left = known.leaving == Some(identity.incarnation);
+        let state = if state == MemberState::Down && has_left {
             MemberState::Left
         } else {
             state
         };
-        let gossiped = match known.revocable {
-            true => MemberState::Suspect,
-            false => known.state,
+        // In gossip, a node with a revocable verdict is still a suspect.
+        let gossiped = if known.revocable {
+            MemberState::Suspect
+        } else {
+            known.state
         };
-        let same = known.identity == *identity && gossiped == state;
-        if same || identity.incarnation < known.identity.incarnation {
+        let is_unchanged = known.identity == *identity && gossiped == state;
+        if is_unchanged || identity.incarnation < known.identity.incarnation {
             return Ok(false);
         }
+
         self.set(node, identity.clone(), state, now);
         Ok(true)
     }
 
     fn set(&mut self, id: NodeId, identity: Identity, state: MemberState, now: Instant) {
         self.absentees.remove(&id);
-        let (leaving, received) = self
-            .nodes
-            .get(&id)
-            .map_or((None, None), |node| (node.leaving, node.received));
-        self.nodes.insert(
-            id,
-            RosterEntry {
-                identity,
-                state,
-                since: now,
-                leaving,
-                received,
-                revocable: false,
-            },
-        );
+
+        let known = self.nodes.get(&id);
+        let entry = RosterEntry {
+            identity,
+            state,
+            since: now,
+            leaving: known.and_then(|node| node.leaving),
+            received: known.and_then(|node| node.received),
+            revocable: false,
+        };
+        self.nodes.insert(id, entry);
     }
 
     /// Returns the members that have been suspect for at least `span`.
     pub(super) fn suspects(&self, span: Duration, now: Instant) -> Vec<Identity> {
-        let nodes = self.nodes.values();
-        let suspects = nodes.filter(|node| node.state == MemberState::Suspect);
-        let overdue = suspects.filter(|node| now.since(node.since) >= span);
-        overdue.map(|node| node.identity.clone()).collect()
+        self.nodes
+            .values()
+            .filter(|node| node.state == MemberState::Suspect && now.since(node.since) >= span)
+            .map(|node| node.identity.clone())
+            .collect()
     }
 
     /// Restarts the suspicion of a node if it has lasted for `span`. Returns whether it has.
     pub(super) fn renew_suspicion(&mut self, node: NodeId, span: Duration, now: Instant) -> bool {
-        let suspect = self
-            .nodes
-            .get_mut(&node)
-            .filter(|node| node.state == MemberState::Suspect);
-        let overdue = suspect.filter(|node| now.since(node.since) >= span);
-        overdue.map(|node| node.since = now).is_some()
+        let Some(node) = self.nodes.get_mut(&node) else {
+            return false;
+        };
+
+        let is_overdue = node.state == MemberState::Suspect && now.since(node.since) >= span;
+        if is_overdue {
+            node.since = now;
+        }
+        is_overdue
     }
 
     /// Marks a live member as Down, revocably. Returns whether it was live.
     pub(super) fn mark_down(&mut self, identity: &Identity, now: Instant) -> bool {
-        let node = self.nodes.get_mut(&identity.member().node);
-        let live = node.filter(|node| node.identity == *identity && node.state.is_live());
-        live.map(|node| (node.state, node.since, node.revocable) = (MemberState::Down, now, true))
-            .is_some()
+        let Some(node) = self.nodes.get_mut(&identity.member().node) else {
+            return false;
+        };
+        if node.identity != *identity || !node.state.is_live() {
+            return false;
+        }
+
+        node.state = MemberState::Down;
+        node.since = now;
+        node.revocable = true;
+        true
     }
 
     pub(super) fn is_revocable(&self, node: NodeId) -> bool {
@@ -182,11 +197,14 @@ impl Roster {
 
     /// Turns every revocable Down into a suspicion. Returns whether there was one.
     pub(super) fn revoke(&mut self, now: Instant) -> bool {
-        let revocable = self.nodes.values_mut().filter(|node| node.revocable);
-        let revoke = |node: &mut RosterEntry| {
-            (node.state, node.since, node.revocable) = (MemberState::Suspect, now, false);
-        };
-        revocable.map(revoke).count() > 0
+        let mut has_revoked = false;
+        for node in self.nodes.values_mut().filter(|node| node.revocable) {
+            node.state = MemberState::Suspect;
+            node.since = now;
+            node.revocable = false;
+            has_revoked = true;
+        }
+        has_revoked
     }
 
     /// Notes that a member is leaving, possibly after it was reported Down. Returns whether the
@@ -229,11 +247,11 @@ impl Roster {
     /// a local fault, unless it persists (PROTOCOL.md rule 26).
     pub(super) fn seems_isolated(&self, window: Duration, now: Instant) -> bool {
         let since = |at: Option<Instant>| at.map(|at| now.since(at));
-        let isolated =
+        let is_silent =
             since(self.last_contact).is_some_and(|span| span > window && span < ISOLATION_TIMEOUT);
         // Links to the other members reconnect one by one.
-        let relinks = since(self.reconnected_at).is_some_and(|span| span < RECONNECT_TIME);
-        (isolated || relinks) && self.live_others().count() >= 2
+        let is_reconnecting = since(self.reconnected_at).is_some_and(|span| span < RECONNECT_TIME);
+        (is_silent || is_reconnecting) && self.live_others().count() >= 2
     }
 
     /// Stores a member's metadata. Returns whether the view changes.
@@ -244,7 +262,8 @@ impl Roster {
                 if *incarnation == id.incarnation && *known == meta {
                     return false;
                 }
-                (*incarnation, *known) = (id.incarnation, meta);
+                *incarnation = id.incarnation;
+                *known = meta;
             }
             None => {
                 let known = self.nodes.contains_key(&id.node);
@@ -278,8 +297,9 @@ impl Roster {
 
     /// Returns the live members other than this node.
     pub(super) fn live_others(&self) -> impl Iterator<Item = &Identity> {
-        let others = self.nodes.iter().filter(|(id, _)| **id != self.me);
-        others
+        self.nodes
+            .iter()
+            .filter(|(id, _)| **id != self.me)
             .filter(|(_, node)| node.state.is_live())
             .map(|(_, node)| &node.identity)
     }
@@ -297,9 +317,10 @@ impl Roster {
 
     /// Returns the nodes that are finally Down or reported so, and when each is forgotten.
     pub(super) fn absentees(&self) -> impl Iterator<Item = (NodeId, Instant)> {
-        let nodes = self.nodes.iter();
-        let down = nodes.filter(|(_, node)| node.state == MemberState::Down && !node.revocable);
-        down.map(|(id, node)| (*id, node.since + GONE_FOR))
+        self.nodes
+            .iter()
+            .filter(|(_, node)| node.state == MemberState::Down && !node.revocable)
+            .map(|(id, node)| (*id, node.since + GONE_FOR))
             .chain(self.absentees.iter().map(|(id, until)| (*id, *until)))
     }
 
@@ -328,18 +349,22 @@ impl Roster {
             .map(|(id, node)| (node.since, *id))
             .collect();
         gone.dyn_sort();
+
         let surplus = gone.len().saturating_sub(GONE_MAX);
-        let old = gone
+        let expired = gone
             .iter()
             .take_while(|(since, _)| now.since(*since) >= GONE_FOR)
             .count();
-        let forgotten = gone.into_iter().take(surplus.max(old)).map(|(_, id)| id);
-        forgotten.filter_map(|id| self.remove(id)).collect()
+        gone.into_iter()
+            .take(surplus.max(expired))
+            .filter_map(|(_, id)| self.remove(id))
+            .collect()
     }
 
     fn remove(&mut self, id: NodeId) -> Option<Identity> {
         self.metadata.remove(&id);
         let node = self.nodes.remove(&id)?;
+
         let names = Arc::make_mut(&mut self.names);
         if names.insert(id, node.identity.name.clone()).is_none() {
             self.names_by_age.push_back(id);
@@ -371,7 +396,7 @@ impl Roster {
         let incarnation = node.identity.incarnation;
         let (meta, known) = match self.metadata.get(&id) {
             // The same boot ID means the same process, even under a new incarnation number.
-            Some((of, meta)) => (meta.clone(), of.boot == incarnation.boot),
+            Some((sender, meta)) => (meta.clone(), sender.boot == incarnation.boot),
             None => (Metadata::unknown(), false),
         };
         MemberInfo {

@@ -21,7 +21,7 @@ const NODES_MAX: usize = 4_096;
 enum GossipRejection {
     /// The member is responding in another incarnation. The entry may be true if it has just
     /// restarted.
-    Heard,
+    RespondsAsAnother,
     IncarnationTooHigh,
     AddressChanged,
     TooManyNodes,
@@ -46,11 +46,12 @@ impl Membership {
 
     /// Accepts the identity that the far end of a new link presented, even if gossip about it was
     /// ignored.
-    pub fn set_linked(&mut self, far: Identity, now: Instant) {
-        self.set_heard_as(far.member(), now);
-        let known = self.roster.identity(far.member().node);
-        if !self.left && known.is_some_and(|known| known.incarnation < far.incarnation) {
-            let alive = std::iter::once(Member::alive(far));
+    pub fn set_linked(&mut self, remote: Identity, now: Instant) {
+        self.set_heard_as(remote.member(), now);
+
+        let known = self.roster.identity(remote.member().node);
+        if !self.has_left && known.is_some_and(|known| known.incarnation < remote.incarnation) {
+            let alive = std::iter::once(Member::alive(remote));
             let result = self.foca.apply_many(alive, true, &mut self.outbox);
             self.note_fault(result);
             self.reconcile(now);
@@ -61,6 +62,7 @@ impl Membership {
         let Some(filtered) = self.filter_gossip(from, message, now) else {
             return false;
         };
+
         let result = self.foca.handle_data(&filtered, &mut self.outbox);
         if let Err(error) = &result {
             tracing::debug!(%error, ?from, "gossip message rejected");
@@ -72,10 +74,11 @@ impl Membership {
         let Ok(identity) = postcard::from_bytes::<Identity>(identity) else {
             return false;
         };
-        let own = identity.name == self.foca.identity().name;
-        if own || identity.member().node != from {
+        let is_own = identity.name == self.foca.identity().name;
+        if is_own || identity.member().node != from {
             return false;
         }
+
         self.compared.clear();
         if self.roster.set_leaving(&identity) {
             let down = std::iter::once(Member::down(identity));
@@ -89,12 +92,15 @@ impl Membership {
     /// entries, or `None` to reject it.
     fn filter_gossip(&mut self, from: NodeId, message: &[u8], now: Instant) -> Option<Vec<u8>> {
         let (header, body) = postcard::take_from_bytes::<Header<Identity>>(message).ok()?;
+
         // Otherwise false gossip could push this node past the ceiling, one number at a time.
         let mut may_rise = self.identity().incarnation.number < self.ceiling;
         // The certificate identifies the sender, not the message.
-        if header.src.member().node != from || header.message == Message::TurnUndead && !may_rise {
+        if header.src.member().node != from || (header.message == Message::TurnUndead && !may_rise)
+        {
             return None;
         }
+
         if header.src.incarnation.number > self.ceiling {
             self.note_ignored(
                 &header.src,
@@ -103,6 +109,7 @@ impl Membership {
             );
             return None;
         }
+
         // The report precedes the reply to a joining node, and probes repeat it in case of loss.
         if matches!(
             header.message,
@@ -110,36 +117,50 @@ impl Membership {
         ) {
             self.report_absentees(&header.src, now);
         }
+
         let Some((count, mut rest)) = body.split_first_chunk() else {
             return Some(message.to_vec());
         };
-        let (mut kept, mut count_kept, mut to_contact) = (Vec::new(), 0_u16, None);
+        let mut kept = Vec::new();
+        let mut count_kept = 0_u16;
+        let mut to_contact = None;
         for _ in 0..u16::from_be_bytes(*count) {
             let (entry, after) = postcard::take_from_bytes::<Member<Identity>>(rest).ok()?;
             let bytes = rest.get(..rest.len() - after.len())?;
             rest = after;
-            let own = entry.id().name == self.identity().name;
+
+            let is_own = entry.id().name == self.identity().name;
             if let Some(reason) = self.check_entry(entry.id(), now) {
                 self.note_ignored(&header.src, entry.id(), reason);
-                if !own && entry.state() != State::Down {
+                if !is_own && entry.state() != State::Down {
                     to_contact = Some(entry.id().clone());
                 }
-            } else if !own || std::mem::take(&mut may_rise) {
+            } else if !is_own || may_rise {
+                if is_own {
+                    // One message may raise this node's incarnation only once.
+                    may_rise = false;
+                }
                 kept.extend_from_slice(bytes);
                 count_kept += 1;
             }
         }
+
         if let Some(other) = to_contact {
             self.announce_to(other); // If the entry is true, the node will confirm it.
         }
+
         let head = message.get(..message.len() - body.len())?;
         Some([head, &count_kept.to_be_bytes(), &kept, rest].concat())
     }
 
+    /// Returns the reason to ignore a gossiped identity, if it is implausible.
     fn check_entry(&self, entry: &Identity, now: Instant) -> Option<GossipRejection> {
-        let (node, incarnation) = (entry.member().node, entry.incarnation);
-        let is_recent = |(_, at): &&(_, Instant)| now.since(*at) <= self.config.contact_window();
-        let contact = self.linked.get(&node).filter(is_recent);
+        let node = entry.member().node;
+        let incarnation = entry.incarnation;
+        let responds_as_earlier = self.linked.get(&node).is_some_and(|(linked, at)| {
+            now.since(*at) <= self.config.contact_window() && *linked < incarnation
+        });
+
         match self.roster.identity(node) {
             Some(known) if incarnation < known.incarnation => None,
             Some(known) if incarnation == known.incarnation => {
@@ -150,26 +171,26 @@ impl Membership {
             }
             None if self.roster.count() >= NODES_MAX => Some(GossipRejection::TooManyNodes),
             _ if incarnation.number > self.ceiling => Some(GossipRejection::IncarnationTooHigh),
-            _ => contact
-                .is_some_and(|(own, _)| *own < incarnation)
-                .then_some(GossipRejection::Heard),
+            _ if responds_as_earlier => Some(GossipRejection::RespondsAsAnother),
+            _ => None,
         }
     }
 
-    fn note_ignored(&mut self, by: &Identity, of: &Identity, reason: GossipRejection) {
+    fn note_ignored(&mut self, sender: &Identity, subject: &Identity, reason: GossipRejection) {
         self.counts.disbelieved += 1;
-        let (number, by, of) = (of.incarnation.number, &*by.name, &*of.name);
-        if reason == GossipRejection::Heard {
+
+        let number = subject.incarnation.number;
+        if reason == GossipRejection::RespondsAsAnother {
             tracing::debug!(
-                by,
-                of,
+                by = &*sender.name,
+                of = &*subject.name,
                 number,
                 "ignoring a new incarnation until the member itself announces it"
             );
         } else {
             tracing::warn!(
-                by,
-                of,
+                by = &*sender.name,
+                of = &*subject.name,
                 number,
                 why = ?reason,
                 "ignoring implausible gossip about a node; if this repeats, the sender's private \

@@ -24,6 +24,7 @@ impl Membership {
             let received = self.roster.received(member.id().member().node);
             member.state() == State::Alive && received.is_none_or(|at| now.since(at) <= window)
         };
+
         let responding = self.foca.iter_members().filter(responds).count() + 1;
         responding * 2 > self.foca.num_members() + 1
             || self.sabotage.reverts(Revert::MinorityDeclaresDown)
@@ -41,8 +42,11 @@ impl Membership {
         let overdue = self.roster.suspects(self.config.suspicion_applied(), now);
         let mut changed = false;
         for member in overdue.iter().chain([suspect]) {
-            changed |= !self.may_be_alive(member, now) && self.roster.mark_down(member, now);
+            if !self.may_be_alive(member, now) {
+                changed |= self.roster.mark_down(member, now);
+            }
         }
+
         if changed {
             self.publish();
         }
@@ -60,12 +64,13 @@ impl Membership {
     /// Gossips a suspicion again if its subject sends messages but has not refuted it. foca sends
     /// each update a limited number of times, and all of them may have been lost in a partition.
     pub(super) fn renew_suspicion(&mut self, node: NodeId, now: Instant) {
-        let is_it = |one: &&Member<Identity>| {
-            one.state() == State::Suspect && one.id().member().node == node
+        let is_suspect = |member: &&Member<Identity>| {
+            member.state() == State::Suspect && member.id().member().node == node
         };
-        let Some(suspect) = self.foca.iter_members().find(is_it).cloned() else {
+        let Some(suspect) = self.foca.iter_members().find(is_suspect).cloned() else {
             return;
         };
+
         if self
             .roster
             .renew_suspicion(node, self.config.probe_period * 2, now)

@@ -10,7 +10,7 @@ use crate::context::ClusterContext;
 use crate::effect::Effect;
 use crate::policy::AckPolicy;
 use crate::sabotage::Break;
-use crate::wire::Members;
+use crate::wire::{Members, Record};
 use callring_base::ids::{Ballot, CallId, MemberId, Version};
 use callring_base::time::{Instant, micros};
 
@@ -45,41 +45,69 @@ fn commit_condition<H>(stage: Stage, cx: &ClusterContext<H>) -> CommitCondition 
 /// Returns whether a member of `list` is present in another site.
 fn has_off_site<H>(cx: &ClusterContext<H>, key: CallId, list: &Members) -> bool {
     list.iter()
-        .any(|one| cx.view().is_abroad(*one) && !cx.is_absent(*one, key))
+        .any(|member| cx.view().is_abroad(*member) && !cx.is_absent(*member, key))
 }
 
-/// For each member, the latest version of the current ballot that it acknowledged, and the
-/// timestamp that it echoed.
+/// The version that meets the commit condition.
+#[derive(Clone, Copy, Debug)]
+struct CommitPoint {
+    version: Version,
+    /// The version meets the condition only because no replica is present.
+    is_alone: bool,
+}
+
+/// The latest version of the current ballot that a member has acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct MemberAck {
+    member: MemberId,
+    version: Version,
+    /// The timestamp that the ack echoed.
+    stamp: Instant,
+}
+
+/// The latest ack of each member.
 #[derive(Debug, Default)]
-pub(crate) struct Acks(SmallVec<[(MemberId, Version, Instant); 2]>);
+pub(crate) struct Acks(SmallVec<[MemberAck; 2]>);
 
 impl Acks {
-    fn get(&self, member: MemberId) -> Option<(Version, Instant)> {
-        let (_, version, stamp) = self.0.iter().find(|(acker, ..)| *acker == member)?;
-        Some((*version, *stamp))
+    fn get(&self, member: MemberId) -> Option<&MemberAck> {
+        self.0.iter().find(|ack| ack.member == member)
+    }
+
+    fn get_mut(&mut self, member: MemberId) -> Option<&mut MemberAck> {
+        self.0.iter_mut().find(|ack| ack.member == member)
     }
 
     /// Returns the latest version that `member` has acknowledged.
     pub(crate) fn version(&self, member: MemberId) -> Option<Version> {
-        self.get(member).map(|(version, _)| version)
+        self.get(member).map(|ack| ack.version)
     }
 
-    fn insert(&mut self, member: MemberId, version: Version, stamp: Instant) {
-        match self.0.iter_mut().find(|(acker, ..)| *acker == member) {
-            Some((_, known, at)) => (*known, *at) = (*known, *at).max((version, stamp)),
-            None => self.0.push((member, version, stamp)),
+    /// Stores an ack, unless a later one of the same member is known.
+    fn insert(&mut self, ack: MemberAck) {
+        let Some(known) = self.get_mut(ack.member) else {
+            return self.0.push(ack);
+        };
+
+        if (ack.version, ack.stamp) > (known.version, known.stamp) {
+            *known = ack;
         }
     }
 
     /// Notes that the record is sent to `member` again. Returns whether that is the first time
     /// since its ack.
     fn mark_resent(&mut self, member: MemberId) -> bool {
-        let ack = self.0.iter_mut().find(|(acker, ..)| *acker == member);
-        ack.is_none_or(|(.., stamp)| std::mem::replace(stamp, RESENT) != RESENT)
+        let Some(ack) = self.get_mut(member) else {
+            return true;
+        };
+
+        let is_first = ack.stamp != RESENT;
+        ack.stamp = RESENT;
+        is_first
     }
 
     pub(crate) fn forget(&mut self, member: MemberId) {
-        self.0.retain(|(acker, ..)| *acker != member);
+        self.0.retain(|ack| ack.member != member);
     }
 
     /// Returns the highest version for which `list` meets the condition, or `None` if none of it is
@@ -87,18 +115,24 @@ impl Acks {
     fn covered<H>(
         &self,
         cx: &ClusterContext<H>,
-        (key, list): (CallId, &Members),
+        key: CallId,
+        list: &Members,
         condition: CommitCondition,
         now: Instant,
         stale: &mut Members,
     ) -> Option<Version> {
+        let off_site_only = condition == CommitCondition::OffSite && has_off_site(cx, key, list);
+
         let mut covered: Option<Version> = None;
-        let off_site = condition == CommitCondition::OffSite && has_off_site(cx, key, list);
-        for member in list.iter().copied().filter(|one| *one != cx.me()) {
-            if cx.is_absent(member, key) || off_site && !cx.view().is_abroad(member) {
+        for member in list.iter().copied().filter(|member| *member != cx.me()) {
+            if cx.is_absent(member, key) || (off_site_only && !cx.view().is_abroad(member)) {
                 continue;
             }
-            let (mut version, stamp) = self.get(member).unwrap_or((0, now));
+
+            let (mut version, stamp) = match self.get(member) {
+                Some(ack) => (ack.version, ack.stamp),
+                None => (0, now),
+            };
             let is_valid = cx.is_ack_valid(member, key, stamp, now);
             if version > 0 && !is_valid && !cx.breaks(Break::StaleAckCounts) {
                 // The member may have promised the call to a claimant since that ack.
@@ -107,12 +141,14 @@ impl Acks {
                 }
                 version = 0;
             }
+
             covered = Some(match (covered, condition) {
                 (None, _) => version,
                 (Some(other), CommitCondition::All) => other.min(version),
                 (Some(other), _) => other.max(version),
             });
         }
+
         covered
     }
 }
@@ -124,19 +160,25 @@ impl<H> OwnedCall<H> {
         &mut self,
         cx: &ClusterContext<H>,
         member: MemberId,
-        (ballot, version): (Ballot, Version),
+        ballot: Ballot,
+        version: Version,
         stamp: Instant,
     ) -> bool {
-        let present = ballot == self.record.ballot || cx.breaks(Break::AckOfAnyBallot);
-        if !present || !self.record.lists(member) {
+        let is_current = ballot == self.record.ballot || cx.breaks(Break::AckOfAnyBallot);
+        if !is_current || !self.record.lists(member) {
             return false;
         }
-        self.acks.insert(member, version, stamp);
+
+        self.acks.insert(MemberAck {
+            member,
+            version,
+            stamp,
+        });
         true
     }
 
-    /// Notes that the store has the record at this rank.
-    pub(crate) fn on_stored(&mut self, (ballot, version): (Ballot, Version)) {
+    /// Notes that the store has the record at this ballot and version.
+    pub(crate) fn on_stored(&mut self, ballot: Ballot, version: Version) {
         if ballot == self.record.ballot {
             self.stored = self.stored.max(version);
         }
@@ -147,23 +189,33 @@ impl<H> OwnedCall<H> {
         cx.writes.is_enabled && !self.is_early() && self.stored < self.record.version
     }
 
-    /// Returns the version that meets the commit condition now, and whether no replica is present.
+    /// Returns the version that meets the commit condition now. Adds members whose ack is too old
+    /// to `stale`.
     fn commit_point(
         &self,
         cx: &ClusterContext<H>,
         now: Instant,
         stale: &mut Members,
-    ) -> (Version, bool) {
+    ) -> CommitPoint {
         let condition = commit_condition(self.stage, cx);
         let latest = self.record.version;
         if condition == CommitCondition::Immediate {
-            return (latest, false);
+            return CommitPoint {
+                version: latest,
+                is_alone: false,
+            };
         }
-        let key = self.record.key;
-        let mut covered = |list| self.acks.covered(cx, (key, list), condition, now, stale);
-        let (members, old) = (covered(&self.record.members), covered(&self.record.old));
-        let both = members.unwrap_or(latest).min(old.unwrap_or(latest));
-        (both, members.is_none() && old.is_none())
+
+        let Record {
+            key, members, old, ..
+        } = &self.record;
+        let by_members = self.acks.covered(cx, *key, members, condition, now, stale);
+        let by_old = self.acks.covered(cx, *key, old, condition, now, stale);
+
+        CommitPoint {
+            version: by_members.unwrap_or(latest).min(by_old.unwrap_or(latest)),
+            is_alone: by_members.is_none() && by_old.is_none(),
+        }
     }
 
     /// Refreshes an ack that is too old. A ping is enough, unless contact was broken for so long
@@ -176,6 +228,7 @@ impl<H> OwnedCall<H> {
         let key = self.record.key;
         let shard = cx.topology.shard_of(member, key);
         let owes_reply = cx.detector.owes_reply(shard);
+
         if !cx.detector.is_fresh(shard, now) {
             if !owes_reply {
                 cx.probe(member, key, now);
@@ -185,34 +238,39 @@ impl<H> OwnedCall<H> {
         }
     }
 
+    /// Returns whether a commit has been withheld for lack of contact (rule 36).
     pub(crate) fn is_withheld(&self) -> bool {
-        self.was_unplugged
+        self.is_withheld
     }
 
     /// Returns whether this member holds the outputs of a message from before it stepped aside.
     /// Another member has served that message, unless the call gets a further one here (rule 39).
     fn awaits_retransmission(&self, cx: &ClusterContext<H>) -> bool {
-        let returned_at = cx.readiness.returned_at();
-        returned_at.is_some_and(|at| self.served_at < at)
+        cx.readiness
+            .returned_at()
+            .is_some_and(|at| self.served_at < at)
             && self.last_input > self.committed
             && !self.gate.is_empty()
     }
 
     /// Returns whether a version that meets the commit condition may be committed. A member that
-    /// reaches neither members nor endpoints would only pile up steps that nobody sees (rule 36).
-    fn may_commit(&mut self, cx: &mut ClusterContext<H>, alone: bool, now: Instant) -> bool {
+    /// reaches neither members nor endpoints would only commit steps that no endpoint sees (rule
+    /// 36).
+    fn may_commit(&mut self, cx: &mut ClusterContext<H>, is_alone: bool, now: Instant) -> bool {
         let key = self.record.key;
-        let is_unsure = alone || cx.readiness.is_aside();
+        let is_unsure = is_alone || cx.readiness.is_aside();
+
         // After the heal, a new replica may acknowledge before the next owner has fenced this one.
-        self.was_unplugged = (is_unsure && !key.is_name() && cx.seems_unplugged(now))
-            || (self.was_unplugged && !cx.is_connected(key, now))
+        self.is_withheld = (is_unsure && !key.is_name() && cx.seems_disconnected(now))
+            || (self.is_withheld && !cx.is_connected(key, now))
             || self.awaits_retransmission(cx);
-        if self.was_unplugged {
+        if self.is_withheld {
             cx.retry_initiative(key, now);
             return false;
         }
-        let may_commit = !self.is_tentative() || self.settle_first_record(cx, alone, now);
-        self.has_committed_alone |= may_commit && alone;
+
+        let may_commit = !self.is_tentative() || self.settle_first_record(cx, is_alone, now);
+        self.has_committed_alone |= may_commit && is_alone;
         may_commit
     }
 
@@ -220,10 +278,14 @@ impl<H> OwnedCall<H> {
     /// while a new ballot is still activating (rule 14).
     pub(super) fn commit(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
         let mut stale = Members::new();
-        let (mut committed, alone) = self.commit_point(cx, now, &mut stale);
-        if committed > self.committed && !self.may_commit(cx, alone, now) {
+        let CommitPoint {
+            version: mut committed,
+            is_alone,
+        } = self.commit_point(cx, now, &mut stale);
+        if committed > self.committed && !self.may_commit(cx, is_alone, now) {
             committed = self.committed;
         }
+
         if self.awaits_write(cx) {
             // A first record is written only once it needs no new verdict.
             committed = committed.min(self.stored);
@@ -231,30 +293,39 @@ impl<H> OwnedCall<H> {
                 cx.writes.request(self.record.key);
             }
         }
+
         // A committed version stays committed when its acks age. Replies about a named record need
         // fresh acks, however, because the reader may also query other members (NAMES.md N9).
         self.committed = self.committed.max(committed);
-        let asked = self.record.key.is_name() && !self.gate.is_empty();
-        let releasable = if asked { committed } else { self.committed };
-        let waits = releasable < self.record.version;
-        if waits || self.transient.change.is_some() || !self.gate.is_empty() {
+        let has_held_reply = self.record.key.is_name() && !self.gate.is_empty();
+        let releasable = if has_held_reply {
+            committed
+        } else {
+            self.committed
+        };
+
+        let is_waiting = releasable < self.record.version;
+        if is_waiting || self.transient.change.is_some() || !self.gate.is_empty() {
             for member in self.record.listed() {
                 cx.watch(member, self.record.key);
             }
         }
-        while waits && !stale.is_empty() {
+        while is_waiting && !stale.is_empty() {
             self.refresh_ack(cx, stale.remove(0), now);
         }
+
         if self.stage == Stage::Activating {
-            if !waits {
+            if !is_waiting {
                 self.activated(cx, now);
             }
-            return !waits;
+            return !is_waiting;
         }
+
         let wants_off_site = cx.policy.ack == AckPolicy::Site;
-        let one_site = wants_off_site && !has_off_site(cx, self.record.key, &self.record.members);
-        let alone = (alone || one_site) && cx.policy.copies > 1;
-        self.release(cx, releasable, alone, now);
+        let lacks_off_site =
+            wants_off_site && !has_off_site(cx, self.record.key, &self.record.members);
+        let is_degraded = (is_alone || lacks_off_site) && cx.policy.copies > 1;
+        self.release(cx, releasable, is_degraded, now);
         true
     }
 
@@ -266,10 +337,14 @@ impl<H> OwnedCall<H> {
         by_timer: bool,
         now: Instant,
     ) {
-        let release = cx.breaks(Break::ReleaseBeforeAck);
-        let version = if release { 0 } else { self.record.version };
+        let version = if cx.breaks(Break::ReleaseBeforeAck) {
+            0
+        } else {
+            self.record.version
+        };
         self.gate.hold(version, output, by_timer, now);
         cx.held = cx.held.saturating_add(1);
+
         self.advance(cx, now);
         if !self.gate.is_empty() {
             self.expedite(cx);
@@ -283,11 +358,13 @@ impl<H> OwnedCall<H> {
         }
     }
 
+    /// Releases the outputs up to `committed`. `is_degraded` means that they are counted as sent
+    /// with less redundancy than the policy requires (rule 25).
     pub(super) fn release(
         &mut self,
         cx: &mut ClusterContext<H>,
         committed: Version,
-        alone: bool,
+        is_degraded: bool,
         now: Instant,
     ) {
         let key = self.record.key;
@@ -295,12 +372,13 @@ impl<H> OwnedCall<H> {
         if in_minority {
             cx.retry_initiative(key, now);
         }
+
         while let Some((output, since)) = self.gate.release(committed, in_minority) {
             self.released_at = now;
             let held = now.since(since);
             cx.held = cx.held.saturating_sub(1);
             cx.stats.released += 1;
-            cx.stats.degraded += u64::from(alone);
+            cx.stats.degraded += u64::from(is_degraded);
             cx.stats.gate_hold.record(micros(held));
             cx.effects.push(Effect::Release { key, output, held });
         }

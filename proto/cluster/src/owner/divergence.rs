@@ -16,6 +16,15 @@ use callring_base::time::{Duration, Instant};
 /// The time for a member that has stored the record to report its own state, with retries.
 const REPORT_TIME: Duration = Duration::from_secs(5);
 
+/// Why a version counts as a served step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StepCause {
+    /// It follows a message from an endpoint or an operator.
+    Input,
+    /// It sends the caller a final response, even if only a timer has caused that.
+    FinalResponse,
+}
+
 /// The lineage of an owned call, and what only its owner knows.
 #[derive(Debug)]
 pub(super) struct Divergence {
@@ -47,9 +56,10 @@ impl Divergence {
 
     /// Returns the last served step whose outputs could be released.
     fn served(&self, committed: Version) -> Step {
-        match self.lineage.served.version <= committed {
-            true => self.lineage.served,
-            false => self.served_before,
+        if self.lineage.served.version <= committed {
+            self.lineage.served
+        } else {
+            self.served_before
         }
     }
 }
@@ -90,14 +100,18 @@ impl<H> OwnedCall<H> {
         divergence
     }
 
+    /// Returns the divergence, and starts to track it if necessary.
     fn divergence(&mut self) -> &mut Divergence {
         let divergence = self.divergence.take().unwrap_or_else(|| self.untracked());
         self.divergence.insert(divergence)
     }
 
+    /// Returns the former holders of the record that are out of contact and may be running.
     fn absent(&self) -> &[MemberId] {
-        let divergence = self.divergence.as_ref();
-        divergence.map_or(&[], |one| &one.lineage.absent)
+        match &self.divergence {
+            Some(divergence) => &divergence.lineage.absent,
+            None => &[],
+        }
     }
 
     /// Returns whether this is a tombstone that only an absent holder still needs.
@@ -109,27 +123,34 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether another member may yet report a state of the call.
     pub(crate) fn awaits_report(&self, now: Instant) -> bool {
-        let returned_at = self.divergence.as_ref().and_then(|one| one.returned_at);
+        let returned_at = self
+            .divergence
+            .as_ref()
+            .and_then(|divergence| divergence.returned_at);
         !self.absent().is_empty() || returned_at.is_some_and(|at| now.since(at) < REPORT_TIME)
     }
 
     /// Returns the revision of the call's CDR.
     pub(crate) fn revision(&self) -> u32 {
-        let divergence = self.divergence.as_ref();
-        divergence.map_or(0, |one| one.lineage.revision)
+        self.divergence
+            .as_ref()
+            .map_or(0, |divergence| divergence.lineage.revision)
     }
 
-    /// Notes that the current version is a served step, and whether it follows input. A member that
-    /// `is_cut_off` starts a lineage, because it finds its replicas absent only later.
-    pub(crate) fn note_served(&mut self, is_cut_off: bool, follows_input: bool) {
-        if follows_input {
+    /// Notes that the current version is a served step. A member that `is_cut_off` starts a
+    /// lineage, because it finds its replicas absent only later.
+    pub(crate) fn note_served(&mut self, cause: StepCause, is_cut_off: bool) {
+        if cause == StepCause::Input {
             self.last_input = self.record.version;
         }
         self.is_serving = true;
+
         if !is_cut_off && self.divergence.is_none() {
             return;
         }
-        let (rank, committed) = (self.record.rank(), self.committed);
+
+        let rank = self.record.rank();
+        let committed = self.committed;
         let divergence = self.divergence();
         divergence.served_before = divergence.served(committed);
         divergence.lineage.served = Step::new(rank);
@@ -138,10 +159,14 @@ impl<H> OwnedCall<H> {
     /// Remembers a holder of the record if it is absent and may be running.
     fn note_holder(&mut self, cx: &ClusterContext<H>, member: MemberId) {
         let key = self.record.key;
-        let ended_by = self.divergence.as_ref().and_then(|one| one.ended_by);
+        let ended_by = self
+            .divergence
+            .as_ref()
+            .and_then(|divergence| divergence.ended_by);
         let knows_end =
             self.record.has_ended() && (self.is_known_to(member) || ended_by == Some(member));
         let is_new = !key.is_name() && !knows_end && !self.absent().contains(&member);
+
         if is_new && cx.may_run_unseen(member, key) {
             let divergence = self.divergence();
             divergence.lineage.add_absent(member);
@@ -158,15 +183,16 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether an absent holder is in contact again.
     pub(crate) fn has_returned_holder(&self, cx: &ClusterContext<H>) -> bool {
-        let mut absent = self.absent().iter();
-        absent.any(|one| cx.present_as(*one, self.record.key).is_some())
+        self.absent()
+            .iter()
+            .any(|holder| cx.present_as(*holder, self.record.key).is_some())
     }
 
     /// Returns whether an absent holder is in contact again, and has not restarted meanwhile.
     pub(crate) fn has_surviving_holder(&self, cx: &ClusterContext<H>) -> bool {
-        self.absent().iter().any(|one| {
-            let current = cx.present_as(*one, self.record.key);
-            current.is_some_and(|current| current.incarnation.boot == one.incarnation.boot)
+        self.absent().iter().any(|holder| {
+            let current = cx.present_as(*holder, self.record.key);
+            current.is_some_and(|current| current.incarnation.boot == holder.incarnation.boot)
         })
     }
 
@@ -189,12 +215,18 @@ impl<H> OwnedCall<H> {
                 Some(_) => None,
                 None => cx.has_stopped(member).then_some(Duration::ZERO),
             };
+
             let Some(report_time) = report_time else {
                 continue;
             };
+
             let divergence = self.divergence();
             divergence.lineage.absent.remove(index);
-            divergence.returned_at = Some(now).filter(|_| !report_time.is_zero());
+            divergence.returned_at = if report_time.is_zero() {
+                None
+            } else {
+                Some(now)
+            };
             if let Some(ended_at) = &mut self.ended_at {
                 *ended_at = (*ended_at).max(now + report_time - T1_X64);
                 cx.timers.set(*ended_at + T1_X64, ClusterTimer::Purge(key));
@@ -204,57 +236,79 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether a member that may have the call is still absent.
     pub(super) fn has_absent_holder(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
-        let (record, stray) = (&self.record, &self.transient.stray);
-        let holders = record.listed().chain(stray.iter().copied());
-        let holders = holders.chain(cx.streams.releases.awaiting(record.key));
-        for member in holders
-            .filter(|one| cx.view().is_gone(*one))
-            .collect::<Vec<_>>()
-        {
+        let gone: Vec<MemberId> = self
+            .record
+            .listed()
+            .chain(self.transient.stray.iter().copied())
+            .chain(cx.streams.releases.awaiting(self.record.key))
+            .filter(|holder| cx.view().is_gone(*holder))
+            .collect();
+        for member in gone {
             self.note_holder(cx, member);
         }
+
         self.settle_holders(cx, now);
         !self.absent().is_empty()
     }
 
     /// Returns the record to report to the `next` owner, if that owner may lack steps of it.
     pub(crate) fn diverged(&mut self, next: MemberId, now: Instant) -> Option<Record> {
-        let had_absent = self.divergence.as_ref().is_some_and(|one| one.had_absent);
+        let had_absent = self
+            .divergence
+            .as_ref()
+            .is_some_and(|divergence| divergence.had_absent);
         // This member may not have noticed that a replica was cut off.
-        let is_other = next.node != self.record.ballot.owner.node;
-        let may_lack = had_absent || (is_other && !self.is_known_to(next));
+        let is_other_node = next.node != self.record.ballot.owner.node;
+        let may_lack = had_absent || (is_other_node && !self.is_known_to(next));
+
         if !may_lack || self.stage != Stage::Active || self.record.key.is_name() {
             return None;
         }
-        if self.was_unplugged && !self.has_committed_alone && self.last_input <= self.committed {
-            return None; // Only timers have run since a replica acknowledged it, with no effect.
+
+        let only_timers_ran =
+            self.is_withheld && !self.has_committed_alone && self.last_input <= self.committed;
+        if only_timers_ran {
+            // They have had no effect since a replica acknowledged the record.
+            return None;
         }
+
         Some(self.abandoned_record(now))
     }
 
     /// Returns the record of an owner that drops its held outputs. Steps that are not committed do
     /// not count as served in it, because no endpoint has seen them.
     pub(super) fn abandoned_record(&mut self, now: Instant) -> Record {
-        let (mut record, committed) = (self.aged(now), self.committed);
+        let mut record = self.aged(now);
+        let committed = self.committed;
+
         let divergence = self.divergence();
         let mut lineage = divergence.lineage.clone();
         lineage.served = divergence.served(committed);
         lineage.write(&mut record);
+
         record
     }
 
     /// Compares a discarded record with this one. Returns `None` if this one contains it.
     pub(crate) fn fork(&mut self, other: &Record) -> Option<Fork> {
-        let (own, committed) = (self.record.rank(), self.committed);
-        let (divergence, theirs) = (self.divergence(), Lineage::of(other));
-        let lacked = |step: Step, lineage: &Lineage, rank| {
-            (!lineage.contains(rank, step)).then_some(step.version)
-        };
-        lacked(Step::new(other.rank()), &divergence.lineage, own)?;
+        let our_rank = self.record.rank();
+        let committed = self.committed;
+        let divergence = self.divergence();
+        let our_lineage = &divergence.lineage;
+        let their_lineage = Lineage::of(other);
+        if our_lineage.contains(our_rank, Step::new(other.rank())) {
+            return None;
+        }
+
+        let our_step = divergence.served(committed);
+        let their_step = their_lineage.served;
+        let they_lack_ours = !their_lineage.contains(other.rank(), our_step);
+        let we_lack_theirs = !our_lineage.contains(our_rank, their_step);
+
         Some(Fork {
-            ours: lacked(divergence.served(committed), &theirs, other.rank()),
-            theirs: lacked(theirs.served, &divergence.lineage, own),
-            revisions: theirs.revision.cmp(&divergence.lineage.revision),
+            ours: they_lack_ours.then_some(our_step.version),
+            theirs: we_lack_theirs.then_some(their_step.version),
+            revisions: their_lineage.revision.cmp(&our_lineage.revision),
         })
     }
 
@@ -264,13 +318,16 @@ impl<H> OwnedCall<H> {
         self.keep_state(result.state, now);
         let before = Step::new(self.record.rank());
         self.divergence().lineage.add(before);
+
         let record = &mut self.record;
         if other.ballot > record.ballot {
             // A competing claim must prefer this record to the other one.
             record.ballot.epoch = other.ballot.epoch.saturating_add(1);
         }
         record.version = record.version.max(other.version) + 1;
-        (record.lease, record.end) = (record.lease.max(other.lease), result.end);
+        record.lease = record.lease.max(other.lease);
+        record.end = result.end;
+
         let rank = record.rank();
         let divergence = self.divergence();
         divergence.lineage.merge(&Lineage::of(other), other.rank());

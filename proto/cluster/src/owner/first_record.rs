@@ -46,39 +46,44 @@ impl<H> OwnedCall<H> {
 
     /// Returns the least time after which all replicas can find this member silent.
     fn silence(&self, cx: &ClusterContext<H>) -> Duration {
-        let shards = self.record.listed();
-        let shards = shards.map(|member| cx.topology.shard_of(member, self.record.key));
-        let timeouts = shards.map(|shard| cx.detector.least_silence(shard));
-        timeouts.max().unwrap_or_default()
+        self.record
+            .listed()
+            .map(|member| cx.topology.shard_of(member, self.record.key))
+            .map(|shard| cx.detector.least_silence(shard))
+            .max()
+            .unwrap_or_default()
     }
 
     /// Returns whether a tentative call may commit now. Otherwise arranges for another attempt.
     pub(super) fn settle_first_record(
         &mut self,
         cx: &mut ClusterContext<H>,
-        alone: bool,
+        is_alone: bool,
         now: Instant,
     ) -> bool {
         let key = self.record.key;
         let has_output = !self.gate.is_empty() && !self.gate.has_by_timer();
-        if alone && !has_output && !cx.may_act(key, now) {
+        if is_alone && !has_output && !cx.may_act(key, now) {
             // The commit would release nothing, so the call can still be given up.
             cx.retry_initiative(key, now);
             return false;
         }
+
         if !self.is_overdue(cx, now) || cx.sabotage.reverts(Revert::HeldInviteServed) {
             self.first_record = FirstRecord::Settled;
         } else if self.first_record != FirstRecord::InDoubt {
             self.first_record = FirstRecord::InDoubt;
             cx.work.add(Work::ArbitrateAgain(key, self.released_at));
         }
+
         !self.is_tentative()
     }
 
     /// Continues a call whose reservation has been granted again.
     pub(crate) fn on_granted(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         if self.first_record == FirstRecord::InDoubt {
-            (self.first_record, self.released_at) = (FirstRecord::Granted, now);
+            self.first_record = FirstRecord::Granted;
+            self.released_at = now;
             self.advance(cx, now);
         }
     }

@@ -36,11 +36,15 @@ impl<H> Gate<H> {
     /// Holds `output` until `version` is committed.
     pub(crate) fn hold(&mut self, version: Version, output: H, by_timer: bool, now: Instant) {
         debug_assert!(self.held.back().is_none_or(|last| last.version <= version));
+
         if !by_timer {
             // An external request has followed, so the earlier outputs are not due to a timer
             // alone.
-            self.held.iter_mut().for_each(|held| held.by_timer = false);
+            for earlier in &mut self.held {
+                earlier.by_timer = false;
+            }
         }
+
         self.held.push_back(Held {
             version,
             since: now,
@@ -60,6 +64,12 @@ impl<H> Gate<H> {
         if oldest.version > committed || (in_minority && oldest.by_timer) {
             return None;
         }
+
+        self.pop_oldest()
+    }
+
+    /// Removes the oldest output unconditionally, and returns it with the time when it was held.
+    pub(crate) fn pop_oldest(&mut self) -> Option<(H, Instant)> {
         let oldest = self.held.pop_front();
         if self.held.is_empty() {
             // Free the buffer: most gates are usually empty.

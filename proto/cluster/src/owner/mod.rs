@@ -16,11 +16,12 @@ use bytes::Bytes;
 
 use self::commit::Acks;
 use self::divergence::Divergence;
+pub(super) use self::divergence::StepCause;
 pub use self::divergence::{Fork, Reconciled};
 use self::first_record::FirstRecord;
 pub(super) use self::gate::Gate;
-use self::transient::{LazyTransient, TransientState};
-use crate::context::{ClusterContext, ClusterTimer, ENDED, ReleaseMark};
+use self::transient::{LazyTransient, RejectedClaim, RequestedHandover, TransientState};
+use crate::context::{ClusterContext, ClusterTimer, ENDED, ReleaseMark, Urgency};
 use crate::effect::Effect;
 use crate::lineage::Lineage;
 use crate::message_queue::{MessageQueue, RoutedMessage};
@@ -55,26 +56,35 @@ enum Stage {
     Active,
 }
 
+/// The reason why an owner yields its call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum YieldCause {
+    /// It has promised the call to a successor, which has the whole state (rule 16).
+    Handover,
+    /// It must give up its ballot, and the next owner may lack its latest steps (rule 8).
+    Superseded,
+}
+
 /// A call or named record that this member owns.
 #[derive(Debug)]
 pub(super) struct OwnedCall<H> {
     record: Record,
     /// When `record.state` was written.
-    at: Instant,
+    written_at: Instant,
     stage: Stage,
     /// The call needs replicas but no member is available. It stays [`Stage::Early`] until one is.
     unshared: bool,
     first_record: FirstRecord,
     /// A commit has been withheld for lack of contact (rule 36).
-    was_unplugged: bool,
+    is_withheld: bool,
     /// Some version has been committed without a replica.
     has_committed_alone: bool,
     /// The last version that followed input, if it was not committed at once.
     last_input: Version,
     /// When this member got the call, or last served it without the right to act (rule 36).
     pub(super) served_at: Instant,
-    /// A message from an endpoint or an operator has caused a version that was not committed when
-    /// the current one was made, or the current one.
+    /// A message from an endpoint or an operator has caused the current version, or an earlier one
+    /// that was still uncommitted when the current one was made.
     is_serving: bool,
     /// The call has an open request or task, which a successor would repeat.
     busy: bool,
@@ -114,11 +124,11 @@ impl<H> OwnedCall<H> {
     fn new(record: Record, stage: Stage, now: Instant) -> Self {
         Self {
             record,
-            at: now,
+            written_at: now,
             stage,
             unshared: false,
             first_record: FirstRecord::Settled,
-            was_unplugged: false,
+            is_withheld: false,
             has_committed_alone: false,
             last_input: 0,
             served_at: now,
@@ -148,7 +158,11 @@ impl<H> OwnedCall<H> {
 
     /// Creates a call from a successful claim.
     pub(super) fn from_claim(won: WonClaim, now: Instant) -> Self {
-        let ended_by = won.taken_from.filter(|_| won.record.has_ended());
+        let ended_by = if won.record.has_ended() {
+            won.taken_from
+        } else {
+            None
+        };
         let transient = TransientState {
             change: Some(won.record.version + 1),
             stray: won.stray,
@@ -156,9 +170,12 @@ impl<H> OwnedCall<H> {
             queue: won.queue,
             ..TransientState::default()
         };
+
         Self {
             transient: transient.into(),
-            divergence: won.lineage.map(|one| Divergence::new(one, ended_by)),
+            divergence: won
+                .lineage
+                .map(|lineage| Divergence::new(lineage, ended_by)),
             ..Self::new(won.record, Stage::Activating, now)
         }
     }
@@ -184,6 +201,7 @@ impl<H> OwnedCall<H> {
         if let Some(divergence) = &self.divergence {
             divergence.lineage().write(&mut record);
         }
+
         record
     }
 
@@ -193,8 +211,8 @@ impl<H> OwnedCall<H> {
 
     /// Returns the milliseconds since the state was written.
     pub(super) fn age_ms(&self, now: Instant) -> u32 {
-        let written = self.record.age_ms;
-        written.saturating_add(millis(now.since(self.at)))
+        let elapsed_ms = millis(now.since(self.written_at));
+        self.record.age_ms.saturating_add(elapsed_ms)
     }
 
     /// Returns whether the call was created here and is not replicated yet.
@@ -257,25 +275,39 @@ impl<H> OwnedCall<H> {
         now: Instant,
     ) {
         self.is_serving &= self.committed < self.record.version;
+
         self.keep_state(state, now);
         if end != Ending::No {
             self.ended_at.get_or_insert(now);
         }
+
         let ends_call = end > self.record.end;
         self.record.end = self.record.end.max(end);
-        let key = self.record.key;
+
         if self.stage == Stage::Early && !self.unshared {
-            (self.first_record, self.released_at) = (FirstRecord::Written, now);
+            self.first_record = FirstRecord::Written;
+            self.released_at = now;
         }
         self.start_replication(cx);
+
         if end != Ending::No {
-            let early = cx.breaks(Break::PurgeEarly);
-            let after = if early { T1_X64 / 32 } else { T1_X64 };
-            cx.timers.set(now + after, ClusterTimer::Purge(key));
+            let retention = if cx.breaks(Break::PurgeEarly) {
+                T1_X64 / 32
+            } else {
+                T1_X64
+            };
+            cx.timers
+                .set(now + retention, ClusterTimer::Purge(self.record.key));
         }
+
         // Only the version that ends the call is urgent. Later ones just complete its transactions.
-        let may_linger = !ends_call && self.is_quiescent();
-        self.replicate(cx, may_linger, now);
+        let urgency = if !ends_call && self.is_quiescent() {
+            Urgency::MayLinger
+        } else {
+            Urgency::Immediate
+        };
+        self.replicate(cx, urgency, now);
+
         self.advance(cx, now);
     }
 
@@ -284,7 +316,7 @@ impl<H> OwnedCall<H> {
         self.transient.free_if_empty();
         self.record.state = state;
         self.record.age_ms = 0;
-        self.at = now;
+        self.written_at = now;
     }
 
     /// Starts replication if the call has no replicas yet.
@@ -316,40 +348,48 @@ impl<H> OwnedCall<H> {
 
     /// Increments the version, and sends it to all listed members at once.
     fn bump(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        self.replicate(cx, false, now);
+        self.replicate(cx, Urgency::Immediate, now);
     }
 
-    /// Increments the version, and queues it for all listed members. If `may_linger`, it may wait
-    /// for the next batch.
-    fn replicate(&mut self, cx: &mut ClusterContext<H>, may_linger: bool, now: Instant) {
+    /// Increments the version, and queues it for all listed members.
+    fn replicate(&mut self, cx: &mut ClusterContext<H>, urgency: Urgency, now: Instant) {
         let key = self.record.key;
         self.record.version += 1;
+
         let listed: Members = self.record.listed().collect();
-        let present = listed.iter().filter(|one| !cx.is_absent(**one, key));
-        self.record.degraded = present.count() + 1 < cx.policy.copies;
+        let present = listed
+            .iter()
+            .filter(|member| !cx.is_absent(**member, key))
+            .count();
+        self.record.degraded = present + 1 < cx.policy.copies;
+
         for member in listed {
-            cx.replicate(member, key, may_linger, now);
+            cx.replicate(member, key, urgency, now);
         }
     }
 
     /// Releases committed outputs, and advances any reconfiguration.
     pub(super) fn advance(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         if self.stage == Stage::Early {
-            let alone = self.unshared && cx.policy.copies > 1;
-            return self.release(cx, 0, alone, now);
+            let is_degraded = self.unshared && cx.policy.copies > 1;
+            return self.release(cx, 0, is_degraded, now);
         }
+
         if self.record.version < self.lease_version {
             // No change has followed the extension of the lease.
             self.bump(cx, now);
         }
+
         if self.needs_repair(cx) {
             self.repair(cx, now);
         }
+
         // This terminates: each iteration completes a reconfiguration, and another starts only for
         // a present member that is not listed.
         while self.commit(cx, now) && self.finish_change(cx, now) {
             self.repair(cx, now);
         }
+
         self.settle_holders(cx, now);
     }
 
@@ -367,32 +407,44 @@ impl<H> OwnedCall<H> {
     fn activated(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         let key = self.record.key;
         self.stage = Stage::Active;
-        let asked = self.transient.queue.oldest();
-        let floor = self.record.lease.saturating_sub(CSEQ_LEASE);
+
+        let first_message_at = self.transient.queue.oldest();
+        let cseq_floor = if cx.breaks(Break::NoLeaseFloor) {
+            0
+        } else {
+            self.record.lease.saturating_sub(CSEQ_LEASE)
+        };
         let mut record = Box::new(self.record.clone());
-        record.age_ms = self.age_ms(now);
+        record.age_ms = if cx.breaks(Break::TimersRestart) {
+            0
+        } else {
+            self.age_ms(now)
+        };
+
         if record.has_ended() {
             self.ended_at = Some(now);
             cx.timers.set(now + T1_X64, ClusterTimer::Purge(key));
         }
+
+        // A call that was restored from a store does not count as a takeover.
         let taken_from = self.transient.taken_from.take();
-        if let Some(owner) = taken_from.filter(|owner| *owner != MemberId::DARK) {
+        if let Some(owner) = taken_from
+            && owner != MemberId::DARK
+        {
             cx.stats.takeovers += 1;
             cx.takeovers.note(owner, &mut cx.timers, now);
         }
+
         if key.is_name() {
             cx.timers.arm(now + EXPIRY_SCAN_DELAY, ClusterTimer::Expire);
         }
         cx.work.add(Work::InheritReservation(key));
-        if cx.breaks(Break::TimersRestart) {
-            record.age_ms = 0;
-        }
-        let no_floor = cx.breaks(Break::NoLeaseFloor);
+
         cx.effects.push(Effect::Activated {
             key,
             record,
-            cseq_floor: if no_floor { 0 } else { floor },
-            asked,
+            cseq_floor,
+            asked: first_message_at,
             taken_from,
         });
         for routed in self.transient.queue.take() {
@@ -412,30 +464,46 @@ impl<H> OwnedCall<H> {
     pub(super) fn step_down(
         mut self,
         cx: &mut ClusterContext<H>,
-        (ballot, is_handover): (Ballot, bool),
+        ballot: Ballot,
+        cause: YieldCause,
         now: Instant,
     ) -> Record {
-        // A tombstone is reported again when this member discards it as a replica (rule 22).
-        let holds_end = self.record.has_ended() && self.committed < self.record.version;
         let key = self.record.key;
-        let record = match holds_end && !is_handover && !key.is_name() {
-            true => self.abandoned_record(now),
-            false => self.aged(now),
+        let is_handover = cause == YieldCause::Handover;
+
+        // A tombstone is reported again when this member discards it as a replica (rule 22).
+        let is_end_uncommitted = self.record.has_ended() && self.committed < self.record.version;
+        let record = if is_end_uncommitted && !is_handover && !key.is_name() {
+            self.abandoned_record(now)
+        } else {
+            self.aged(now)
         };
+
+        // In a handover there is nothing to report, because the promise carried the record.
         let diverged = self.diverged(ballot.owner, now);
-        match diverged.filter(|_| cx.reports_discarded) {
-            _ if is_handover => {} // The promise carried the record.
-            Some(diverged) => cx.discarded.push_back((diverged, ballot)),
-            None => cx.report_ended(&record, ballot),
+        if !is_handover {
+            match diverged {
+                Some(diverged) if cx.reports_discarded => {
+                    cx.discarded.push_back((diverged, ballot))
+                }
+                _ => cx.report_ended(&record, ballot),
+            }
         }
-        while let Some((output, since)) = self.gate.release(Version::MAX, false) {
+
+        while let Some((output, since)) = self.gate.pop_oldest() {
             cx.held = cx.held.saturating_sub(1);
-            let held = now.since(since);
-            cx.effects.push(match cx.breaks(Break::YieldKeepsHeld) {
-                true => Effect::Release { key, output, held },
-                false => Effect::Drop { key, output },
-            });
+            let effect = if cx.breaks(Break::YieldKeepsHeld) {
+                Effect::Release {
+                    key,
+                    output,
+                    held: now.since(since),
+                }
+            } else {
+                Effect::Drop { key, output }
+            };
+            cx.effects.push(effect);
         }
+
         cx.effects.push(Effect::Yielded { key });
         cx.work.route_all(key, self.transient.queue.take());
         record
@@ -454,7 +522,10 @@ impl<H> OwnedCall<H> {
         now: Instant,
     ) -> Option<ReleaseMark> {
         // If the purge was postponed, its timer is already set.
-        self.ended_at.filter(|at| *at <= now)?;
+        if self.ended_at? > now {
+            return None;
+        }
+
         let key = self.record.key;
         let is_old = u128::from(self.age_ms(now)) >= ABSENCE_MAX.as_millis();
         let may_wait = !is_old && !cx.sabotage.reverts(Revert::PurgeWhileAbsent);
@@ -462,16 +533,19 @@ impl<H> OwnedCall<H> {
             cx.timers.set(now + T1_X64, ClusterTimer::Purge(key));
             return None;
         }
+
+        // Settling the absent holders may have postponed `ended_at`.
         let ended_at = self.ended_at?;
         let all_acked = self
             .record
             .listed()
             .all(|member| cx.view().is_gone(member) || self.is_known_to(member));
-        let due = now.since(ended_at) >= T1_X64 && all_acked;
-        if !due && !cx.breaks(Break::PurgeEarly) {
+        let is_due = now.since(ended_at) >= T1_X64 && all_acked;
+        if !is_due && !cx.breaks(Break::PurgeEarly) {
             cx.timers.set(now + T1_X64 / 8, ClusterTimer::Purge(key));
             return None;
         }
+
         let mark = (self.record.ballot, ENDED);
         cx.release_listed(&self.record, mark, now);
         cx.held = cx.held.saturating_sub(self.gate.len());
@@ -487,6 +561,8 @@ impl<H> OwnedCall<H> {
 
     pub(super) fn set_busy(&mut self, busy: bool) {
         self.busy = busy;
+
+        // Check first, because any write allocates the transient state.
         if self.transient.handover_since.is_some() {
             self.transient.handover_since = None;
         }
@@ -504,7 +580,11 @@ impl<H> OwnedCall<H> {
         successor: MemberId,
         now: Instant,
     ) {
-        self.transient.invited = Some((successor, now));
+        self.transient.handover = Some(RequestedHandover {
+            successor,
+            requested_at: now,
+        });
+
         let key = self.record.key;
         let request = HandoverRequest {
             key,
@@ -517,15 +597,16 @@ impl<H> OwnedCall<H> {
 
     /// Withdraws the handover request.
     pub(super) fn cancel_handover(&mut self) {
-        if self.transient.invited.is_some() {
-            self.transient.invited = None;
+        // Check first, because any write allocates the transient state.
+        if self.transient.handover.is_some() {
+            self.transient.handover = None;
         }
     }
 
     /// Returns whether `claimant` has a valid handover request from this member (rule 11).
-    pub(super) fn has_invited(&self, claimant: MemberId, now: Instant) -> bool {
-        self.transient.invited.is_some_and(|(successor, at)| {
-            successor == claimant && now.since(at) < HANDOVER_VALIDITY
+    pub(super) fn has_requested_handover(&self, claimant: MemberId, now: Instant) -> bool {
+        self.transient.handover.is_some_and(|handover| {
+            handover.successor == claimant && now.since(handover.requested_at) < HANDOVER_VALIDITY
         })
     }
 
@@ -542,29 +623,39 @@ impl<H> OwnedCall<H> {
         now: Instant,
     ) {
         let key = self.record.key;
-        let listed = self.record.lists(from);
-        let settled = self.stage == Stage::Active && self.record.old.is_empty();
         if ballot > self.record.ballot {
+            let deadline = now + cx.orphan_after();
+            let rejected = self.transient.rejected_claim.get_or_insert(RejectedClaim {
+                ballot,
+                supersede_at: deadline,
+            });
             // Repeated claims do not postpone the deadline.
-            let until = now + cx.orphan_after();
-            let (before, first) = self.transient.contested.unwrap_or((ballot, until));
-            self.transient.contested = Some((before.max(ballot), first));
-            cx.timers.revisit(until, key);
+            rejected.ballot = rejected.ballot.max(ballot);
+            cx.timers.revisit(deadline, key);
         }
+
+        if self.record.lists(from) {
+            return;
+        }
+
         // The claimant has a stray replica, because it missed this member's takeover.
-        if !listed && !settled && !self.transient.stray.contains(&from) {
-            self.transient.stray.push(from);
-        }
-        if !listed && settled {
+        let is_settled = self.stage == Stage::Active && self.record.old.is_empty();
+        if is_settled {
             cx.release_replica(from, key, self.record.rank(), now);
+        } else if !self.transient.stray.contains(&from) {
+            self.transient.stray.push(from);
         }
     }
 
     /// Returns the ballot of a rejected claim that should be superseded now, while the call is idle
     /// (rule 15, applied early).
     pub(super) fn ballot_to_supersede(&self, now: Instant) -> Option<Ballot> {
-        let (ballot, until) = self.transient.contested?;
-        let quiet = self.is_quiescent() && self.released_at < now;
-        (now >= until && quiet && ballot > self.record.ballot).then_some(ballot)
+        let RejectedClaim {
+            ballot,
+            supersede_at,
+        } = self.transient.rejected_claim?;
+        let is_idle = self.is_quiescent() && self.released_at < now;
+        let is_due = now >= supersede_at && is_idle && ballot > self.record.ballot;
+        is_due.then_some(ballot)
     }
 }

@@ -22,8 +22,8 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether all versions are committed and no reconfiguration is in progress.
     fn is_settled(&self) -> bool {
-        let still = self.record.old.is_empty() && self.transient.change.is_none();
-        self.stage == Stage::Active && still && self.committed >= self.record.version
+        let is_reconfiguring = !self.record.old.is_empty() || self.transient.change.is_some();
+        self.stage == Stage::Active && !is_reconfiguring && self.committed >= self.record.version
     }
 
     /// Merges a replica's state into the record. Returns the ack once the state is contained and
@@ -38,6 +38,7 @@ impl<H> OwnedCall<H> {
         if self.stage != Stage::Active {
             return None;
         }
+
         let key = self.record.key;
         if !cx.kinds.has_all(key, self.as_aged(now), request.into()) {
             let merged = cx.kinds.merge(key, self.as_aged(now), request.into());
@@ -46,8 +47,14 @@ impl<H> OwnedCall<H> {
             cx.effects.push(Effect::Grown { key });
             return None;
         }
+
         let stays = self.record.lists(from);
-        (stays || self.is_settled()).then(|| MergeAck {
+        if !stays && !self.is_settled() {
+            // The sender drops its replica on the ack, so the state must be committed first.
+            return None;
+        }
+
+        Some(MergeAck {
             key,
             ballot: self.record.ballot,
             version: self.record.version,
@@ -59,31 +66,39 @@ impl<H> OwnedCall<H> {
     /// Moves the replicas to the first members at the ring position, and then ownership to the very
     /// first (N8). Returns whether both are in place.
     pub(crate) fn follow_ring(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> bool {
-        let (key, me) = (self.record.key, cx.me());
+        let key = self.record.key;
+        let me = cx.me();
         let wanted: Members = self.ring_replicas(cx);
         let listed = &self.record.members;
         let in_place =
-            wanted.len() == listed.len() && wanted.iter().all(|one| listed.contains(one));
+            wanted.len() == listed.len() && wanted.iter().all(|member| listed.contains(member));
         let first = cx.view().places(key.position, 1).first().copied();
+
         if in_place && (first == Some(me) || first.is_none()) {
             return true;
         }
         if !self.is_quiescent() {
             return false;
         }
+
         if !in_place {
             self.move_replicas(cx, now);
-        } else if let Some(first) = first.filter(|one| !cx.is_absent(*one, key)) {
+        } else if let Some(first) = first
+            && !cx.is_absent(first, key)
+        {
             self.request_handover(cx, first, now);
         }
+
         false
     }
 
     /// Returns whether the state has expired on all replicas, and nothing is in progress (N7).
     pub(crate) fn may_expire(&self, cx: &ClusterContext<H>, now: Instant) -> bool {
-        let (key, kept) = (self.record.key, millis(EXPIRED_RETENTION));
-        cx.kinds.has_expired(key, self.as_aged(now), kept)
-            && self.is_settled()
+        cx.kinds.has_expired(
+            self.record.key,
+            self.as_aged(now),
+            millis(EXPIRED_RETENTION),
+        ) && self.is_settled()
             && self.gate.is_empty()
     }
 }

@@ -11,12 +11,18 @@ use crate::wire::Members;
 use callring_base::time::Instant;
 
 impl<H> OwnedCall<H> {
+    /// Returns whether a replica must be replaced, and no other reconfiguration is in progress.
     pub(super) fn needs_repair(&self, cx: &ClusterContext<H>) -> bool {
+        if self.stage != Stage::Active || !self.record.old.is_empty() {
+            return false;
+        }
+
         let key = self.record.key;
-        let mut members = self.record.members.iter();
-        self.record.old.is_empty()
-            && self.stage == Stage::Active
-            && (members.any(|member| cx.is_absent(*member, key)) || self.lacks_off_site(cx))
+        self.record
+            .members
+            .iter()
+            .any(|member| cx.is_absent(*member, key))
+            || self.lacks_off_site(cx)
     }
 
     /// Returns whether all replicas are in this site although one could be in another.
@@ -29,11 +35,17 @@ impl<H> OwnedCall<H> {
     /// could have one.
     pub(crate) fn is_under_replicated(&self, cx: &ClusterContext<H>) -> bool {
         let record = &self.record;
-        let wanted = self.unshared && !record.has_ended() && cx.topology.alone_since().is_none();
-        (self.stage != Stage::Early || wanted)
-            && (record.members.len() + 1 < cx.policy.copies
-                || record.listed().any(|one| cx.is_absent(one, record.key))
-                || self.lacks_off_site(cx))
+        let awaits_member =
+            self.unshared && !record.has_ended() && cx.topology.alone_since().is_none();
+        if self.stage == Stage::Early && !awaits_member {
+            return false;
+        }
+
+        record.members.len() + 1 < cx.policy.copies
+            || record
+                .listed()
+                .any(|member| cx.is_absent(member, record.key))
+            || self.lacks_off_site(cx)
     }
 
     /// Returns whether a call has kept its old replicas beside new ones that were silent.
@@ -47,16 +59,19 @@ impl<H> OwnedCall<H> {
         if self.stage != Stage::Active || !self.record.old.is_empty() {
             return;
         }
+
         let members = cx.propose(self.record.key, &self.record.members);
         let listed = &self.record.members;
-        let fresh = members.iter().any(|member| !listed.contains(member));
+        let has_new_member = members.iter().any(|member| !listed.contains(member));
+
         // A successor may list more replicas than needed, so one that is gone may need no
         // replacement.
-        let full = members.len() + 1 >= cx.policy.copies;
-        let spare = full && listed.iter().any(|member| cx.view().is_gone(*member));
+        let is_complete = members.len() + 1 >= cx.policy.copies;
+        let can_drop_gone = is_complete && listed.iter().any(|member| cx.view().is_gone(*member));
+
         // Silent members stay listed until they are replaced, because they may hold the only
         // replica.
-        if fresh || spare {
+        if has_new_member || can_drop_gone {
             self.change_members(cx, members, now);
         }
     }
@@ -64,8 +79,10 @@ impl<H> OwnedCall<H> {
     /// Returns the replica set that the ring proposes.
     pub(super) fn ring_replicas(&self, cx: &ClusterContext<H>) -> Members {
         let count = cx.policy.copies.saturating_sub(1);
-        let wanted = cx.topology.proposed(self.record.key, count, |_| false);
-        wanted.into_iter().collect()
+        cx.topology
+            .proposed(self.record.key, count, |_| false)
+            .into_iter()
+            .collect()
     }
 
     /// Moves the replicas to the ring's proposal, unless any member involved is absent.
@@ -73,14 +90,23 @@ impl<H> OwnedCall<H> {
         if self.stage != Stage::Active || !self.record.old.is_empty() {
             return;
         }
+
         let key = self.record.key;
         let members = self.ring_replicas(cx);
         let listed = &self.record.members;
-        let same = members.len() == listed.len() && members.iter().all(|one| listed.contains(one));
-        let mut concerned = members.iter().chain(listed);
-        if same || members.is_empty() || concerned.any(|one| cx.is_absent(*one, key)) {
+        let is_unchanged =
+            members.len() == listed.len() && members.iter().all(|member| listed.contains(member));
+        if is_unchanged || members.is_empty() {
             return;
         }
+        if members
+            .iter()
+            .chain(listed)
+            .any(|member| cx.is_absent(*member, key))
+        {
+            return;
+        }
+
         self.change_members(cx, members, now);
         self.advance(cx, now);
     }
@@ -102,9 +128,14 @@ impl<H> OwnedCall<H> {
             }
             return self.bump(cx, now);
         }
+
         self.transient.change = Some(self.record.version + 1);
-        let (key, to, from) = (self.record.key, &self.record.members, &self.record.old);
-        tracing::debug!(?key, ?from, ?to, "replica set changed");
+        tracing::debug!(
+            key = ?self.record.key,
+            from = ?self.record.old,
+            to = ?self.record.members,
+            "replica set changed"
+        );
         self.bump(cx, now);
     }
 
@@ -115,30 +146,38 @@ impl<H> OwnedCall<H> {
         if change.is_none_or(|change| self.committed < change) {
             return false;
         }
+
         self.note_holders(cx);
         if cx.policy.copies > 1 && self.has_no_acks() {
             self.keep_old(cx, now);
             return true;
         }
+
         if self.is_change_unacked(cx) {
             return false;
         }
+
         self.transient.change = None;
         // The leaving members may have been sent records up to this version.
         let latest = self.record.rank();
         let stray = std::mem::take(&mut self.transient.stray);
         let old = std::mem::take(&mut self.record.old);
         let members = &self.record.members;
+
         // A member that is gone may be listed in a new incarnation, whose replica must stay.
-        let stays = |old| {
-            let current = cx.topology.live_incarnation(old).unwrap_or(old);
-            members.contains(&old) || members.contains(&current)
+        let stays = |holder| {
+            let current = cx.topology.live_incarnation(holder).unwrap_or(holder);
+            members.contains(&holder) || members.contains(&current)
         };
-        let left = old.into_iter().chain(stray).filter(|old| !stays(*old));
-        let left: BTreeSet<_> = left.collect();
+        let leaving: BTreeSet<_> = old
+            .into_iter()
+            .chain(stray)
+            .filter(|holder| !stays(*holder))
+            .collect();
+
         cx.stats.repaired += 1;
         self.bump(cx, now);
-        for member in left {
+        for member in leaving {
             cx.release_replica(member, self.record.key, latest, now);
         }
         true
@@ -147,30 +186,34 @@ impl<H> OwnedCall<H> {
     /// Returns whether a present member has yet to acknowledge the change. The release must wait
     /// for that: it makes earlier versions obsolete (rule 13), and the member may have no other.
     fn is_change_unacked(&self, cx: &ClusterContext<H>) -> bool {
-        let mut members = self.record.members.iter().copied();
-        members.any(|one| {
-            self.acks.version(one) < self.transient.change && !cx.is_absent(one, self.record.key)
+        self.record.members.iter().any(|&member| {
+            self.acks.version(member) < self.transient.change
+                && !cx.is_absent(member, self.record.key)
         })
     }
 
     /// Returns whether no new member has acknowledged anything of this ballot, so that the change
     /// is committed only because all are absent.
     fn has_no_acks(&self) -> bool {
-        let mut members = self.record.members.iter();
-        members.all(|member| self.acks.version(*member).is_none())
+        self.record
+            .members
+            .iter()
+            .all(|member| self.acks.version(*member).is_none())
     }
 
     /// Keeps the silent members listed, because none has replaced them. If this member fails next,
     /// their replicas are all that is left of the call.
     fn keep_old(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
-        let others = self
+        let others: BTreeSet<_> = self
             .record
             .listed()
-            .chain(self.transient.stray.iter().copied());
-        let others: BTreeSet<_> = others.filter(|other| *other != cx.me()).collect();
+            .chain(self.transient.stray.iter().copied())
+            .filter(|other| *other != cx.me())
+            .collect();
         let (gone, kept): (Members, Members) = others
             .into_iter()
             .partition(|other| cx.view().is_gone(*other));
+
         self.transient.change = None;
         // Later incarnations of members that are gone are released once another member has the
         // call.
@@ -178,6 +221,7 @@ impl<H> OwnedCall<H> {
             .into_iter()
             .filter(|gone| cx.topology.may_keep_replicas(*gone))
             .collect();
+
         self.record.old.clear();
         self.record.members = kept;
         self.bump(cx, now);

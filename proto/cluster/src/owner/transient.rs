@@ -17,29 +17,42 @@ pub(super) struct TransientState {
     /// Members that have a replica but are not listed, as found by the claim: the former owner, and
     /// any left by an earlier change. They are released when the reconfiguration completes.
     pub(super) stray: Members,
-    /// The successor that was asked to claim the call, and when (rule 16).
-    pub(super) invited: Option<(MemberId, Instant)>,
+    /// The handover that this member has requested (rule 16).
+    pub(super) handover: Option<RequestedHandover>,
     /// Since when a handover has waited for the call to become idle.
     pub(super) handover_since: Option<Instant>,
-    /// The ballot of a claim that this member rejected, and when to supersede it.
-    pub(super) contested: Option<(Ballot, Instant)>,
+    pub(super) rejected_claim: Option<RejectedClaim>,
     /// The silent previous owner, until the call is active here.
     pub(super) taken_from: Option<MemberId>,
     /// Messages that arrived during activation.
     pub(super) queue: MessageQueue,
 }
 
+/// A request to a successor to claim the call.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestedHandover {
+    pub(super) successor: MemberId,
+    pub(super) requested_at: Instant,
+}
+
+/// The highest ballot among the claims that this member has rejected, and when to supersede it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RejectedClaim {
+    pub(super) ballot: Ballot,
+    pub(super) supersede_at: Instant,
+}
+
 /// A `TransientState` that is allocated on first write, and reads as empty until then.
 #[derive(Debug, Default)]
 pub(super) struct LazyTransient(Option<Box<TransientState>>);
 
-static NONE: LazyLock<TransientState> = LazyLock::new(TransientState::default);
+static EMPTY: LazyLock<TransientState> = LazyLock::new(TransientState::default);
 
 impl Deref for LazyTransient {
     type Target = TransientState;
 
     fn deref(&self) -> &TransientState {
-        self.0.as_deref().unwrap_or_else(|| &NONE)
+        self.0.as_deref().unwrap_or_else(|| &EMPTY)
     }
 }
 
@@ -58,9 +71,12 @@ impl From<TransientState> for LazyTransient {
 impl LazyTransient {
     /// Frees the state if it is empty.
     pub(super) fn free_if_empty(&mut self) {
-        let claims = self.invited.is_some() || self.contested.is_some() || !self.queue.is_empty();
-        let moves = self.change.is_some() || self.taken_from.is_some() || !self.stray.is_empty();
-        if !claims && !moves && self.handover_since.is_none() {
+        let has_claim =
+            self.rejected_claim.is_some() || self.taken_from.is_some() || !self.queue.is_empty();
+        let has_handover = self.handover.is_some() || self.handover_since.is_some();
+        let has_reconfiguration = self.change.is_some() || !self.stray.is_empty();
+
+        if !has_claim && !has_handover && !has_reconfiguration {
             self.0 = None;
         }
     }

@@ -74,7 +74,7 @@ impl<H> RecordEntry<H> {
             Role::None => None,
             Role::Replica(replica) => Some(replica.aged(now)),
             Role::Claiming(claim) => {
-                Some(claim.replica().aged(now)).filter(|one| !one.is_nothing())
+                Some(claim.replica().aged(now)).filter(|record| !record.is_nothing())
             }
             Role::Owned(owned) => (!owned.is_early()).then(|| owned.aged(now)),
         }
@@ -99,21 +99,22 @@ impl<H> RecordEntry<H> {
         match std::mem::replace(&mut self.role, Role::None) {
             Role::Claiming(claim) => {
                 self.since = now;
-                return Some(claim);
+                Some(claim)
             }
-            other => self.role = other,
+            other => {
+                self.role = other;
+                None
+            }
         }
-        None
     }
 
     /// Returns the time before which this member must not supersede another member's claim. It is
     /// later for each claim that has failed since the replica was written (rule 15).
     pub(crate) fn backoff_until(&self, cx: &ClusterContext<H>) -> Option<Instant> {
         let claimant = self.promised.owner;
-        let claims = self
-            .promised
-            .epoch
-            .checked_sub(self.replica()?.record.ballot.epoch)?;
+        let replica_epoch = self.replica()?.record.ballot.epoch;
+        let claims = self.promised.epoch.checked_sub(replica_epoch)?;
+
         // A ballot that has only fenced this member may belong to a claim that failed long ago.
         let is_contended = claims > 1
             && self.seen_epoch >= self.promised.epoch
@@ -129,7 +130,9 @@ impl<H> RecordEntry<H> {
 
     /// Raises the release mark, and the promise with it.
     pub(crate) fn release_up_to(&mut self, mark: ReleaseMark) {
-        self.promise(mark.0);
+        let (ballot, _) = mark;
+        self.promise(ballot);
+
         let known = self.released.get_or_insert_with(|| Box::new(mark));
         **known = mark.max(**known);
     }

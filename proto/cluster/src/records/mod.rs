@@ -9,7 +9,7 @@ mod store_tracker;
 use std::collections::{BTreeMap, VecDeque};
 
 pub(super) use self::entry::{RecordEntry, Role};
-pub(super) use self::pending_claim::{ClaimStatus, PendingClaim};
+pub(super) use self::pending_claim::{ClaimStatus, PendingClaim, Recipients};
 pub(super) use self::replica::Replica;
 pub(super) use self::store_tracker::StoreTracker;
 use crate::context::{ClusterContext, ReleaseMark};
@@ -39,6 +39,7 @@ impl ReleaseMarks {
                 self.order.push_back(key);
             }
         }
+
         if self.order.len() > RELEASE_MARKS_MAX
             && let Some(oldest) = self.order.pop_front()
         {
@@ -129,8 +130,9 @@ impl<H> RecordTable<H> {
 
     /// Returns the members that the local record lists, in their current incarnations.
     pub(super) fn members_of(&self, key: CallId, cx: &ClusterContext<H>) -> Members {
-        let listed = self.record(key).into_iter().flat_map(Record::listed);
-        listed
+        self.record(key)
+            .into_iter()
+            .flat_map(Record::listed)
             .map(|member| cx.topology.current_id(member))
             .collect()
     }
@@ -140,9 +142,17 @@ impl<H> RecordTable<H> {
         let Some(record) = self.record(key) else {
             return false;
         };
-        let mut listed = record.listed().map(|member| cx.topology.current_id(member));
-        let successor = listed.find(|member| !cx.is_unreachable(*member, key));
+
+        let successor = record
+            .listed()
+            .map(|member| cx.topology.current_id(member))
+            .find(|member| !cx.is_unreachable(*member, key));
         cx.is_unreachable(record.ballot.owner, key) && successor == Some(cx.me())
+    }
+
+    /// See [`RecordEntry::backoff_until`].
+    pub(super) fn backoff_until(&self, key: CallId, cx: &ClusterContext<H>) -> Option<Instant> {
+        self.get(key)?.backoff_until(cx)
     }
 
     pub(super) fn owned(&self, key: CallId) -> Option<&OwnedCall<H>> {
@@ -150,7 +160,7 @@ impl<H> RecordTable<H> {
     }
 
     /// Returns whether `node` owns the call, or has yet to claim it from its previous incarnation.
-    pub(super) fn is_with(&self, key: CallId, node: NodeId) -> bool {
+    pub(super) fn belongs_to_node(&self, key: CallId, node: NodeId) -> bool {
         self.get(key).is_some_and(|entry| match &entry.role {
             Role::Owned(_) => true,
             Role::None => false,
@@ -194,8 +204,9 @@ impl<H> RecordTable<H> {
         segment: u8,
         count: u8,
     ) -> impl Iterator<Item = (CallId, &RecordEntry<H>)> {
-        let entries = self.entries.stretch(segment, count);
-        entries.map(|(key, entry)| (*key, entry))
+        self.entries
+            .stretch(segment, count)
+            .map(|(key, entry)| (*key, entry))
     }
 
     /// Returns the keys of the matching entries, sorted so that runs are deterministic.
@@ -203,9 +214,11 @@ impl<H> RecordTable<H> {
         &self,
         matching: impl Fn(CallId, &RecordEntry<H>) -> bool,
     ) -> Vec<CallId> {
-        let entries = self.entries.iter();
-        let matching = entries.filter(|(key, entry)| matching(**key, entry));
-        let mut keys: Vec<CallId> = matching.map(|(key, _)| *key).collect();
+        let mut keys: Vec<CallId> = self
+            .iter()
+            .filter(|(key, entry)| matching(*key, entry))
+            .map(|(key, _)| key)
+            .collect();
         keys.sort_unstable();
         keys
     }

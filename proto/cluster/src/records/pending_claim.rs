@@ -35,10 +35,12 @@ pub(crate) struct PendingClaim {
     replica: Replica,
     /// The highest-ranked record received.
     best: Replica,
+    /// The members that have been sent the claim.
     asked: Members,
     /// The timestamp of the ping that accompanied the latest transmission to each member.
     stamps: SmallVec<[(MemberId, Instant); 4]>,
     retransmit_at: Instant,
+    /// The members that have promised.
     granted: Members,
     /// Members that promised without a record, each with its release mark (rule 13).
     released: SmallVec<[(MemberId, ReleaseMark); 2]>,
@@ -47,11 +49,21 @@ pub(crate) struct PendingClaim {
     /// Ask all members, because a newer record than the local replica may be anywhere.
     ask_all: bool,
     /// The owner that requested a handover. It must promise before the others are asked (rule 16).
-    invited_by: Option<MemberId>,
+    handover_from: Option<MemberId>,
     queue: MessageQueue,
     /// When the latest message arrived, including duplicates.
     last_arrival: Option<Instant>,
+    /// When the claim began.
     since: Instant,
+}
+
+/// Which of the required members a claim is sent to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recipients {
+    /// Those that have not been asked yet.
+    Unasked,
+    /// Also those that have been asked and have not promised.
+    WithoutPromise,
 }
 
 /// The status of a claim.
@@ -75,7 +87,8 @@ impl PendingClaim {
         replica: Replica,
         ballot: Ballot,
         ask_all: bool,
-        (queue, invited_by): (MessageQueue, Option<MemberId>),
+        queue: MessageQueue,
+        handover_from: Option<MemberId>,
         now: Instant,
     ) -> Self {
         Self {
@@ -89,7 +102,7 @@ impl PendingClaim {
             released: SmallVec::new(),
             holders: Members::new(),
             ask_all,
-            invited_by,
+            handover_from,
             last_arrival: queue.iter().map(|routed| routed.since).max(),
             queue,
             since: now,
@@ -112,8 +125,8 @@ impl PendingClaim {
 
     /// Returns whether the owner requested this handover and has not promised yet. It serves the
     /// call until then.
-    pub(crate) fn is_invited(&self) -> bool {
-        self.invited_by.is_some()
+    pub(crate) fn awaits_owner_promise(&self) -> bool {
+        self.handover_from.is_some()
     }
 
     /// Queues a message for the call. Returns `false` if the queue is full.
@@ -135,43 +148,27 @@ impl PendingClaim {
         self.ballot = self.replica.record.ballot;
     }
 
-    /// Sends the claim to each required member that has not been asked. With `retransmit`, also
-    /// sends it to those that have not promised.
+    /// Sends the claim, and schedules its retransmission.
     pub(crate) fn send_claims<H>(
         &mut self,
         cx: &mut ClusterContext<H>,
-        retransmit: bool,
+        recipients: Recipients,
         now: Instant,
     ) {
-        let (key, ballot) = (self.replica.record.key, self.ballot);
-        let mut targets: Members = self.best.record.listed().collect();
-        // Twice the replication factor, because the replacements of silent replicas follow them on
-        // the ring.
-        let mut reach = cx.policy.copies * 2;
-        if cx.breaks(Break::AskTheRing) {
-            targets.clear();
-            reach = cx.policy.copies;
-        }
-        targets.extend(self.owner());
-        targets.extend(cx.topology.recent_holders(key.position, reach));
-        targets.extend(cx.topology.unplaced(key));
-        if self.ask_all {
-            targets.extend(cx.view().live().map(|info| info.id));
-        }
-        targets.sort_unstable();
-        targets.dedup();
-        targets.retain(|member| *member != cx.me() && !cx.view().is_gone(*member));
-        // Rule 16: no other member would promise before the owner has.
-        let inviter = self.invited_by;
-        targets.retain(|member| inviter.is_none_or(|inviter| *member == inviter));
+        let key = self.replica.record.key;
+        let ballot = self.ballot;
+        let retransmit = recipients == Recipients::WithoutPromise;
+        let mut targets = self.required_members(cx);
+
         // Until the echo, the claim or its reply may be waiting behind other frames.
         self.stamps
             .retain(|(to, stamp)| cx.awaits_echo(*to, key, *stamp));
         targets.retain(|member| {
-            let asked = self.asked.contains(member);
+            let was_asked = self.asked.contains(member);
             let is_in_flight = self.stamps.iter().any(|(to, _)| to == member);
-            !asked || (retransmit && !self.granted.contains(member) && !is_in_flight)
+            !was_asked || (retransmit && !self.granted.contains(member) && !is_in_flight)
         });
+
         for member in targets {
             self.stamps.push((member, cx.probe(member, key, now)));
             cx.send(member, key, Frame::Claim(Claim { key, ballot }));
@@ -179,10 +176,41 @@ impl PendingClaim {
                 self.asked.push(member);
             }
         }
-        let pauses =
+
+        let backoff_steps =
             u32::try_from(cx.active_waits() / WAITERS_PER_BACKOFF_STEP + 1).unwrap_or(u32::MAX);
-        self.retransmit_at = now + (RETRANSMIT_INTERVAL * pauses).min(CLAIM_TIMEOUT);
+        self.retransmit_at = now + (RETRANSMIT_INTERVAL * backoff_steps).min(CLAIM_TIMEOUT);
         cx.timers.revisit(self.retransmit_at, key);
+    }
+
+    /// Returns the other members that may have a record of the call, in ID order.
+    fn required_members<H>(&self, cx: &ClusterContext<H>) -> Members {
+        let key = self.replica.record.key;
+        let mut members: Members = self.best.record.listed().collect();
+        // Twice the replication factor, because the replacements of silent replicas follow them on
+        // the ring.
+        let mut ring_holders = cx.policy.copies * 2;
+        if cx.breaks(Break::AskTheRing) {
+            members.clear();
+            ring_holders = cx.policy.copies;
+        }
+
+        members.extend(self.owner());
+        members.extend(cx.topology.recent_holders(key.position, ring_holders));
+        members.extend(cx.topology.unplaced(key));
+        if self.ask_all {
+            members.extend(cx.view().live().map(|info| info.id));
+        }
+
+        members.sort_unstable();
+        members.dedup();
+        members.retain(|member| *member != cx.me() && !cx.view().is_gone(*member));
+
+        // Rule 16: no other member would promise before the owner has.
+        if let Some(owner) = self.handover_from {
+            members.retain(|member| *member == owner);
+        }
+        members
     }
 
     /// Returns the last known owner, or `None` if no record is known.
@@ -193,7 +221,7 @@ impl PendingClaim {
 
     /// Returns whether a promise has a later state whose age is unknown (rule 24). A promise has no
     /// stamp, and may have waited for as long as this member was stalled or isolated.
-    pub(crate) fn cannot_date<H>(
+    pub(crate) fn has_unknown_age<H>(
         &self,
         cx: &ClusterContext<H>,
         promised: &PromiseRecord,
@@ -203,6 +231,7 @@ impl PendingClaim {
         let is_later = |record: &Record| {
             record.rank() > best.rank() && record.bare_state() != best.bare_state()
         };
+
         now.since(self.since) > PROMISE_WAIT_MAX
             && cx.detector.must_abstain(now)
             && !best.key.is_name()
@@ -220,37 +249,9 @@ impl PendingClaim {
         if !self.granted.contains(&from) {
             self.granted.push(from);
         }
+
         match record {
-            PromiseRecord::Known(mut record) => {
-                self.holders.push(from);
-                let shard = cx.topology.shard_of(from, record.key);
-                let latency = millis(cx.streams.clocks.latency(shard));
-                record.age_ms = record.age_ms.saturating_add(latency);
-                let best = &self.best.record;
-                // Rule 31: a stored record does not name its owner, so its version decides.
-                let is_stored = [record.ballot.owner, best.ballot.owner].contains(&MemberId::DARK);
-                let newer = if is_stored && record.ballot.epoch == best.ballot.epoch {
-                    record.version > best.version
-                } else {
-                    cx.is_newer(record.rank(), best.rank())
-                };
-                let mut other = Replica { record, at: now };
-                if !is_stored && !cx.sabotage.reverts(Revert::RecordDatedAtArrival) {
-                    other.age_like(&self.best, now);
-                    self.best.age_like(&other, now);
-                }
-                if self.replica.record.key.is_name() {
-                    // NAMES.md N3: merge all promised states.
-                    let state = self.best.merge(&other, cx.kinds, now);
-                    let higher = if newer { &other } else { &self.best };
-                    self.best = higher.clone().with_state(state, now);
-                } else if newer {
-                    self.best = other;
-                }
-                if newer {
-                    self.send_claims(cx, false, now);
-                }
-            }
+            PromiseRecord::Known(record) => self.add_promised_record(cx, from, record, now),
             PromiseRecord::Released { ballot, version } => {
                 self.released.push((from, (ballot, version)));
             }
@@ -258,21 +259,66 @@ impl PendingClaim {
         }
     }
 
+    /// Compares the record in a promise with the best one so far. A newer record may list further
+    /// members, which are then asked too.
+    fn add_promised_record<H>(
+        &mut self,
+        cx: &mut ClusterContext<H>,
+        from: MemberId,
+        mut record: Record,
+        now: Instant,
+    ) {
+        self.holders.push(from);
+
+        let shard = cx.topology.shard_of(from, record.key);
+        let latency_ms = millis(cx.streams.clocks.latency(shard));
+        record.age_ms = record.age_ms.saturating_add(latency_ms);
+
+        // Rule 31: a stored record does not name its owner, so its version decides.
+        let best = &self.best.record;
+        let is_stored = [record.ballot.owner, best.ballot.owner].contains(&MemberId::DARK);
+        let is_newer = if is_stored && record.ballot.epoch == best.ballot.epoch {
+            record.version > best.version
+        } else {
+            cx.is_newer(record.rank(), best.rank())
+        };
+
+        let mut promised = Replica { record, at: now };
+        if !is_stored && !cx.sabotage.reverts(Revert::RecordDatedAtArrival) {
+            promised.raise_age_to(&self.best, now);
+            self.best.raise_age_to(&promised, now);
+        }
+
+        if self.replica.record.key.is_name() {
+            // NAMES.md N3: merge all promised states.
+            let state = self.best.merge(&promised, cx.kinds, now);
+            let higher = if is_newer { &promised } else { &self.best };
+            self.best = higher.clone().with_state(state, now);
+        } else if is_newer {
+            self.best = promised;
+        }
+
+        if is_newer {
+            self.send_claims(cx, Recipients::Unasked, now);
+        }
+    }
+
     /// Returns whether `from` is the owner that requested the handover. If so, the other members
     /// can now be asked (rule 16).
-    pub(crate) fn accept_inviter_promise(&mut self, from: MemberId) -> bool {
-        let is_inviter = self.invited_by == Some(from);
-        if is_inviter {
-            self.invited_by = None;
+    pub(crate) fn accept_owner_promise(&mut self, from: MemberId) -> bool {
+        let is_owner = self.handover_from == Some(from);
+        if is_owner {
+            self.handover_from = None;
         }
-        is_inviter
+        is_owner
     }
 
     /// Checks whether all required members have promised (rule 12), and retransmits the claim when
     /// due.
     pub(crate) fn evaluate<H>(&mut self, cx: &mut ClusterContext<H>, now: Instant) -> ClaimStatus {
-        let (key, since) = (self.replica.record.key, self.since);
+        let key = self.replica.record.key;
         let best = self.best.record.ballot;
+
         if best.epoch >= self.ballot.epoch {
             return ClaimStatus::Lost(best);
         }
@@ -281,31 +327,43 @@ impl PendingClaim {
         {
             return ClaimStatus::Obsolete(mark);
         }
+
         let missing = self.missing(cx);
-        let granted = !self.granted.is_empty();
-        let first = cx.breaks(Break::FirstPromiseWins) && granted;
-        let all = missing.is_empty() && (granted || cx.is_answered_since(since, key, now));
-        if all && self.best.record.is_nothing() && !key.is_name() {
+        let has_promise = !self.granted.is_empty();
+        let wins_by_sabotage = cx.breaks(Break::FirstPromiseWins) && has_promise;
+        // Without any promise, this member may be the one that is isolated.
+        let is_complete =
+            missing.is_empty() && (has_promise || cx.is_answered_since(self.since, key, now));
+        if is_complete && self.best.record.is_nothing() && !key.is_name() {
             return self.evaluate_new_call(cx);
         }
-        if first || (all && !self.awaits_majority(cx, now)) {
+        if wins_by_sabotage || (is_complete && !self.awaits_majority(cx, now)) {
             return ClaimStatus::Won;
         }
-        // The owner has either kept the call or is silent, in which case an ordinary claim will do.
-        let least = match self.is_invited() {
-            true => HANDOVER_TIMEOUT,
-            false => CLAIM_TIMEOUT,
+
+        // A handover times out sooner. The owner has then either kept the call or is silent, in
+        // which case an ordinary claim will do.
+        let min_timeout = if self.awaits_owner_promise() {
+            HANDOVER_TIMEOUT
+        } else {
+            CLAIM_TIMEOUT
         };
-        let needed = missing.iter().map(|member| cx.claim_time(*member, key));
-        if now.since(since) >= needed.fold(least, Duration::max) {
+        let timeout = missing
+            .iter()
+            .map(|member| cx.claim_time(*member, key))
+            .fold(min_timeout, Duration::max);
+        if now.since(self.since) >= timeout {
             return ClaimStatus::Lost(self.replica.record.ballot);
         }
+
         // Contact with endpoints wakes the calls that wait for silent members.
-        for member in if all { &self.asked } else { &missing } {
+        let awaited = if is_complete { &self.asked } else { &missing };
+        for member in awaited {
             cx.watch(*member, key);
         }
+
         if now >= self.retransmit_at {
-            self.send_claims(cx, true, now);
+            self.send_claims(cx, Recipients::WithoutPromise, now);
         }
         ClaimStatus::Open
     }
@@ -317,10 +375,13 @@ impl PendingClaim {
         if key.is_name() {
             return false;
         }
-        let mut silent = self.asked.iter().filter(|one| !self.granted.contains(one));
-        let is_outnumbered =
-            silent.any(|member| cx.may_run_unseen(*member, key)) && cx.must_await_majority(now);
-        is_outnumbered || cx.seems_unplugged(now) || self.awaits_retransmission(cx)
+
+        let other_may_serve = self
+            .asked
+            .iter()
+            .any(|member| !self.granted.contains(member) && cx.may_run_unseen(*member, key));
+        let is_outnumbered = other_may_serve && cx.must_await_majority(now);
+        is_outnumbered || cx.seems_disconnected(now) || self.awaits_retransmission(cx)
     }
 
     /// Returns whether the claim is only for datagrams that do not show contact with endpoints.
@@ -331,17 +392,17 @@ impl PendingClaim {
             && !cx.sabotage.reverts(Revert::ActsWhileCutOff)
             && self
                 .last_arrival
-                .is_some_and(|at| cx.initiative.may_be_unplugged_since(at))
+                .is_some_and(|at| cx.initiative.may_be_disconnected_since(at))
     }
 
     /// Decides a claim for an originated call that no responsive member has (rule 30).
     fn evaluate_new_call<H>(&self, cx: &ClusterContext<H>) -> ClaimStatus {
-        let spent = self
+        let used_epoch = self
             .released
             .iter()
             .map(|(_, (ballot, _))| ballot.epoch)
             .max();
-        match spent.filter(|epoch| *epoch >= self.ballot.epoch) {
+        match used_epoch.filter(|epoch| *epoch >= self.ballot.epoch) {
             Some(epoch) => ClaimStatus::EpochUsed(epoch),
             None if cx.holds_majority(self.best.record.key) => ClaimStatus::Won,
             None => ClaimStatus::Lost(Ballot::default()),
@@ -355,14 +416,16 @@ impl PendingClaim {
         if best.key.is_name() || best.is_nothing() {
             return None; // NAMES.md N6, rule 30
         }
-        let released = self.released.iter().find(|(member, mark)| {
-            let named = best.members.contains(member) || best.ballot.owner == *member;
-            let purged = mark.1 == ENDED && mark.0 >= best.ballot;
+
+        let (_, mark) = self.released.iter().find(|(member, mark)| {
+            let (ballot, version) = *mark;
+            let is_named = best.members.contains(member) || best.ballot.owner == *member;
+            let is_purged = version == ENDED && ballot >= best.ballot;
             // Rule 31: the members that had later versions may have lost them.
             let is_stored = best.ballot.owner == MemberId::DARK;
-            (named && !is_stored && *mark >= best.rank()) || purged
-        });
-        released.map(|(_, mark)| *mark)
+            (is_named && !is_stored && *mark >= best.rank()) || is_purged
+        })?;
+        Some(*mark)
     }
 
     /// Returns the members whose promise is missing. These include all that were asked, not only
@@ -370,9 +433,11 @@ impl PendingClaim {
     /// ones.
     fn missing<H>(&self, cx: &ClusterContext<H>) -> Members {
         let best = &self.best.record;
-        let of_ring = cx.breaks(Break::AskTheRing);
-        best.listed()
-            .filter(|_| !of_ring)
+        let listed = (!cx.breaks(Break::AskTheRing)).then(|| best.listed());
+
+        listed
+            .into_iter()
+            .flatten()
             .chain(self.owner())
             .chain(self.asked.iter().copied())
             .filter(|member| *member != cx.me() && !self.granted.contains(member))
@@ -383,28 +448,24 @@ impl PendingClaim {
     /// Builds the first record of the new ballot, which lists the previous replicas as `old` (rule
     /// 14).
     pub(crate) fn win<H>(self, cx: &ClusterContext<H>, now: Instant) -> WonClaim {
-        let owner = self.owner();
-        let granted = owner.is_none_or(|owner| self.granted.contains(&owner));
-        let mut best = self.best.aged(now);
         let me = cx.me();
+        let owner = self.owner();
+        let owner_has_promised = owner.is_none_or(|owner| self.granted.contains(&owner));
+
+        let mut best = self.best.aged(now);
         if best.is_nothing() && best.key.is_name() {
             // NAMES.md N2: this member never uses a version twice.
             best.version = now.as_nanos();
-        } else if best.key.is_name() && !granted {
-            (best.state, best.age_ms) = (cx.kinds.inherit(best.key, self.best.as_aged(now)), 0);
+        } else if best.key.is_name() && !owner_has_promised {
+            best.state = cx.kinds.inherit(best.key, self.best.as_aged(now));
+            best.age_ms = 0;
         }
-        let lineage = (!best.is_nothing() && !best.key.is_name()).then(|| {
-            let mut lineage = Lineage::of(&best);
-            lineage.add(Step::new(best.rank()));
-            // The owner of a tombstone knows of the end.
-            let holders = best.listed().chain(owner.filter(|_| !best.has_ended()));
-            let absent = holders.filter(|member| cx.may_run_unseen(*member, best.key));
-            absent.for_each(|member| lineage.add_absent(member));
-            lineage.absent.retain(|member| member.node != me.node);
-            lineage
-        });
+        let is_existing_call = !best.is_nothing() && !best.key.is_name();
+        let lineage = is_existing_call.then(|| successor_lineage(cx, &best));
+
         let listed: Members = best.listed().filter(|member| *member != me).collect();
         let members = cx.propose(best.key, &listed);
+
         // A later incarnation of a member that is gone may have kept its replica.
         let (gone, old): (Members, Members) =
             listed.into_iter().partition(|old| cx.view().is_gone(*old));
@@ -414,8 +475,9 @@ impl PendingClaim {
         if !self.replica.is_placeholder() {
             stray.push(self.replica.record.ballot.owner);
         }
-        stray.retain(|one| *one != MemberId::DARK);
-        let silent = owner.filter(|owner| *owner != me && !granted);
+        stray.retain(|member| *member != MemberId::DARK);
+
+        let taken_from = owner.filter(|owner| *owner != me && !owner_has_promised);
         WonClaim {
             record: Record {
                 ballot: self.ballot,
@@ -427,7 +489,7 @@ impl PendingClaim {
             },
             lineage,
             stray,
-            taken_from: silent,
+            taken_from,
             queue: self.queue,
         }
     }
@@ -437,4 +499,21 @@ impl PendingClaim {
         let queue = self.queue.take();
         (self.replica, queue)
     }
+}
+
+/// Returns the lineage with which a new ballot continues the call of the `best` record.
+fn successor_lineage<H>(cx: &ClusterContext<H>, best: &Record) -> Lineage {
+    let mut lineage = Lineage::of(best);
+    lineage.add(Step::new(best.rank()));
+
+    // The owner of a tombstone knows of the end.
+    let owner = (!best.has_ended()).then_some(best.ballot.owner);
+    for holder in best.listed().chain(owner) {
+        if cx.may_run_unseen(holder, best.key) {
+            lineage.add_absent(holder);
+        }
+    }
+
+    lineage.absent.retain(|member| member.node != cx.me().node);
+    lineage
 }

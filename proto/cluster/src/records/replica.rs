@@ -31,13 +31,13 @@ impl Replica {
 
     /// Returns the milliseconds since the state was written.
     pub(crate) fn age_ms(&self, now: Instant) -> u32 {
-        let written = self.record.age_ms;
-        written.saturating_add(millis(now.since(self.at)))
+        let elapsed_ms = millis(now.since(self.at));
+        self.record.age_ms.saturating_add(elapsed_ms)
     }
 
     /// Raises the age to that of `other` if both have the same state. A delay that was not noticed
     /// can only have made a replica appear younger.
-    pub(crate) fn age_like(&mut self, other: &Self, now: Instant) {
+    pub(crate) fn raise_age_to(&mut self, other: &Self, now: Instant) {
         let missed = other.age_ms(now).saturating_sub(self.age_ms(now));
         if missed > 0 && self.record.bare_state() == other.record.bare_state() {
             self.record.age_ms = self.record.age_ms.saturating_add(missed);
@@ -73,7 +73,9 @@ impl Replica {
 
     /// Replaces the state, and resets its age.
     pub(crate) fn with_state(mut self, state: Bytes, now: Instant) -> Self {
-        (self.record.state, self.record.age_ms, self.at) = (state, 0, now);
+        self.record.state = state;
+        self.record.age_ms = 0;
+        self.at = now;
         self
     }
 

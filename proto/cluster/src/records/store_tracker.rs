@@ -39,8 +39,9 @@ impl StoreTracker {
 
     /// Takes the next key that may differ from the store.
     pub(crate) fn pop(&mut self) -> Option<CallId> {
-        let next = self.touched.range(self.next..).next();
-        self.next = *next.or_else(|| self.touched.first())?;
+        // Wrap around at the end of the ring.
+        let following = self.touched.range(self.next..).next();
+        self.next = *following.or_else(|| self.touched.first())?;
         self.touched.take(&self.next)
     }
 
@@ -53,12 +54,13 @@ impl StoreTracker {
     /// Notes that the store is to hold `record` under `key`. Returns whether that is a change.
     pub(crate) fn update(&mut self, key: CallId, record: Option<&Record>) -> bool {
         match record.map(fingerprint) {
-            Some(print) => self.written.insert(key, print) != Some(print),
+            Some(hash) => self.written.insert(key, hash) != Some(hash),
             None => self.written.remove(&key).is_some(),
         }
     }
 }
 
+/// Returns a hash that changes whenever the record must be written again. It is never 0.
 fn fingerprint(record: &Record) -> u64 {
     // Replicas of a named record are merged, and can differ at the same version.
     let state = record.key.is_name().then_some(&record.state);

@@ -43,8 +43,11 @@ impl Activity {
     /// Adds what members with an agreeing clock have reported. This node is about to drop records
     /// on that evidence, and must be able to pass it on if those members restart.
     pub fn merge(&mut self, evidence: &Evidence) {
-        let reports = evidence.reports.values();
-        for Received { report, .. } in reports.filter(|one| one.has_clock && one.clocks_agree()) {
+        let trusted = evidence
+            .reports
+            .values()
+            .filter(|received| received.has_clock && received.clocks_agree());
+        for Received { report, .. } in trusted {
             for (node, at) in report.served.iter().filter(|(_, at)| **at <= report.wall) {
                 let known = self.served.entry(*node).or_default();
                 *known = (*known).max(*at);
@@ -55,12 +58,14 @@ impl Activity {
     /// Records the members that serve in `view`.
     pub fn observe(&mut self, view: &View, now: Instant, wall: Duration) {
         self.serving_since.retain(|member, _| view.is_live(*member));
-        for member in view.live().filter(|one| serves(one)) {
+
+        for member in view.live().filter(|member| serves(member)) {
             let since = *self.serving_since.entry(member.id).or_insert(now);
             if now.since(since) >= SERVING_AFTER {
                 self.served.insert(member.id.node, wall);
             }
         }
+
         while self.served.len() > NODES_MAX
             && let Some((&oldest, _)) = self.served.iter().min_by_key(|(_, at)| **at)
         {
@@ -78,7 +83,7 @@ impl Activity {
 
 /// Whether a member can advance calls that were stored before it started.
 fn serves(member: &MemberInfo) -> bool {
-    let cold_start = &member.meta.night;
+    let cold_start = member.meta.cold_start();
     let has_records = !cold_start.waits() && !cold_start.is_store_unread();
     member.state == MemberState::Alive
         && member.known
@@ -95,6 +100,7 @@ pub struct ActivityReport {
     pub served: BTreeMap<NodeId, Duration>,
 }
 
+/// A report, as the recovering node holds it.
 #[derive(Clone, Debug)]
 struct Received {
     report: ActivityReport,
@@ -119,6 +125,7 @@ impl Received {
         let Some((own, theirs)) = own_elapsed.zip(self.report.wall.checked_sub(served)) else {
             return direct;
         };
+
         let relative = own.saturating_sub(theirs);
         if current_at > self.report.wall {
             relative
@@ -137,6 +144,14 @@ pub struct AssessedRecord {
     pub outdated: bool,
 }
 
+/// The time for which a stored record has not been written.
+#[derive(Clone, Copy, Debug)]
+struct Downtime {
+    duration: Duration,
+    /// Two clocks agree on it.
+    is_confirmed: bool,
+}
+
 /// The reports that a recovering node has collected.
 #[derive(Clone, Debug, Default)]
 pub struct Evidence {
@@ -146,35 +161,42 @@ pub struct Evidence {
 impl Evidence {
     /// Adds another member's report, which arrived at `wall`.
     pub fn add(&mut self, from: NodeId, report: ActivityReport, wall: Duration) {
-        self.insert(from, report, wall, true);
+        let received = Received {
+            report,
+            at: wall,
+            has_clock: true,
+        };
+        self.reports.insert(from, received);
     }
 
     /// Adds this node's own report.
     pub fn add_own(&mut self, me: NodeId, report: ActivityReport) {
-        let wall = report.wall;
-        self.insert(me, report, wall, false);
+        let received = Received {
+            at: report.wall,
+            report,
+            has_clock: false,
+        };
+        self.reports.insert(me, received);
     }
 
     /// Adds a member that sends no report, because it has no store or runs an older release. It is
     /// assumed to serve unless it is known to have just started.
     pub fn add_silent(&mut self, member: &MemberInfo, last: &LastMembership, wall: Duration) {
-        let serves = matches!(
-            member.meta.night,
+        let is_running = matches!(
+            member.meta.cold_start(),
             ColdStartState::None | ColdStartState::Over
         ) || last.lives.contains(&member.id);
-        let served = serves && member.meta.role == Role::Member;
-        let served = served.then_some((member.id.node, wall)).into_iter();
-        let served = served.collect();
-        self.insert(member.id.node, ActivityReport { wall, served }, wall, false);
-    }
+        let mut served = BTreeMap::new();
+        if is_running && member.meta.role == Role::Member {
+            served.insert(member.id.node, wall);
+        }
 
-    fn insert(&mut self, from: NodeId, report: ActivityReport, at: Duration, has_clock: bool) {
         let received = Received {
-            report,
-            at,
-            has_clock,
+            report: ActivityReport { wall, served },
+            at: wall,
+            has_clock: false,
         };
-        self.reports.insert(from, received);
+        self.reports.insert(member.id.node, received);
     }
 
     /// Whether the node's report has been added.
@@ -185,30 +207,42 @@ impl Evidence {
 
     /// The members whose clocks disagree with this node's, and by how many seconds they are ahead.
     pub fn clock_offsets(&self) -> impl Iterator<Item = (NodeId, f64)> {
-        let all = self.reports.iter();
-        all.filter(|(_, one)| !one.clocks_agree())
-            .map(|(node, one)| (*node, one.report.wall.as_secs_f64() - one.at.as_secs_f64()))
+        self.reports
+            .iter()
+            .filter(|(_, received)| !received.clocks_agree())
+            .map(|(node, received)| {
+                let offset_s = received.report.wall.as_secs_f64() - received.at.as_secs_f64();
+                (*node, offset_s)
+            })
     }
 
-    /// The time since `current_at`, and whether two clocks agree on it. The shortest reading is
-    /// taken, because a timer that fires late ends no call.
-    fn downtime(&self, current_at: Duration, wall: Duration) -> (Duration, bool) {
+    /// Estimates the time since `current_at`. The shortest reading is taken, because a timer that
+    /// fires late ends no call.
+    fn downtime(&self, current_at: Duration, wall: Duration) -> Downtime {
         let readings = || {
-            let others = self.reports.values().filter(|one| one.has_clock);
-            let clocks = others.map(|one| one.report.wall + wall.saturating_sub(one.at));
-            let clocks = clocks.chain([wall]);
-            clocks.filter_map(|clock| clock.checked_sub(current_at))
+            self.reports
+                .values()
+                .filter(|received| received.has_clock)
+                .map(|received| received.report.wall + wall.saturating_sub(received.at))
+                .chain([wall])
+                .filter_map(|clock| clock.checked_sub(current_at))
         };
+
         let shortest = readings().min().unwrap_or_default();
-        let agreeing = readings().filter(|one| *one <= shortest + CLOCK_TOLERANCE);
-        (shortest, agreeing.count() >= 2)
+        let agreeing = readings()
+            .filter(|reading| *reading <= shortest + CLOCK_TOLERANCE)
+            .count();
+        Downtime {
+            duration: shortest,
+            is_confirmed: agreeing >= 2,
+        }
     }
 
     /// How long after `current_at` the node was seen to serve. `None`: no report mentions it.
     fn served_after(&self, node: NodeId, current_at: Duration) -> Option<Duration> {
-        let seen = self.reports.values().filter_map(|one| {
-            let served = one.report.served.get(&node)?;
-            Some(one.served_after(*served, current_at))
+        let seen = self.reports.values().filter_map(|received| {
+            let served = received.report.served.get(&node)?;
+            Some(received.served_after(*served, current_at))
         });
         seen.max().or(self.has(node).then_some(Duration::ZERO))
     }
@@ -220,11 +254,14 @@ impl Evidence {
         let any_served = || {
             self.reports
                 .keys()
-                .any(|one| has_served(*one) == Some(true))
+                .any(|reporter| has_served(*reporter) == Some(true))
         };
+
         // While a record was unresolved here, this node did not run its call.
-        let mut listed = holders(&stored.record).filter(|one| !stored.pinned || one.node != me);
-        stored.outdated || listed.any(|one| has_served(one.node).unwrap_or_else(any_served))
+        let mut candidates =
+            holders(&stored.record).filter(|holder| !stored.pinned || holder.node != me);
+        stored.outdated
+            || candidates.any(|holder| has_served(holder.node).unwrap_or_else(any_served))
     }
 
     /// Assesses one record. Returns `None` if it has expired, or if a replica that it lists has
@@ -237,25 +274,33 @@ impl Evidence {
         wall: Duration,
     ) -> Option<AssessedRecord> {
         let mut record = stored.record.clone();
-        let (downtime, agreed) = self.downtime(stored.current_at, wall);
+        let Downtime {
+            duration: downtime,
+            is_confirmed,
+        } = self.downtime(stored.current_at, wall);
         let expired = downtime >= EXPIRY;
         let mut outdated = self.is_outdated(stored, view.me.node);
+
         if record.key.is_name() {
             // Merging an old state of a named record is always safe (NAMES.md N3).
             record.age_ms = record.age_ms.saturating_add(millis(downtime));
-            let outdated = false;
-            return (!expired).then_some(AssessedRecord { record, outdated });
+            return (!expired).then_some(AssessedRecord {
+                record,
+                outdated: false,
+            });
         }
+
         let survived = |member: MemberId| {
             let after = self.served_after(member.node, stored.current_at);
             view.is_live(member) && after.is_some_and(|after| after > LATE_JOIN)
         };
-        if (expired && agreed) || holders(&record).any(survived) {
+        if (expired && is_confirmed) || holders(&record).any(survived) {
             return None;
         }
+
         outdated |= expired;
         // The session timer of an outdated record may have been refreshed many times since.
-        if !outdated && (agreed || downtime <= PLAUSIBLE_DOWNTIME) {
+        if !outdated && (is_confirmed || downtime <= PLAUSIBLE_DOWNTIME) {
             record.age_ms = record.age_ms.saturating_add(millis(downtime));
         }
         Some(AssessedRecord { record, outdated })
@@ -264,8 +309,9 @@ impl Evidence {
 
 /// The owner and the replicas that a record names.
 pub(super) fn holders(record: &Record) -> impl Iterator<Item = MemberId> + '_ {
-    let all = std::iter::once(record.ballot.owner).chain(record.listed());
-    all.filter(|member| *member != MemberId::DARK)
+    std::iter::once(record.ballot.owner)
+        .chain(record.listed())
+        .filter(|member| *member != MemberId::DARK)
 }
 
 #[cfg(test)]
@@ -379,7 +425,7 @@ mod tests {
             let now = WRITTEN + span;
             evidence(now, Some((now, now))).assess(&stored(), &view(1), now)
         };
-        assert!(after(LATE_JOIN).is_some_and(|one| one.outdated));
+        assert!(after(LATE_JOIN).is_some_and(|assessed| assessed.outdated));
         assert_eq!(after(LATE_JOIN + SECOND), None);
     }
 
@@ -388,7 +434,7 @@ mod tests {
         let (mut stored, now) = (stored(), WRITTEN + HOUR);
         stored.record.key.nonce = USER.into();
         let assessed = evidence(now, Some((now, now))).assess(&stored, &view(1), now);
-        let assessed = assessed.map(|one| (one.record.age_ms, one.outdated));
+        let assessed = assessed.map(|assessed| (assessed.record.age_ms, assessed.outdated));
         assert_eq!(assessed, Some((3_600_000, false)));
     }
 
@@ -400,8 +446,8 @@ mod tests {
         };
         let parse = |record| {
             let entries = [head.encode(), record].map(|(key, value)| (key, value.unwrap()));
-            let one = Contents::parse(&entries).records.remove(0);
-            (one.current_at, one.outdated)
+            let parsed = Contents::parse(&entries).records.remove(0);
+            (parsed.current_at, parsed.outdated)
         };
         let record = stored().record;
         let plain = encode_change(&(record.key, Some(record)), WRITTEN);

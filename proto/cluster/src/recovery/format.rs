@@ -55,6 +55,7 @@ fn encode_record(time: Duration, record: &Record, pin: Pin) -> Vec<u8> {
     if pin == Pin::Unpinned && fields.is_empty() {
         return encode(time, record);
     }
+
     let mut bytes = encode(time, &(record.without_extensions(), pin));
     bytes.extend(fields.encode());
     bytes
@@ -63,7 +64,8 @@ fn encode_record(time: Duration, record: &Record, pin: Pin) -> Vec<u8> {
 /// Encodes a result of [`Cluster::take_unstored`](crate::Cluster::take_unstored). `wall` is the
 /// time since 1970, as are all wall-clock times in this module.
 #[must_use]
-pub fn encode_change((key, record): &(CallId, Option<Record>), wall: Duration) -> Change {
+pub fn encode_change(change: &(CallId, Option<Record>), wall: Duration) -> Change {
+    let (key, record) = change;
     let encode = |record| encode_record(wall, record, Pin::Unpinned);
     (key.to_bytes(), record.as_ref().map(encode))
 }
@@ -130,23 +132,30 @@ impl StoredRecord {
 
     fn decode(bytes: &[u8], head: Option<&Head>) -> Option<Self> {
         let (written, mut record, mut suffix) = decode::<Record>(bytes)?;
-        let pin = suffix
-            .section::<Pin>()
-            .ok()?
-            .filter(|pin| *pin != Pin::Unpinned);
-        let pin = pin.map(|pin| pin == Pin::Outdated);
+        let pin = suffix.section::<Pin>().ok()?.unwrap_or(Pin::Unpinned);
         record.set_extensions(&suffix.finish().ok()?);
+        if record.is_nothing() {
+            return None;
+        }
+
+        // An unpinned record was still current when the head was last written.
         let current_at = match (pin, head) {
-            (None, Some(head)) => written.max(head.current_at),
+            (Pin::Unpinned, Some(head)) => written.max(head.current_at),
             _ => written,
         };
         let unchanged_for = current_at.saturating_sub(written);
         record.age_ms = record.age_ms.saturating_add(millis(unchanged_for));
-        (!record.is_nothing()).then_some(Self {
+
+        let outdated = match pin {
+            Pin::Current => false,
+            Pin::Outdated => true,
+            Pin::Unpinned => head.is_none(),
+        };
+        Some(Self {
             record,
             current_at,
-            pinned: pin.is_some(),
-            outdated: pin.unwrap_or(head.is_none()),
+            pinned: pin != Pin::Unpinned,
+            outdated,
         })
     }
 }
@@ -166,11 +175,16 @@ impl Contents {
     /// Parses the entries.
     #[must_use]
     pub fn parse(entries: &[(Key, Vec<u8>)]) -> Self {
-        let head = entries.iter().find(|(key, _)| *key == HEAD_KEY);
-        let head = head.and_then(|(_, bytes)| Head::decode(bytes));
-        let records = entries.iter().filter(|(key, _)| *key != HEAD_KEY);
-        let records = records.filter_map(|(_, bytes)| StoredRecord::decode(bytes, head.as_ref()));
-        let records: Vec<_> = records.collect();
+        let head = entries
+            .iter()
+            .find(|(key, _)| *key == HEAD_KEY)
+            .and_then(|(_, bytes)| Head::decode(bytes));
+        let records: Vec<_> = entries
+            .iter()
+            .filter(|(key, _)| *key != HEAD_KEY)
+            .filter_map(|(_, bytes)| StoredRecord::decode(bytes, head.as_ref()))
+            .collect();
+
         Self {
             undecodable: entries.len() - records.len() - usize::from(head.is_some()),
             head,
@@ -182,7 +196,10 @@ impl Contents {
     /// [`Cluster::resync_store`](crate::Cluster::resync_store).
     #[must_use]
     pub fn keys(entries: &[(Key, Vec<u8>)]) -> Vec<CallId> {
-        let keys = entries.iter().filter(|(key, _)| *key != HEAD_KEY);
-        keys.map(|(key, _)| CallId::from_bytes(*key)).collect()
+        entries
+            .iter()
+            .filter(|(key, _)| *key != HEAD_KEY)
+            .map(|(key, _)| CallId::from_bytes(*key))
+            .collect()
     }
 }

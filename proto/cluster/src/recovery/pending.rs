@@ -54,7 +54,7 @@ struct Pending {
     due: Instant,
     /// The members that have answered in this round, without being its owner.
     answered: Members,
-    /// Those of them that do not have the record.
+    /// The members among `answered` that do not have the record.
     lacking: Members,
     /// Messages that wait for the decision.
     parked: MessageQueue,
@@ -76,8 +76,8 @@ pub(crate) enum RecoveryReply {
 }
 
 impl From<&LocateResult> for RecoveryReply {
-    fn from(standing: &LocateResult) -> Self {
-        match *standing {
+    fn from(result: &LocateResult) -> Self {
+        match *result {
             LocateResult::Unknown { let_go } => let_go.map_or(Self::Unknown, Self::Ended),
             LocateResult::Owner { ballot } => Self::Owner(ballot),
             LocateResult::Copy {
@@ -134,7 +134,7 @@ impl PendingRecords {
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
-        self.records.values().map(|one| &one.replica.record)
+        self.records.values().map(|pending| &pending.replica.record)
     }
 
     pub(crate) fn contains(&self, key: CallId) -> bool {
@@ -143,15 +143,19 @@ impl PendingRecords {
 
     /// Returns the calls of a batch that are pending.
     pub(crate) fn calls_in(&self, batch: &Batch) -> Vec<CallId> {
-        let keys = batch.records.iter().map(|record| record.key);
-        let is_pending = |key: &CallId| self.contains(*key) && !key.is_name();
-        keys.filter(is_pending).collect()
+        batch
+            .records
+            .iter()
+            .map(|record| record.key)
+            .filter(|key| self.contains(*key) && !key.is_name())
+            .collect()
     }
 
     /// Whether messages for `key` wait here.
     pub(crate) fn parks(&self, key: CallId) -> bool {
-        let pending = self.records.get(&key);
-        pending.is_some_and(|one| one.stage != Stage::HeldElsewhere)
+        self.records
+            .get(&key)
+            .is_some_and(|pending| pending.stage != Stage::HeldElsewhere)
     }
 
     /// Queues a message until the record is decided. Returns `false` if the queue is full.
@@ -159,11 +163,13 @@ impl PendingRecords {
         let Some(pending) = self.records.get_mut(&key) else {
             return false;
         };
+
         if pending.stage == Stage::Probing && matches!(routed.message, RelayPayload::Sip { .. }) {
             let event = ProbeEvent::Message(key, routed.message);
             self.probes.push_back(event);
             return true;
         }
+
         let is_first = pending.parked.is_empty() && pending.stage == Stage::Querying;
         let has_room = pending.parked.push(routed);
         if is_first {
@@ -174,10 +180,16 @@ impl PendingRecords {
 
     /// Returns the reply to a `Locate`. Its epoch is 0, so that any real ballot takes precedence.
     pub(crate) fn locate_result(&self, key: CallId, me: MemberId) -> Option<LocateResult> {
-        let pending = self.records.get(&key).filter(|_| self.parks(key))?;
-        let owner = MemberId::DARK;
+        if !self.parks(key) {
+            return None;
+        }
+
+        let pending = self.records.get(&key)?;
         Some(LocateResult::Copy {
-            ballot: Ballot { epoch: 0, owner },
+            ballot: Ballot {
+                epoch: 0,
+                owner: MemberId::DARK,
+            },
             members: Members::from_iter([me]),
             owner_silent: !pending.outdated,
         })
@@ -196,8 +208,9 @@ impl PendingRecords {
 
     /// The epoch of the record, or 0.
     pub(crate) fn epoch(&self, key: CallId) -> u32 {
-        let pending = self.records.get(&key);
-        pending.map_or(0, |one| one.replica.record.ballot.epoch)
+        self.records
+            .get(&key)
+            .map_or(0, |pending| pending.replica.record.ballot.epoch)
     }
 
     fn schedule(&mut self, key: CallId, at: Instant) {
@@ -235,6 +248,7 @@ pub(crate) struct RecoveryHandler<'a, H> {
 }
 
 impl<H> RecoveryHandler<'_, H> {
+    /// Adds a record from the store, and schedules the first query about it.
     pub(crate) fn load(&mut self, assessed: AssessedRecord, max_wait: Duration, now: Instant) {
         let AssessedRecord {
             mut record,
@@ -243,11 +257,13 @@ impl<H> RecoveryHandler<'_, H> {
         if outdated {
             record.lease = record.lease.saturating_add(LEASES_SKIPPED * CSEQ_LEASE);
         }
+
         let key = record.key;
-        if holders(&record).any(|one| one.node != self.cx.me().node) {
+        if holders(&record).any(|holder| holder.node != self.cx.me().node) {
             self.cx.majority.expect_others(&self.cx.topology);
             self.cx.update_initiative(now);
         }
+
         let pending = Pending {
             replica: Replica { record, at: now },
             outdated,
@@ -266,9 +282,10 @@ impl<H> RecoveryHandler<'_, H> {
     /// Handles the result of a probe. Returns whether the record was dropped.
     pub(crate) fn end_probe(&mut self, key: CallId, confirmed: bool, now: Instant) -> bool {
         let pending = self.pending.records.get_mut(&key);
-        let Some(pending) = pending.filter(|one| one.stage == Stage::Probing) else {
+        let Some(pending) = pending.filter(|pending| pending.stage == Stage::Probing) else {
             return false;
         };
+
         if confirmed {
             pending.outdated = false;
             self.pending.restart(key, Stage::Querying, now);
@@ -292,15 +309,21 @@ impl<H> RecoveryHandler<'_, H> {
                 self.resolve(key, Outcome::Superseded, now);
                 continue;
             }
+
             for member in self.decide(key, now) {
-                let keys = queries.entry(self.cx.topology.shard_of(member, key));
-                keys.or_insert_with(|| vec![QUERY_MARKER]).push(key);
+                let shard = self.cx.topology.shard_of(member, key);
+                queries
+                    .entry(shard)
+                    .or_insert_with(|| vec![QUERY_MARKER])
+                    .push(key);
             }
         }
+
         for (shard, keys) in queries {
             self.cx.links().ping(shard, now);
             self.cx.send_shard(shard, Frame::LocateAll(Keys { keys }));
         }
+
         if !self.pending.due.is_empty() {
             self.cx
                 .timers
@@ -321,19 +344,23 @@ impl<H> RecoveryHandler<'_, H> {
         let Some(pending) = self.pending.records.get(&key) else {
             return true;
         };
+
         if !key.is_name() {
             return self.records.record(key).is_some() || self.records.mark(key).is_some();
         }
         if pending.replica.is_expired(self.cx.kinds, now) {
             return true;
         }
+
         let request = pending.replica.merge_request(now);
         if let Some(replica) = self.records.replica(key) {
             return replica.has_all(&pending.replica, self.cx.kinds, now);
         }
+
         let me = self.cx.me();
-        let owned = self.records.owned_mut(key);
-        owned.is_some_and(|one| one.merge_from(self.cx, me, &request, now).is_some())
+        self.records
+            .owned_mut(key)
+            .is_some_and(|owned| owned.merge_from(self.cx, me, &request, now).is_some())
     }
 
     /// Decides the record if every member has answered. Returns those that have not.
@@ -341,16 +368,25 @@ impl<H> RecoveryHandler<'_, H> {
         let Some(pending) = self.pending.records.get(&key) else {
             return Members::new();
         };
-        let (cx, view) = (&*self.cx, self.cx.view());
+
+        let cx = &*self.cx;
+        let view = cx.view();
         let waits = now < pending.wait_until;
-        let unanswered: Members = (view.live().map(|info| info.id))
+        let unanswered: Members = view
+            .live()
+            .map(|info| info.id)
             .filter(|member| *member != cx.me() && !pending.answered.contains(member))
             .filter(|member| waits || !cx.is_absent(*member, key))
             .collect();
         if !unanswered.is_empty() {
             return unanswered;
         }
-        let is_down = |one: MemberId| !view.node(one.node).is_some_and(|one| one.state.is_live());
+
+        let is_down = |holder: MemberId| {
+            !view
+                .node(holder.node)
+                .is_some_and(|info| info.state.is_live())
+        };
         let record = &pending.replica.record;
         if self.records.has_role(key) {
             self.defer(key, now);
@@ -366,26 +402,27 @@ impl<H> RecoveryHandler<'_, H> {
             // Rule 36: the probe uses a CSeq number of a call that may be running elsewhere.
             self.pending.restart(key, Stage::Querying, now + RETRY);
         }
+
         Members::new()
     }
 
+    /// Asks the shard to probe the endpoints of an outdated record.
     fn start_probe(&mut self, key: CallId) {
-        let all = &mut *self.pending;
-        let Some(pending) = all.records.get_mut(&key) else {
+        let Some(pending) = self.pending.records.get_mut(&key) else {
             return;
         };
         pending.stage = Stage::Probing;
-        all.due.remove(&(pending.due, key));
+        self.pending.due.remove(&(pending.due, key));
+
         let record = Box::new(pending.replica.record.clone());
-        all.probes.push_back(ProbeEvent::Start(record));
+        self.pending.probes.push_back(ProbeEvent::Start(record));
         self.cx.work.route_all(key, pending.parked.take());
     }
 
-    /// A running member holds the record. It stays pending until it has an owner.
+    /// Handles a record that a running member holds. It stays pending until it has an owner.
     fn defer(&mut self, key: CallId, now: Instant) {
-        let all = &mut *self.pending;
-        all.restart(key, Stage::HeldElsewhere, now + RETRY);
-        if let Some(pending) = all.records.get_mut(&key) {
+        self.pending.restart(key, Stage::HeldElsewhere, now + RETRY);
+        if let Some(pending) = self.pending.records.get_mut(&key) {
             self.cx.work.route_all(key, pending.parked.take());
         }
     }
@@ -399,13 +436,15 @@ impl<H> RecoveryHandler<'_, H> {
         now: Instant,
     ) {
         let pending = self.pending.records.get_mut(&key);
-        let Some(pending) = pending.filter(|one| one.stage != Stage::Probing) else {
+        let Some(pending) = pending.filter(|pending| pending.stage != Stage::Probing) else {
             return;
         };
+
         let record = &pending.replica.record;
         // With a running replica, ordinary lookups get replies too, and their marks are less
         // conclusive.
         let is_query = pending.stage == Stage::Querying && !key.is_name();
+
         match reply {
             RecoveryReply::Owner(_) if key.is_name() => {
                 let request = pending.replica.merge_request(now);
@@ -422,10 +461,13 @@ impl<H> RecoveryHandler<'_, H> {
             RecoveryReply::Replica => return self.defer(key, now),
             // The call is restored anyway, and this version may be the newest.
             RecoveryReply::Stored { outdated } => pending.outdated &= outdated,
-            RecoveryReply::Ended(_) | RecoveryReply::Unknown if pending.lacking.contains(&from) => {
+            RecoveryReply::Ended(_) | RecoveryReply::Unknown => {
+                if !pending.lacking.contains(&from) {
+                    pending.lacking.push(from);
+                }
             }
-            RecoveryReply::Ended(_) | RecoveryReply::Unknown => pending.lacking.push(from),
         }
+
         if !pending.answered.contains(&from) {
             pending.answered.push(from);
         }
@@ -435,25 +477,27 @@ impl<H> RecoveryHandler<'_, H> {
     /// Handles the ack that the owner of a named record has merged the pending state.
     pub(crate) fn on_merge_ack(&mut self, ack: &MergeAck, now: Instant) {
         let pending = self.pending.records.get(&ack.key);
-        if pending.is_some_and(|one| fingerprint(&one.replica.record.state) == ack.print) {
+        if pending.is_some_and(|pending| fingerprint(&pending.replica.record.state) == ack.print) {
             self.resolve(ack.key, Outcome::Superseded, now);
         }
     }
 
+    /// Restores or drops a pending record, and routes the messages that have waited for it.
     fn resolve(&mut self, key: CallId, outcome: Outcome, now: Instant) {
-        let all = &mut *self.pending;
-        let Some(mut pending) = all.records.remove(&key) else {
+        let Some(mut pending) = self.pending.records.remove(&key) else {
             return;
         };
-        all.due.remove(&(pending.due, key));
+        self.pending.due.remove(&(pending.due, key));
+
         tracing::debug!(?key, ?outcome, "stored record resolved");
-        let counts = &mut all.counts;
+        let counts = &mut self.pending.counts;
         match outcome {
             Outcome::Restored => counts.restored += 1,
             Outcome::Superseded => counts.superseded += 1,
             Outcome::Unconfirmed => counts.unconfirmed += 1,
         }
-        if all.records.is_empty() {
+
+        if self.pending.records.is_empty() {
             tracing::info!(
                 restored = counts.restored,
                 superseded = counts.superseded,
@@ -461,35 +505,48 @@ impl<H> RecoveryHandler<'_, H> {
                 "a shard has recovered its stored records"
             );
         }
+
         // Rule 22: the owner may be a member that was absent when the record was written.
-        let reports = outcome == Outcome::Superseded
+        let must_report = outcome == Outcome::Superseded
             && self.cx.reports_discarded
-            && !(pending.outdated || key.is_name())
+            && !pending.outdated
+            && !key.is_name()
             && !Lineage::of(&pending.replica.record).absent.is_empty();
+
         if outcome == Outcome::Restored {
             self.insert_orphan(pending.replica.aged(now), &pending.lacking, now);
         }
         self.records.touch(key);
+
         let mut parked = pending.parked.take();
-        parked.retain(|one| now.since(one.since) < T1_X64);
-        if reports {
-            let (queue, ballot) = (parked, Ballot::default());
-            let record = pending.replica.aged(now);
-            self.cx.discarded.push_back((record, ballot));
-            return self.cx.work.add(Work::Later { key, queue, ballot });
+        parked.retain(|routed| now.since(routed.since) < T1_X64);
+        if must_report {
+            let ballot = Ballot::default();
+            self.cx
+                .discarded
+                .push_back((pending.replica.aged(now), ballot));
+            self.cx.work.add(Work::Later {
+                key,
+                queue: parked,
+                ballot,
+            });
+        } else {
+            self.cx.work.route_all(key, parked);
         }
-        self.cx.work.route_all(key, parked);
     }
 
     /// Inserts a stored record as a replica, from which the call will be claimed. The members in
     /// `lacking` have no replica, so they are listed last and are not waited for.
     pub(crate) fn insert_orphan(&mut self, record: Record, lacking: &[MemberId], now: Instant) {
         let mut record = as_orphan(record, self.cx);
-        record.members.dyn_sort_by_key(|one| lacking.contains(one));
+        record
+            .members
+            .dyn_sort_by_key(|member| lacking.contains(member));
+
         let entry = self.records.entry(record.key, now);
         entry.promise(record.ballot);
         entry.role = Role::Replica(Box::new(Replica { record, at: now }));
-        self.cx.note_orphan(MemberId::DARK, now);
+        self.cx.scan_if_orphaned(MemberId::DARK, now);
     }
 }
 
@@ -497,22 +554,30 @@ impl<H> RecoveryHandler<'_, H> {
 /// endpoints find the call at the address that they know.
 fn as_orphan<H>(mut record: Record, cx: &ClusterContext<H>) -> Record {
     let view = cx.view();
-    let before = std::iter::once(record.ballot.owner).chain(record.listed());
-    let back = before.filter_map(|one| view.node(one.node).map(|info| info.id));
+    let former_holders = || std::iter::once(record.ballot.owner).chain(record.listed());
+
+    let returned = former_holders()
+        .filter_map(|holder| view.node(holder.node).map(|info| info.id))
+        .filter(|member| view.is_live(*member));
     let mut members = Members::new();
-    for member in back.filter(|one| view.is_live(*one)).chain([cx.me()]) {
+    for member in returned.chain([cx.me()]) {
         if !members.contains(&member) {
             members.push(member);
         }
     }
+
     // Rule 22: the nodes that are not back may be running the call across a partition.
-    let holders = std::iter::once(record.ballot.owner).chain(record.listed());
-    let is_back = |one: &MemberId| members.iter().any(|member| member.node == one.node);
-    let absent = holders.filter(|one| !is_back(one) && *one != MemberId::DARK);
     let mut lineage = Lineage::of(&record);
-    absent.for_each(|member| lineage.add_absent(member));
+    for holder in former_holders() {
+        let is_back = members.iter().any(|member| member.node == holder.node);
+        if !is_back && holder != MemberId::DARK {
+            lineage.add_absent(holder);
+        }
+    }
     lineage.write(&mut record);
-    (record.members, record.old) = (members, Members::new());
+
+    record.members = members;
+    record.old = Members::new();
     record.ballot.owner = MemberId::DARK;
     // Rule 23: the next block may have been in use before it reached any store.
     record.lease = record.lease.saturating_add(CSEQ_LEASE);

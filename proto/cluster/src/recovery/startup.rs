@@ -14,9 +14,10 @@ pub const LATE_JOIN: Duration = Duration::from_mins(5);
 /// The nodes with a store that were members at the last write, and have not rejoined.
 #[must_use]
 pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
-    let is_back = |node: NodeId| view.live().any(|one| one.known && one.id.node == node);
-    let nodes = last.lives.iter().map(|member| member.node);
-    nodes
+    let is_back = |node: NodeId| view.live().any(|info| info.known && info.id.node == node);
+    last.lives
+        .iter()
+        .map(|member| member.node)
         .filter(|node| *node != view.me.node && !is_back(*node))
         .collect()
 }
@@ -24,13 +25,16 @@ pub fn missing_nodes(last: &LastMembership, view: &View) -> Vec<NodeId> {
 /// Whether another member has survived, or has already stopped waiting for the same nodes.
 #[must_use]
 pub fn others_serve(last: &LastMembership, view: &View) -> bool {
-    let mut others = view.live().filter(|one| one.known && one.id != view.me);
-    others.any(|other| match &other.meta.night {
-        ColdStartState::Over => true,
-        _ if last.lives.contains(&other.id) => true,
-        ColdStartState::Woke(members) => members.iter().any(|one| one.node == view.me.node),
-        ColdStartState::None | ColdStartState::Waits(_) => false,
-    })
+    view.live()
+        .filter(|other| other.known && other.id != view.me)
+        .any(|other| match other.meta.cold_start() {
+            ColdStartState::Over => true,
+            _ if last.lives.contains(&other.id) => true,
+            ColdStartState::Woke(members) => {
+                members.iter().any(|member| member.node == view.me.node)
+            }
+            ColdStartState::None | ColdStartState::Waits(_) => false,
+        })
 }
 
 /// Tracks whether a call that no member has may still come back from a store.
@@ -58,19 +62,21 @@ impl AbsentStores {
     ) {
         self.lost.retain(|_, since| now.since(*since) < LATE_JOIN);
         self.lost.extend(gone.map(|node| (node, now)));
-        self.is_incomplete = view.live().any(|member| match &member.meta.night {
+
+        self.is_incomplete = view.live().any(|member| match member.meta.cold_start() {
             cold_start if !member.known || cold_start.is_store_unread() => true,
             ColdStartState::Waits(_) => true,
-            ColdStartState::Woke(last) => last.iter().any(|one| is_absent(view, one.node)),
+            ColdStartState::Woke(last) => last.iter().any(|former| is_absent(view, former.node)),
             ColdStartState::None | ColdStartState::Over => false,
         });
     }
 
     /// Whether a call that no member has may be in an absent store.
     pub(crate) fn may_hold_calls(&self, view: &View, copies: usize, now: Instant) -> bool {
-        let lost = self.lost.iter();
-        let lost =
-            lost.filter(|(node, since)| now.since(**since) < LATE_JOIN && is_absent(view, **node));
-        self.is_incomplete || lost.count() >= copies.max(1)
+        let recently_lost = self
+            .lost
+            .iter()
+            .filter(|(node, since)| now.since(**since) < LATE_JOIN && is_absent(view, **node));
+        self.is_incomplete || recently_lost.count() >= copies.max(1)
     }
 }

@@ -26,23 +26,33 @@ impl<H> ReplicaHandler<'_, H> {
         batch: Batch,
         now: Instant,
     ) {
-        let checked = (!self.cx.breaks(Break::AnySession)).then_some(session);
-        let Some(upto) = self.cx.streams.accept(shard, checked, &batch) else {
+        let required_session = if self.cx.breaks(Break::AnySession) {
+            None
+        } else {
+            Some(session)
+        };
+        let Some(upto) = self.cx.streams.accept(shard, required_session, &batch) else {
             return;
         };
-        let mut refused = Vec::new();
+
         // Rule 24: the records have aged on their way.
-        let transit = millis(self.cx.streams.clocks.on_stamp(shard, batch.stamp, now));
-        let is_reverted = self.cx.sabotage.reverts(Revert::RecordDatedAtArrival);
-        let transit = if is_reverted { 0 } else { transit };
+        let transit = self.cx.streams.clocks.on_stamp(shard, batch.stamp, now);
+        let transit_ms = if self.cx.sabotage.reverts(Revert::RecordDatedAtArrival) {
+            0
+        } else {
+            millis(transit)
+        };
+
+        let mut refused = Vec::new();
         for mut record in batch.records {
-            record.age_ms = record.age_ms.saturating_add(transit);
+            record.age_ms = record.age_ms.saturating_add(transit_ms);
             let key = record.key;
             self.cx.writes.request(key);
             if let Some(promised) = self.apply(record, now) {
                 refused.push(RejectedRecord { key, promised });
             }
         }
+
         let ack = ReplicationAck {
             session,
             upto,
@@ -61,13 +71,17 @@ impl<H> ReplicaHandler<'_, H> {
         if record.ballot < entry.promised && !no_fencing {
             return Some(entry.promised);
         }
-        let mark = entry.released.as_deref();
-        let late = mark.is_some_and(|mark| record.rank() <= *mark);
-        let late = late && !self.cx.breaks(Break::LateRecordRecreates);
-        if !record.lists(self.cx.me()) || late {
+
+        let is_released = entry
+            .released
+            .as_deref()
+            .is_some_and(|mark| record.rank() <= *mark)
+            && !self.cx.breaks(Break::LateRecordRecreates);
+        if !record.lists(self.cx.me()) || is_released {
             return None;
         }
-        let held = entry.record().map(Record::rank);
+
+        let known_rank = entry.record().map(Record::rank);
         match &entry.role {
             // Rules 22 and 8: yield to the higher ballot, then store the record as a replica.
             Role::Owned(owned) if owned.record().ballot < record.ballot => {
@@ -78,7 +92,7 @@ impl<H> ReplicaHandler<'_, H> {
             Role::Claiming(claiming) if claiming.ballot() < record.ballot => {
                 self.claimant().abort_claim(key, record.ballot, now);
             }
-            Role::Claiming(claiming) if !claiming.is_invited() => return None,
+            Role::Claiming(claiming) if !claiming.awaits_owner_promise() => return None,
             Role::Claiming(_) => {
                 // Rule 16: the owner that requested the handover serves the call until it promises.
                 self.update_claim_replica(record, now);
@@ -86,58 +100,80 @@ impl<H> ReplicaHandler<'_, H> {
             }
             Role::Replica(_) | Role::None => {}
         }
+
         if key.is_name() {
             self.merge_replica(record, now);
-            return None;
+        } else if known_rank.is_none_or(|known| self.cx.is_newer(record.rank(), known)) {
+            self.replace_replica(record, now);
         }
-        if held.is_some_and(|held| !self.cx.is_newer(record.rank(), held)) {
-            return None;
-        }
-        let entry = self.records.get_mut(key)?;
-        let (ballot, is_live) = (record.ballot, !record.has_ended());
-        entry.promise(record.ballot);
-        let handed = entry.is_handed_to(ballot);
-        let forks = |one: &&Record| one.ballot < ballot && one.bare_state() != record.bare_state();
-        if let Some(former) = entry.record().filter(forks) {
+        None
+    }
+
+    /// Stores a newer record of a call, and reports the one that it supersedes.
+    fn replace_replica(&mut self, record: Record, now: Instant) {
+        let key = record.key;
+        let ballot = record.ballot;
+        let Some(entry) = self.records.get_mut(key) else {
+            return;
+        };
+        entry.promise(ballot);
+        let is_handover = entry.is_handed_to(ballot);
+
+        // The new owner may have started from another state than the one known here.
+        if let Some(former) = entry.record()
+            && former.ballot < ballot
+            && former.bare_state() != record.bare_state()
+        {
             self.cx.report_superseded(former, ballot);
-            if is_live && !self.cx.reports_discarded {
+            if !record.has_ended() && !self.cx.reports_discarded {
                 self.cx.report_ended(former, ballot);
             }
         }
+
         let replica = Box::new(Replica { record, at: now });
-        let before = std::mem::replace(&mut entry.role, Role::Replica(replica));
+        let former_role = std::mem::replace(&mut entry.role, Role::Replica(replica));
         entry.since = now;
-        self.cx.note_orphan(ballot.owner, now);
-        if let Role::Replica(former) = before
+        self.cx.scan_if_orphaned(ballot.owner, now);
+
+        if let Role::Replica(former) = former_role
             && former.record.ballot < ballot
         {
-            if !handed {
+            if !is_handover {
                 self.cx.release_former_replicas(&former.record, now);
             }
             self.notify_superseded(&former.record, ballot);
         }
+
         self.cx.work.add(Work::RecordStored(key));
-        None
     }
 
     /// Notifies the owner of `former` that `ballot` has superseded it (rule 8). It may not know,
     /// and would still count on this replica.
     pub(super) fn notify_superseded(&mut self, former: &Record, ballot: Ballot) {
-        let (key, owner) = (former.key, former.ballot.owner);
+        let key = former.key;
+        let owner = former.ballot.owner;
         if owner.node == self.cx.me().node || owner.node == ballot.owner.node {
             return;
         }
+
         let members = self.records.members_of(key, self.cx);
         if members.contains(&owner) || self.cx.view().is_gone(owner) {
             return;
         }
-        let standing = LocateResult::Copy {
+
+        let result = LocateResult::Copy {
             ballot,
             members,
             owner_silent: false,
         };
-        self.cx
-            .send(owner, key, Frame::Located(Located { key, standing }));
+        self.cx.send(
+            owner,
+            key,
+            Frame::Located(Located {
+                key,
+                standing: result,
+            }),
+        );
     }
 
     /// Stores a record while this member waits for the owner's promise in a handover.
@@ -154,11 +190,14 @@ impl<H> ReplicaHandler<'_, H> {
     /// Drops the replica, unless it is above the release mark (rule 18).
     pub(crate) fn on_release(&mut self, shard: MemberShard, release: Release, now: Instant) {
         let key = release.key;
-        // A later incarnation of the owner may release too: it knows the fate of its calls.
-        let (owner, from) = (release.ballot.owner, shard.member);
+        let owner = release.ballot.owner;
+        let from = shard.member;
+
+        // A later incarnation of the owner may release too: it knows what became of its calls.
         if from.node != owner.node || from.incarnation < owner.incarnation {
             return;
         }
+
         // Rule 8: a release at a higher ballot proves a new owner.
         let fencing = !self.cx.breaks(Break::NoFencing);
         match self.records.role(key) {
@@ -175,14 +214,17 @@ impl<H> ReplicaHandler<'_, H> {
             }
             _ => {}
         }
+
         let mark = (release.ballot, release.version);
         if key.is_name() {
-            return self.on_named_release(from, (key, mark), now);
+            return self.on_named_release(from, key, mark, now);
         }
+
         let Some(entry) = self.records.get_mut(key) else {
             return;
         };
         entry.release_up_to(mark);
+
         let replica = match std::mem::replace(&mut entry.role, Role::None) {
             Role::Replica(replica) if replica.record.rank() <= mark => replica,
             other => {
@@ -190,12 +232,14 @@ impl<H> ReplicaHandler<'_, H> {
                 return;
             }
         };
+
         // A released replica keeps only its mark and promise, for a limited time.
         entry.since = now;
-        let handed = entry.is_handed_to(release.ballot);
+        let is_handover = entry.is_handed_to(release.ballot);
         self.records.set_mark(key, mark);
         self.cx.timers.revisit(now + T1_X64, key);
-        if !handed && replica.record.ballot < release.ballot {
+
+        if !is_handover && replica.record.ballot < release.ballot {
             self.cx.release_former_replicas(&replica.record, now);
             self.cx.report_superseded(&replica.record, release.ballot);
         }
@@ -203,14 +247,17 @@ impl<H> ReplicaHandler<'_, H> {
 
     // ---- lookups ----
 
+    /// Replies with what this member knows of a call.
     pub(crate) fn on_locate(&mut self, shard: MemberShard, key: CallId, now: Instant) {
-        let let_go = self.records.mark(key).map(|(ballot, _)| ballot);
+        let released_ballot = self.records.mark(key).map(|(ballot, _)| ballot);
         let entry = self.records.get(key);
-        let standing = match entry.map(|entry| (&entry.role, entry.ballot())) {
+        let result = match entry.map(|entry| (&entry.role, entry.ballot())) {
             None | Some((Role::None, _)) if self.is_loading_store() => return,
             None | Some((Role::None, _)) => {
                 let stored = self.pending.locate_result(key, self.cx.me());
-                stored.unwrap_or(LocateResult::Unknown { let_go })
+                stored.unwrap_or(LocateResult::Unknown {
+                    let_go: released_ballot,
+                })
             }
             Some((Role::Owned(owned), ballot)) if owned.record().ballot == ballot => {
                 LocateResult::Owner { ballot }
@@ -229,32 +276,46 @@ impl<H> ReplicaHandler<'_, H> {
                 }
             }
         };
-        self.cx
-            .send_shard(shard, Frame::Located(Located { key, standing }));
+
+        self.cx.send_shard(
+            shard,
+            Frame::Located(Located {
+                key,
+                standing: result,
+            }),
+        );
     }
 
     /// Replies to a lookup of many calls, most of which are unknown.
-    pub(crate) fn on_locate_all(&mut self, shard: MemberShard, all: Keys, now: Instant) {
+    pub(crate) fn on_locate_all(&mut self, shard: MemberShard, query: Keys, now: Instant) {
         // A recovering member also needs to know which calls have ended.
-        let is_recovery = all.keys.first() == Some(&QUERY_MARKER);
-        let has_ended = |key| self.records.mark(key).is_some_and(|mark| mark.1 == ENDED);
+        let is_recovery = query.keys.first() == Some(&QUERY_MARKER);
+        let has_ended = |key| {
+            self.records
+                .mark(key)
+                .is_some_and(|(_, version)| version == ENDED)
+        };
         let is_known = |key: &CallId| {
             self.records.has_role(*key)
                 || self.pending.parks(*key)
                 || (is_recovery && has_ended(*key))
         };
-        let (known, keys): (Vec<_>, Vec<_>) = all.keys.into_iter().partition(is_known);
+
+        let (known, unknown): (Vec<_>, Vec<_>) = query.keys.into_iter().partition(is_known);
         for key in known {
             self.on_locate(shard, key, now);
         }
         if !self.is_loading_store() {
-            self.cx.send_shard(shard, Frame::Unknown(Keys { keys }));
+            self.cx
+                .send_shard(shard, Frame::Unknown(Keys { keys: unknown }));
         }
     }
 
     /// Rule 31: until its store is loaded, a member cannot state that it lacks a call.
     pub(super) fn is_loading_store(&self) -> bool {
-        let own = self.cx.topology.own_info();
-        own.is_some_and(|info| info.meta.night.waits())
+        self.cx
+            .topology
+            .own_info()
+            .is_some_and(|info| info.meta.cold_start().waits())
     }
 }

@@ -20,7 +20,7 @@ struct DeferredClaim {
     from: MemberId,
     ballot: Ballot,
     /// The owner's reply to the query whether it still owns the call.
-    owner: OwnerReply,
+    owner_reply: OwnerReply,
 }
 
 /// An owner's reply to the query whether it still owns a call.

@@ -30,8 +30,10 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug)]
 struct PendingMerge {
     to: MemberId,
-    next: Instant,
-    pause: Duration,
+    /// When it is next sent.
+    due: Instant,
+    /// The interval until the transmission after that.
+    interval: Duration,
     /// The record has no known owner, so this member must claim it.
     ownerless: bool,
 }
@@ -52,13 +54,15 @@ impl<H> ReplicaHandler<'_, H> {
     /// Rule 4 for named records: merges the incoming record into the replica, so that an ack means
     /// that the replica contains what was sent.
     pub(super) fn merge_replica(&mut self, record: Record, now: Instant) {
-        let (key, ballot) = (record.key, record.ballot);
+        let key = record.key;
+        let ballot = record.ballot;
         let Some(entry) = self.records.get_mut(key) else {
             return;
         };
         entry.promise(ballot);
         entry.since = now;
-        let handed = entry.is_handed_to(ballot);
+        let is_handover = entry.is_handed_to(ballot);
+
         let incoming = Replica { record, at: now };
         let before = match std::mem::replace(&mut entry.role, Role::None) {
             Role::Replica(replica) => Some(*replica),
@@ -68,30 +72,34 @@ impl<H> ReplicaHandler<'_, H> {
             .as_ref()
             .filter(|before| before.record.ballot < ballot)
             .map(|before| before.record.clone());
+
+        // `has_more` means that the former replica has state that the owner lacks.
         let (replica, has_more) = match before {
             None => (incoming, false),
             Some(before) => {
                 let cx = &*self.cx;
                 let has_more = !incoming.has_all(&before, cx.kinds, now);
-                let newer = cx.is_newer(incoming.record.rank(), before.record.rank());
-                if newer && !has_more {
+                let is_newer = cx.is_newer(incoming.record.rank(), before.record.rank());
+                if is_newer && !has_more {
                     (incoming, false)
                 } else {
                     let state = before.merge(&incoming, cx.kinds, now);
-                    let higher = if newer { incoming } else { before };
+                    let higher = if is_newer { incoming } else { before };
                     (higher.with_state(state, now), has_more)
                 }
             }
         };
         entry.role = Role::Replica(Box::new(replica));
+
         if has_more {
             self.request_merge(key, ballot.owner, now);
         } else {
             self.merges.0.remove(&key);
         }
-        self.cx.note_orphan(ballot.owner, now);
+
+        self.cx.scan_if_orphaned(ballot.owner, now);
         if let Some(superseded) = superseded {
-            if !handed {
+            if !is_handover {
                 self.cx.release_former_replicas(&superseded, now);
             }
             self.notify_superseded(&superseded, ballot);
@@ -104,14 +112,17 @@ impl<H> ReplicaHandler<'_, H> {
     pub(super) fn on_named_release(
         &mut self,
         from: MemberId,
-        (key, mark): (CallId, ReleaseMark),
+        key: CallId,
+        mark: ReleaseMark,
         now: Instant,
     ) {
+        let (released_ballot, _) = mark;
         if let Some(entry) = self.records.get_mut(key) {
-            entry.promise(mark.0);
+            entry.promise(released_ballot);
         }
+
         let replica = self.records.replica(key);
-        let Some(replica) = replica.filter(|one| one.record.rank() <= mark) else {
+        let Some(replica) = replica.filter(|replica| replica.record.rank() <= mark) else {
             return;
         };
         if replica.is_expired(self.cx.kinds, now) {
@@ -127,15 +138,18 @@ impl<H> ReplicaHandler<'_, H> {
         let Some(entry) = self.records.get_mut(key) else {
             return;
         };
-        let handed = entry.is_handed_to(mark.0);
+        let (released_ballot, _) = mark;
+        let is_handover = entry.is_handed_to(released_ballot);
         let Role::Replica(replica) = std::mem::replace(&mut entry.role, Role::None) else {
             return;
         };
+
         entry.since = now;
         entry.release_up_to(mark);
         self.records.set_mark(key, mark);
         self.cx.timers.revisit(now + T1_X64, key);
-        if !handed && replica.record.ballot < mark.0 {
+
+        if !is_handover && replica.record.ballot < released_ballot {
             self.cx.release_former_replicas(&replica.record, now);
         }
     }
@@ -144,14 +158,15 @@ impl<H> ReplicaHandler<'_, H> {
 
     /// Schedules merge requests to `to` until it acknowledges the replica's state.
     pub(crate) fn request_merge(&mut self, key: CallId, to: MemberId, now: Instant) {
-        let has_copy = self.records.replica(key).is_some();
-        if !has_copy || to == self.cx.me() {
+        let has_replica = self.records.replica(key).is_some();
+        if !has_replica || to == self.cx.me() {
             return;
         }
+
         let pending = self.merges.0.entry(key).or_insert(PendingMerge {
             to,
-            next: now,
-            pause: RETRY_MIN,
+            due: now,
+            interval: RETRY_MIN,
             ownerless: false,
         });
         pending.to = to;
@@ -162,46 +177,61 @@ impl<H> ReplicaHandler<'_, H> {
 
     /// Sends a bounded number of the merge requests that are due.
     pub(crate) fn send_due_merges(&mut self, now: Instant) {
-        let due = self
+        let due: Vec<CallId> = self
             .merges
             .0
             .iter()
-            .filter(|(_, pending)| pending.next <= now);
-        let due: Vec<CallId> = due.map(|(key, _)| *key).take(MERGES_PER_ROUND).collect();
-        let all = due.len() < MERGES_PER_ROUND;
+            .filter(|(_, pending)| pending.due <= now)
+            .map(|(key, _)| *key)
+            .take(MERGES_PER_ROUND)
+            .collect();
+        let has_backlog = due.len() == MERGES_PER_ROUND;
+
         for key in due {
-            if self.send_merge(key, now).is_none() {
+            if !self.send_merge(key, now) {
                 self.merges.0.remove(&key);
             }
         }
+
         if !self.merges.0.is_empty() {
-            let pause = if all { RETRY_MIN / 4 } else { ROUND_INTERVAL };
+            let pause = if has_backlog {
+                ROUND_INTERVAL
+            } else {
+                RETRY_MIN / 4
+            };
             self.cx.timers.arm(now + pause, ClusterTimer::Merges);
         }
     }
 
-    /// Sends one merge request. Returns `None` if it is not needed any more.
-    fn send_merge(&mut self, key: CallId, now: Instant) -> Option<()> {
-        let pending = self.merges.0.get_mut(&key)?;
+    /// Sends one merge request. Returns whether it is still needed.
+    fn send_merge(&mut self, key: CallId, now: Instant) -> bool {
+        let Some(pending) = self.merges.0.get_mut(&key) else {
+            return false;
+        };
+
         // Jitter keeps two competing claimants out of lockstep.
         let jitter = self.cx.rng.random_range(0.5..1.0);
-        pending.next = now + pending.pause.mul_f64(jitter);
-        pending.pause = (pending.pause * 2).min(RETRY_MAX);
+        pending.due = now + pending.interval.mul_f64(jitter);
+        pending.interval = (pending.interval * 2).min(RETRY_MAX);
+
         let replica = match self.records.role(key) {
             Some(Role::Replica(replica)) => replica,
             // Keep it in case the claim fails.
-            Some(Role::Claiming(_)) => return Some(()),
-            _ => return None,
+            Some(Role::Claiming(_)) => return true,
+            _ => return false,
         };
+
         if self.cx.view().is_gone(pending.to) || std::mem::take(&mut pending.ownerless) {
             self.cx.work.claim(key, None);
-            return Some(());
+            return true;
         }
-        let (to, request) = (pending.to, replica.merge_request(now));
+
+        let to = pending.to;
+        let request = replica.merge_request(now);
         if !self.cx.is_unreachable(to, key) {
             self.cx.send(to, key, Frame::Offer(request));
         }
-        Some(())
+        true
     }
 
     /// Handles a merge request that reached a non-owner: redirects it to the owner, or claims the
@@ -212,6 +242,7 @@ impl<H> ReplicaHandler<'_, H> {
         let Some(pending) = pending.filter(|pending| pending.to == from) else {
             return;
         };
+
         let owner = not_owner.ballot.map(|ballot| ballot.owner);
         match owner.filter(|owner| *owner != from && *owner != self.cx.me()) {
             // Do not retry at once: two members may each name the other.
@@ -241,6 +272,7 @@ impl<H> ReplicaHandler<'_, H> {
                 Some(Frame::NotOwner(NotOwner { key, ballot }))
             }
         };
+
         if let Some(reply) = reply {
             self.cx.send_shard(shard, reply);
         }
@@ -255,6 +287,7 @@ impl<H> ReplicaHandler<'_, H> {
         if fingerprint(&replica.record.state) != ack.print {
             return; // The replica has changed since.
         }
+
         self.merges.0.remove(&key);
         let mark = (ack.ballot, ack.version);
         if !ack.stays && replica.record.rank() <= mark {

@@ -15,120 +15,152 @@ use callring_base::limits::T1_X64;
 use callring_base::time::Instant;
 
 impl<H> ReplicaHandler<'_, H> {
-    fn reject(&mut self, from: MemberId, key: CallId, ballot: Ballot, refusal: RejectionReason) {
-        let refuse = ClaimRejection {
+    fn reject(&mut self, claimant: MemberId, key: CallId, ballot: Ballot, reason: RejectionReason) {
+        let rejection = ClaimRejection {
             key,
             ballot,
-            refusal,
+            refusal: reason,
         };
-        self.cx.send(from, key, Frame::Refuse(refuse));
+        self.cx.send(claimant, key, Frame::Refuse(rejection));
     }
 
+    /// Promises, rejects or defers another member's claim (rule 11).
     pub(crate) fn on_claim(&mut self, from: MemberId, claim: &Claim, now: Instant) {
-        let (key, ballot) = (claim.key, claim.ballot);
+        let Claim { key, ballot } = *claim;
         if ballot.owner != from {
             return;
         }
-        // The claimant retransmits. Rule 31: an originated call may be in the store that is still
-        // loading.
+
+        // Rule 31: an originated call may be in the store that is still loading. The claimant
+        // retransmits.
         let is_new_call = ballot.epoch == 1 && !key.is_name();
         if is_new_call && self.is_loading_store() {
             return;
         }
+
         // Rule 16: the call has sent a request since the handover was requested.
         if let Some(owned) = self.records.owned_mut(key)
-            && owned.has_invited(from, now)
+            && owned.has_requested_handover(from, now)
             && !owned.may_hand_over(now)
         {
             return;
         }
-        if let Some(refusal) = self.rejection(key, ballot, now) {
-            self.reject(from, key, ballot, refusal);
+
+        if let Some(reason) = self.rejection(key, ballot, now) {
+            self.reject(from, key, ballot, reason);
             if let Some(owned) = self.records.owned_mut(key) {
                 owned.on_claim_rejected(self.cx, from, ballot, now);
             }
             return;
         }
+
         let owner = self.records.record(key).map(|record| record.ballot.owner);
-        match owner {
-            // The claim waits until there is local evidence about the owner.
-            Some(owner)
-                if owner != from
-                    && owner != self.cx.me()
-                    && !self.cx.is_unreachable(owner, key)
-                    && !self.cx.breaks(Break::PromiseOnHearsay) =>
-            {
-                self.cx.probe(owner, key, now);
-                self.cx.send(owner, key, Frame::Locate(Locate { key }));
-                let pending = self.deferred_claims.0.entry(key).or_default();
-                if !pending.iter().any(|one| one.ballot == ballot) {
-                    let owner = OwnerReply::Pending;
-                    pending.push(DeferredClaim {
-                        from,
-                        ballot,
-                        owner,
-                    });
-                }
-            }
-            _ => self.promise(key, from, ballot, now),
+        if let Some(owner) = owner
+            && owner != from
+            && owner != self.cx.me()
+            && !self.cx.is_unreachable(owner, key)
+            && !self.cx.breaks(Break::PromiseOnHearsay)
+        {
+            self.defer_claim(from, claim, owner, now);
+        } else {
+            self.promise(key, from, ballot, now);
         }
     }
 
-    fn rejection(&self, key: CallId, ballot: Ballot, now: Instant) -> Option<RejectionReason> {
-        let epoch = self.pending.epoch(key);
-        if ballot.epoch <= epoch && self.records.record(key).is_none() {
-            let owner = MemberId::DARK;
-            let ballot = Ballot { epoch, owner };
-            return Some(RejectionReason::Promised { ballot });
+    /// Queries the `owner`, and keeps the claim until there is local evidence about it.
+    fn defer_claim(&mut self, from: MemberId, claim: &Claim, owner: MemberId, now: Instant) {
+        let Claim { key, ballot } = *claim;
+        self.cx.probe(owner, key, now);
+        self.cx.send(owner, key, Frame::Locate(Locate { key }));
+
+        let deferred = self.deferred_claims.0.entry(key).or_default();
+        if !deferred.iter().any(|known| known.ballot == ballot) {
+            deferred.push(DeferredClaim {
+                from,
+                ballot,
+                owner_reply: OwnerReply::Pending,
+            });
         }
+    }
+
+    /// Returns the reason to reject a claim of `ballot`, whatever the state of the owner.
+    fn rejection(&self, key: CallId, ballot: Ballot, now: Instant) -> Option<RejectionReason> {
+        let stored_epoch = self.pending.epoch(key);
+        if ballot.epoch <= stored_epoch && self.records.record(key).is_none() {
+            let stored = Ballot {
+                epoch: stored_epoch,
+                owner: MemberId::DARK,
+            };
+            return Some(RejectionReason::Promised { ballot: stored });
+        }
+
         let entry = self.records.get(key)?;
         if self.cx.breaks(Break::NoFencing) {
             return None;
         }
+
         if let Role::Owned(owned) = &entry.role
-            && !owned.has_invited(ballot.owner, now)
+            && !owned.has_requested_handover(ballot.owner, now)
         {
             return Some(RejectionReason::Owner {
                 ballot: owned.record().ballot,
             });
         }
+
         // A claimant's `best` record is not a promise by this member. Only its own replica counts.
-        let known = match &entry.role {
+        let record_epoch = match &entry.role {
             Role::Claiming(claiming) => claiming.replica().record.ballot.epoch,
             _ => entry.record().map_or(0, |record| record.ballot.epoch),
         };
-        let repeat = ballot == entry.promised;
-        let higher = ballot.epoch > entry.promised.epoch && ballot.epoch > known;
-        (!repeat && !higher).then(|| RejectionReason::Promised {
+
+        let is_repeat = ballot == entry.promised;
+        let is_higher = ballot.epoch > entry.promised.epoch && ballot.epoch > record_epoch;
+        if is_repeat || is_higher {
+            return None;
+        }
+
+        Some(RejectionReason::Promised {
             ballot: entry.ballot(),
         })
     }
 
     /// Re-evaluates the claims that wait for evidence about the owner.
     pub(crate) fn advance_deferred_claims(&mut self, key: CallId, now: Instant) {
-        let Some(pending) = self.deferred_claims.0.remove(&key) else {
+        let Some(deferred) = self.deferred_claims.0.remove(&key) else {
             return;
         };
-        for claim in pending {
+
+        for claim in deferred {
             let DeferredClaim { from, ballot, .. } = claim;
-            let owner = self.records.record(key).map(|record| record.ballot);
-            let refusal = self.rejection(key, ballot, now);
-            match (refusal, owner) {
-                (Some(refusal), _) => self.reject(from, key, ballot, refusal),
-                (None, Some(held))
-                    if held.owner != from
-                        && claim.owner != OwnerReply::Yielded
-                        && !self.cx.is_unreachable(held.owner, key) =>
-                {
-                    if claim.owner == OwnerReply::StillOwner {
-                        let refusal = RejectionReason::Alive { ballot: held };
-                        self.reject(from, key, ballot, refusal);
-                    } else {
-                        self.cx.watch(held.owner, key);
-                        self.deferred_claims.0.entry(key).or_default().push(claim);
-                    }
+            if let Some(reason) = self.rejection(key, ballot, now) {
+                self.reject(from, key, ballot, reason);
+                continue;
+            }
+
+            // The ballot of an owner that may still be serving the call.
+            let live_ballot =
+                self.records
+                    .record(key)
+                    .map(|record| record.ballot)
+                    .filter(|current| {
+                        current.owner != from
+                            && claim.owner_reply != OwnerReply::Yielded
+                            && !self.cx.is_unreachable(current.owner, key)
+                    });
+            match live_ballot {
+                Some(current) if claim.owner_reply == OwnerReply::StillOwner => {
+                    self.reject(
+                        from,
+                        key,
+                        ballot,
+                        RejectionReason::Alive { ballot: current },
+                    );
                 }
-                (None, _) => self.promise(key, from, ballot, now),
+                Some(current) => {
+                    self.cx.watch(current.owner, key);
+                    self.deferred_claims.0.entry(key).or_default().push(claim);
+                }
+                None => self.promise(key, from, ballot, now),
             }
         }
     }
@@ -143,42 +175,48 @@ impl<H> ReplicaHandler<'_, H> {
         {
             self.owner().fenced(key, ballot, now);
         }
-        let owned_at = self.records.record(key);
-        let Some(held) = owned_at.map(|record| record.ballot) else {
+
+        let Some(current) = self.records.record(key).map(|record| record.ballot) else {
             return;
         };
-        let Some(pending) = self.deferred_claims.0.get_mut(&key) else {
+        let Some(deferred) = self.deferred_claims.0.get_mut(&key) else {
             return;
         };
-        if held.owner != from {
+        if current.owner != from {
             return;
         }
+
         let reply = match &located.standing {
             LocateResult::Owner { .. } => OwnerReply::StillOwner,
-            LocateResult::Copy { ballot, .. } if *ballot > held => OwnerReply::Yielded,
+            LocateResult::Copy { ballot, .. } if *ballot > current => OwnerReply::Yielded,
             // The owner released the call, for a higher ballot or because it ended, which the
             // claimant will also learn (rule 13). This ballot sends nothing more.
-            LocateResult::Unknown { let_go } if *let_go >= Some(held) => OwnerReply::Yielded,
+            LocateResult::Unknown { let_go } if *let_go >= Some(current) => OwnerReply::Yielded,
             // A late reply from before that member owned the call.
             LocateResult::Unknown { .. } | LocateResult::Copy { .. } => return,
         };
-        for claim in pending.iter_mut() {
-            claim.owner = reply;
+
+        for claim in deferred.iter_mut() {
+            claim.owner_reply = reply;
         }
         self.advance_deferred_claims(key, now);
     }
 
+    /// Promises `ballot`, and sends the claimant all that this member knows of the call.
     fn promise(&mut self, key: CallId, to: MemberId, ballot: Ballot, now: Instant) {
         if matches!(self.records.role(key), Some(Role::Claiming(_))) {
             self.claimant().abort_claim(key, ballot, now);
         }
+
         let mark = self.records.mark(key);
         let stored = self.pending.promised(key, self.cx, now);
         let entry = self.records.entry(key, now);
         if ballot > entry.promised && entry.replica().is_some() {
-            (entry.since, entry.seen_epoch) = (now, entry.seen_epoch.max(ballot.epoch));
+            entry.since = now;
+            entry.seen_epoch = entry.seen_epoch.max(ballot.epoch);
         }
         entry.promise(ballot);
+
         let record = match &entry.role {
             Role::Replica(replica) => PromiseRecord::Known(replica.aged(now)),
             Role::Owned(owned) => PromiseRecord::Known(owned.aged(now)),
@@ -193,12 +231,14 @@ impl<H> ReplicaHandler<'_, H> {
             entry.since = now;
             self.cx.timers.revisit(now + T1_X64, key);
         }
+
         let promise = Promise {
             key,
             ballot,
             record,
         };
         self.cx.send(to, key, Frame::Promise(promise));
+
         if self.records.owned(key).is_some() && !self.cx.breaks(Break::NoFencing) {
             // Rule 16: the owner yields with its promise. Rule 15 applies if the handover fails.
             if let Some(entry) = self.records.get_mut(key) {

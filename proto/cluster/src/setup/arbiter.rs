@@ -23,8 +23,11 @@ impl<H> SetupHandler<'_, H> {
         let Some(own) = self.setup.own.get_mut(&key) else {
             return;
         };
-        let added = arbiters.iter().filter(|one| !own.arbiters.contains(one));
-        let added: Arbiters = added.copied().collect();
+
+        let added: Arbiters = arbiters
+            .into_iter()
+            .filter(|arbiter| !own.arbiters.contains(arbiter))
+            .collect();
         // Existing arbiters keep their precedence, because they know which reservation came first.
         own.arbiters.extend(added.iter().copied());
         self.notify_arbiters(key, Some(&added), now);
@@ -32,6 +35,7 @@ impl<H> SetupHandler<'_, H> {
 
     /// Resends this member's reservations to an arbiter that is responding again. Otherwise that
     /// arbiter could grant the same INVITE to a member that had stalled.
+    ///
     /// `is_ours` returns whether this member owns a call. The next owner may have answered any
     /// other.
     pub(crate) fn resend_reservations(
@@ -40,14 +44,20 @@ impl<H> SetupHandler<'_, H> {
         is_ours: impl Fn(CallId) -> bool,
         now: Instant,
     ) {
-        let MemberShard { member, .. } = to;
-        let lacks = |(key, own): (&CallId, &OwnReservation)| {
-            ((!own.decided || is_ours(*key))
+        let member = to.member;
+        let must_resend = |key: CallId, own: &OwnReservation| {
+            (!own.decided || is_ours(key))
                 && own.arbiters.contains(&member)
-                && self.cx.topology.shard_of(member, *key) == to)
-                .then_some(*key)
+                && self.cx.topology.shard_of(member, key) == to
         };
-        let lacking: Vec<CallId> = self.setup.own.iter().filter_map(lacks).collect();
+        let lacking: Vec<CallId> = self
+            .setup
+            .own
+            .iter()
+            .filter(|(key, own)| must_resend(**key, own))
+            .map(|(key, _)| *key)
+            .collect();
+
         for key in lacking {
             self.notify_arbiters(key, Some(&Arbiters::from_slice(&[member])), now);
         }
@@ -59,10 +69,14 @@ impl<H> SetupHandler<'_, H> {
         let Some(own) = self.setup.own.get(&key) else {
             return;
         };
-        let absent = |one: &&MemberId| {
-            **one != self.cx.me() && (own.abstained.contains(one) || !self.cx.may_reply(**one, key))
-        };
-        let absent = own.arbiters.iter().filter(absent).count();
+
+        let absent = own
+            .arbiters
+            .iter()
+            .copied()
+            .filter(|arbiter| *arbiter != self.cx.me())
+            .filter(|arbiter| own.abstained.contains(arbiter) || !self.cx.may_reply(*arbiter, key))
+            .count();
         let wanted = self.cx.policy.copies + absent;
         if absent > 0 && own.arbiters.len() < wanted {
             self.add_arbiters(key, wanted, now);
@@ -76,6 +90,7 @@ impl<H> SetupHandler<'_, H> {
         if self.setup.own.contains_key(&key) {
             return;
         }
+
         if let Some(reservation) = self.setup.table.reservation(key) {
             self.setup
                 .own
@@ -88,14 +103,17 @@ impl<H> SetupHandler<'_, H> {
     /// whether this member owns a call.
     pub(crate) fn on_ring_change(&mut self, is_ours: impl Fn(CallId) -> bool, now: Instant) {
         // The new owners are responsible for calls that have moved.
-        let reservations = &mut self.setup.own;
-        reservations.retain(|key, own| !own.decided || is_ours(*key));
+        self.setup
+            .own
+            .retain(|key, own| !own.decided || is_ours(*key));
+
         let keys: Vec<CallId> = self.setup.own.keys().copied().collect();
         for key in keys {
             self.add_arbiters(key, self.cx.policy.copies, now);
         }
     }
 
+    /// Arbitrates another member's reservations, and queues the verdicts that it expects.
     pub(super) fn on_reservations(
         &mut self,
         from: MemberShard,
@@ -107,6 +125,7 @@ impl<H> SetupHandler<'_, H> {
         // A request that has waited in the link may be from a member that has skipped this one.
         let is_late =
             batch.asks && (self.cx.detector).is_overdue(from, self.cx.policy.silence, now);
+
         let mut abstained = Vec::new();
         for reservation in batch.notices {
             let key = reservation.key;
@@ -121,9 +140,11 @@ impl<H> SetupHandler<'_, H> {
                 abstained.push(key);
                 continue;
             };
-            if let (true, true, ReservationResult::Taken { key: ours, .. }) =
-                (batch.asks, decides, &result)
-                && let Some(own) = self.setup.own.get_mut(ours)
+
+            if batch.asks
+                && decides
+                && let ReservationResult::Taken { key: winner, .. } = result
+                && let Some(own) = self.setup.own.get_mut(&winner)
                 && !own.rejected.contains(&key)
             {
                 own.rejected.push(key);
@@ -136,6 +157,7 @@ impl<H> SetupHandler<'_, H> {
                 });
             }
         }
+
         if !abstained.is_empty() {
             let abstention = Abstention { calls: abstained };
             self.cx.send_shard(from, Frame::Defer(abstention));
@@ -155,6 +177,7 @@ impl<H> SetupHandler<'_, H> {
         if let Some(objection) = self.objection(&reservation) {
             return objection;
         }
+
         let owner = self.cx.topology.shard_of(owner, reservation.key);
         self.notify_loser(&reservation, owner.member);
         self.setup.table.insert(owner, reservation, now);
@@ -168,10 +191,14 @@ impl<H> SetupHandler<'_, H> {
         let Some(known) = known.filter(|known| known.key != winner.key) else {
             return;
         };
-        let (loser, key) = (known.owner, winner.key);
+
+        let loser = known.owner;
         let verdict = Verdict {
             key: known.key,
-            judgement: ReservationResult::Taken { key, owner },
+            judgement: ReservationResult::Taken {
+                key: winner.key,
+                owner,
+            },
         };
         if loser.member != self.cx.me() {
             self.setup.verdicts.entry(loser).or_default().push(verdict);
@@ -205,58 +232,73 @@ impl<H> SetupHandler<'_, H> {
     /// Returns the objection to another member's reservation while this member abstains. An
     /// undecided reservation of its own does not count.
     fn certain_objection(&mut self, reservation: &Reservation) -> Option<ReservationResult> {
-        let known = self.setup.table.get(reservation.transaction)?.key;
-        let open = self.setup.is_undecided(known);
-        (!open).then(|| self.objection(reservation)).flatten()
+        let known = self.setup.table.get(reservation.transaction)?;
+        if self.setup.is_undecided(known.key) {
+            return None;
+        }
+
+        self.objection(reservation)
     }
 
     /// Returns the reason to reject a reservation, if the local table has one.
     pub(super) fn objection(&mut self, reservation: &Reservation) -> Option<ReservationResult> {
-        let table = &self.setup.table;
-        let known = table.get(reservation.transaction);
-        if known.is_some_and(|known| {
-            let settled =
-                known.fallback_sent().is_some() || known.outcome == Some(InviteOutcome::Refused);
-            known.key == reservation.key && settled && !reservation.end.is_empty()
-        }) {
-            // The owner is asking again, but the caller has received a failure response. An
-            // answered call is not ended here: a successor would have it, and the old owner would
-            // end a live call.
-            return Some(ReservationResult::Ended);
-        }
-        if let Some(known) = known
-            && known.key != reservation.key
-        {
-            if known.fallback_sent().is_some() {
-                let key = known.key;
-                self.send_fallback(key);
-                return Some(ReservationResult::Ended);
-            }
-            if known.terminated {
-                // The caller expects no further response.
-                return Some(ReservationResult::Ended);
-            }
-            if reservation.instead != Some(known.key) {
-                return Some(ReservationResult::Taken {
-                    key: known.key,
-                    owner: known.owner.member,
-                });
-            }
-        }
-        if table.is_replayed(reservation) {
-            return Some(ReservationResult::Merged);
-        }
-        let rejects =
-            reservation.target == AUTHENTICATED || self.cx.policy.merged == MergedPolicy::Reject;
-        let rival = table.rival(reservation).filter(|_| rejects)?;
-        let merged = rival.outcome != Some(InviteOutcome::Refused)
-            && rival.fallback_sent().is_none()
-            && !self.cx.is_unreachable(rival.owner.member, rival.key);
-        merged.then_some(ReservationResult::Merged)
+        self.transaction_objection(reservation).or_else(|| {
+            self.is_merged(reservation)
+                .then_some(ReservationResult::Merged)
+        })
     }
 
-    pub(super) fn on_outcomes(&mut self, settled: OutcomeBatch, now: Instant) {
-        for (key, outcome) in settled.calls {
+    /// Returns the objection that follows from the entry for the same transaction. Sends that
+    /// entry's fallback response again if another call tries to reserve it.
+    fn transaction_objection(&mut self, reservation: &Reservation) -> Option<ReservationResult> {
+        let known = self.setup.table.get(reservation.transaction)?;
+
+        if known.key == reservation.key {
+            // The owner is asking again, although the caller may have received a failure response.
+            // An answered call is not ended here: a successor would have it, and the old owner
+            // would end a live call.
+            let has_failed =
+                known.fallback_sent().is_some() || known.outcome == Some(InviteOutcome::Refused);
+            let is_ringing_at_owner = !reservation.end.is_empty();
+            return (has_failed && is_ringing_at_owner).then_some(ReservationResult::Ended);
+        }
+
+        if known.fallback_sent().is_some() {
+            self.send_fallback(known.key);
+            Some(ReservationResult::Ended)
+        } else if known.terminated {
+            // The caller expects no further response.
+            Some(ReservationResult::Ended)
+        } else if reservation.instead == Some(known.key) {
+            // The owner requests that this entry be replaced.
+            None
+        } else {
+            Some(ReservationResult::Taken {
+                key: known.key,
+                owner: known.owner.member,
+            })
+        }
+    }
+
+    /// Returns whether the request must be rejected as a replay or a merged request.
+    fn is_merged(&self, reservation: &Reservation) -> bool {
+        let table = &self.setup.table;
+        if table.is_replayed(reservation) {
+            return true;
+        }
+
+        let rejects_merged =
+            reservation.target == AUTHENTICATED || self.cx.policy.merged == MergedPolicy::Reject;
+        rejects_merged
+            && table.rival(reservation).is_some_and(|rival| {
+                rival.outcome != Some(InviteOutcome::Refused)
+                    && rival.fallback_sent().is_none()
+                    && !self.cx.is_unreachable(rival.owner.member, rival.key)
+            })
+    }
+
+    pub(super) fn on_outcomes(&mut self, outcomes: OutcomeBatch, now: Instant) {
+        for (key, outcome) in outcomes.calls {
             self.setup.table.set_outcome(key, outcome, now);
         }
     }

@@ -24,15 +24,30 @@ const REPLY_LIFETIME: Duration = Duration::from_secs(1);
 /// The maximum number of witnesses queried.
 const WITNESSES: usize = 5;
 
+/// A witness's reply about an absent owner.
+#[derive(Clone, Copy, Debug)]
+struct WitnessReply {
+    witness: MemberId,
+    owner_responds: bool,
+    at: Instant,
+}
+
+/// The reservations of an absent owner that needed attention at the last complete scan.
+#[derive(Debug)]
+pub(super) struct UnsettledScan {
+    pub(super) transactions: Vec<u128>,
+    pub(super) at: Instant,
+}
+
 /// Tracks an absent owner of reservations.
 #[derive(Debug)]
 pub(super) struct Absence {
     pub(super) since: Instant,
-    /// The reservations that needed attention at the last complete scan, and its time.
-    pub(super) unsettled: Option<(Vec<u128>, Instant)>,
+    pub(super) unsettled: Option<UnsettledScan>,
+    /// When the witnesses were last queried.
     asked_at: Option<Instant>,
-    /// Each witness, whether the owner responds to it, and when it replied.
-    replies: SmallVec<[(MemberId, bool, Instant); WITNESSES]>,
+    /// The latest reply of each witness.
+    replies: SmallVec<[WitnessReply; WITNESSES]>,
 }
 
 impl Absence {
@@ -47,9 +62,10 @@ impl Absence {
 
     /// Returns whether the witness has recently reported the owner silent.
     fn is_confirmed_by(&self, witness: MemberId, now: Instant) -> bool {
-        let of = |(sender, ..): &&(MemberId, bool, Instant)| *sender == witness;
-        let reply = self.replies.iter().find(of);
-        reply.is_some_and(|(_, responsive, at)| !responsive && now.since(*at) < REPLY_LIFETIME)
+        self.replies
+            .iter()
+            .find(|reply| reply.witness == witness)
+            .is_some_and(|reply| !reply.owner_responds && now.since(reply.at) < REPLY_LIFETIME)
     }
 }
 
@@ -65,7 +81,8 @@ impl<H> SetupHandler<'_, H> {
         let Some(absence) = self.setup.absent.get(&owner) else {
             return false;
         };
-        let absent = now.since(absence.since);
+        let absent_for = now.since(absence.since);
+
         // In a minority partition all witnesses find the owner silent, while it may be answering
         // the call.
         if !self.cx.may_act_for(owner.member, key) {
@@ -74,11 +91,13 @@ impl<H> SetupHandler<'_, H> {
         if self.cx.is_gone_for_good(owner) {
             return true;
         }
-        let query_due = absence
-            .asked_at
-            .is_none_or(|at| now.since(at) >= QUERY_INTERVAL);
+
+        let is_query_due = absent_for >= QUERY_DELAY
+            && absence
+                .asked_at
+                .is_none_or(|at| now.since(at) >= QUERY_INTERVAL);
         let witnesses = self.witnesses(owner, key);
-        if absent >= QUERY_DELAY && query_due {
+        if is_query_due {
             let query = SilenceQuery {
                 member: owner.member,
                 shard: owner.shard,
@@ -87,25 +106,37 @@ impl<H> SetupHandler<'_, H> {
                 self.cx.send(*witness, key, Frame::Vouch(query));
             }
         }
+
         let Some(absence) = self.setup.absent.get_mut(&owner) else {
             return false;
         };
-        if absent >= QUERY_DELAY && query_due {
+        if is_query_due {
             absence.asked_at = Some(now);
         }
+
         // Without witnesses, give membership time to detect the failure.
-        let least = if witnesses.is_empty() { 2 } else { 1 };
-        let mut witnesses = witnesses.into_iter();
-        absent >= MIN_ABSENCE * least && witnesses.all(|one| absence.is_confirmed_by(one, now))
+        let min_absence = if witnesses.is_empty() {
+            MIN_ABSENCE * 2
+        } else {
+            MIN_ABSENCE
+        };
+        absent_for >= min_absence
+            && witnesses
+                .iter()
+                .all(|witness| absence.is_confirmed_by(*witness, now))
     }
 
     /// Returns the witnesses for `owner`: the present members that follow it in ID order, which
     /// spreads the queries.
     fn witnesses(&self, owner: MemberShard, key: CallId) -> Arbiters {
-        let others = self.cx.topology.others();
-        let mut able: Vec<_> = others.filter(|one| self.cx.is_present(*one, key)).collect();
-        able.dyn_sort_by_key(|member| (*member < owner.member, *member));
-        able.into_iter().take(WITNESSES).collect()
+        let mut present: Vec<_> = self
+            .cx
+            .topology
+            .others()
+            .filter(|member| self.cx.is_present(*member, key))
+            .collect();
+        present.dyn_sort_by_key(|member| (*member < owner.member, *member));
+        present.into_iter().take(WITNESSES).collect()
     }
 
     /// Replies whether this member also finds `query.member` silent.
@@ -117,16 +148,19 @@ impl<H> SetupHandler<'_, H> {
     ) {
         let SilenceQuery { member, shard } = query;
         let subject = MemberShard { member, shard };
-        // The last contact may be old, or there may be none. Ping now; the query will be repeated.
-        let silent = self.cx.view().is_gone(member) || self.cx.is_cut_off(subject);
-        let responsive = member == self.cx.me() || !silent;
-        if member != self.cx.me() && !silent {
+        let is_silent = self.cx.view().is_gone(member) || self.cx.is_cut_off(subject);
+        let responsive = member == self.cx.me() || !is_silent;
+
+        if member != self.cx.me() && !is_silent {
+            // The last contact may be old, or there may be none. Ping now; the query will be
+            // repeated.
             self.cx.links().ping(subject, now);
             if !self.cx.detector.has_responded(subject) || self.cx.detector.is_unconfirmed(subject)
             {
                 return; // No evidence yet, as after a start or a stall.
             }
         }
+
         let reply = SilenceReply {
             member,
             shard,
@@ -139,8 +173,12 @@ impl<H> SetupHandler<'_, H> {
         let SilenceReply { member, shard, .. } = reply;
         let subject = MemberShard { member, shard };
         if let Some(absence) = self.setup.absent.get_mut(&subject) {
-            absence.replies.retain(|(sender, ..)| *sender != from);
-            absence.replies.push((from, reply.heard, now));
+            absence.replies.retain(|known| known.witness != from);
+            absence.replies.push(WitnessReply {
+                witness: from,
+                owner_responds: reply.heard,
+                at: now,
+            });
         }
     }
 }

@@ -13,21 +13,32 @@ const CONCLUSIVE_FOR: Duration = Duration::from_secs(30);
 /// Gaps that begin within this time of each other are merged, which bounds their number.
 const RESOLUTION: Duration = Duration::from_secs(1);
 
+/// One period without contact.
+#[derive(Clone, Copy, Debug)]
+struct Gap {
+    start: Instant,
+    end: Instant,
+}
+
 /// The periods without contact to one member, or to the cluster.
 #[derive(Debug, Default)]
 pub(super) struct ContactGaps {
-    /// The start and end of each recent gap, and of the latest earlier one. Oldest first.
-    gaps: VecDeque<(Instant, Instant)>,
+    /// The recent gaps, and the latest earlier one. Oldest first.
+    gaps: VecDeque<Gap>,
 }
 
 impl ContactGaps {
     /// Adds a gap that has lasted from `from` until `until`.
     pub(super) fn add(&mut self, from: Instant, until: Instant) {
         match self.gaps.back_mut() {
-            Some((start, end)) if from.since(*start) < RESOLUTION => *end = until,
-            _ => self.gaps.push_back((from, until)),
+            Some(last) if from.since(last.start) < RESOLUTION => last.end = until,
+            _ => self.gaps.push_back(Gap {
+                start: from,
+                end: until,
+            }),
         }
-        let is_old = |(start, _): &(Instant, Instant)| until.since(*start) >= CONCLUSIVE_FOR;
+
+        let is_old = |gap: &Gap| until.since(gap.start) >= CONCLUSIVE_FOR;
         while self.gaps.get(1).is_some_and(is_old) {
             self.gaps.pop_front();
         }
@@ -36,7 +47,8 @@ impl ContactGaps {
     /// Returns whether a call that was last known to be unanswered at `confirmed_at` may have been
     /// answered, ended and forgotten since, without this member noticing.
     pub(super) fn may_hide_outcome(&self, confirmed_at: Instant, now: Instant) -> bool {
-        let mut gaps = self.gaps.iter();
-        gaps.any(|(start, end)| confirmed_at <= *end && now.since(*start) >= CONCLUSIVE_FOR)
+        self.gaps
+            .iter()
+            .any(|gap| confirmed_at <= gap.end && now.since(gap.start) >= CONCLUSIVE_FOR)
     }
 }

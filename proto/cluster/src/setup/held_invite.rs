@@ -26,6 +26,7 @@ use callring_base::time::{Duration, Instant};
 const HOLD_MAX: Duration = Duration::from_secs(4);
 
 impl<H> SetupHandler<'_, H> {
+    /// Returns whether a test has reverted the rule that this module implements.
     fn serves_held(&self) -> bool {
         self.cx.sabotage.reverts(Revert::HeldInviteServed)
     }
@@ -33,14 +34,14 @@ impl<H> SetupHandler<'_, H> {
     /// Returns whether a new INVITE has been held for so long that no verdict can justify it.
     pub(super) fn is_held_too_long(&self, key: CallId, now: Instant) -> bool {
         self.setup.own.get(&key).is_some_and(|own| {
-            let has_others = own.arbiters.iter().any(|one| *one != self.cx.me());
+            let has_others = own.arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
             let is_held = has_others && own.in_doubt && !own.was_granted;
             is_held && now.since(own.open_since) >= HOLD_MAX && !self.serves_held()
         })
     }
 
-    /// Returns whether a heal lets the arbiters tell if another call has replaced this one, whose
-    /// caller must then get no fallback response (SIP.md S3.9).
+    /// Returns whether the arbiters must be asked after a heal, because another call may have
+    /// replaced this one. Its caller must then get no fallback response (SIP.md S3.9).
     pub(super) fn needs_verdict(&self, key: CallId, own: &OwnReservation) -> bool {
         let cx = &*self.cx;
         let was_cut_off =
@@ -58,8 +59,14 @@ impl<H> SetupHandler<'_, H> {
 
         // These INVITEs were read before the stall was detected.
         let is_new = |key: &CallId| self.setup.own.get(key).is_some_and(|own| !own.was_granted);
-        let undecided = self.setup.undecided.iter().copied();
-        for key in undecided.filter(is_new).collect::<Vec<_>>() {
+        let backlog: Vec<CallId> = self
+            .setup
+            .undecided
+            .iter()
+            .copied()
+            .filter(is_new)
+            .collect();
+        for key in backlog {
             self.give_up(key, now);
         }
     }
@@ -70,12 +77,20 @@ impl<H> SetupHandler<'_, H> {
         let Some(own) = self.setup.own.get(&key) else {
             return false;
         };
+
         let cx = &*self.cx;
-        let others = || own.arbiters.iter().copied().filter(|one| *one != cx.me());
-        let is_skipped = |one: MemberId| !cx.may_reply(one, key) && cx.may_be_cut_off(one);
-        let is_alone =
-            !others().any(|one| cx.is_present(one, key) && !own.abstained.contains(&one));
+        let others = || {
+            own.arbiters
+                .iter()
+                .copied()
+                .filter(|arbiter| *arbiter != cx.me())
+        };
+        let is_skipped =
+            |arbiter: MemberId| !cx.may_reply(arbiter, key) && cx.may_be_cut_off(arbiter);
+        let is_alone = !others()
+            .any(|arbiter| cx.is_present(arbiter, key) && !own.abstained.contains(&arbiter));
         let in_minority = !cx.detector.is_in_grace_period() && !cx.holds_majority(key);
+
         others().any(is_skipped) && (is_alone || in_minority) && !self.serves_held()
     }
 
@@ -122,19 +137,30 @@ impl<H> SetupHandler<'_, H> {
             self.setup.minority_since.get_or_insert(now);
             return;
         }
-        let since = self.setup.minority_since.take();
-        let Some(since) = since.filter(|since| now.since(*since) >= T1 && !self.serves_held())
-        else {
+
+        let Some(since) = self.setup.minority_since.take() else {
             return;
         };
+        if now.since(since) < T1 || self.serves_held() {
+            return;
+        }
+
         let is_forgotten = |own: &OwnReservation| {
-            let mut others = own.arbiters.iter().filter(|one| **one != self.cx.me());
             own.open_since <= since
                 && now.since(since) >= T1_X64
-                && others.any(|one| self.cx.may_be_cut_off(*one))
+                && own
+                    .arbiters
+                    .iter()
+                    .any(|arbiter| *arbiter != self.cx.me() && self.cx.may_be_cut_off(*arbiter))
         };
-        let forgotten = self.setup.own.iter().filter(|(_, own)| is_forgotten(own));
-        let forgotten: BTreeSet<CallId> = forgotten.map(|(key, _)| *key).collect();
+        let forgotten: BTreeSet<CallId> = self
+            .setup
+            .own
+            .iter()
+            .filter(|(_, own)| is_forgotten(own))
+            .map(|(key, _)| *key)
+            .collect();
+
         for key in self.setup.reopen(is_early, now) {
             self.cx.effects.push(Effect::Unsure { key });
             if forgotten.contains(&key) {
@@ -146,10 +172,15 @@ impl<H> SetupHandler<'_, H> {
     /// Ends a ringing call without a record whose caller has acknowledged a failure response. In a
     /// partition, that was the fallback response of an arbiter on the other side (SIP.md S3.3).
     pub(crate) fn on_failure_acknowledged(&mut self, key: CallId, now: Instant) {
-        let is_ringing = |own: &OwnReservation| own.decided && !own.reservation.end.is_empty();
-        if self.cx.initiative.is_in_minority() && self.setup.own.get(&key).is_some_and(is_ringing) {
-            let table = &mut self.setup.table;
-            table.set_outcome(key, InviteOutcome::Refused, now);
+        let is_ringing = self
+            .setup
+            .own
+            .get(&key)
+            .is_some_and(OwnReservation::is_ringing);
+        if self.cx.initiative.is_in_minority() && is_ringing {
+            self.setup
+                .table
+                .set_outcome(key, InviteOutcome::Refused, now);
             self.cx.effects.push(Effect::Unsure { key });
             self.conclude(key, ReservationResult::Ended, now);
         }
@@ -159,12 +190,14 @@ impl<H> SetupHandler<'_, H> {
     /// INVITE counts as held from then.
     pub(crate) fn arbitrate_again(&mut self, key: CallId, since: Instant, now: Instant) {
         let own = self.setup.own.get_mut(&key);
-        let Some(own) = own.filter(|own| !own.reservation.end.is_empty()) else {
+        let Some(own) = own.filter(|own| own.awaits_final_response()) else {
             // The call has no other arbiter, or its caller has a final response.
             return self.cx.work.add(Work::Granted(key));
         };
+
         own.reopen(since);
-        (own.was_granted, own.is_tentative) = (false, true);
+        own.was_granted = false;
+        own.is_tentative = true;
         self.setup.undecided.insert(key);
         self.cx.effects.push(Effect::Unsure { key });
         self.advance_reservation(key, now);
@@ -195,10 +228,12 @@ impl<H> SetupHandler<'_, H> {
         let is_left_to_arbiters = own.was_granted
             && self.cx.majority.total() > 2
             && (!self.cx.is_connected(key, now) || self.cx.readiness.may_be_deserted());
-        match is_left_to_arbiters {
-            true if held_for < T1_X64 => self.ask_all_again(key, now),
-            true => self.conclude(key, ReservationResult::Ended, now),
-            false => self.give_up(key, now),
+        if !is_left_to_arbiters {
+            self.give_up(key, now);
+        } else if held_for < T1_X64 {
+            self.ask_all_again(key, now);
+        } else {
+            self.conclude(key, ReservationResult::Ended, now);
         }
     }
 
@@ -217,7 +252,8 @@ impl<H> SetupHandler<'_, H> {
         let Some(own) = self.setup.own.get(&key) else {
             return;
         };
-        let end = own.reservation.end.clone();
+
+        let fallback_response = own.reservation.end.clone();
         if own.was_granted {
             // The caller gets the fallback response, so a late copy must not start another call.
             self.setup
@@ -225,18 +261,23 @@ impl<H> SetupHandler<'_, H> {
                 .set_outcome(key, InviteOutcome::Refused, now);
         }
         self.report_outcome(key, InviteOutcome::Over, now);
-        self.end_held_call(key, end);
+        self.end_held_call(key, fallback_response);
     }
 
     /// Makes the shard drop a call, and respond if its caller does not retransmit.
-    pub(super) fn end_held_call(&mut self, key: CallId, end: Bytes) {
+    pub(super) fn end_held_call(&mut self, key: CallId, fallback_response: Bytes) {
         tracing::debug!(
             ?key,
             "giving up an INVITE that another member may have served"
         );
         self.cx.stats.dropped += 1;
-        self.cx.effects.push(Effect::End { key, end });
-        let judgement = ReservationResult::Ended;
-        self.cx.effects.push(Effect::Judged { key, judgement });
+        self.cx.effects.push(Effect::End {
+            key,
+            end: fallback_response,
+        });
+        self.cx.effects.push(Effect::Judged {
+            key,
+            judgement: ReservationResult::Ended,
+        });
     }
 }

@@ -27,7 +27,7 @@ use self::owner_failure::Refreshes;
 use self::pending::OwnReservation;
 use self::placement::KeptRequests;
 pub use self::placement::PlacementConstraint;
-pub(super) use self::placement::place;
+pub(super) use self::placement::{Destination, place};
 use self::reservations::ReservationTable;
 use self::transaction_lookup::TransactionLookups;
 pub(super) use self::transaction_lookup::key_at;
@@ -49,16 +49,29 @@ const TICK_IDLE: Duration = Duration::from_millis(250);
 /// The maximum number of reservations in one frame.
 const RESERVATIONS_PER_FRAME: usize = 128;
 
+/// The reply that the owner of a reservation expects from an arbiter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum ExpectedReply {
+    /// None, unless the arbiter objects.
+    ObjectionOnly,
+    /// A verdict, for which the owner waits.
+    Verdict,
+}
+
 /// The call setup state of one shard.
 #[derive(Debug)]
 pub(super) struct SetupState {
+    /// The reservations that this member holds as an arbiter.
     pub(super) table: ReservationTable,
+    /// The reservations that this member has made.
     own: BoxMap<CallId, OwnReservation>,
+    /// The keys in `own` that await a verdict.
     undecided: BTreeSet<CallId>,
     /// The allowance for retransmitted reservations. If many are unanswered, the link is congested
     /// rather than lossy, and retransmissions would delay the verdicts further.
     retransmissions: TokenBucket,
-    outgoing: BTreeMap<(MemberShard, bool), Vec<Reservation>>,
+    /// The reservations, verdicts and outcomes that have yet to be sent, by receiver.
+    outgoing: BTreeMap<(MemberShard, ExpectedReply), Vec<Reservation>>,
     verdicts: BTreeMap<MemberShard, Vec<Verdict>>,
     outcomes: BTreeMap<MemberShard, Vec<(CallId, InviteOutcome)>>,
     /// `outcomes` must be sent at once. It holds a rejection, after which the caller may fail over
@@ -115,28 +128,30 @@ impl SetupState {
         let Some(own) = self.own.get_mut(&key).filter(|own| !own.decided) else {
             return false;
         };
-        let asked = own.asked.is_some_and(|(member, _)| member == arbiter);
-        if asked {
+
+        let was_asked = own.has_asked(arbiter);
+        if was_asked {
             own.abstained.push(arbiter);
             own.asked = None;
         }
-        asked
+        was_asked
     }
 
     /// Reopens the granted reservations that have no final response, and returns their keys.
     fn reopen(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) -> Vec<CallId> {
-        let mut open = Vec::new();
+        let mut reopened = Vec::new();
         for (key, own) in self.own.iter_mut() {
             if !own.decided {
                 own.forget_verdicts();
-            } else if !own.reservation.end.is_empty() && is_early(*key) {
+            } else if own.awaits_final_response() && is_early(*key) {
                 own.reopen(now);
-                open.push(*key);
+                reopened.push(*key);
             }
         }
-        open.sort_unstable();
-        self.undecided.extend(&open);
-        open
+
+        reopened.sort_unstable();
+        self.undecided.extend(&reopened);
+        reopened
     }
 
     /// Revokes a grant if the arbiter that gave it has since learnt of an earlier reservation,
@@ -145,14 +160,16 @@ impl SetupState {
         let Some(own) = self.own.get_mut(&key) else {
             return false;
         };
-        let granted_by_sender =
-            own.asked.is_some_and(|(member, _)| member == from) && !own.granted_locally;
-        let revoked = own.decided && granted_by_sender && !own.reservation.end.is_empty();
-        if revoked {
-            (own.decided, own.was_granted, own.asked) = (false, true, None);
-            self.undecided.insert(key);
+        let granted_by_sender = own.has_asked(from) && !own.granted_locally;
+        if !own.is_ringing() || !granted_by_sender {
+            return false;
         }
-        revoked
+
+        own.decided = false;
+        own.was_granted = true;
+        own.asked = None;
+        self.undecided.insert(key);
+        true
     }
 
     /// Stops a call whose first record is overdue from displacing another at the arbiters.
@@ -178,8 +195,9 @@ impl SetupState {
 
     /// Returns the call and owner of a transaction, from the reservations or the kept requests.
     pub(super) fn call_of(&self, transaction: u128) -> Option<(CallId, MemberId)> {
-        let table = self.table.owner_of(transaction);
-        table.or_else(|| self.kept.call(transaction))
+        self.table
+            .owner_of(transaction)
+            .or_else(|| self.kept.call(transaction))
     }
 }
 
@@ -196,13 +214,13 @@ impl<H> SetupHandler<'_, H> {
         match frame {
             Frame::Births(batch) => self.on_reservations(from, batch, now),
             Frame::Verdicts(verdicts) => self.on_verdicts(from.member, verdicts, now),
-            Frame::Settled(settled) => self.on_outcomes(settled, now),
-            Frame::Defer(defer) => self.on_defer(from.member, &defer, now),
-            Frame::Seek(seek) => self.on_transaction_query(from, &seek),
-            Frame::Sought(sought) => self.on_transaction_reply(from.member, &sought, now),
+            Frame::Settled(outcomes) => self.on_outcomes(outcomes, now),
+            Frame::Defer(abstention) => self.on_abstention(from.member, &abstention, now),
+            Frame::Seek(query) => self.on_transaction_query(from, &query),
+            Frame::Sought(reply) => self.on_transaction_reply(from.member, &reply, now),
             Frame::Submit(submit) => self.cx.effects.push(Effect::Submitted(submit)),
-            Frame::Vouch(vouch) => self.on_silence_query(from, vouch, now),
-            Frame::Vouched(vouched) => self.on_silence_reply(from.member, vouched, now),
+            Frame::Vouch(query) => self.on_silence_query(from, query, now),
+            Frame::Vouched(reply) => self.on_silence_reply(from.member, reply, now),
             other => debug_assert!(false, "not a call setup frame: {other:?}"),
         }
     }
@@ -212,17 +230,9 @@ impl<H> SetupHandler<'_, H> {
         if self.setup.outgoing.is_empty() && self.setup.verdicts.is_empty() && !self.setup.urgent {
             return;
         }
-        for ((shard, asks), mut queued) in std::mem::take(&mut self.setup.outgoing) {
-            // After a change of the ring this is every open reservation, so each is moved once.
-            let mut rest = queued
-                .split_off(queued.len().min(RESERVATIONS_PER_FRAME))
-                .into_iter();
-            while !queued.is_empty() {
-                let next = rest.by_ref().take(RESERVATIONS_PER_FRAME).collect();
-                let notices = std::mem::replace(&mut queued, next);
-                self.cx
-                    .send_shard(shard, Frame::Births(ReservationBatch { asks, notices }));
-            }
+
+        for ((shard, expected), reservations) in std::mem::take(&mut self.setup.outgoing) {
+            self.send_reservations(shard, expected, reservations);
         }
         for (shard, verdicts) in std::mem::take(&mut self.setup.verdicts) {
             self.cx
@@ -230,6 +240,27 @@ impl<H> SetupHandler<'_, H> {
         }
         if std::mem::take(&mut self.setup.urgent) {
             self.flush_outcomes();
+        }
+    }
+
+    /// Sends reservations in frames of at most [`RESERVATIONS_PER_FRAME`].
+    fn send_reservations(
+        &mut self,
+        to: MemberShard,
+        expected: ExpectedReply,
+        mut reservations: Vec<Reservation>,
+    ) {
+        // After a change of the ring this is every open reservation, so each is moved only once.
+        let first_len = reservations.len().min(RESERVATIONS_PER_FRAME);
+        let mut rest = reservations.split_off(first_len).into_iter();
+
+        while !reservations.is_empty() {
+            let batch = ReservationBatch {
+                asks: expected == ExpectedReply::Verdict,
+                notices: reservations,
+            };
+            self.cx.send_shard(to, Frame::Births(batch));
+            reservations = rest.by_ref().take(RESERVATIONS_PER_FRAME).collect();
         }
     }
 
@@ -245,6 +276,7 @@ impl<H> SetupHandler<'_, H> {
         self.tick_by(now + TICK);
     }
 
+    /// Makes sure that a tick runs at `at` or earlier.
     fn tick_by(&mut self, at: Instant) {
         if self.setup.due.is_none_or(|due| due > at) {
             self.setup.due = Some(at);
@@ -258,6 +290,7 @@ impl<H> SetupHandler<'_, H> {
             return; // The tick was rescheduled.
         }
         self.setup.due = None;
+
         if self.cx.detector.is_isolated() {
             self.setup.isolated_at = Some(now);
         }
@@ -265,9 +298,11 @@ impl<H> SetupHandler<'_, H> {
             let from = self.setup.ticked_at.unwrap_or(now);
             self.setup.gaps.add(from, now);
         }
+
         self.reopen_after_partition(&is_early, now);
         self.setup.table.expire(now);
         self.flush_outcomes();
+
         let undecided: Vec<CallId> = self.setup.undecided.iter().copied().collect();
         for key in undecided {
             self.advance_reservation(key, now);
@@ -276,17 +311,20 @@ impl<H> SetupHandler<'_, H> {
         self.resubmit_requests(now);
         self.refresh_reservations(is_early, now);
         self.check_owners(now);
+
         if self.setup.is_idle() {
-            (self.setup.ticked_at, self.setup.minority_since) = (None, None);
+            self.setup.ticked_at = None;
+            self.setup.minority_since = None;
             return;
         }
+
         self.setup.ticked_at = Some(now);
-        let busy = !self.setup.undecided.is_empty()
+        let is_busy = !self.setup.undecided.is_empty()
             || !self.setup.outcomes.is_empty()
             || !self.setup.queries.is_empty()
             || !self.setup.absent.is_empty()
             || self.setup.kept.is_busy();
-        let pause = if busy { TICK } else { TICK_IDLE };
+        let pause = if is_busy { TICK } else { TICK_IDLE };
         self.tick_by(now + pause);
     }
 }

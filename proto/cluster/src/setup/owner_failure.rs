@@ -9,17 +9,17 @@
 
 use std::collections::VecDeque;
 
-use super::SetupHandler;
-use super::confirm_silence::{Absence, MIN_ABSENCE};
+use super::confirm_silence::{Absence, MIN_ABSENCE, UnsettledScan};
 use super::contact_gaps::ContactGaps;
-use super::pending::{Arbiters, OwnReservation};
-use super::reservations::{Fallback, ReservationEntry};
+use super::pending::Arbiters;
+use super::reservations::{Fallback, ReservationEntry, Transmissions};
+use super::{ExpectedReply, SetupHandler};
 use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
 use crate::sabotage::Revert;
 use crate::wire::{Frame, InviteOutcome, OutcomeBatch, RelayPayload, Reservation};
-use crate::work_queue::Work;
+use crate::work_queue::{RateLimit, Work};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::limits::T1_X64;
@@ -76,7 +76,9 @@ fn is_takeover_trigger(message: &RelayPayload) -> bool {
 /// The granted reservations that may need a refresh, each with its due time, earliest first.
 #[derive(Debug, Default)]
 pub(super) struct Refreshes {
+    /// The first refresh of each reservation.
     first: VecDeque<(Instant, CallId)>,
+    /// The further ones, which have a longer interval.
     later: VecDeque<(Instant, CallId)>,
 }
 
@@ -86,8 +88,9 @@ impl Refreshes {
     }
 
     fn pop_due(&mut self, now: Instant) -> Option<CallId> {
-        let mut queues = [&mut self.first, &mut self.later].into_iter();
-        let queue = queues.find(|queue| queue.front().is_some_and(|(at, _)| *at <= now))?;
+        let queue = [&mut self.first, &mut self.later]
+            .into_iter()
+            .find(|queue| queue.front().is_some_and(|(at, _)| *at <= now))?;
         queue.pop_front().map(|(_, key)| key)
     }
 }
@@ -98,22 +101,28 @@ impl<H> SetupHandler<'_, H> {
     /// that `is_early` needs that, and another member may have answered any other.
     pub(super) fn refresh_reservations(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) {
         while let Some(key) = self.setup.refreshes.pop_due(now) {
-            let is_ringing = |own: &&OwnReservation| own.decided && !own.reservation.end.is_empty();
-            let own = self.setup.own.get(&key).filter(is_ringing);
-            let Some(own) = own.filter(|_| is_early(key)) else {
+            let Some(own) = self
+                .setup
+                .own
+                .get(&key)
+                .filter(|own| own.is_ringing() && is_early(key))
+            else {
                 continue;
             };
+
             let refresh = Reservation {
                 instead: Some(key),
                 ..own.reservation.clone()
             };
             for member in own.arbiters.clone() {
                 if member != self.cx.me() && self.cx.is_reachable(member, key) {
-                    self.queue_reservation(member, false, refresh.clone());
+                    self.queue_reservation(member, ExpectedReply::ObjectionOnly, refresh.clone());
                 }
             }
-            let later = &mut self.setup.refreshes.later;
-            later.push_back((now + REFRESH_INTERVAL, key));
+            self.setup
+                .refreshes
+                .later
+                .push_back((now + REFRESH_INTERVAL, key));
         }
     }
 
@@ -126,9 +135,13 @@ impl<H> SetupHandler<'_, H> {
     /// Returns whether the call may have been answered, ended and forgotten unnoticed.
     fn may_have_missed_outcome(&self, entry: &ReservationEntry, now: Instant) -> bool {
         let hides = |gaps: &ContactGaps| gaps.may_hide_outcome(entry.confirmed_at, now);
-        let not_found_at = entry.fallback.as_ref().and_then(|one| one.not_found_at);
+        let not_found_at = entry
+            .fallback
+            .as_ref()
+            .and_then(|fallback| fallback.not_found_at);
         let unanswered_at =
             not_found_at.map_or(entry.confirmed_at, |at| at.max(entry.confirmed_at));
+
         (self.is_refreshed(entry) && now.since(unanswered_at) >= CONFIRMED_FOR)
             || hides(&self.setup.gaps)
             || self.setup.owner_gaps.get(&entry.owner).is_some_and(hides)
@@ -138,41 +151,71 @@ impl<H> SetupHandler<'_, H> {
     pub(super) fn check_owners(&mut self, now: Instant) {
         let owners: Vec<MemberShard> = self.setup.table.owners().collect();
         self.setup.absent.retain(|shard, _| owners.contains(shard));
-        let gaps = &mut self.setup.owner_gaps;
-        gaps.retain(|shard, _| owners.contains(shard));
+        self.setup
+            .owner_gaps
+            .retain(|shard, _| owners.contains(shard));
+
         let me = self.cx.me();
         for owner in owners.into_iter().filter(|owner| owner.member != me) {
-            let gone = self.cx.is_gone_for_good(owner);
-            if !gone && !self.cx.is_cut_off(owner) {
-                if let Some(absence) = self.setup.absent.remove(&owner) {
-                    let until = self.setup.ticked_at.unwrap_or(now);
-                    let gaps = self.setup.owner_gaps.entry(owner).or_default();
-                    gaps.add(absence.since, until);
-                }
-                continue;
+            self.check_owner(owner, now);
+        }
+    }
+
+    /// Tracks the absence of one owner, and handles its reservations once that is confirmed.
+    fn check_owner(&mut self, owner: MemberShard, now: Instant) {
+        let is_gone = self.cx.is_gone_for_good(owner);
+        if !is_gone && !self.cx.is_cut_off(owner) {
+            if let Some(absence) = self.setup.absent.remove(&owner) {
+                let until = self.setup.ticked_at.unwrap_or(now);
+                let gaps = self.setup.owner_gaps.entry(owner).or_default();
+                gaps.add(absence.since, until);
             }
-            let absence = self.setup.absent.entry(owner);
-            let since = absence.or_insert_with(|| Absence::new(now)).since;
-            let absent = now.since(since);
-            let returned = self.cx.view().node(owner.member.node).map(|info| info.id);
-            if gone
-                && returned.is_some_and(|id| {
-                    self.cx.view().is_live(id)
-                        && id.incarnation.boot == owner.member.incarnation.boot
-                })
-            {
-                // The owner was only cut off, and has rejoined as a new incarnation.
-                self.setup
-                    .owner_gaps
-                    .entry(owner)
-                    .or_default()
-                    .add(since, now);
-            }
-            let key = self.setup.table.key_of(owner);
-            if key.is_some_and(|key| self.confirm_absence(owner, key, now)) {
-                let late = if gone { absent } else { absent - MIN_ABSENCE };
-                self.handle_failed_owner(owner, late, gone && absent >= FORGET_AFTER, now);
-            }
+            return;
+        }
+
+        let since = self
+            .setup
+            .absent
+            .entry(owner)
+            .or_insert_with(|| Absence::new(now))
+            .since;
+        if is_gone && self.has_rejoined(owner.member) {
+            self.setup
+                .owner_gaps
+                .entry(owner)
+                .or_default()
+                .add(since, now);
+        }
+
+        let Some(key) = self.setup.table.key_of(owner) else {
+            return;
+        };
+        if !self.confirm_absence(owner, key, now) {
+            return;
+        }
+
+        let absent_for = now.since(since);
+        if !is_gone {
+            self.handle_failed_owner(owner, absent_for - MIN_ABSENCE, now);
+        } else if absent_for < FORGET_AFTER {
+            self.handle_failed_owner(owner, absent_for, now);
+        } else {
+            self.forget_reservations_of(owner);
+        }
+    }
+
+    /// Returns whether a member that is gone was only cut off, and is live as a new incarnation.
+    fn has_rejoined(&self, member: MemberId) -> bool {
+        let view = self.cx.view();
+        view.node(member.node).is_some_and(|current| {
+            view.is_live(current.id) && current.id.incarnation.boot == member.incarnation.boot
+        })
+    }
+
+    fn forget_reservations_of(&mut self, owner: MemberShard) {
+        let transactions: Vec<u128> = self.setup.table.transactions_of(owner).collect();
+        for transaction in transactions {
+            self.setup.table.remove(transaction);
         }
     }
 
@@ -182,62 +225,64 @@ impl<H> SetupHandler<'_, H> {
         let Some(absence) = self.setup.absent.get_mut(&owner) else {
             return Vec::new();
         };
+        if let Some(scan) = &absence.unsettled
+            && now.since(scan.at) < LOOKUP_INTERVAL
+        {
+            return scan.transactions.clone();
+        }
+
         let table = &self.setup.table;
         let is_unsettled = |transaction: &u128| {
-            let entry = table.get(*transaction);
-            entry.is_some_and(|one| one.outcome.is_none() || one.fallback_sent().is_some())
+            table
+                .get(*transaction)
+                .is_some_and(|entry| entry.outcome.is_none() || entry.fallback_sent().is_some())
         };
-        let scan = || {
-            (
-                table.transactions_of(owner).filter(is_unsettled).collect(),
-                now,
-            )
-        };
-        absence
-            .unsettled
-            .take_if(|(_, at)| now.since(*at) >= LOOKUP_INTERVAL);
-        absence.unsettled.get_or_insert_with(scan).0.clone()
+        let transactions: Vec<u128> = table.transactions_of(owner).filter(is_unsettled).collect();
+        absence.unsettled = Some(UnsettledScan {
+            transactions: transactions.clone(),
+            at: now,
+        });
+        transactions
     }
 
-    fn handle_failed_owner(
-        &mut self,
-        owner: MemberShard,
-        late: Duration,
-        forget: bool,
-        now: Instant,
-    ) {
-        let transactions = match forget {
-            true => self.setup.table.transactions_of(owner).collect(),
-            false => self.unsettled_transactions(owner, now),
-        };
-        let mut begun = 0;
-        for transaction in transactions {
+    /// Retransmits the fallback responses for the calls of an owner that has counted as failed for
+    /// `failed_for`, and starts lookups for its other unsettled calls.
+    fn handle_failed_owner(&mut self, owner: MemberShard, failed_for: Duration, now: Instant) {
+        let mut lookups_started = 0;
+        for transaction in self.unsettled_transactions(owner, now) {
             let Some(entry) = self.setup.table.get(transaction) else {
                 continue;
             };
             let key = entry.key;
-            if forget {
-                self.setup.table.remove(transaction);
-                continue;
-            }
-            if let Some((since, sent)) = entry.fallback_sent() {
-                let next = SEND_SCHEDULE.get(usize::from(sent));
-                if next.is_some_and(|after| now.since(since) >= *after) {
+
+            if let Some(sent) = entry.fallback_sent() {
+                let next = SEND_SCHEDULE.get(usize::from(sent.count));
+                if next.is_some_and(|after| now.since(sent.first_at) >= *after) {
                     self.send_fallback(key);
                 }
                 continue;
             }
+
+            // A recent lookup is repeated early if the response has become due since.
             let due = self.fallback_due(entry);
-            let looked_up = entry
+            let looked_up_at = entry
                 .fallback
                 .as_ref()
-                .and_then(|one| one.looked_up_at)
+                .and_then(|fallback| fallback.looked_up_at);
+            let has_recent_lookup = looked_up_at
                 .is_some_and(|at| now.since(at) < LOOKUP_INTERVAL && (due <= at || now < due));
-            let needed = entry.outcome.is_none() && !looked_up && begun < LOOKUPS_PER_TICK;
-            if !needed || self.rank(key).is_none_or(|rank| late < RANK_DELAY * rank) {
+            if entry.outcome.is_some() || has_recent_lookup || lookups_started >= LOOKUPS_PER_TICK {
                 continue;
             }
-            begun += 1;
+            if self
+                .rank(key)
+                .is_none_or(|rank| failed_for < RANK_DELAY * rank)
+            {
+                continue;
+            }
+
+            lookups_started += 1;
+
             if let Some(entry) = self.setup.table.by_key_mut(key) {
                 entry.fallback.get_or_insert_default().looked_up_at = Some(now);
             }
@@ -252,6 +297,7 @@ impl<H> SetupHandler<'_, H> {
         if has_responded || self.cx.sabotage.reverts(Revert::FallbackAtOnce) {
             return entry.since;
         }
+
         let rank = self.rank(entry.key).unwrap_or(0);
         entry.since + RETRANSMISSION_WAIT + RANK_DELAY * rank
     }
@@ -265,21 +311,24 @@ impl<H> SetupHandler<'_, H> {
             .topology
             .recent_holders(key.position, copies)
             .collect();
-        let at = holders.iter().position(|one| *one == self.cx.me())?;
-        let before = holders.iter().take(at);
-        let present = before.filter(|one| self.cx.is_reachable(**one, key));
-        u32::try_from(present.count()).ok()
+
+        let own_index = holders.iter().position(|holder| *holder == self.cx.me())?;
+        let preceding = holders[..own_index]
+            .iter()
+            .filter(|holder| self.cx.is_reachable(**holder, key))
+            .count();
+        u32::try_from(preceding).ok()
     }
 
     /// Starts an ordinary lookup for the call's record. A member that has one takes over, because
     /// the owner is silent.
     fn look_up_record(&mut self, key: CallId, owner: MemberId, now: Instant) {
-        let routed = RoutedMessage::local(takeover_trigger(), false, now);
+        let routed = RoutedMessage::for_call_setup(takeover_trigger(), now);
         self.cx.work.add(Work::Route {
             key,
             hint: Some(owner),
             routed,
-            paced: true,
+            rate_limit: RateLimit::BySender,
         });
     }
 
@@ -297,33 +346,49 @@ impl<H> SetupHandler<'_, H> {
             self.cx.stats.dropped += 1;
             return;
         }
-        if !is_takeover_trigger(&routed.message) {
-            if self.is_relayed_too_long_ago(&routed, now) {
-                self.cx.stats.dropped += 1;
-                if !routed.is_datagram() {
-                    let message = routed.message;
-                    self.cx.effects.push(Effect::Nowhere { message });
-                }
-                return;
-            }
-            let cut_off = may_return || self.cx.is_in_minority();
-            return self.cx.effects.push(Effect::NotFound {
-                key,
-                message: routed.message,
-                cut_off,
-            });
+
+        if is_takeover_trigger(&routed.message) {
+            return self.on_failed_call_not_found(key, now);
         }
-        let (holders, me) = (self.cx.holders(key.position), self.cx.me());
-        let present = |one: &MemberId| *one != me && self.cx.is_reachable(*one, key);
-        let others: Arbiters = holders.into_iter().filter(present).collect();
+
+        if self.is_relayed_too_long_ago(&routed, now) {
+            self.cx.stats.dropped += 1;
+            if !routed.is_datagram() {
+                let message = routed.message;
+                self.cx.effects.push(Effect::Nowhere { message });
+            }
+            return;
+        }
+
+        let cut_off = may_return || self.cx.is_in_minority();
+        self.cx.effects.push(Effect::NotFound {
+            key,
+            message: routed.message,
+            cut_off,
+        });
+    }
+
+    /// Sends the fallback response for a failed owner's call that has no record, if that is due
+    /// and safe.
+    fn on_failed_call_not_found(&mut self, key: CallId, now: Instant) {
+        let me = self.cx.me();
+        let other_arbiters: Arbiters = self
+            .cx
+            .holders(key.position)
+            .into_iter()
+            .filter(|holder| *holder != me && self.cx.is_reachable(*holder, key))
+            .collect();
         let Some(entry) = self.setup.table.by_key(key) else {
             return;
         };
-        // During the lookup the transaction may have completed, or the owner may have responded.
         let owner = entry.owner;
+
+        // During the lookup the transaction may have completed, or the owner may have responded.
+
         if entry.outcome.is_some() || entry.fallback_sent().is_some() {
             return;
         }
+
         if self.may_have_missed_outcome(entry, now) {
             tracing::debug!(
                 ?key,
@@ -331,17 +396,23 @@ impl<H> SetupHandler<'_, H> {
             );
             return self.setup.table.set_outcome(key, InviteOutcome::Over, now);
         }
+
         let is_due = now >= self.fallback_due(entry) && self.confirm_absence(owner, key, now);
         if let Some(entry) = self.setup.table.by_key_mut(key) {
             let fallback = entry.fallback.get_or_insert_default();
-            (fallback.not_found_at, fallback.sent) = (Some(now), is_due.then_some((now, 0)));
+            fallback.not_found_at = Some(now);
+            fallback.sent = is_due.then_some(Transmissions {
+                first_at: now,
+                count: 0,
+            });
         }
         if !is_due {
             return;
         }
+
         self.cx.stats.births_ended += 1;
         self.send_fallback(key);
-        for member in others {
+        for member in other_arbiters {
             // The owner may only have stalled, and will then ask these arbiters.
             let calls = vec![(key, InviteOutcome::Refused)];
             self.cx
@@ -355,15 +426,18 @@ impl<H> SetupHandler<'_, H> {
             return;
         };
         let Some(Fallback {
-            sent: Some((_, sent)),
+            sent: Some(sent),
             response,
             ..
         }) = entry.fallback.as_deref_mut()
         else {
             return;
         };
-        *sent = sent.saturating_add(1);
-        let fallback = response.clone();
-        self.cx.effects.push(Effect::End { key, end: fallback });
+
+        sent.count = sent.count.saturating_add(1);
+        self.cx.effects.push(Effect::End {
+            key,
+            end: response.clone(),
+        });
     }
 }

@@ -19,6 +19,7 @@ pub(super) struct OwnReservation {
     pub(super) reservation: Reservation,
     /// The arbiters that were sent the reservation, in order of precedence.
     pub(super) arbiters: Arbiters,
+    /// The reservation is granted.
     pub(super) decided: bool,
     /// The reservation was granted once and then reopened, so the caller may have seen its To tag.
     pub(super) was_granted: bool,
@@ -39,6 +40,7 @@ pub(super) struct OwnReservation {
     pub(super) rejected: Vec<CallId>,
     /// How often the witness has objected with one of those calls.
     withdrawal_waits: u8,
+    /// The reservation is not arbitrated again before this time.
     pub(super) not_before: Instant,
     /// The decision has been postponed once, to let objections arrive.
     pub(super) postponed: bool,
@@ -84,15 +86,35 @@ impl OwnReservation {
         }
     }
 
+    /// Returns whether the caller has yet to get a final response. The reservation keeps its
+    /// fallback response until then.
+    pub(super) fn awaits_final_response(&self) -> bool {
+        !self.reservation.end.is_empty()
+    }
+
+    /// Returns whether the reservation is granted, and the caller has no final response yet.
+    pub(super) fn is_ringing(&self) -> bool {
+        self.decided && self.awaits_final_response()
+    }
+
+    /// Returns whether `member` is the arbiter that was last asked for a verdict.
+    pub(super) fn has_asked(&self, member: MemberId) -> bool {
+        self.asked.is_some_and(|(asked, _)| asked == member)
+    }
+
     /// Makes a granted reservation undecided again, as of `since`.
     pub(super) fn reopen(&mut self, since: Instant) {
-        (self.decided, self.was_granted, self.open_since) = (false, true, since);
+        self.decided = false;
+        self.was_granted = true;
+        self.open_since = since;
         self.forget_verdicts();
     }
 
     /// Discards the local decisions, because other members may have skipped this one.
     pub(super) fn forget_verdicts(&mut self) {
-        (self.granted_locally, self.asked, self.in_doubt) = (false, None, true);
+        self.granted_locally = false;
+        self.asked = None;
+        self.in_doubt = true;
         self.abstained.clear();
         self.rejected.clear();
         self.withdrawal_waits = 0;
@@ -109,8 +131,11 @@ impl OwnReservation {
         &mut self,
         verdict: ReservationResult,
     ) -> Option<ReservationResult> {
+        if !self.granted_locally {
+            return Some(verdict);
+        }
+
         Some(match verdict {
-            _ if !self.granted_locally => verdict,
             ReservationResult::Taken { key, .. }
                 if self.rejected.contains(&key) && self.withdrawal_waits < WITHDRAWAL_WAITS_MAX =>
             {

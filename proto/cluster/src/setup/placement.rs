@@ -38,6 +38,16 @@ const RESUBMIT_WITHIN: Duration = Duration::from_secs(24);
 /// The maximum number of requests resubmitted per tick.
 const RESUBMITS_PER_TICK: usize = 256;
 
+/// Where a new call is submitted to.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    pub(crate) member: MemberId,
+    /// The ring position of the call.
+    pub(crate) position: u64,
+    /// The label that the serving member must have.
+    pub(crate) label: Option<Box<str>>,
+}
+
 /// A forwarded request that has no final response yet.
 #[derive(Debug)]
 pub(crate) struct KeptRequest {
@@ -50,17 +60,19 @@ pub(crate) struct KeptRequest {
     flow: Flow,
     bytes: Bytes,
     pub(super) since: Instant,
-    number: u64,
 }
 
 /// Requests that were forwarded to other members, by transaction.
 #[derive(Debug)]
 pub(crate) struct KeptRequests {
-    all: Map<u128, KeptRequest>,
+    /// The requests, each with its key in `order`.
+    all: Map<u128, (u64, KeptRequest)>,
+    /// The transactions that were forwarded to each member shard.
     members: BTreeMap<MemberShard, BTreeSet<u128>>,
-    /// Oldest first.
+    /// The transactions by sequence number, and so oldest first.
     order: BTreeMap<u64, u128>,
-    next: u64,
+    next_sequence: u64,
+    /// The transactions whose member is silent or gone.
     to_resubmit: BTreeSet<u128>,
 }
 
@@ -70,7 +82,7 @@ impl KeptRequests {
             all: Map::with_hasher(hasher),
             members: BTreeMap::new(),
             order: BTreeMap::new(),
-            next: 0,
+            next_sequence: 0,
             to_resubmit: BTreeSet::new(),
         }
     }
@@ -83,6 +95,12 @@ impl KeptRequests {
         !self.to_resubmit.is_empty()
     }
 
+    fn get(&self, transaction: u128) -> Option<&KeptRequest> {
+        self.all.get(&transaction).map(|(_, kept)| kept)
+    }
+
+    /// Keeps a request, replacing any other of its transaction. Evicts the oldest if there are too
+    /// many.
     fn insert(&mut self, transaction: u128, kept: KeptRequest) {
         self.remove(transaction);
         if self.all.len() >= RESUBMITTABLE_MAX
@@ -90,17 +108,28 @@ impl KeptRequests {
         {
             self.remove(*oldest);
         }
-        let number = self.next;
-        self.next = self.next.wrapping_add(1);
-        self.order.insert(number, transaction);
-        let of_member = self.members.entry(kept.to).or_default();
-        of_member.insert(transaction);
-        self.all.insert(transaction, KeptRequest { number, ..kept });
+
+        let sequence = self.next_sequence;
+        self.next_sequence = sequence.wrapping_add(1);
+        self.order.insert(sequence, transaction);
+        self.members.entry(kept.to).or_default().insert(transaction);
+        self.all.insert(transaction, (sequence, kept));
+    }
+
+    /// Drops the requests that are older than [`KEEP`].
+    fn expire(&mut self, now: Instant) {
+        while let Some((_, &oldest)) = self.order.first_key_value()
+            && self
+                .get(oldest)
+                .is_some_and(|kept| now.since(kept.since) >= KEEP)
+        {
+            self.remove(oldest);
+        }
     }
 
     /// Returns the call that a request was routed to, and its owner at that time.
     pub(super) fn call(&self, transaction: u128) -> Option<(CallId, MemberId)> {
-        let kept = self.all.get(&transaction)?;
+        let kept = self.get(transaction)?;
         Some((kept.key?, kept.to.member))
     }
 
@@ -111,7 +140,7 @@ impl KeptRequests {
         position: u64,
         cx: &ClusterContext<H>,
     ) -> Option<MemberId> {
-        let kept = self.all.get(&transaction)?;
+        let kept = self.get(transaction)?;
         let member = kept.to.member;
         (kept.key.is_none() && cx.is_present(member, key_at(position))).then_some(member)
     }
@@ -119,7 +148,7 @@ impl KeptRequests {
     /// Returns whether a new call was submitted to a member that is not gone, and no other member
     /// accepts it. A 503 is unsafe then: the member may recover and send a second final response.
     pub(crate) fn may_still_answer<H>(&self, transaction: u128, cx: &ClusterContext<H>) -> bool {
-        self.all.get(&transaction).is_some_and(|kept| {
+        self.get(transaction).is_some_and(|kept| {
             let is_live = !cx.view().is_gone(kept.to.member);
             let constraint = PlacementConstraint {
                 label: kept.label.as_deref(),
@@ -130,8 +159,8 @@ impl KeptRequests {
     }
 
     pub(crate) fn remove(&mut self, transaction: u128) -> Option<KeptRequest> {
-        let kept = self.all.remove(&transaction)?;
-        self.order.remove(&kept.number);
+        let (sequence, kept) = self.all.remove(&transaction)?;
+        self.order.remove(&sequence);
         self.to_resubmit.remove(&transaction);
         if let Some(of_member) = self.members.get_mut(&kept.to) {
             of_member.remove(&transaction);
@@ -148,102 +177,120 @@ impl<H> SetupHandler<'_, H> {
     pub(crate) fn submit(
         &mut self,
         transaction: u128,
-        (position, label): (u64, Option<Box<str>>),
-        to: MemberId,
+        destination: Destination,
         submit: Submit,
         now: Instant,
     ) {
-        let (flow, bytes) = (submit.flow.clone(), submit.bytes.clone());
-        let at = key_at(position);
-        self.keep(transaction, (at, None, label), to, (flow, bytes), now);
+        let Destination {
+            member,
+            position,
+            label,
+        } = destination;
+        let placeholder = key_at(position);
+        let kept = KeptRequest {
+            to: self.cx.topology.shard_of(member, placeholder),
+            key: None,
+            position,
+            label,
+            flow: submit.flow.clone(),
+            bytes: submit.bytes.clone(),
+            since: now,
+        };
+        self.keep(transaction, kept, now);
+
         self.cx.stats.submitted += 1;
-        self.cx.send(to, at, Frame::Submit(submit));
+        self.cx.send(member, placeholder, Frame::Submit(submit));
     }
 
     /// Routes an INVITE to the owner of its transaction, and keeps it for resubmission.
     pub(crate) fn route_invite(
         &mut self,
         transaction: u128,
-        (key, owner): (CallId, MemberId),
-        (flow, bytes): (Flow, Bytes),
+        key: CallId,
+        owner: MemberId,
+        flow: Flow,
+        bytes: Bytes,
         now: Instant,
     ) {
         if owner != self.cx.me() && !self.cx.is_unreachable(owner, key) {
-            let message = (flow.clone(), bytes.clone());
-            self.keep(transaction, (key, Some(key), None), owner, message, now);
+            let kept = KeptRequest {
+                to: self.cx.topology.shard_of(owner, key),
+                key: Some(key),
+                position: key.position,
+                label: None,
+                flow: flow.clone(),
+                bytes: bytes.clone(),
+                since: now,
+            };
+            self.keep(transaction, kept, now);
         }
+
         self.route_to_owner(key, owner, RelayPayload::Sip { flow, bytes }, now);
     }
 
-    fn keep(
-        &mut self,
-        transaction: u128,
-        (at, key, label): (CallId, Option<CallId>, Option<Box<str>>),
-        to: MemberId,
-        (flow, bytes): (Flow, Bytes),
-        now: Instant,
-    ) {
-        let kept = KeptRequest {
-            to: self.cx.topology.shard_of(to, at),
-            key,
-            position: at.position,
-            label,
-            flow,
-            bytes,
-            since: now,
-            number: 0,
-        };
+    fn keep(&mut self, transaction: u128, kept: KeptRequest, now: Instant) {
         self.setup.kept.insert(transaction, kept);
         self.start_ticking(now);
     }
 
     /// Resubmits requests whose member is silent or gone (SIP.md S3.6), and drops expired ones.
     pub(crate) fn resubmit_requests(&mut self, now: Instant) {
-        let kept = &self.setup.kept;
-        let absent = |shard: &MemberShard| {
-            self.cx.view().is_gone(shard.member) || self.cx.detector.is_silent(*shard)
-        };
-        let lost = kept.members.iter().filter(|(shard, _)| absent(shard));
-        let lost: Vec<u128> = lost.flat_map(|(_, all)| all.iter().copied()).collect();
-        self.setup.kept.to_resubmit.extend(lost);
-        let again = self.setup.kept.to_resubmit.iter().take(RESUBMITS_PER_TICK);
-        for transaction in again.copied().collect::<Vec<_>>() {
-            if self.setup.kept.may_still_answer(transaction, self.cx) {
-                self.setup.kept.to_resubmit.remove(&transaction);
-                continue;
-            }
-            let Some(kept) = self.setup.kept.remove(transaction) else {
-                continue;
-            };
-            if now.since(kept.since) >= RESUBMIT_WITHIN {
-                continue;
-            }
-            if self.is_kept_in_isolation(&kept) {
-                self.cx.stats.dropped += 1;
-                let (flow, bytes) = (kept.flow, kept.bytes);
-                let message = RelayPayload::Sip { flow, bytes };
-                self.cx.effects.push(Effect::Nowhere { message });
-                continue;
-            }
-            self.cx.stats.resubmitted += 1;
-            let (flow, bytes) = (kept.flow, kept.bytes);
-            match kept.key {
-                // The lookup finds the successor if there is a record, and reports failure
-                // otherwise.
-                Some(key) => {
-                    let message = RelayPayload::Sip { flow, bytes };
-                    let routed = RoutedMessage::local(message, false, kept.since);
-                    self.cx.work.route_all(key, vec![routed]);
-                }
-                None => self.cx.effects.push(Effect::Again { flow, bytes }),
+        let kept = &mut self.setup.kept;
+        for (shard, transactions) in &kept.members {
+            if self.cx.view().is_gone(shard.member) || self.cx.detector.is_silent(*shard) {
+                kept.to_resubmit.extend(transactions);
             }
         }
-        let old = |kept: &KeptRequest| now.since(kept.since) >= KEEP;
-        while let Some((_, oldest)) = self.setup.kept.order.first_key_value()
-            && self.setup.kept.all.get(oldest).is_some_and(old)
-        {
-            let oldest = *oldest;
-            self.setup.kept.remove(oldest);
+
+        let due: Vec<u128> = kept
+            .to_resubmit
+            .iter()
+            .take(RESUBMITS_PER_TICK)
+            .copied()
+            .collect();
+        for transaction in due {
+            self.resubmit(transaction, now);
+        }
+
+        self.setup.kept.expire(now);
+    }
+
+    /// Resubmits one request, unless it is too old or its member may yet serve it.
+    fn resubmit(&mut self, transaction: u128, now: Instant) {
+        if self.setup.kept.may_still_answer(transaction, self.cx) {
+            self.setup.kept.to_resubmit.remove(&transaction);
+            return;
+        }
+        let Some(kept) = self.setup.kept.remove(transaction) else {
+            return;
+        };
+        if now.since(kept.since) >= RESUBMIT_WITHIN {
+            return;
+        }
+
+        let was_held = self.is_kept_in_isolation(&kept);
+        let KeptRequest {
+            key,
+            flow,
+            bytes,
+            since,
+            ..
+        } = kept;
+        if was_held {
+            self.cx.stats.dropped += 1;
+            let message = RelayPayload::Sip { flow, bytes };
+            return self.cx.effects.push(Effect::Nowhere { message });
+        }
+
+        self.cx.stats.resubmitted += 1;
+        match key {
+            // The lookup finds the successor if there is a record, and reports failure otherwise.
+            Some(key) => {
+                let routed =
+                    RoutedMessage::for_call_setup(RelayPayload::Sip { flow, bytes }, since);
+                self.cx.work.route_all(key, vec![routed]);
+            }
+            None => self.cx.effects.push(Effect::Again { flow, bytes }),
         }
     }
 }
@@ -261,8 +308,8 @@ impl PlacementConstraint<'_> {
     /// Returns whether the member has the required label.
     #[must_use]
     pub fn fits(&self, info: &MemberInfo) -> bool {
-        let has = |label: &str| info.meta.labels.iter().any(|own| **own == *label);
-        self.label.is_none_or(has)
+        let has_label = |label: &str| info.meta.labels.iter().any(|own| **own == *label);
+        self.label.is_none_or(has_label)
     }
 }
 
@@ -272,39 +319,61 @@ pub(crate) fn place<H>(
     position: u64,
     constraint: PlacementConstraint<'_>,
 ) -> Option<MemberId> {
-    let takes = |member| member == cx.me() || cx.is_present(member, key_at(position));
-    // A member that waits for stores does not know the calls and bindings in them yet (rule 31).
-    let members = cx.view().live().filter(|info| !info.meta.night.waits());
-    let candidates = members.filter(|info| {
-        info.meta.weight > 0 && info.takes_calls() && constraint.fits(info) && takes(info.id)
-    });
-    choose(candidates.collect(), position, constraint.affinity)
+    let is_available = |member| member == cx.me() || cx.is_present(member, key_at(position));
+    let candidates = cx
+        .view()
+        .live()
+        // A member that waits for stores does not know the calls and bindings in them yet (rule
+        // 31).
+        .filter(|info| !info.meta.cold_start().waits())
+        .filter(|info| info.meta.weight > 0 && info.takes_calls())
+        .filter(|info| constraint.fits(info) && is_available(info.id))
+        .collect();
+
+    choose(candidates, position, constraint.affinity)
 }
 
-fn choose(mut all: Vec<&MemberInfo>, position: u64, affinity: Option<u64>) -> Option<MemberId> {
-    if all.iter().any(|info| info.meta.intake > 0) {
-        all.retain(|info| info.meta.intake > 0);
+/// Chooses among the members that may serve the call, by rendezvous hashing with bounded load.
+fn choose(
+    mut candidates: Vec<&MemberInfo>,
+    position: u64,
+    affinity: Option<u64>,
+) -> Option<MemberId> {
+    // A standby member gets calls only if no other accepts them.
+    if candidates.iter().any(|info| info.meta.intake > 0) {
+        candidates.retain(|info| info.meta.intake > 0);
     }
-    let weights: u64 = all.iter().map(|info| u64::from(info.meta.weight)).sum();
-    let calls: u64 = all.iter().map(|info| u64::from(info.meta.load)).sum();
+
+    let total_weight: u64 = candidates
+        .iter()
+        .map(|info| u64::from(info.meta.weight))
+        .sum();
+    let total_load: u64 = candidates
+        .iter()
+        .map(|info| u64::from(info.meta.load))
+        .sum();
     let has_room = |info: &MemberInfo| {
-        let share = calls.saturating_mul(u64::from(info.meta.weight)) / weights.max(1);
+        let share = total_load.saturating_mul(u64::from(info.meta.weight)) / total_weight.max(1);
         u64::from(info.meta.load) < share.saturating_mul(100 + SLACK_PERCENT) / 100 + SLACK_CALLS
     };
+
     // Bound the load only if admission weights are equal. A throttled member has few calls and
     // would receive all the overflow.
-    let is_even = all
+    let is_even = candidates
         .iter()
-        .all(|info| info.meta.intake == all[0].meta.intake);
+        .all(|info| info.meta.intake == candidates[0].meta.intake);
     let score = |info: &MemberInfo| match affinity {
         // Ignore the admission weight, so that related calls do not move while it ramps up.
         Some(number) => rank(number, info.id.node, info.meta.weight),
         None if is_even && !has_room(info) => 0.0,
         None => rank(position, info.id.node, info.meta.weight) * f64::from(info.meta.intake.max(1)),
     };
-    let scored = all.iter().map(|info| (score(info), info.id));
-    let best = scored.max_by(|(one, _), (other, _)| one.total_cmp(other));
-    best.map(|(_, member)| member)
+
+    candidates
+        .iter()
+        .map(|info| (score(info), info.id))
+        .max_by(|(one, _), (other, _)| one.total_cmp(other))
+        .map(|(_, member)| member)
 }
 
 /// Returns the weighted rendezvous hash. The highest wins, and each node wins in proportion to its
@@ -313,6 +382,7 @@ fn rank(position: u64, node: NodeId, weight: u16) -> f64 {
     let mut hash = SipHasher13::new_with_keys(0x706c_6163_6520_6120, 0x6e65_7720_6361_6c6c);
     hash.write_u64(position);
     hash.write_u64(node.0);
+
     // Use few enough bits for an exact `f64`. The result is never 0 or 1.
     let high = u32::try_from(hash.finish() >> 32).unwrap_or(u32::MAX);
     let unit = (f64::from(high) + 0.5) / 4_294_967_296.0;

@@ -13,15 +13,38 @@ use crate::context::MemberShard;
 use crate::wire::{InviteOutcome, Reservation};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::{RESERVATIONS_MAX, T1_X64};
-use callring_base::map::{BoxMap, KeyedState, Map};
+use callring_base::map::{BoxMap, Key, KeyedState, Map};
 use callring_base::time::Instant;
+
+/// Identifies a request on whatever path it arrives (RFC 3261 8.2.2.2). The fields are those of
+/// [`Reservation`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct RequestId {
+    attempt: u64,
+    target: u64,
+}
+
+impl RequestId {
+    fn of(reservation: &Reservation) -> Self {
+        Self {
+            attempt: reservation.attempt,
+            target: reservation.target,
+        }
+    }
+}
+
+impl Key for RequestId {
+    fn hash_in(&self, state: &KeyedState) -> u64 {
+        (self.attempt, self.target).hash_in(state)
+    }
+}
 
 /// A stored reservation and the state of its transaction.
 #[derive(Debug)]
 pub(crate) struct ReservationEntry {
     pub(super) key: CallId,
     pub(crate) owner: MemberShard,
-    attempt: (u64, u64),
+    request: RequestId,
     /// Boxed, because most entries outlive it by 32 s.
     pub(super) fallback: Option<Box<Fallback>>,
     pub(crate) outcome: Option<InviteOutcome>,
@@ -34,7 +57,8 @@ pub(crate) struct ReservationEntry {
     /// The transaction has ended. The entry stops a duplicate of the request, in flight or queued
     /// at another member, from starting a new call.
     pub(super) terminated: bool,
-    number: u64,
+    /// Its key in [`ReservationTable::order`].
+    sequence: u64,
 }
 
 /// What an arbiter needs if the owner of a reservation dies.
@@ -46,18 +70,27 @@ pub(super) struct Fallback {
     pub(super) looked_up_at: Option<Instant>,
     /// When a lookup last showed that the call had not been answered.
     pub(super) not_found_at: Option<Instant>,
-    /// When the response was first sent, and how many times.
-    pub(super) sent: Option<(Instant, u8)>,
+    /// Set once the response is due.
+    pub(super) sent: Option<Transmissions>,
+}
+
+/// When a fallback response was first sent, and how many times.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Transmissions {
+    pub(super) first_at: Instant,
+    pub(super) count: u8,
 }
 
 impl ReservationEntry {
     /// See [`Fallback::sent`].
-    pub(super) fn fallback_sent(&self) -> Option<(Instant, u8)> {
+    pub(super) fn fallback_sent(&self) -> Option<Transmissions> {
         self.fallback.as_ref()?.sent
     }
 
+    /// Replaces the fallback response, and frees the [`Fallback`] if nothing in it is needed.
     fn set_fallback(&mut self, response: Bytes) {
-        let is_used = |one: &Fallback| one.sent.is_some() || one.looked_up_at.is_some();
+        let is_used =
+            |fallback: &Fallback| fallback.sent.is_some() || fallback.looked_up_at.is_some();
         if !response.is_empty() || self.fallback.as_deref().is_some_and(is_used) {
             self.fallback.get_or_insert_default().response = response;
         } else {
@@ -69,16 +102,19 @@ impl ReservationEntry {
 /// The reservations held by one shard.
 #[derive(Debug)]
 pub(crate) struct ReservationTable {
+    /// The reservations, by transaction.
     entries: BoxMap<u128, ReservationEntry>,
+    /// The transaction of each call.
     keys: Map<CallId, u128>,
     /// The newest transaction for each attempt and target.
-    attempts: Map<(u64, u64), u128>,
+    attempts: Map<RequestId, u128>,
+    /// The transactions of each owner that have not ended.
     owners: BTreeMap<MemberShard, BTreeSet<u128>>,
-    /// Oldest first.
+    /// The transactions by sequence number, and so oldest first.
     order: BTreeMap<u64, u128>,
     /// The expiry time and sequence number of each terminated entry.
     expiries: VecDeque<(Instant, u64)>,
-    next: u64,
+    next_sequence: u64,
     used_nonces: UsedNonces,
 }
 
@@ -91,7 +127,7 @@ impl ReservationTable {
             owners: BTreeMap::new(),
             order: BTreeMap::new(),
             expiries: VecDeque::new(),
-            next: 0,
+            next_sequence: 0,
             used_nonces: UsedNonces::new(hasher),
         }
     }
@@ -124,8 +160,9 @@ impl ReservationTable {
         let entry = self
             .entries
             .get(&transaction)
-            .filter(|one| !one.terminated)?;
-        let (attempt, target) = entry.attempt;
+            .filter(|entry| !entry.terminated)?;
+
+        let RequestId { attempt, target } = entry.request;
         Some(Reservation {
             key,
             transaction,
@@ -138,9 +175,7 @@ impl ReservationTable {
 
     /// Returns the newest other transaction that carries the same request by another path.
     pub(crate) fn rival(&self, reservation: &Reservation) -> Option<&ReservationEntry> {
-        let transaction = self
-            .attempts
-            .get(&(reservation.attempt, reservation.target))?;
+        let transaction = self.attempts.get(&RequestId::of(reservation))?;
         let rival = self.entries.get(transaction)?;
         (*transaction != reservation.transaction).then_some(rival)
     }
@@ -158,42 +193,47 @@ impl ReservationTable {
     pub(super) fn insert(&mut self, owner: MemberShard, reservation: Reservation, now: Instant) {
         let transaction = reservation.transaction;
         let is_refresh = reservation.instead == Some(reservation.key);
-        let (attempt, end) = ((reservation.attempt, reservation.target), reservation.end);
+        let request = RequestId::of(&reservation);
+        let fallback_response = reservation.end;
+
         if let Some(known) = self.entries.get_mut(&transaction)
             && known.key == reservation.key
         {
             if known.outcome.is_none() {
-                known.set_fallback(end);
+                known.set_fallback(fallback_response);
                 known.confirmed_at = now;
                 known.has_responded |= is_refresh;
             }
             return;
         }
+
         self.remove(transaction);
         if self.entries.len() >= RESERVATIONS_MAX
             && let Some((_, oldest)) = self.order.first_key_value()
         {
             self.remove(*oldest);
         }
-        let number = self.next;
-        self.next = self.next.wrapping_add(1);
+
+        let sequence = self.next_sequence;
+        self.next_sequence = self.next_sequence.wrapping_add(1);
         self.keys.insert(reservation.key, transaction);
-        self.attempts.insert(attempt, transaction);
+        self.attempts.insert(request, transaction);
         self.owners.entry(owner).or_default().insert(transaction);
-        self.order.insert(number, transaction);
+        self.order.insert(sequence, transaction);
+
         let mut entry = ReservationEntry {
             key: reservation.key,
             owner,
-            attempt,
+            request,
             fallback: None,
             outcome: None,
             since: now,
             confirmed_at: now,
             has_responded: is_refresh,
             terminated: false,
-            number,
+            sequence,
         };
-        entry.set_fallback(end);
+        entry.set_fallback(fallback_response);
         self.entries.insert(transaction, entry);
     }
 
@@ -201,15 +241,16 @@ impl ReservationTable {
         let Some(entry) = self.entries.remove(&transaction) else {
             return;
         };
+
         self.keys.remove(&entry.key);
-        self.order.remove(&entry.number);
-        self.unindex(transaction, entry.attempt, entry.owner);
+        self.order.remove(&entry.sequence);
+        self.unindex(transaction, entry.request, entry.owner);
     }
 
     /// Removes a transaction from the attempt and owner indexes.
-    fn unindex(&mut self, transaction: u128, attempt: (u64, u64), owner: MemberShard) {
-        if self.attempts.get(&attempt) == Some(&transaction) {
-            self.attempts.remove(&attempt);
+    fn unindex(&mut self, transaction: u128, request: RequestId, owner: MemberShard) {
+        if self.attempts.get(&request) == Some(&transaction) {
+            self.attempts.remove(&request);
         }
         if let Some(of_owner) = self.owners.get_mut(&owner) {
             of_owner.remove(&transaction);
@@ -228,9 +269,11 @@ impl ReservationTable {
         let Some(entry) = self.entries.get_mut(&transaction) else {
             return;
         };
-        if let (InviteOutcome::Answered, (nonce, AUTHENTICATED)) = (outcome, entry.attempt) {
-            self.used_nonces.insert(nonce, key, now);
+
+        if outcome == InviteOutcome::Answered && entry.request.target == AUTHENTICATED {
+            self.used_nonces.insert(entry.request.attempt, key, now);
         }
+
         if outcome != InviteOutcome::Over {
             entry.outcome = Some(outcome);
             entry.set_fallback(Bytes::new());
@@ -238,21 +281,26 @@ impl ReservationTable {
             self.remove(transaction);
         } else if !entry.terminated {
             entry.terminated = true;
-            let (attempt, owner) = (entry.attempt, entry.owner);
-            self.expiries
-                .push_back((entry.since + T1_X64, entry.number));
-            self.unindex(transaction, attempt, owner);
+            let ReservationEntry {
+                request,
+                owner,
+                since,
+                sequence,
+                ..
+            } = *entry;
+            self.expiries.push_back((since + T1_X64, sequence));
+            self.unindex(transaction, request, owner);
             self.expire(now);
         }
     }
 
     /// Removes expired entries of ended transactions.
     pub(super) fn expire(&mut self, now: Instant) {
-        while let Some((until, number)) = self.expiries.front().copied()
+        while let Some((until, sequence)) = self.expiries.front().copied()
             && until <= now
         {
             self.expiries.pop_front();
-            if let Some(transaction) = self.order.get(&number).copied() {
+            if let Some(transaction) = self.order.get(&sequence).copied() {
                 self.remove(transaction);
             }
         }

@@ -4,9 +4,9 @@
 use bytes::Bytes;
 
 use super::pending::{Arbiters, OwnReservation};
-use super::{AUTHENTICATED, SetupHandler};
+use super::{AUTHENTICATED, ExpectedReply, SetupHandler};
 use crate::effect::Effect;
-use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdicts};
+use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdict, Verdicts};
 use crate::work_queue::Work;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::T1;
@@ -23,29 +23,40 @@ impl<H> SetupHandler<'_, H> {
     /// Reserves the INVITE transaction of a new local call.
     pub(crate) fn reserve(&mut self, reservation: Reservation, now: Instant) {
         let key = reservation.key;
+
         // Rule 27: during a stall the others may have skipped this member and dead ones.
-        let abstains = self.cx.detector.must_abstain(now);
-        let count = self.cx.policy.copies * if abstains { 2 } else { 1 };
+        let must_abstain = self.cx.detector.must_abstain(now);
+        let count = self.cx.policy.copies * if must_abstain { 2 } else { 1 };
         let arbiters = self.cx.view().holders(key.position, count);
-        let has_others = arbiters.iter().any(|one| *one != self.cx.me());
-        if has_others && Some(now) < self.setup.backlog_until {
+        let has_others = arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
+        if has_others && self.setup.backlog_until.is_some_and(|until| now < until) {
             return self.end_held_call(key, reservation.end);
         }
+
         let mut own = OwnReservation::new(reservation, arbiters, now);
         own.in_doubt = self.cx.detector.is_in_grace_period();
         let reservation = own.reservation.clone();
-        let listed = own.arbiters.contains(&self.cx.me());
+        let is_arbiter = own.arbiters.contains(&self.cx.me());
         self.setup.own.insert(key, own);
         self.setup.undecided.insert(key);
+
         // This call replaces a forwarded copy, which its own final response would not remove.
         self.setup.kept.remove(reservation.transaction);
+
         // The first arbiter may have joined after the transaction ended.
-        let known = self.setup.table.get(reservation.transaction);
-        if known.is_some_and(|one| one.terminated && one.outcome == Some(InviteOutcome::Answered)) {
+        let is_answered_and_over =
+            self.setup
+                .table
+                .get(reservation.transaction)
+                .is_some_and(|known| {
+                    known.terminated && known.outcome == Some(InviteOutcome::Answered)
+                });
+        if is_answered_and_over {
             return self.conclude(key, ReservationResult::Ended, now);
         }
+
         self.advance_reservation(key, now);
-        if !listed {
+        if !is_arbiter {
             // This member is no arbiter. The entry only lets it find the call locally.
             self.arbitrate(self.cx.me(), reservation, now);
         }
@@ -59,8 +70,10 @@ impl<H> SetupHandler<'_, H> {
         let Some(own) = self.setup.own.get(&key) else {
             return;
         };
+
         let asked = own.asked.map(|(member, _)| member);
-        let (reservation, decided) = (own.reservation.clone(), own.decided);
+        let reservation = own.reservation.clone();
+        let decided = own.decided;
         for member in to.unwrap_or(&own.arbiters).clone() {
             if member == self.cx.me() {
                 // If it is decided, the local table has it already.
@@ -68,7 +81,7 @@ impl<H> SetupHandler<'_, H> {
                     self.arbitrate(self.cx.me(), reservation.clone(), now);
                 }
             } else if Some(member) != asked && self.cx.is_reachable(member, key) {
-                self.queue_reservation(member, false, reservation.clone());
+                self.queue_reservation(member, ExpectedReply::ObjectionOnly, reservation.clone());
             }
         }
     }
@@ -76,12 +89,15 @@ impl<H> SetupHandler<'_, H> {
     pub(super) fn queue_reservation(
         &mut self,
         member: MemberId,
-        asks: bool,
+        expected: ExpectedReply,
         reservation: Reservation,
     ) {
         let shard = self.cx.topology.shard_of(member, reservation.key);
-        let posting = self.setup.outgoing.entry((shard, asks)).or_default();
-        posting.push(reservation);
+        self.setup
+            .outgoing
+            .entry((shard, expected))
+            .or_default()
+            .push(reservation);
     }
 
     /// Advances an undecided reservation. The first present arbiter decides.
@@ -92,21 +108,27 @@ impl<H> SetupHandler<'_, H> {
         if own.decided || now < own.not_before {
             return;
         }
+
         if self.is_held_too_long(key, now) && !self.needs_verdict(key, own) {
             return self.give_up(key, now);
         }
+
         self.replace_absent(key, now);
         let Some(own) = self.setup.own.get(&key) else {
             return;
         };
-        let (asked, reservation) = (own.asked, own.reservation.clone());
-        let arbiters = own
+        let asked = own.asked;
+        let reservation = own.reservation.clone();
+
+        // Rule 26: do not skip an arbiter that may be alive but has not responded yet.
+        let mut arbiters: Arbiters = own
             .arbiters
             .iter()
-            .filter(|one| !own.abstained.contains(one));
-        // Rule 26: do not skip an arbiter that may be alive but has not responded yet.
-        let may_decide = |one: &MemberId| *one == self.cx.me() || self.cx.may_reply(*one, key);
-        let mut arbiters: Arbiters = arbiters.copied().filter(may_decide).collect();
+            .copied()
+            .filter(|arbiter| !own.abstained.contains(arbiter))
+            .filter(|arbiter| *arbiter == self.cx.me() || self.cx.may_reply(*arbiter, key))
+            .collect();
+
         if self.cx.detector.must_abstain(now) {
             // Rule 27: the local table may reject this member's own call, but not grant it.
             if arbiters.first() == Some(&self.cx.me())
@@ -114,32 +136,34 @@ impl<H> SetupHandler<'_, H> {
             {
                 return self.conclude(key, objection, now);
             }
-            arbiters.retain(|one| *one != self.cx.me());
+            arbiters.retain(|arbiter| *arbiter != self.cx.me());
         }
+
         let Some((first, others)) = arbiters.split_first() else {
             return self.on_no_arbiter(key, now);
         };
         if *first != self.cx.me() {
             return self.request_verdict(*first, key, asked, now);
         }
+
         let result = self.arbitrate(self.cx.me(), reservation, now);
-        let is_granted = result == ReservationResult::First;
-        match others.first().filter(|_| is_granted) {
+        match others.first() {
             // Before the caller sees a To tag, another member must hold the reservation.
-            Some(witness) => {
+            Some(witness) if result == ReservationResult::First => {
                 if let Some(own) = self.setup.own.get_mut(&key) {
                     own.granted_locally = true;
                 }
                 self.request_verdict(*witness, key, asked, now);
             }
-            None => self.conclude(key, result, now),
+            _ => self.conclude(key, result, now),
         }
     }
 
     /// Arbitrates an undecided reservation again after [`RETRY_DELAY`].
     fn retry_later(&mut self, key: CallId, now: Instant) {
         if let Some(own) = self.setup.own.get_mut(&key) {
-            (own.asked, own.not_before) = (None, now + RETRY_DELAY);
+            own.asked = None;
+            own.not_before = now + RETRY_DELAY;
             self.tick_by(now + RETRY_DELAY);
         }
     }
@@ -161,6 +185,8 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Sends the reservation to `member` for a verdict, unless that request is outstanding and no
+    /// retransmission is due. `asked` is the previous request.
     fn request_verdict(
         &mut self,
         member: MemberId,
@@ -171,18 +197,23 @@ impl<H> SetupHandler<'_, H> {
         if self.cx.detector.is_isolated() {
             return;
         }
-        let waiting = asked.is_some_and(|(whom, since)| {
-            whom == member
-                && (now.since(since) < RETRANSMIT_INTERVAL || !self.setup.retransmissions.take(now))
-        });
-        if !waiting && let Some(own) = self.setup.own.get_mut(&key) {
+
+        let keeps_waiting = match asked {
+            Some((arbiter, since)) if arbiter == member => {
+                now.since(since) < RETRANSMIT_INTERVAL || !self.setup.retransmissions.take(now)
+            }
+            _ => false,
+        };
+        if !keeps_waiting && let Some(own) = self.setup.own.get_mut(&key) {
             own.asked = Some((member, now));
             let reservation = own.reservation.clone();
-            self.queue_reservation(member, true, reservation);
+            self.queue_reservation(member, ExpectedReply::Verdict, reservation);
         }
+
         self.cx.watch(member, key);
     }
 
+    /// Decides an own reservation with `result`, unless a grant would be unsafe or premature.
     pub(super) fn conclude(&mut self, key: CallId, result: ReservationResult, now: Instant) {
         if result == ReservationResult::First {
             if self.is_held_too_long(key, now) {
@@ -195,10 +226,12 @@ impl<H> SetupHandler<'_, H> {
                 return self.ask_all_again(key, now);
             }
         }
+
         let in_grace = self.cx.detector.is_in_grace_period();
         let Some(own) = self.setup.own.get_mut(&key) else {
             return;
         };
+
         // Rule 27: after a stall this member may have asked the wrong arbiters. Wait for
         // objections.
         let after_stall = in_grace && !own.was_granted && result == ReservationResult::First;
@@ -206,8 +239,14 @@ impl<H> SetupHandler<'_, H> {
             own.postponed = true;
             return self.retry_later(key, now);
         }
+
         self.setup.undecided.remove(&key);
-        tracing::debug!(?key, judgement = ?result, asked = ?own.asked, "INVITE reservation decided");
+        tracing::debug!(
+            ?key,
+            judgement = ?result,
+            asked = ?own.asked,
+            "INVITE reservation decided"
+        );
         if result == ReservationResult::First {
             own.decided = true;
             self.setup.refreshes.on_granted(key, now);
@@ -224,6 +263,7 @@ impl<H> SetupHandler<'_, H> {
                 self.remember_winner(winner, owner, reservation, now);
             }
         }
+
         self.cx.effects.push(Effect::Judged {
             key,
             judgement: result,
@@ -240,71 +280,88 @@ impl<H> SetupHandler<'_, H> {
                 instead: Some(other),
                 ..own.reservation.clone()
             };
-            self.queue_reservation(member, false, reservation);
+            self.queue_reservation(member, ExpectedReply::ObjectionOnly, reservation);
         }
     }
 
     pub(super) fn on_verdicts(&mut self, from: MemberId, verdicts: Verdicts, now: Instant) {
-        let in_grace = self.cx.detector.is_in_grace_period();
         for verdict in verdicts.verdicts {
-            let (key, result) = (verdict.key, verdict.judgement);
-            // Rule 26: the verdict may have been buffered during a stall, and predate a competing
-            // reservation.
-            let shard = self.cx.topology.shard_of(from, key);
-            let stale = self.cx.detector.is_unconfirmed(shard);
-            let is_overdue = self.cx.detector.is_overdue(shard, T1 / 2, now)
-                && self.cx.witness(from, key).is_none();
-            let Some(own) = self.setup.own.get_mut(&key) else {
-                continue;
+            self.on_verdict(from, &verdict, now);
+        }
+    }
+
+    /// Handles an arbiter's verdict on an own reservation, whether or not it was asked for one.
+    fn on_verdict(&mut self, from: MemberId, verdict: &Verdict, now: Instant) {
+        let Verdict {
+            key,
+            judgement: result,
+        } = *verdict;
+        let in_grace = self.cx.detector.is_in_grace_period();
+        // Rule 26: the verdict may have been buffered during a stall, and predate a competing
+        // reservation.
+        let shard = self.cx.topology.shard_of(from, key);
+        let is_stale = self.cx.detector.is_unconfirmed(shard);
+        let is_overdue =
+            self.cx.detector.is_overdue(shard, T1 / 2, now) && self.cx.witness(from, key).is_none();
+        let Some(own) = self.setup.own.get_mut(&key) else {
+            return;
+        };
+
+        // Some objections count from any arbiter.
+        let is_binding = match result {
+            // Rule 27: after a stall this member may ask the wrong arbiters.
+            ReservationResult::Taken { .. } if in_grace || own.is_tentative => true,
+            // An absent owner sends no reservation to an arbiter that has restarted.
+            ReservationResult::Taken { owner, .. } => {
+                own.reservation.instead.is_none() && self.cx.is_unreachable(owner, key)
+            }
+            // No owner sends the reservation of an ended call to an arbiter that joins.
+            ReservationResult::Ended => true,
+            ReservationResult::First | ReservationResult::Merged => false,
+        };
+        if is_binding && !own.decided && !own.was_granted {
+            return self.conclude(key, result, now);
+        }
+
+        if is_stale {
+            own.asked = None;
+            return;
+        }
+        // A grant that has waited in the link may predate the replacement of this call (S3.2).
+        let is_late_grant = result == ReservationResult::First && is_overdue && !own.decided;
+        if is_late_grant && !own.has_asked_again {
+            own.has_asked_again = true;
+            own.asked = None;
+            return;
+        }
+
+        if !own.decided && own.has_asked(from) {
+            return match own.resolve_verdict(result) {
+                Some(resolved) => self.conclude(key, resolved, now),
+                None => self.retry_later(key, now),
             };
-            let is_binding = match result {
-                // Rule 27: after a stall this member may ask the wrong arbiters.
-                ReservationResult::Taken { .. } if in_grace || own.is_tentative => true,
-                // An absent owner sends no reservation to an arbiter that has restarted.
-                ReservationResult::Taken { owner, .. } => {
-                    own.reservation.instead.is_none() && self.cx.is_unreachable(owner, key)
-                }
-                // No owner sends the reservation of an ended call to an arbiter that joins.
-                ReservationResult::Ended => true,
-                ReservationResult::First | ReservationResult::Merged => false,
-            };
-            if is_binding && !own.decided && !own.was_granted {
-                self.conclude(key, result, now);
-                continue;
-            }
-            // A grant that has waited in the link may predate the replacement of this call (S3.2).
-            let is_late = result == ReservationResult::First && is_overdue && !own.decided;
-            if stale || (is_late && !std::mem::replace(&mut own.has_asked_again, true)) {
-                own.asked = None;
-                continue;
-            }
-            // After a partition, a ringing call must not displace one that the other side answered.
-            let may_be_stale = self.setup.minority_since.is_some() || own.is_tentative;
-            let may_dispute = !may_be_stale || own.reservation.end.is_empty();
-            match result {
-                _ if !own.decided && own.asked.is_some_and(|(member, _)| member == from) => {
-                    if let Some(resolved) = own.resolve_verdict(result) {
-                        self.conclude(key, resolved, now);
-                    } else {
-                        self.retry_later(key, now);
-                    }
-                }
-                ReservationResult::Taken { key: other, owner } if own.decided => {
-                    // The arbiter has missed that this member gave an earlier copy up (S3.8).
-                    let known = self.setup.table.get(own.reservation.transaction);
-                    let is_withdrawn =
-                        owner == self.cx.me() && known.is_some_and(|one| one.key == key);
-                    if !is_withdrawn && self.setup.revoke_grant(key, from) {
-                        self.cx.effects.push(Effect::Unsure { key });
-                        self.conclude(key, result, now);
-                    } else if may_dispute || is_withdrawn {
-                        self.dispute(from, key, other);
-                    }
-                }
-                ReservationResult::Taken { key: other, .. } => own.disputes.push((from, other)),
-                ReservationResult::First | ReservationResult::Merged | ReservationResult::Ended => {
-                }
-            }
+        }
+
+        // From here on the verdict was not awaited, and only a competing call matters.
+        let ReservationResult::Taken { key: other, owner } = result else {
+            return;
+        };
+        if !own.decided {
+            return own.disputes.push((from, other));
+        }
+
+        // After a partition, a ringing call must not displace one that the other side answered.
+        let may_be_stale = self.setup.minority_since.is_some() || own.is_tentative;
+        let may_dispute = !may_be_stale || !own.awaits_final_response();
+        // The arbiter has missed that this member gave an earlier copy up (S3.8).
+        let known = self.setup.table.get(own.reservation.transaction);
+        let is_withdrawn = owner == self.cx.me() && known.is_some_and(|known| known.key == key);
+
+        if !is_withdrawn && self.setup.revoke_grant(key, from) {
+            self.cx.effects.push(Effect::Unsure { key });
+            self.conclude(key, result, now);
+        } else if may_dispute || is_withdrawn {
+            self.dispute(from, key, other);
         }
     }
 
@@ -321,10 +378,12 @@ impl<H> SetupHandler<'_, H> {
             // The call was taken over. The ring gives its arbiters.
             None => self.cx.holders(key.position),
         };
+
         if outcome == InviteOutcome::Over {
             self.setup.own.remove(&key);
             self.setup.undecided.remove(&key);
         }
+
         self.setup.table.set_outcome(key, outcome, now);
         for member in arbiters {
             if member != self.cx.me() && self.cx.is_reachable(member, key) {
@@ -359,8 +418,8 @@ impl<H> SetupHandler<'_, H> {
 
     /// Handles an abstention by asking the next arbiter. The abstaining arbiter is still sent the
     /// reservation, because it will soon arbitrate again.
-    pub(super) fn on_defer(&mut self, from: MemberId, defer: &Abstention, now: Instant) {
-        for key in &defer.calls {
+    pub(super) fn on_abstention(&mut self, from: MemberId, abstention: &Abstention, now: Instant) {
+        for key in &abstention.calls {
             if self.setup.note_abstention(*key, from) {
                 self.notify_arbiters(*key, Some(&Arbiters::from_slice(&[from])), now);
                 self.advance_reservation(*key, now);

@@ -13,7 +13,7 @@ use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
 use crate::token_bucket::TokenBucket;
 use crate::wire::{Frame, RelayPayload, TransactionQuery, TransactionReply};
-use crate::work_queue::Work;
+use crate::work_queue::{RateLimit, Work};
 use callring_base::ids::{CallId, MemberId};
 use callring_base::limits::TRANSACTION_LOOKUPS_MAX;
 use callring_base::map::{KeyedState, Map};
@@ -26,10 +26,13 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of requests queued per transaction.
 const WAITING_MAX: usize = 4;
 
+/// A query for the owner of one transaction.
 #[derive(Debug)]
 struct PendingQuery {
     position: u64,
+    /// The arbiters that have yet to reply.
     waiting: Arbiters,
+    /// The requests that wait for the result.
     messages: SmallVec<[RelayPayload; 1]>,
     since: Instant,
     asked_at: Instant,
@@ -39,6 +42,7 @@ struct PendingQuery {
 #[derive(Debug)]
 pub(crate) struct TransactionLookups {
     open: Map<u128, PendingQuery>,
+    /// The allowance for new queries.
     pub(crate) tokens: TokenBucket,
     /// The allowance for retransmitted queries.
     retransmissions: TokenBucket,
@@ -70,29 +74,33 @@ impl<H> SetupHandler<'_, H> {
         if let Some((key, owner)) = self.setup.call_of(transaction) {
             return self.route_to_owner(key, owner, message, now);
         }
+
         if let Some(pending) = self.setup.queries.open.get_mut(&transaction) {
             if pending.messages.len() < WAITING_MAX && !pending.messages.contains(&message) {
                 pending.messages.push(message);
             }
             return;
         }
+
         let key = key_at(position);
         let copies = self.cx.policy.copies;
         let mut waiting = Arbiters::new();
         for member in self.cx.topology.recent_holders(position, copies) {
-            let new = member != self.cx.me() && !waiting.contains(&member);
-            if new && self.cx.may_reply(member, key) {
+            let is_new = member != self.cx.me() && !waiting.contains(&member);
+            if is_new && self.cx.may_reply(member, key) {
                 waiting.push(member);
             }
         }
         if waiting.is_empty() {
             return self.cx.effects.push(Effect::Nowhere { message });
         }
+
         let queries = &mut self.setup.queries;
         if queries.open.len() >= TRANSACTION_LOOKUPS_MAX || !queries.tokens.take(now) {
             self.cx.stats.dropped += 1;
             return;
         }
+
         let pending = PendingQuery {
             position,
             waiting,
@@ -137,6 +145,7 @@ impl<H> SetupHandler<'_, H> {
             pending.waiting.retain(|member| *member != from);
             return self.conclude_query(transaction);
         };
+
         let pending = self.setup.queries.open.remove(&transaction);
         for message in pending.into_iter().flat_map(|pending| pending.messages) {
             self.route_to_owner(key, owner, message, now);
@@ -150,6 +159,7 @@ impl<H> SetupHandler<'_, H> {
         if pending.is_none_or(|pending| !pending.waiting.is_empty()) {
             return;
         }
+
         let pending = queries.remove(&transaction);
         for message in pending.into_iter().flat_map(|pending| pending.messages) {
             self.cx.effects.push(Effect::Nowhere { message });
@@ -160,6 +170,7 @@ impl<H> SetupHandler<'_, H> {
         if self.setup.queries.is_empty() {
             return;
         }
+
         let mut open: Vec<u128> = self.setup.queries.open.keys().copied().collect();
         open.sort_unstable();
         for transaction in open {
@@ -170,14 +181,18 @@ impl<H> SetupHandler<'_, H> {
                 self.cx.stats.dropped += pending.messages.len() as u64;
                 continue;
             }
+
             let key = key_at(pending.position);
-            pending.waiting.retain(|one| self.cx.may_reply(*one, key));
+            pending
+                .waiting
+                .retain(|arbiter| self.cx.may_reply(*arbiter, key));
             if now.since(pending.asked_at) >= RETRANSMIT_INTERVAL
                 && self.setup.queries.retransmissions.take(now)
             {
                 pending.asked_at = now;
                 self.send_queries(transaction, &pending);
             }
+
             self.setup.queries.open.insert(transaction, pending);
             self.conclude_query(transaction);
         }
@@ -194,8 +209,8 @@ impl<H> SetupHandler<'_, H> {
         self.cx.work.add(Work::Route {
             key,
             hint: Some(owner).filter(|owner| *owner != self.cx.me()),
-            routed: RoutedMessage::local(message, false, now),
-            paced: false,
+            routed: RoutedMessage::for_call_setup(message, now),
+            rate_limit: RateLimit::Shared,
         });
     }
 }

@@ -35,12 +35,13 @@ impl UsedNonces {
 
     /// Records that call `key` was answered with this nonce. Evicts the oldest if the set is full.
     pub(super) fn insert(&mut self, nonce: u64, key: CallId, now: Instant) {
-        while let Some((since, old)) = self.order.front().copied()
+        while let Some((since, oldest)) = self.order.front().copied()
             && (now.since(since) >= RETENTION || self.order.len() >= RESERVATIONS_MAX)
         {
             self.order.pop_front();
-            self.calls.remove(&old);
+            self.calls.remove(&oldest);
         }
+
         if self.calls.insert(nonce, key).is_none() {
             self.order.push_back((now, nonce));
         }

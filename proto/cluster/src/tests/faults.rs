@@ -150,7 +150,7 @@ impl World {
         self.note(None, || format!("heal {from}->{to}"));
         for packet in self.net.heal(from, to) {
             if self.nodes[to].member == packet.to {
-                self.post((from, to), packet);
+                self.post(from, to, packet);
             }
         }
     }

@@ -368,7 +368,7 @@ fn rule_16_ownership_is_rebalanced() {
         world.run_for(MS * 300);
     }
     let owners: Vec<Vec<usize>> = keys.iter().map(|key| world.owners(*key)).collect();
-    let of = |nth: usize| owners.iter().filter(|one| **one == [nth]).count();
+    let of = |nth: usize| owners.iter().filter(|owner| **owner == [nth]).count();
     // A fifth of 400 is 80, but only calls that it replicates can move.
     assert!((50..=80).contains(&of(4)), "{} owned", of(4));
     assert!((0..4).all(|nth| of(nth) >= 70), "{owners:?}");

@@ -106,7 +106,8 @@ impl SimFabric {
     /// Returns the arrival times of `packet`: none if it is blocked, two if it is duplicated.
     pub(super) fn arrivals(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         packet: &Packet,
         now: Instant,
         rng: &mut Rng,
@@ -158,6 +159,6 @@ impl World {
             session,
             bytes,
         };
-        self.post((nth, target), packet);
+        self.post(nth, target, packet);
     }
 }

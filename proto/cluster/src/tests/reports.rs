@@ -57,8 +57,12 @@ fn copies_of_a_report_take_one_place_in_a_queue() {
     let mut queue = MessageQueue::default();
     let others = [report(2, 0), report(0, 0), report(0, 1)];
     for message in (0..=100).map(|age| report(1, age)).chain(others.clone()) {
-        assert!(queue.push(RoutedMessage::local(message, true, Instant::START)));
+        assert!(queue.push(RoutedMessage::local(message, Instant::START)));
     }
-    let queued: Vec<_> = queue.take().into_iter().map(|one| one.message).collect();
+    let queued: Vec<_> = queue
+        .take()
+        .into_iter()
+        .map(|routed| routed.message)
+        .collect();
     assert_eq!((&queued[0], &queued[1..]), (&report(1, 100), &others[..]));
 }

@@ -176,8 +176,9 @@ fn invalid_forwarded_frames_are_dropped() {
         to_shard: 0,
     };
     let wrap = |from: usize, to: usize, frame: &Frame| {
-        let ends = (world.nodes[from].member, world.nodes[to].member);
-        let forwarded = Forwarded::new(ends, address, false, frame);
+        let from = world.nodes[from].member;
+        let to = world.nodes[to].member;
+        let forwarded = Forwarded::new(from, to, address, false, frame);
         forwarded.unwrap().to_frame()
     };
     let locate = Frame::Locate(Locate { key: KEY });

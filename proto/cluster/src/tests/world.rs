@@ -480,10 +480,10 @@ impl World {
 
     // ---- the fabric -----------------------------------------------------------------------
 
-    pub(super) fn post(&mut self, (from, to): (usize, usize), packet: Packet) {
+    pub(super) fn post(&mut self, from: usize, to: usize, packet: Packet) {
         let arrivals = self
             .net
-            .arrivals((from, to), &packet, self.now, &mut self.rng);
+            .arrivals(from, to, &packet, self.now, &mut self.rng);
         for at in arrivals {
             let event = Event::Frame(packet.clone());
             self.at(at, Scheduled::Node(to, packet.to, event));

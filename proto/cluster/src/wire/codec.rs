@@ -84,6 +84,7 @@ pub fn peek(bytes: &[u8]) -> Result<Header, DecodeError> {
             need: HEADER_BYTES,
         });
     };
+
     let [m0, m1, version, kind, f0, f1, t0, t1, l0, l1, l2, l3] = *head;
     if u16::from_be_bytes([m0, m1]) != MAGIC {
         return Err(DecodeError::Magic);
@@ -95,6 +96,7 @@ pub fn peek(bytes: &[u8]) -> Result<Header, DecodeError> {
     if length > FRAME_BYTES_MAX {
         return Err(DecodeError::Large(length));
     }
+
     let address = Address {
         from_shard: u16::from_be_bytes([f0, f1]),
         to_shard: u16::from_be_bytes([t0, t1]),
@@ -107,6 +109,7 @@ pub fn peek(bytes: &[u8]) -> Result<Header, DecodeError> {
     })
 }
 
+/// Encodes the header and the body of a frame.
 fn write<T: Serialize>(address: Address, version: u8, kind: u8, body: &T) -> Bytes {
     let mut out = Vec::with_capacity(512);
     out.extend_from_slice(&MAGIC.to_be_bytes());
@@ -114,7 +117,10 @@ fn write<T: Serialize>(address: Address, version: u8, kind: u8, body: &T) -> Byt
     out.extend_from_slice(&address.from_shard.to_be_bytes());
     out.extend_from_slice(&address.to_shard.to_be_bytes());
     out.extend_from_slice(&[0; 4]);
+
     let mut out = postcard::to_extend(body, out).expect("writing to a Vec cannot fail");
+
+    // The length is known only now.
     let length = u32::try_from(out.len().saturating_sub(HEADER_BYTES)).unwrap_or(u32::MAX);
     if let Some(field) = out.get_mut(8..HEADER_BYTES) {
         field.copy_from_slice(&length.to_be_bytes());
@@ -207,6 +213,7 @@ pub fn decode(bytes: &[u8], version_max: u8) -> Result<(Address, Frame), DecodeE
     if header.version > version_max {
         return Err(DecodeError::Version(header.version));
     }
+
     let body = bytes.get(HEADER_BYTES..).unwrap_or_default();
     let Some(body) = body.get(..header.length) else {
         return Err(DecodeError::Short {
@@ -214,14 +221,16 @@ pub fn decode(bytes: &[u8], version_max: u8) -> Result<(Address, Frame), DecodeE
             need: header.length,
         });
     };
-    let whole = HEADER_BYTES.saturating_add(header.length);
-    if bytes.len() > whole {
-        return Err(DecodeError::Trailing(bytes.len().saturating_sub(whole)));
+
+    let frame_length = HEADER_BYTES.saturating_add(header.length);
+    if bytes.len() > frame_length {
+        return Err(DecodeError::Trailing(
+            bytes.len().saturating_sub(frame_length),
+        ));
     }
-    Ok((
-        header.address,
-        read_body(header.version, header.kind, body)?,
-    ))
+
+    let frame = read_body(header.version, header.kind, body)?;
+    Ok((header.address, frame))
 }
 
 impl Header {
@@ -248,11 +257,13 @@ pub fn split(buffer: &mut BytesMut) -> Result<Option<(Header, Bytes)>, DecodeErr
     if buffer.len() < HEADER_BYTES {
         return Ok(None);
     }
+
     let header = peek(buffer)?;
-    let whole = HEADER_BYTES.saturating_add(header.length);
-    if buffer.len() < whole {
-        buffer.reserve(whole.saturating_sub(buffer.len()));
+    let frame_length = HEADER_BYTES.saturating_add(header.length);
+    if buffer.len() < frame_length {
+        buffer.reserve(frame_length.saturating_sub(buffer.len()));
         return Ok(None);
     }
-    Ok(Some((header, buffer.split_to(whole).freeze())))
+
+    Ok(Some((header, buffer.split_to(frame_length).freeze())))
 }

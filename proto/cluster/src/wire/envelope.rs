@@ -12,6 +12,7 @@ use callring_base::extension::{ExtensionError, Extensions};
 /// No call state begins with these bytes: its first byte is a version from 1 up.
 const PREFIX: &[u8] = b"\0ext";
 
+/// Splits a state into its extension fields and the bare state.
 fn open(state: &[u8]) -> Result<(Extensions, &[u8]), ExtensionError> {
     match state.strip_prefix(PREFIX) {
         Some(rest) => Extensions::decode_prefix(rest),
@@ -39,10 +40,11 @@ impl Record {
     /// [`ExtensionError`] if the envelope is damaged.
     #[doc(hidden)]
     pub fn extensions(&self) -> Result<Extensions, ExtensionError> {
-        match self.has_envelope() {
-            true => open(&self.state).map(|(fields, _)| fields),
-            false => Ok(Extensions::default()),
+        if !self.has_envelope() {
+            return Ok(Extensions::default());
         }
+
+        open(&self.state).map(|(fields, _)| fields)
     }
 
     /// Returns the state without its envelope, and copies nothing. A damaged envelope is left in
@@ -50,9 +52,12 @@ impl Record {
     #[doc(hidden)]
     #[must_use]
     pub fn bare_state(&self) -> Bytes {
-        match self.has_envelope().then(|| strip_envelope(&self.state)) {
-            Some(Ok(bare)) => self.state.slice_ref(bare),
-            _ => self.state.clone(),
+        if self.has_envelope()
+            && let Ok(bare) = strip_envelope(&self.state)
+        {
+            self.state.slice_ref(bare)
+        } else {
+            self.state.clone()
         }
     }
 
@@ -60,9 +65,10 @@ impl Record {
     #[doc(hidden)]
     pub fn set_extensions(&mut self, fields: &Extensions) {
         let bare = self.bare_state();
-        self.state = match fields.is_empty() || self.key.is_name() {
-            true => bare,
-            false => [PREFIX, &fields.encode(), &bare].concat().into(),
+        self.state = if fields.is_empty() || self.key.is_name() {
+            bare
+        } else {
+            [PREFIX, &fields.encode(), &bare].concat().into()
         };
     }
 

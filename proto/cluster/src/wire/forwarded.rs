@@ -28,9 +28,13 @@ impl Frame {
         let Self::Relay(relay) = self else {
             return None;
         };
-        let forwarded = (relay.key == Forwarded::KEY).then(|| Forwarded::from_relay(relay))??;
-        let (_, frame) = forwarded.open().filter(|_| forwarded.from == sender)?;
-        Some(frame)
+        if relay.key != Forwarded::KEY {
+            return None;
+        }
+
+        let forwarded = Forwarded::from_relay(relay)?;
+        let (_, frame) = forwarded.open()?;
+        (forwarded.from == sender).then_some(frame)
     }
 }
 
@@ -43,7 +47,8 @@ impl Forwarded {
 
     /// Encodes `frame` for forwarding.
     pub(crate) fn new(
-        (from, to): (MemberId, MemberId),
+        from: MemberId,
+        to: MemberId,
         address: Address,
         is_silent: bool,
         frame: &Frame,
@@ -62,6 +67,7 @@ impl Forwarded {
         let head = postcard::to_stdvec(&(self.to, self.is_silent));
         let mut body = head.expect("writing to a Vec cannot fail");
         body.extend_from_slice(&self.bytes);
+
         Frame::Relay(Relay {
             key: Self::KEY,
             hops: 0,
@@ -79,6 +85,7 @@ impl Forwarded {
         let RelayPayload::Signal { asker, body, .. } = &relay.message else {
             return None;
         };
+
         let ((to, is_silent), rest) = postcard::take_from_bytes(body).ok()?;
         Some(Self {
             from: *asker,

@@ -102,6 +102,7 @@ impl Greeting {
         let mut out = Vec::with_capacity(128);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&[HELLO_FORMAT, 0, 0]);
+
         let mut out = postcard::to_extend(self, out).expect("writing to a Vec cannot fail");
         let length = u16::try_from(out.len().saturating_sub(HELLO_HEAD_BYTES)).unwrap_or(u16::MAX);
         if let Some(field) = out.get_mut(4..HELLO_HEAD_BYTES) {
@@ -122,6 +123,7 @@ impl Greeting {
         if format != HELLO_FORMAT {
             return Err(DecodeError::Version(format));
         }
+
         let length = usize::from(u16::from_be_bytes([l0, l1]));
         if length > HELLO_BYTES_MAX {
             return Err(DecodeError::Large(length));

@@ -89,8 +89,8 @@ impl Record {
 
     /// Returns all listed replicas: `members` and, during a reconfiguration, `old`.
     pub fn listed(&self) -> impl Iterator<Item = MemberId> + '_ {
-        let fresh = self.old.iter().filter(|old| !self.members.contains(old));
-        self.members.iter().chain(fresh).copied()
+        let leaving = self.old.iter().filter(|old| !self.members.contains(old));
+        self.members.iter().chain(leaving).copied()
     }
 
     /// Returns whether `member` is a listed replica.

@@ -30,7 +30,11 @@ fn member_is_not_silent_unless_a_reply_is_due() {
 #[test]
 fn unanswered_ping_causes_silence_until_a_frame_arrives() {
     let mut detector = contacted_at_start();
-    assert_eq!(detector.expect_reply(target(), at(100)), (at(100), true));
+    let expected = ExpectedEcho {
+        stamp: at(100),
+        must_ping: true,
+    };
+    assert_eq!(detector.expect_reply(target(), at(100)), expected);
     assert_eq!(detector.expire(false, at(149)), Timeouts::default());
     assert_eq!(detector.expire(false, at(150)).silent, [target()]);
     assert!(detector.is_silent(target()));

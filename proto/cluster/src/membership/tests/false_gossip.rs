@@ -35,8 +35,8 @@ fn inject(
             .iter()
             .flat_map(|forged| postcard::to_stdvec(forged).unwrap()),
     );
-    net.with(to, |one, now| {
-        one.handle_gossip(from, &datagram(KIND_SWIM, &bytes), now);
+    net.with(to, |node, now| {
+        node.handle_gossip(from, &datagram(KIND_SWIM, &bytes), now);
     });
 }
 
@@ -73,10 +73,10 @@ fn only_a_responsive_member_changes_its_incarnation() {
     let mut net = GossipNetwork::joined(3, MembershipConfig::lan(), 1);
     let victim = identity(&net, 0);
     let next = victim.raised_to(2);
-    net.with(1, |one, now| one.set_heard_as(victim.member(), now));
+    net.with(1, |node, now| node.set_heard_as(victim.member(), now));
     inject(&mut net, 1, Message::Gossip, &[Member::alive(next.clone())]);
     assert!(net.view(1).is_live(victim.member()));
-    net.with(1, |one, now| one.set_linked(next.clone(), now));
+    net.with(1, |node, now| node.set_linked(next.clone(), now));
     assert!(net.view(1).is_live(next.member()));
 }
 
@@ -93,7 +93,7 @@ fn victim_can_always_take_a_higher_incarnation() {
     for seed in 0..10 {
         let mut net = GossipNetwork::joined(3, MembershipConfig::lan(), seed);
         let raise = |net: &mut GossipNetwork, ceiling| {
-            (0..3).for_each(|nth| net.with(nth, |one, _| one.set_ceiling(ceiling)));
+            (0..3).for_each(|nth| net.with(nth, |node, _| node.set_ceiling(ceiling)));
         };
         raise(&mut net, 100);
         for number in 1..300 {
@@ -106,7 +106,7 @@ fn victim_can_always_take_a_higher_incarnation() {
             );
             let next = (victim.incarnation.number..).take(20);
             let next: Vec<_> = next
-                .map(|one| Member::down(victim.raised_to(one)))
+                .map(|number| Member::down(victim.raised_to(number)))
                 .collect();
             inject(&mut net, 0, Message::Gossip, &next);
             inject(&mut net, 0, Message::TurnUndead, &[]);
