@@ -436,12 +436,12 @@ impl<H> ClusterContext<H> {
 
     /// Returns whether some shard of `member` responds, on its link or through a witness.
     fn responds(&self, member: MemberId) -> bool {
-        // A member that is Down in this view alone keeps its session (rule 37).
         if self.view().is_gone(member) {
             return false;
         }
 
-        // When that verdict is revoked, only a frame ends the minority: it may have restarted.
+        // A member that is Down in this view alone keeps its session (rule 37). When that verdict
+        // is revoked, only a frame ends the minority: the member may have restarted.
         let needs_frame = self.initiative.is_in_minority();
         self.streams.responds(member, &self.detector, needs_frame)
             || self

@@ -142,7 +142,7 @@ impl<H> LookupHandler<'_, H> {
 
         match lookup.phase {
             LookupPhase::Relayed(relayed) if is_queued => {
-                self.relay_one(key, relayed.to, routed, now)
+                self.relay_one(key, relayed.to, routed, now);
             }
             LookupPhase::Relayed(_) => {}
             _ => self.advance_lookup(key, now),

@@ -268,7 +268,7 @@ impl<H> OwnedCall<H> {
         let only_timers_ran =
             self.is_withheld && !self.has_committed_alone && self.last_input <= self.committed;
         if only_timers_ran {
-            // They have had no effect since a replica acknowledged the record.
+            // Only timers have run since a replica acknowledged the record, with no effect.
             return None;
         }
 

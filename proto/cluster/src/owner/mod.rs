@@ -484,7 +484,7 @@ impl<H> OwnedCall<H> {
         if !is_handover {
             match diverged {
                 Some(diverged) if cx.reports_discarded => {
-                    cx.discarded.push_back((diverged, ballot))
+                    cx.discarded.push_back((diverged, ballot));
                 }
                 _ => cx.report_ended(&record, ballot),
             }

@@ -137,16 +137,13 @@ impl<H> ReplicaHandler<'_, H> {
                 continue;
             }
 
-            // The ballot of an owner that may still be serving the call.
-            let live_ballot =
-                self.records
-                    .record(key)
-                    .map(|record| record.ballot)
-                    .filter(|current| {
-                        current.owner != from
-                            && claim.owner_reply != OwnerReply::Yielded
-                            && !self.cx.is_unreachable(current.owner, key)
-                    });
+            // The claim is promised unless the owner may still be serving the call.
+            let known_ballot = self.records.record(key).map(|record| record.ballot);
+            let live_ballot = known_ballot.filter(|current| {
+                current.owner != from
+                    && claim.owner_reply != OwnerReply::Yielded
+                    && !self.cx.is_unreachable(current.owner, key)
+            });
             match live_ballot {
                 Some(current) if claim.owner_reply == OwnerReply::StillOwner => {
                     self.reject(
