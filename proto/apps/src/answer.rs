@@ -103,7 +103,7 @@ const DISCARD: u16 = 9;
 
 const RING: TimerId = 1;
 const HANG_UP: TimerId = 2;
-const PICK_UP: TimerId = 3;
+const ANSWER: TimerId = 3;
 /// The task that queries the webhook for the call's duration.
 const DURATION_TASK: TaskId = 1;
 /// The timeout of that query.
@@ -143,19 +143,20 @@ impl Answer {
     fn ring(&self, call: &mut Call<'_, State>, id: RequestId, message: &Message) {
         call.respond(id, Reply::new(180));
         if self.options.ring.is_zero() {
-            self.pick_up(call, id, message);
+            self.answer(call, id, message);
         } else {
-            call.set_timer(PICK_UP, self.options.ring);
+            call.set_timer(ANSWER, self.options.ring);
         }
     }
 
-    fn pick_up(&self, call: &mut Call<'_, State>, id: RequestId, message: &Message) {
+    fn answer(&self, call: &mut Call<'_, State>, id: RequestId, message: &Message) {
         if let Some(after) = self.options.hang_up_after {
             call.set_timer(HANG_UP, after);
         }
         if let Some(url) = &self.options.hang_up_url {
             call.run_task(DURATION_TASK, duration_query(url, message));
         }
+
         call.respond(id, Reply::accept(message, &self.media()));
     }
 
@@ -174,9 +175,10 @@ impl Answer {
             }
             Method::Invite if initial => {
                 let peer = self.peers.caller(message, call.source());
-                if let Some(refusal) = check_limits(call, peer) {
-                    return call.respond(id, refusal);
+                if let Some(rejection) = check_limits(call, peer) {
+                    return call.respond(id, rejection);
                 }
+
                 if self.options.ring_after.is_zero() {
                     self.ring(call, id, message);
                 } else {
@@ -258,9 +260,15 @@ impl App for Answer {
 
     /// Version 1 also stored SDP version numbers, which the core manages.
     fn upgrade(version: u16, state: &[u8]) -> Option<State> {
-        type Before = ([u32; 5], u64, String, Messages);
-        let before = (version == 1).then(|| postcard::from_bytes::<Before>(state));
-        let ([invites, infos, updates, options, adoptions], _, _, messages) = before?.ok()?;
+        /// The counters, the SDP version numbers, and the waiting messages.
+        type StateV1 = ([u32; 5], u64, String, Messages);
+
+        if version != 1 {
+            return None;
+        }
+
+        let (counters, _, _, messages) = postcard::from_bytes::<StateV1>(state).ok()?;
+        let [invites, infos, updates, options, adoptions] = counters;
         Some(State {
             invites,
             infos,
@@ -291,9 +299,9 @@ impl App for Answer {
                     self.ring(call, id, &message);
                 }
             }
-            Event::Timer(PICK_UP) => {
+            Event::Timer(ANSWER) => {
                 if let Some((id, message)) = call.open_invite() {
-                    self.pick_up(call, id, &message);
+                    self.answer(call, id, &message);
                 }
             }
             Event::Timer(HANG_UP) => call.hang_up(),
@@ -305,7 +313,7 @@ impl App for Answer {
             Event::Adopted => call.state.adoptions += 1,
             Event::Ended { .. } => {
                 call.cancel_timer(RING);
-                call.cancel_timer(PICK_UP);
+                call.cancel_timer(ANSWER);
                 call.cancel_timer(HANG_UP);
             }
             _ => {}

@@ -5,8 +5,7 @@
 //! bundle only the first stream. An answer that must accept a larger group makes the other streams
 //! inactive. It then differs from the engine's SDP, so the relay follows it with an offer.
 
-use callring_sip::sdp::description::DIRECTIONS;
-use callring_sip::sdp::description::{Description, STREAMS_MAX, Stream};
+use callring_sip::sdp::description::{DIRECTIONS, Description, STREAMS_MAX, Stream};
 
 const GROUP: &str = "a=group:BUNDLE ";
 
@@ -30,12 +29,16 @@ pub(crate) fn set_group(sdp: &mut Description, mids: &[&str]) {
 /// Adds the group to an offer, unless the client's `remote` and our `local` SDP work without one.
 pub(crate) fn add_to_offer(offer: &mut Description, remote: &Description, local: &Description) {
     let is_unbundled = |sdp: &Description| sdp.enabled().next().is_some() && group(sdp).is_empty();
+    if is_unbundled(remote) || is_unbundled(local) {
+        return set_group(offer, &[]);
+    }
+
+    // The stream that our previous SDP has bundled stays in the group.
     let mids = offer.enabled().filter_map(Stream::mid);
     let established = group(local).first().copied();
     let first = mids
         .min_by_key(|mid| Some(*mid) != established)
         .map(str::to_owned);
-    let first = first.filter(|_| !is_unbundled(remote) && !is_unbundled(local));
     set_group(offer, first.as_deref().as_slice());
 }
 
@@ -57,7 +60,9 @@ fn required_group<'a>(offer: &'a Description, local: &Description) -> Vec<&'a st
 /// group. The client discards their DTLS associations, and the changed fingerprint makes the engine
 /// do the same (RFC 8842 3.1). It gets the real one back before our next offer.
 pub(crate) fn without_associations(offer: &Description, local: &Description) -> Description {
-    let (mids, mut changed) = (required_group(offer, local), offer.clone());
+    let mids = required_group(offer, local);
+
+    let mut changed = offer.clone();
     for (stream, previous) in changed.streams.iter_mut().zip(&local.streams) {
         if previous.is_enabled() && mids.iter().skip(1).any(|mid| stream.mid() == Some(mid)) {
             stream
@@ -74,8 +79,9 @@ pub(crate) fn without_associations(offer: &Description, local: &Description) -> 
 /// Adds the required group to the answer to `offer`.
 pub(crate) fn add_to_answer(answer: &mut Description, offer: &Description, local: &Description) {
     let mut mids = required_group(offer, local);
-    mids.retain(|mid| answer.enabled().any(|one| one.mid() == Some(mid)));
+    mids.retain(|mid| answer.enabled().any(|stream| stream.mid() == Some(mid)));
     set_group(answer, &mids);
+
     for stream in &mut answer.streams {
         if mids.iter().skip(1).any(|mid| stream.mid() == Some(mid)) {
             stream
@@ -89,7 +95,7 @@ pub(crate) fn add_to_answer(answer: &mut Description, offer: &Description, local
 /// Returns whether a further stream has its own port, which rules out `max-bundle`. Port 9 means
 /// that a stream has no candidates.
 fn has_separate_transports(offer: &Description) -> bool {
-    let mut ports = offer.enabled().map(|one| &one.port);
+    let mut ports = offer.enabled().map(|stream| &stream.port);
     let first = ports.next();
     ports.any(|port| port != "9" && Some(port) != first)
 }

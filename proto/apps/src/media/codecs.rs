@@ -25,7 +25,9 @@ impl Codec {
             ..35 => &self.payload_type,
             _ => self.rtpmap.as_ref()?.split('/').next()?,
         };
-        (!is_among(name, &["13", "CN", "telephone-event"])).then(|| name.to_ascii_lowercase())
+
+        let is_speech = !is_among(name, &["13", "CN", "telephone-event"]);
+        is_speech.then(|| name.to_ascii_lowercase())
     }
 }
 
@@ -34,8 +36,10 @@ impl Codec {
 pub(crate) struct Codecs(Vec<Codec>);
 
 fn audio_of(description: &mut Description) -> Option<&mut Stream> {
-    let mut streams = description.streams.iter_mut();
-    streams.find(|stream| stream.kind == "audio" && stream.is_enabled())
+    description
+        .streams
+        .iter_mut()
+        .find(|stream| stream.kind == "audio" && stream.is_enabled())
 }
 
 impl Codecs {
@@ -62,7 +66,7 @@ impl Codecs {
         let mut codecs = Self::of(&dialog.session.remote);
         let is_g711 = |codec: &Codec| matches!(&*codec.payload_type, "0" | "8");
         if dialog.orientation == DialogRole::Uac && !codecs.0.iter().any(is_g711) {
-            let offered = Self::of(&dialog.session.local).0;
+            let Self(offered) = Self::of(&dialog.session.local);
             codecs.0.extend(offered.into_iter().filter(is_g711));
         }
         codecs
@@ -83,23 +87,24 @@ impl Codecs {
             return without_hold(latest);
         };
 
-        let present = Self::of(latest).0;
+        let Self(present) = Self::of(latest);
         let is_missing = |codec: &&Codec| {
             let is_same = |other: &Codec| codec.rtpmap.is_some() && other.rtpmap == codec.rtpmap;
             !present
                 .iter()
                 .any(|other| other.payload_type == codec.payload_type || is_same(other))
         };
+
         for codec in self.0.iter().filter(is_missing) {
             let number = &codec.payload_type;
             audio.formats.push(number.clone());
             for (name, value) in [("rtpmap", &codec.rtpmap), ("fmtp", &codec.fmtp)] {
-                let line = value
-                    .as_ref()
-                    .map(|value| format!("a={name}:{number} {value}"));
-                audio.lines.extend(line);
+                if let Some(value) = value {
+                    audio.lines.push(format!("a={name}:{number} {value}"));
+                }
             }
         }
+
         offer.to_string().into_bytes()
     }
 }

@@ -185,7 +185,8 @@ impl RecordingDelivery {
     /// # Errors
     /// If the payload is in neither format.
     pub fn decode(payload: &[u8]) -> postcard::Result<Self> {
-        Ok(Self::decode_with_source(payload)?.0)
+        let (delivery, _) = Self::decode_with_source(payload)?;
+        Ok(delivery)
     }
 }
 

@@ -23,12 +23,14 @@ pub const ROOM_FULL: &str = "the room is full";
 /// The low bits of a room's ID are random. The others are the time of its creation in ms.
 #[doc(hidden)]
 pub const ID_RANDOM_BITS: u32 = 20;
-/// The most participants of one room.
+/// The maximum number of participants in one room.
 pub const PARTICIPANTS_MAX: u16 = 250;
 
-/// Returns a member's place among the hosts of a room. The lowest is preferred.
+/// Returns a member's place among the hosts of a room. The lowest is preferred. `name` has the
+/// names of the application and the room.
 #[must_use]
-pub fn host_rank((app, room): (&str, &str), member: NodeId) -> u64 {
+pub fn host_rank(name: (&str, &str), member: NodeId) -> u64 {
+    let (app, room) = name;
     NodeId::of(&format!("{app}/{room}/{}", member.0)).0
 }
 
@@ -36,7 +38,7 @@ pub fn host_rank((app, room): (&str, &str), member: NodeId) -> u64 {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RoomState {
-    /// Tells this conference from others with the same name. An older one has a lower ID. It is 0
+    /// Distinguishes conferences with the same name. An older one has a lower ID. It is 0
     /// until a host has admitted the participant.
     pub id: u64,
     /// Whether the participants are mixed.
@@ -66,12 +68,12 @@ pub struct RoomRecording {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RecordingPhase {
-    /// It is.
+    /// The audio is being written.
     #[default]
     Running,
-    /// It is not, and will continue the same recording.
+    /// No audio is written, and the same recording will continue.
     Paused,
-    /// It is not, and a start begins another recording.
+    /// No audio is written, and a start begins another recording.
     Stopped,
 }
 

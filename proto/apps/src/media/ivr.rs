@@ -54,13 +54,21 @@ impl Playback {
 
     /// Returns the playback's number and the prompt to start, if one is due.
     pub(crate) fn due(&self) -> Option<(u32, String)> {
-        let prompt = self.prompts.first().filter(|_| self.until.is_none())?;
+        if self.until.is_some() {
+            return None;
+        }
+
+        let prompt = self.prompts.first()?;
         Some((self.number, prompt.clone()))
     }
 
     /// Returns the audio prompt that has started on `line` and has not ended.
     pub(crate) fn current(&self, line: LineId, now: Ms) -> Option<PlayingPrompt> {
-        let name = self.prompts.first().filter(|_| self.digit().is_none())?;
+        if self.digit().is_some() {
+            return None;
+        }
+
+        let name = self.prompts.first()?;
         Some(PlayingPrompt {
             line,
             name: name.clone(),
@@ -76,7 +84,7 @@ impl Playback {
     /// Returns the next few audio prompts after the current one.
     pub(crate) fn upcoming(&self) -> Vec<String> {
         let rest = self.prompts.iter().skip(1);
-        let audio = rest.filter(|one| !one.starts_with(DTMF_PREFIX));
+        let audio = rest.filter(|prompt| !prompt.starts_with(DTMF_PREFIX));
         audio.take(UPCOMING_MAX).cloned().collect()
     }
 
@@ -105,26 +113,32 @@ impl Playback {
     pub(crate) fn name(&self) -> &str {
         match self.digit() {
             Some(_) => "dtmf",
-            None => self.prompts.first().map_or("", |one| Speech::strip(one)),
+            None => self
+                .prompts
+                .first()
+                .map_or("", |prompt| Speech::strip(prompt)),
         }
     }
 
     /// Handles the start of a prompt of the playback with this number. `ms` is its length, or
     /// `None` if it cannot be played. Returns whether the playback has failed.
     pub(crate) fn on_started(&mut self, number: u32, ms: Option<Ms>, now: Ms) -> bool {
-        match ms {
-            _ if number != self.number => {}
-            _ if self.is_hold => {
-                self.ms = self.offset() + ms.unwrap_or_default();
-                self.until = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN));
-            }
-            // A digit is sent during its step, and `ms` is what remains of its period.
-            Some(ms) if self.digit().is_some_and(|one| one != DIGIT_PAUSE) => {
-                (self.ms, self.until) = (self.ms + DIGIT_PERIOD, Some(now + ms));
-            }
-            Some(ms) => (self.ms, self.until) = (self.ms + ms, Some(now + ms)),
-            None => return true,
+        if number != self.number {
+            return false;
         }
+        if self.is_hold {
+            self.ms = self.offset() + ms.unwrap_or_default();
+            self.until = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN));
+            return false;
+        }
+        let Some(ms) = ms else {
+            return true;
+        };
+
+        // A digit is sent during its step, and `ms` is what remains of its period.
+        let is_digit = self.digit().is_some_and(|digit| digit != DIGIT_PAUSE);
+        self.ms += if is_digit { DIGIT_PERIOD } else { ms };
+        self.until = Some(now + ms);
         false
     }
 
@@ -134,6 +148,7 @@ impl Playback {
         if !is_due(&mut self.until, now) {
             return false;
         }
+
         match self.digit() {
             Some(digit) if self.prompts[0].len() > DTMF_PREFIX.len() + digit.len_utf8() => {
                 self.prompts[0].remove(DTMF_PREFIX.len());
@@ -147,8 +162,8 @@ impl Playback {
 
     /// Interrupts the current prompt. Returns its name and the total time played.
     pub(crate) fn interrupt(&mut self, now: Ms) -> (&str, Ms) {
-        let left = self.until.take().map_or(0, |end| end.saturating_sub(now));
-        self.ms = self.ms.saturating_sub(left);
+        let remaining = self.until.take().map_or(0, |end| end.saturating_sub(now));
+        self.ms = self.ms.saturating_sub(remaining);
         (self.name(), self.ms)
     }
 }
@@ -170,14 +185,19 @@ pub(crate) struct DigitCollector {
 
 impl DigitCollector {
     pub(crate) fn start_timer(&mut self, now: Ms) {
-        let span = [self.next, self.first][usize::from(self.digits.is_empty())];
+        let timeout = if self.digits.is_empty() {
+            self.first
+        } else {
+            self.next
+        };
         if !self.is_late {
-            self.until.get_or_insert(now + span);
+            self.until.get_or_insert(now + timeout);
         }
     }
 
     pub(crate) const fn stop_timer(&mut self) {
-        (self.until, self.is_late) = (None, false);
+        self.until = None;
+        self.is_late = false;
     }
 
     /// Returns whether the timeout has just expired.
@@ -193,8 +213,10 @@ impl DigitCollector {
         if self.end.contains(digit) {
             return Some("end");
         }
+
         self.digits.push(digit);
-        (self.digits.len() >= self.max.into()).then_some("full")
+        let is_full = self.digits.len() >= self.max.into();
+        is_full.then_some("full")
     }
 }
 
@@ -271,14 +293,14 @@ impl SilenceLimit {
     /// Notes that the recording ends in `ms` of silence, and schedules the next measurement.
     /// Returns whether the limit is reached.
     pub(crate) fn on_measured(&mut self, ms: Ms, now: Ms) -> bool {
-        let left = self.limit.saturating_sub(ms);
-        self.poll = SilencePoll::At(now + left.max(SILENCE_POLL_MIN));
-        left == 0
+        let remaining = self.limit.saturating_sub(ms);
+        self.poll = SilencePoll::At(now + remaining.max(SILENCE_POLL_MIN));
+        remaining == 0
     }
 
     pub(crate) const fn deadline(&self) -> Option<Ms> {
         match self.poll {
-            SilencePoll::At(at) => Some(at),
+            SilencePoll::At(deadline) => Some(deadline),
             _ => None,
         }
     }
@@ -293,7 +315,7 @@ impl SilenceLimit {
 impl Recording {
     /// Returns its `take` if the engine must be recording it now.
     pub(crate) fn running_take(&self) -> Option<u32> {
-        self.take.filter(|_| !self.ext.is_paused)
+        if self.ext.is_paused { None } else { self.take }
     }
 
     /// Pauses or resumes it. The time of a pause does not count as silence.
@@ -321,8 +343,10 @@ impl Recording {
 
     /// Returns for how long it has been paused, when an engine is first asked to record it.
     pub(crate) fn first_pause(&self, now: Ms) -> Ms {
-        let began = self.began.filter(|_| self.ext.was_resumed);
-        began.map_or(0, |began| now.saturating_sub(began))
+        match self.began {
+            Some(began) if self.ext.was_resumed => now.saturating_sub(began),
+            _ => 0,
+        }
     }
 
     /// Returns whether it includes the prompts of this line.
@@ -342,6 +366,9 @@ impl Recording {
 
     /// Returns the silence limit, if its measurement is at this stage.
     pub(crate) fn silence_in(&mut self, poll: SilencePoll) -> Option<&mut SilenceLimit> {
-        self.ext.silence.as_mut().filter(|one| one.poll == poll)
+        self.ext
+            .silence
+            .as_mut()
+            .filter(|silence| silence.poll == poll)
     }
 }

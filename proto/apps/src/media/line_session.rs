@@ -25,6 +25,7 @@ const PROMPT_MIN: Ms = 300;
 
 /// Pairs of bridged lines, the lower ID first.
 pub(crate) type Joins = BTreeSet<(LineId, LineId)>;
+/// The step to execute, if one is due, and the use of its result.
 pub(crate) type NextStep = Option<(MediaStep, StepPurpose)>;
 
 /// What the result of a step is used for.
@@ -43,6 +44,7 @@ pub(crate) enum StepPurpose {
     Move,
 }
 
+/// Returns a step whose result is unused.
 pub(crate) fn upkeep(step: MediaStep) -> NextStep {
     Some((step, StepPurpose::Upkeep))
 }
@@ -67,40 +69,52 @@ impl EngineState {
         keeps_file: bool,
         joins: &Joins,
         lines: &BTreeSet<LineId>,
-        mut quiet: impl Iterator<Item = LineId>,
+        quiet: impl Iterator<Item = LineId>,
     ) -> NextStep {
-        if let Some((take, name)) = self.recording.take_if(|_| !keeps_file) {
+        if !keeps_file && let Some((take, name)) = self.recording.take() {
             return Some((MediaStep::Recorded(take), StepPurpose::Deliver(take, name)));
         }
+
         if !self.lines.is_empty() && self.lines.is_disjoint(lines) {
             *self = Self::default();
             return upkeep(MediaStep::Free);
         }
+
         if let Some(&(one, other)) = self.joined.difference(joins).next() {
             self.joined.remove(&(one, other));
             return upkeep(MediaStep::Part(one, other));
         }
+
         if let Some(&line) = self.lines.difference(lines).next() {
             self.lines.remove(&line);
             self.playing.remove(&line);
             self.hidden.remove(&line);
             return upkeep(MediaStep::Drop(line));
         }
-        upkeep(MediaStep::Stop(
-            quiet.find(|line| self.playing.remove(line))?,
-        ))
+
+        for line in quiet {
+            if self.playing.remove(&line) {
+                return upkeep(MediaStep::Stop(line));
+            }
+        }
+        None
     }
 
     pub(crate) fn hide_digits(&mut self, line: LineId, hides: bool) -> NextStep {
-        let changes = match hides {
-            true => self.hidden.insert(line),
-            false => self.hidden.remove(&line),
+        let has_changed = if hides {
+            self.hidden.insert(line)
+        } else {
+            self.hidden.remove(&line)
         };
-        changes.then_some((MediaStep::Hide(line, hides), StepPurpose::Upkeep))
+        if !has_changed {
+            return None;
+        }
+        upkeep(MediaStep::Hide(line, hides))
     }
 
     pub(crate) fn play(&mut self, line: LineId, playback: &Playback) -> NextStep {
         let (number, prompt) = playback.due()?;
+
         self.playing.insert(line);
         let step = MediaStep::Play(line, prompt);
         Some((step, StepPurpose::Play(line, number)))
@@ -108,10 +122,14 @@ impl EngineState {
 
     /// Starts a file for the recordings that are due, unless the engine has one.
     pub(crate) fn record(&mut self, recordings: &[Recording]) -> NextStep {
+        if self.recording.is_some() {
+            return None;
+        }
+
         let due = recordings
             .iter()
             .filter_map(|recording| Some((recording.running_take()?, &recording.name)));
-        let (take, name) = due.max().filter(|_| self.recording.is_none())?;
+        let (take, name) = due.max()?;
         self.recording = Some((take, name.clone()));
         Some((MediaStep::Record(take), StepPurpose::Record))
     }
@@ -202,6 +220,7 @@ impl LineSession {
         let (step, purpose) = next?;
         self.steps += 1;
         self.running = Some((purpose, before));
+
         let request = MediaRequest {
             app: app.to_owned(),
             number: self.steps,
@@ -214,19 +233,23 @@ impl LineSession {
     /// Ends the step in progress.
     pub(crate) fn finish(&mut self, outcome: TaskOutcome) -> Option<FinishedStep> {
         let (purpose, before) = self.running.take()?;
+
         let mut report = StreamReport::default();
         let result = match outcome.map(|bytes| MediaResponse::decode(&bytes)) {
             Ok(Ok((response, reported))) => {
-                (self.memo, report) = (response.memo, reported);
+                self.memo = response.memo;
+                report = reported;
                 response.done
             }
             Ok(Err(error)) => StepResult::Refused(error.to_string()),
             Err(TaskError::Busy) => StepResult::Lost,
             Err(error) => StepResult::Refused(error.to_string()),
         };
+
         if let (StepPurpose::Record, StepResult::Refused(_)) = (&purpose, &result) {
             self.actual.recording = None;
         }
+
         Some(FinishedStep {
             purpose,
             result,
@@ -238,8 +261,13 @@ impl LineSession {
     /// Undoes a step that found the engine lost. If no line `is_needed`, the session is dropped,
     /// because nothing has to be cleaned up on a failed engine.
     pub(crate) fn undo(&mut self, before: EngineState, is_needed: bool) {
-        self.actual = Some(before).filter(|_| is_needed).unwrap_or_default();
-        (self.is_lost, self.was_undone) = (is_needed, is_needed);
+        self.actual = if is_needed {
+            before
+        } else {
+            EngineState::default()
+        };
+        self.is_lost = is_needed;
+        self.was_undone = is_needed;
     }
 
     /// Handles a move to an engine that has only these lines.
@@ -254,11 +282,13 @@ impl LineSession {
 
     /// Handles a move that was unnecessary, because the call can stay on its engine.
     pub(crate) fn on_stayed(&mut self, now: Ms) {
-        self.pause = std::mem::take(&mut self.was_undone).then_some(now + RETRY_DELAY);
+        self.pause = self.was_undone.then_some(now + RETRY_DELAY);
+        self.was_undone = false;
     }
 
     /// Handles a move that found no engine, and schedules the next attempt.
     pub(crate) fn on_no_engine(&mut self, now: Ms) {
-        (self.is_lost, self.pause) = (true, Some(now + 2 * RETRY_DELAY));
+        self.is_lost = true;
+        self.pause = Some(now + 2 * RETRY_DELAY);
     }
 }

@@ -20,8 +20,8 @@ const FORMATS_MAX: usize = 128;
 
 /// Returns the payload type that an attribute line describes.
 fn format_of(line: &str) -> Option<&str> {
-    let mut names = ["a=rtpmap:", "a=fmtp:", "a=rtcp-fb:"].into_iter();
-    names
+    ["a=rtpmap:", "a=fmtp:", "a=rtcp-fb:"]
+        .into_iter()
         .find_map(|name| line.strip_prefix(name))?
         .split(' ')
         .next()
@@ -32,29 +32,40 @@ fn encodings(stream: &Stream) -> Vec<(&str, &str)> {
     let mut names = BTreeMap::from(STATIC);
     let lines = stream.lines.iter();
     names.extend(lines.filter_map(|line| line.strip_prefix("a=rtpmap:")?.split_once(' ')));
+
     let formats = stream.formats.iter().take(FORMATS_MAX).map(String::as_str);
     formats
-        .filter_map(|one| Some((one, names.get(one)?.trim_end_matches("/1"))))
+        .filter_map(|number| Some((number, names.get(number)?.trim_end_matches("/1"))))
         .collect()
 }
 
-/// Returns the offer's and the answer's number for each codec on which they differ.
-fn renumbered<'a>(offer: &'a Stream, answer: &'a Stream) -> Vec<(&'a str, &'a str)> {
-    let (offered, mut pairs) = (encodings(offer), Vec::new());
-    for (number, name) in encodings(answer) {
-        let same = offered
+/// A codec that has different payload types in an offer and its answer.
+struct Renumbering<'a> {
+    offered: &'a str,
+    answered: &'a str,
+}
+
+/// Returns the codecs on whose numbers the offer and the answer differ.
+fn renumbered<'a>(offer: &'a Stream, answer: &'a Stream) -> Vec<Renumbering<'a>> {
+    let offered = encodings(offer);
+
+    let mut pairs = Vec::new();
+    for (answered, name) in encodings(answer) {
+        let numbers = offered
             .iter()
-            .filter(|one| one.1.eq_ignore_ascii_case(name));
-        if answer.is_enabled() && same.clone().all(|one| one.0 != number) {
-            pairs.extend(same.map(|one| (one.0, number)));
+            .filter(|(_, other)| other.eq_ignore_ascii_case(name))
+            .map(|(number, _)| *number);
+        if answer.is_enabled() && numbers.clone().all(|number| number != answered) {
+            pairs.extend(numbers.map(|offered| Renumbering { offered, answered }));
         }
     }
+
     pairs.truncate(FORMATS_MAX);
     pairs
 }
 
 fn lists(stream: &Stream, number: &str) -> bool {
-    stream.formats.iter().any(|one| one == number)
+    stream.formats.iter().any(|format| format == number)
 }
 
 /// Gives `to` the definition of a payload type that `from` has.
@@ -62,6 +73,7 @@ fn copy_format(from: &Stream, number: &str, to: &mut Stream) {
     if !lists(to, number) {
         to.formats.push(number.to_owned());
     }
+
     let describes = |line: &&String| format_of(line) == Some(number);
     to.lines.retain(|line| !describes(&line));
     to.lines
@@ -71,12 +83,15 @@ fn copy_format(from: &Stream, number: &str, to: &mut Stream) {
 /// Makes both streams list both numbers of each renumbered codec. A number with two meanings gets
 /// that of the offer, which is harmless because the engine does not decode relayed media.
 pub(crate) fn unify(offer: &mut Stream, answer: &mut Stream) {
-    let (offered, answered) = (offer.clone(), answer.clone());
-    for (old, new) in renumbered(&offered, &answered) {
-        copy_format(&offered, old, answer);
-        match lists(&offered, new) {
-            true => copy_format(&offered, new, answer),
-            false => copy_format(&answered, new, offer),
+    let offered = offer.clone();
+    let answered = answer.clone();
+
+    for numbers in renumbered(&offered, &answered) {
+        copy_format(&offered, numbers.offered, answer);
+        if lists(&offered, numbers.answered) {
+            copy_format(&offered, numbers.answered, answer);
+        } else {
+            copy_format(&answered, numbers.answered, offer);
         }
     }
 }
@@ -86,10 +101,12 @@ pub(crate) fn restore(offer: &Stream, answer: &Stream, rewritten: &mut Stream) {
     if renumbered(offer, answer).is_empty() {
         return;
     }
+
     let accepted = std::mem::take(&mut rewritten.formats);
     rewritten
         .lines
-        .retain(|line| format_of(line).is_none_or(|one| one == "*"));
+        .retain(|line| format_of(line).is_none_or(|format| format == "*"));
+
     for number in answer.formats.iter().take(FORMATS_MAX) {
         if accepted.contains(number) {
             copy_format(answer, number, rewritten);
@@ -102,8 +119,10 @@ pub(crate) fn restore(offer: &Stream, answer: &Stream, rewritten: &mut Stream) {
 pub(crate) fn renumbered_offer(offer: &[u8], answer: &[u8]) -> Option<String> {
     let mut offer = Description::parse(offer);
     let answer = Description::parse(answer).arranged_like(&offer);
+
     let mut streams = offer.streams.iter_mut().zip(&answer.streams);
     let (ours, theirs) = streams.find(|(ours, theirs)| !renumbered(ours, theirs).is_empty())?;
+
     let offered = ours.clone();
     unify(ours, &mut theirs.clone());
     restore(&offered, theirs, ours);

@@ -4,10 +4,10 @@ use callring_app::{Event, Method};
 use callring_base::flow::{Flow, Transport};
 use callring_sip::Uri;
 use callring_sip::dialog::Dialog;
+use callring_sip::sdp::description::{Description, Stream};
 use serde::{Deserialize, Serialize};
 
 use super::commands::MediaProfile;
-use callring_sip::sdp::description::{Description, Stream};
 
 /// How a leg exchanges SRTP keys, from the weakest method to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,13 +22,12 @@ pub enum KeyExchange {
 
 impl KeyExchange {
     fn of(sdp: &Description, stream: &Stream) -> Self {
-        match (
-            sdp.has(stream, "a=crypto:"),
-            sdp.has(stream, "a=fingerprint:"),
-        ) {
-            (true, _) if !stream.protocol.contains("TLS/") => Self::Sdes,
-            (_, true) => Self::Dtls,
-            _ => Self::None,
+        if sdp.has(stream, "a=crypto:") && !stream.protocol.contains("TLS/") {
+            Self::Sdes
+        } else if sdp.has(stream, "a=fingerprint:") {
+            Self::Dtls
+        } else {
+            Self::None
         }
     }
 }
@@ -46,9 +45,12 @@ pub struct LegProfile {
     pub is_ice_lite: bool,
 }
 
+/// Returns the crypto suites that a stream lists for SDES.
 fn suites(stream: &Stream) -> impl Iterator<Item = &str> {
-    let lines = stream.lines.iter();
-    lines.filter_map(|line| line.strip_prefix("a=crypto:")?.split(' ').nth(1))
+    stream
+        .lines
+        .iter()
+        .filter_map(|line| line.strip_prefix("a=crypto:")?.split(' ').nth(1))
 }
 
 /// What the configuration requires of the offers to a leg.
@@ -75,10 +77,8 @@ impl Requirement {
             Self::AnyKeys if lacks_keys() => (KeyExchange::Sdes, "RTP/SAVP"),
             Self::NoAddedKeys if lacks_keys() => {
                 let has_feedback = offer.enabled().all(|stream| stream.protocol == "RTP/AVPF");
-                (
-                    KeyExchange::None,
-                    if has_feedback { "RTP/AVPF" } else { "RTP/AVP" },
-                )
+                let protocol = if has_feedback { "RTP/AVPF" } else { "RTP/AVP" };
+                (KeyExchange::None, protocol)
             }
             _ => return None,
         };
@@ -106,6 +106,7 @@ impl LegProfile {
                 .any(|name| line.starts_with(name));
             !is_dtls && (self.keys == KeyExchange::Sdes || !line.starts_with("a=crypto:"))
         };
+
         for stream in offer.streams.iter_mut().filter(|stream| stream.is_rtp()) {
             stream.protocol.clone_from(&self.protocol);
             stream.lines.retain(is_kept);
@@ -115,50 +116,61 @@ impl LegProfile {
     /// Returns the profile of each RTP stream that both of a leg's descriptions enable. Either may
     /// be the offer.
     fn per_stream(remote: &Description, local: &Description) -> Vec<Option<Self>> {
-        let profile = |(theirs, ours): (&Stream, &Stream)| {
-            let both = |prefix| remote.has(theirs, prefix) && local.has(ours, prefix);
-            let keys = match (both("a=fingerprint:"), both("a=crypto:")) {
-                (true, _) => KeyExchange::Dtls,
-                (false, true) => KeyExchange::Sdes,
-                (false, false) => KeyExchange::None,
+        let profile = |theirs: &Stream, ours: &Stream| {
+            if !theirs.is_rtp() || !theirs.is_enabled() || !ours.is_enabled() {
+                return None;
+            }
+
+            let both_have = |prefix| remote.has(theirs, prefix) && local.has(ours, prefix);
+            let keys = if both_have("a=fingerprint:") {
+                KeyExchange::Dtls
+            } else if both_have("a=crypto:") {
+                KeyExchange::Sdes
+            } else {
+                KeyExchange::None
             };
-            let suite = suites(theirs).find(|one| suites(ours).any(|other| other == *one));
-            (theirs.is_rtp() && theirs.is_enabled() && ours.is_enabled()).then(|| Self {
+            let suite = suites(theirs).find(|suite| suites(ours).any(|other| other == *suite));
+
+            Some(Self {
                 protocol: theirs.protocol.clone(),
                 keys,
                 suite: suite.map(str::to_owned),
                 is_ice_lite: remote.has(theirs, "a=ice-lite"),
             })
         };
+
         let arranged = remote.arranged_like(local);
         arranged
             .streams
             .iter()
             .zip(&local.streams)
-            .map(profile)
+            .map(|(theirs, ours)| profile(theirs, ours))
             .collect()
     }
 
     /// Returns the strongest profile among a leg's streams.
     pub(crate) fn negotiated(remote: &Description, local: &Description) -> Option<Self> {
-        let all = Self::per_stream(remote, local).into_iter().flatten();
-        all.rev().max_by_key(|one| one.keys).or_else(|| {
-            // While all streams are disabled, only their protocol shows that they were encrypted.
-            let stream = remote
-                .streams
-                .iter()
-                .find(|one| one.protocol.contains("SAVP"))?;
-            let is_dtls = stream.protocol.contains("TLS/");
-            Some(Self {
-                protocol: stream.protocol.clone(),
-                keys: if is_dtls {
-                    KeyExchange::Dtls
-                } else {
-                    KeyExchange::Sdes
-                },
-                suite: None,
-                is_ice_lite: remote.has(stream, "a=ice-lite"),
-            })
+        // Among equally strong profiles, the first wins.
+        let profiles = Self::per_stream(remote, local).into_iter().flatten();
+        if let Some(strongest) = profiles.rev().max_by_key(|profile| profile.keys) {
+            return Some(strongest);
+        }
+
+        // While all streams are disabled, only their protocol shows that they were encrypted.
+        let stream = remote
+            .streams
+            .iter()
+            .find(|stream| stream.protocol.contains("SAVP"))?;
+        let keys = if stream.protocol.contains("TLS/") {
+            KeyExchange::Dtls
+        } else {
+            KeyExchange::Sdes
+        };
+        Some(Self {
+            protocol: stream.protocol.clone(),
+            keys,
+            suite: None,
+            is_ice_lite: remote.has(stream, "a=ice-lite"),
         })
     }
 
@@ -168,41 +180,51 @@ impl LegProfile {
         remote: &Description,
         local: &Description,
     ) -> Option<Self> {
-        let (all, strongest) = (
-            Self::per_stream(remote, local),
-            Self::negotiated(remote, local)?,
-        );
-        let differs = |(at, stream): (usize, &Stream)| {
+        let per_stream = Self::per_stream(remote, local);
+        let strongest = Self::negotiated(remote, local)?;
+
+        let differs = |index: usize, stream: &Stream| {
             let keys = KeyExchange::of(offer, stream);
-            let fits = match all.get(at) {
+            let fits = match per_stream.get(index) {
                 Some(Some(own)) => own.protocol == stream.protocol && own.keys == keys,
                 _ => keys >= strongest.keys,
             };
             stream.is_rtp() && stream.is_enabled() && !fits
         };
-        (is_webrtc(offer) || offer.streams.iter().enumerate().any(differs)).then_some(strongest)
+        let needs_conversion = is_webrtc(offer)
+            || offer
+                .streams
+                .iter()
+                .enumerate()
+                .any(|(index, stream)| differs(index, stream));
+
+        needs_conversion.then_some(strongest)
     }
 }
 
 /// Returns whether the SDP uses DTLS-SRTP and ICE, under any protocol name (RFC 8829 5.1.3). A desk
 /// phone that also offers SDES under RTP/SAVP does not count.
 pub(crate) fn is_webrtc(sdp: &Description) -> bool {
-    sdp.streams.iter().any(|one| {
-        let is_sdes = one.protocol == "RTP/SAVP" && sdp.has(one, "a=crypto:");
-        let is_dtls = one.protocol.contains("TLS/") || sdp.has(one, "a=fingerprint:") && !is_sdes;
-        one.protocol.contains("RTP/SAVP") && is_dtls && sdp.has(one, "a=ice-ufrag:")
+    sdp.streams.iter().any(|stream| {
+        let is_sdes = stream.protocol == "RTP/SAVP" && sdp.has(stream, "a=crypto:");
+        let is_dtls =
+            stream.protocol.contains("TLS/") || sdp.has(stream, "a=fingerprint:") && !is_sdes;
+        stream.protocol.contains("RTP/SAVP") && is_dtls && sdp.has(stream, "a=ice-ufrag:")
     })
 }
 
 /// Returns whether a UA is connected by WebSocket: to callring, or according to its Contact to a
 /// proxy (RFC 7118 5.2).
 pub(crate) fn is_websocket(flow: Option<&Flow>, contact: &str) -> bool {
-    let param = Uri::parse(contact)
+    let is_direct =
+        flow.is_some_and(|flow| matches!(flow.transport(), Transport::Ws | Transport::Wss));
+    let transport = Uri::parse(contact)
         .ok()
         .and_then(|uri| uri.param("transport"));
-    flow.is_some_and(|flow| matches!(flow.transport(), Transport::Ws | Transport::Wss))
-        || param
-            .is_some_and(|one| one.eq_ignore_ascii_case("ws") || one.eq_ignore_ascii_case("wss"))
+
+    is_direct
+        || transport
+            .is_some_and(|name| name.eq_ignore_ascii_case("ws") || name.eq_ignore_ascii_case("wss"))
 }
 
 /// Returns the profile that a dialog's UA uses, or is expected to use if it has sent no SDP yet.
@@ -212,6 +234,7 @@ pub(crate) fn profile_of(dialog: &Dialog) -> MediaProfile {
         [] => is_websocket(Some(&dialog.flow), &dialog.remote_target),
         _ => is_webrtc(&remote),
     };
+
     match (is_browser, requires_srtp(&remote)) {
         (true, _) => MediaProfile::Webrtc,
         (false, true) => MediaProfile::Srtp,
@@ -221,8 +244,8 @@ pub(crate) fn profile_of(dialog: &Dialog) -> MediaProfile {
 
 /// Returns whether the SDP has RTP streams, and none of them permits plain RTP.
 pub(crate) fn requires_srtp(sdp: &Description) -> bool {
-    let mut streams = sdp.enabled().filter(|one| one.is_rtp()).peekable();
-    streams.peek().is_some() && streams.all(|one| one.protocol.contains("SAVP"))
+    let mut streams = sdp.enabled().filter(|stream| stream.is_rtp()).peekable();
+    streams.peek().is_some() && streams.all(|stream| stream.protocol.contains("SAVP"))
 }
 
 /// Returns whether the event carries SDP with which the dialog's UA turns its encryption off.
@@ -241,7 +264,9 @@ pub(crate) fn drops_encryption(dialog: &Dialog, event: &Event) -> bool {
         Event::Ack { message } | Event::Redescribed { message } => (message, false),
         _ => return false,
     };
-    let (local, sdp) = (&dialog.session.local, message.sdp());
+
+    let local = &dialog.session.local;
+    let sdp = message.sdp();
     let negotiates = *message.method() != Method::Options && message.status() < Some(300);
     negotiates
         && !sdp.is_empty()
@@ -253,6 +278,8 @@ pub(crate) fn drops_encryption(dialog: &Dialog, event: &Event) -> bool {
 /// Returns false if the SDP has enabled streams and none of them is encrypted, or if it is empty.
 fn has_keys(sdp: &[u8]) -> bool {
     let parsed = Description::parse(sdp);
-    let keys = parsed.enabled().map(|one| KeyExchange::of(&parsed, one));
+    let keys = parsed
+        .enabled()
+        .map(|stream| KeyExchange::of(&parsed, stream));
     !sdp.is_empty() && keys.max() != Some(KeyExchange::None)
 }

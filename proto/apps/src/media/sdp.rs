@@ -10,34 +10,42 @@ pub(crate) const SDP: &str = "application/sdp";
 /// Returns whether the media type matches the offer and the first codec was offered.
 fn fits(own: &Stream, offered: &Stream) -> bool {
     let codec = own.formats.first();
-    own.kind == offered.kind && codec.is_some_and(|one| offered.formats.contains(one))
+    own.kind == offered.kind && codec.is_some_and(|codec| offered.formats.contains(codec))
 }
 
 /// Answers `offer` on behalf of a side that cannot be reached at the moment. `known` is that side's
 /// last SDP, and is returned unchanged if it fits. Returns `None` if the streams differ or its
 /// codec was not offered.
 pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
-    let (ours, theirs) = (Description::parse(known), Description::parse(offer));
+    let ours = Description::parse(known);
+    let theirs = Description::parse(offer);
     if ours.streams.is_empty() || ours.streams.len() != theirs.streams.len() {
         return None;
     }
+
     let mut answer = ours.clone();
     for (own, offered) in answer.streams.iter_mut().zip(&theirs.streams) {
         if !fits(own, offered) {
             return None;
         }
+
         // RFC 3264 6.1
-        let ((sends, receives), (they_send, they_receive)) =
-            (ours.flows(own), theirs.flows(offered));
-        let flows = (sends && they_receive, receives && they_send);
-        if flows != (sends, receives) || own.is_enabled() && !offered.is_enabled() {
-            own.lines.retain(|line| !DIRECTIONS.contains(&&**line));
-            own.lines.push(direction(flows.0, flows.1).to_owned());
+        let (sends, receives) = ours.flows(own);
+        let (they_send, they_receive) = theirs.flows(offered);
+        let will_send = sends && they_receive;
+        let will_receive = receives && they_send;
+        let is_newly_disabled = own.is_enabled() && !offered.is_enabled();
+        if will_send != sends || will_receive != receives || is_newly_disabled {
+            own.lines
+                .retain(|line| !DIRECTIONS.contains(&line.as_str()));
+            own.lines
+                .push(direction(will_send, will_receive).to_owned());
         }
         if !offered.is_enabled() {
             own.port.clone_from(&offered.port);
         }
     }
+
     let known = str::from_utf8(known).ok()?;
     let is_unchanged = answer == ours && known.ends_with('\n');
     Some(if is_unchanged {
@@ -52,40 +60,60 @@ pub(crate) fn answer_for(known: &[u8], offer: &[u8]) -> Option<String> {
 /// identical.
 pub(crate) fn is_equivalent(received: &[u8], current: &str) -> bool {
     let received = String::from_utf8_lossy(received);
-    let (old, new) = (Description::parse(&*received), Description::parse(current));
-    let same = |(was, is): (&Stream, &Stream)| {
-        !is.is_enabled() || was.port == is.port && old.flows(was) == new.flows(is) && fits(is, was)
+    let old = Description::parse(&*received);
+    let new = Description::parse(current);
+
+    let is_same_stream = |before: &Stream, after: &Stream| {
+        !after.is_enabled()
+            || (before.port == after.port
+                && old.flows(before) == new.flows(after)
+                && fits(after, before))
     };
-    let known = |start: &&str| {
-        let lines = current.lines().filter(|line| line.starts_with(start));
-        let mut lines = lines.peekable();
-        lines.peek().is_none() || lines.any(|line| received.lines().any(|one| one == line))
+    // Of the current lines with a prefix, the side must have received at least one.
+    let is_known = |prefix: &str| {
+        let mut lines = current
+            .lines()
+            .filter(|line| line.starts_with(prefix))
+            .peekable();
+        lines.peek().is_none() || lines.any(|line| received.lines().any(|other| other == line))
     };
-    let fields = ["c=", "a=ice-ufrag:", "a=fingerprint:", "a=crypto:"];
+
     old.streams.len() == new.streams.len()
-        && old.streams.iter().zip(&new.streams).all(same)
-        && fields.iter().all(known)
+        && old
+            .streams
+            .iter()
+            .zip(&new.streams)
+            .all(|(before, after)| is_same_stream(before, after))
+        && ["c=", "a=ice-ufrag:", "a=fingerprint:", "a=crypto:"]
+            .into_iter()
+            .all(is_known)
 }
 
 /// Returns whether the offer puts the call on hold (RFC 3264 8.4).
 pub(crate) fn is_hold(offer: &[u8]) -> bool {
     let offer = Description::parse(offer);
-    let audio = offer.streams.iter().find(|one| one.kind == "audio");
-    audio.is_some_and(|one| !offer.flows(one).1)
+    let Some(audio) = offer.streams.iter().find(|stream| stream.kind == "audio") else {
+        return false;
+    };
+
+    let (_, receives) = offer.flows(audio);
+    !receives
 }
 
 /// Returns a UA's SDP with every stream in both directions, as it was before a hold.
 pub(crate) fn without_hold(sdp: &[u8]) -> Vec<u8> {
-    let line = |line: &[u8]| match DIRECTIONS
-        .iter()
-        .any(|one| line.starts_with(one.as_bytes()))
-    {
-        true => b"a=sendrecv\r\n".to_vec(),
-        false => line.to_vec(),
-    };
-    sdp.split_inclusive(|byte| *byte == b'\n')
-        .flat_map(line)
-        .collect()
+    let mut result = Vec::with_capacity(sdp.len());
+    for line in sdp.split_inclusive(|byte| *byte == b'\n') {
+        let is_direction = DIRECTIONS
+            .iter()
+            .any(|direction| line.starts_with(direction.as_bytes()));
+        result.extend_from_slice(if is_direction {
+            b"a=sendrecv\r\n"
+        } else {
+            line
+        });
+    }
+    result
 }
 
 /// Returns media at the discard port. It is not marked inactive, because the UA's answer is later
@@ -123,13 +151,15 @@ pub(crate) fn placeholder_answer(offer: &[u8]) -> String {
         stream.lines.extend(key.into_iter().chain(role));
         "9".clone_into(&mut stream.port);
     }
+
     answer.to_string()
 }
 
 /// Returns whether the SDP's first media address is IPv6, or `None` if it has none.
 pub(crate) fn is_ipv6(sdp: &[u8]) -> Option<bool> {
-    let mut lines = sdp.split(|byte| *byte == b'\n');
-    let family = lines.find_map(|line| line.strip_prefix(b"c=IN IP"))?;
+    let family = sdp
+        .split(|byte| *byte == b'\n')
+        .find_map(|line| line.strip_prefix(b"c=IN IP"))?;
     Some(family.starts_with(b"6"))
 }
 

@@ -42,10 +42,18 @@ pub fn signal_body(signal: StreamSignal, is_urgent: bool) -> Vec<u8> {
     [prefix, &serde_json::to_vec(&signal).unwrap_or_default()].concat()
 }
 
+/// A signal whose outcome is not known yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingSignal {
+    sent_at: u64,
+    reports_change: bool,
+}
+
 /// The signalling state of one stream at its host.
 #[derive(Debug)]
 pub struct StreamReporter {
     call: CallId,
+    /// The stream's line and token.
     stream: (LineId, u64),
     /// Whether the status has changed since the last signal.
     has_changed: bool,
@@ -61,8 +69,7 @@ pub struct StreamReporter {
     used_at: u64,
     /// When the last signal failed, unless one has been accepted since.
     failed_at: Option<u64>,
-    /// When the signal in progress was sent, and whether it reports a change.
-    pending: Option<(u64, bool)>,
+    pending: Option<PendingSignal>,
 }
 
 impl StreamReporter {
@@ -98,6 +105,7 @@ impl StreamReporter {
         if now > self.rtp_at + CONFIRMED_FOR {
             self.steady_from = now + STEADY_AFTER;
         }
+
         self.rtp_at = now;
         if now >= self.steady_from {
             self.used_at = now;
@@ -129,20 +137,30 @@ impl StreamReporter {
             || self.is_unconfirmed
             || self.idle_for(now) >= CHECK_AFTER
             || now >= self.accepted_at + CHECK_INTERVAL;
-        let may_retry = self.failed_at.is_none_or(|at| now >= at + RETRY_DELAY);
-        let waits = |(at, _)| !self.has_changed || now < at + OVERTAKE_AFTER;
-        if !is_due || !may_retry || self.pending.is_some_and(waits) {
+        let may_retry = self
+            .failed_at
+            .is_none_or(|failed_at| now >= failed_at + RETRY_DELAY);
+        let awaits_outcome = self
+            .pending
+            .is_some_and(|pending| !self.has_changed || now < pending.sent_at + OVERTAKE_AFTER);
+        if !is_due || !may_retry || awaits_outcome {
             return None;
         }
+
         let signal = StreamSignal {
             media_stream: self.stream,
             has_changed: std::mem::take(&mut self.has_changed),
         };
+
         // A signal can make a minority take the call over. That is right only for the change of a
         // stream that still has the caller's audio.
         let has_audio = now < self.rtp_at + RETRY_DELAY / 2;
         let is_urgent = signal.has_changed && has_audio && self.failed_at.is_some();
-        self.pending = Some((now, signal.has_changed));
+
+        self.pending = Some(PendingSignal {
+            sent_at: now,
+            reports_change: signal.has_changed,
+        });
         Some(signal_body(signal, is_urgent))
     }
 
@@ -155,13 +173,18 @@ impl StreamReporter {
         outcome: &Result<(), SignalError>,
         now: u64,
     ) -> Result<(), Release> {
-        let (idle_for, sent) = (self.idle_for(now), self.pending.take());
+        let pending = self.pending.take();
+        let idle_for = self.idle_for(now);
         let is_idle = idle_for >= CHECK_AFTER;
+
         match outcome {
             Ok(()) => {
-                (self.accepted_at, self.failed_at) = (now, None);
+                self.accepted_at = now;
+                self.failed_at = None;
                 // The outcome may have waited during a stall of the host.
-                self.used_at = self.used_at.max(sent.map_or(0, |(at, _)| at));
+                self.used_at = self
+                    .used_at
+                    .max(pending.map_or(0, |pending| pending.sent_at));
             }
             Err(SignalError::Ended) => return Err(Release::Ended),
             Err(SignalError::NoCall) if is_idle => return Err(Release::Ended),
@@ -173,10 +196,11 @@ impl StreamReporter {
                 return Err(Release::Superseded);
             }
             Err(_) => {
-                self.has_changed |= sent.is_some_and(|(_, has_changed)| has_changed);
+                self.has_changed |= pending.is_some_and(|pending| pending.reports_change);
                 self.failed_at = Some(now);
             }
         }
+
         Ok(())
     }
 }

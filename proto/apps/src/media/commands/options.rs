@@ -41,11 +41,10 @@ impl<'a> Speech<'a> {
     #[must_use]
     pub fn parse(prompt: &'a str) -> Option<Self> {
         let mut parts = prompt.strip_prefix(SAY_PREFIX)?.split(SPEECH_SEPARATOR);
-        let [text, voice, language] = [(); 3].map(|()| parts.next().unwrap_or_default());
         Some(Self {
-            text,
-            voice,
-            language,
+            text: parts.next().unwrap_or_default(),
+            voice: parts.next().unwrap_or_default(),
+            language: parts.next().unwrap_or_default(),
         })
     }
 
@@ -85,6 +84,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
     }
 }
 
+/// Stores a field unless it has its default, which [`get`] returns for a missing one.
 fn set<T: Serialize + Default + PartialEq>(fields: &mut Extensions, tag: Tag, value: &T) {
     if *value != T::default() {
         fields.set(tag, value);
@@ -95,6 +95,7 @@ fn get<T: DeserializeOwned + Default>(fields: &Extensions, tag: Tag) -> Result<T
     Ok(fields.get(tag)?.unwrap_or_default())
 }
 
+/// Encodes a frozen layout, followed by the further fields.
 fn encode(layout: &impl Serialize, fields: &Extensions) -> Vec<u8> {
     let layout = postcard::to_stdvec(layout).unwrap_or_default(); // Cannot fail.
     [layout, fields.encode()].concat()
@@ -203,17 +204,18 @@ impl MediaRequest {
     pub fn decode(payload: &[u8]) -> Result<(Self, StepOptions), ExtensionError> {
         let (request, suffix) = Suffix::split(payload)?;
         let fields = suffix.finish()?;
+
         let options = StepOptions {
             to_ipv6: get(&fields, 1)?,
             upcoming: get(&fields, 2)?,
             offset_ms: get(&fields, 3)?,
             line: get(&fields, 4)?,
             has_ended: get(&fields, 5)?,
-            participant: get::<Option<Json<_>>>(&fields, 6)?.map(|one| one.0),
+            participant: get::<Option<Json<_>>>(&fields, 6)?.map(|Json(participant)| participant),
             playing: get(&fields, 7)?,
             attachment: get(&fields, 8)?,
             is_recorded: get(&fields, 9)?,
-            speech: get::<Option<Json<_>>>(&fields, 10)?.map(|json| json.0),
+            speech: get::<Option<Json<_>>>(&fields, 10)?.map(|Json(speech)| speech),
         };
         Ok((request, options))
     }
@@ -254,11 +256,12 @@ impl MediaResponse {
     pub fn decode(result: &[u8]) -> Result<(Self, StreamReport), ExtensionError> {
         let (response, suffix) = Suffix::split(result)?;
         let fields = suffix.finish()?;
+
         let report = StreamReport {
             has_ended: get(&fields, 1)?,
             rtp_timeouts: get(&fields, 2)?,
-            room: get::<Option<Json<_>>>(&fields, 3)?.map(|one| one.0),
-            speech: get::<Option<Json<_>>>(&fields, 4)?.map(|json| json.0),
+            room: get::<Option<Json<_>>>(&fields, 3)?.map(|Json(room)| room),
+            speech: get::<Option<Json<_>>>(&fields, 4)?.map(|Json(speech)| speech),
         };
         Ok((response, report))
     }
@@ -324,6 +327,7 @@ impl RecordingDelivery {
             place: part.place,
             is_last: suffix.section()?.unwrap_or(true),
         };
+
         let fields = suffix.finish()?;
         let source = RecordingSource {
             earlier: get(&fields, 1)?,

@@ -16,9 +16,9 @@ const MOVE_TIME: u64 = 3_000;
 /// For how long after the last use of a seat its host serves the room. A seat without RTP is
 /// confirmed every 2 s.
 const SERVED_FOR: u64 = 2_500;
-/// The most IDs of conferences that have merged into one room.
+/// The maximum number of IDs of conferences that have merged into one room.
 const IDS_MAX: usize = 16;
-/// The most lists of prompts that wait to be loaded.
+/// The maximum number of lists of prompts that wait to be loaded.
 const PROMPTS_MAX: usize = 32;
 /// Beyond this many entries, the [`Applied`] of absent participants are dropped.
 const APPLIED_MAX: usize = 2 * PARTICIPANTS_MAX as usize;
@@ -73,6 +73,13 @@ pub struct RoomEffects {
     pub private_prompts: Vec<(CallId, Vec<String>, RoomAudience)>,
 }
 
+/// A participant that has entered at this host lately.
+#[derive(Clone, Copy, Debug)]
+struct Newcomer {
+    token: u64,
+    admitted_at: u64,
+}
+
 /// What this host has done for a participant. It outlives a seat that is replaced.
 #[derive(Clone, Copy, Debug, Default)]
 struct Applied {
@@ -80,6 +87,12 @@ struct Applied {
     change: Option<u32>,
     /// The number of its bot that another participant has removed.
     removed_bot: Option<u32>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tone {
+    Entry,
+    Exit,
 }
 
 /// One conference.
@@ -93,18 +106,19 @@ pub struct Room {
     pub seats: BTreeMap<u64, Seat>,
     /// The work for its driver, which takes it.
     pub effects: RoomEffects,
+    /// The IDs of the conferences that have merged into it, beginning with its first.
     pub(super) ids: Vec<u64>,
     /// The participant that has left last.
     pub(super) emptied_by: Option<ParticipantId>,
-    /// Whether its last participant has left, so that its ringing legs wait in vain.
+    /// Whether its last participant has left, which ends it for its ringing legs.
     pub(super) is_deserted: bool,
     /// The last list of prompts that each seat has requested.
     prompts: BTreeMap<u64, u32>,
     applied: BTreeMap<ParticipantId, Applied>,
     /// Whether the recording's current pause was requested at this host.
     is_paused_here: bool,
-    /// The seats that were admitted lately, oldest first, each with the time.
-    newcomers: VecDeque<(u64, u64)>,
+    /// The seats that were admitted lately, oldest first.
+    newcomers: VecDeque<Newcomer>,
     /// The seats that have taken the place of a participant that was still moving.
     evicted: BTreeSet<u64>,
     /// Until when it may have participants at another host.
@@ -173,7 +187,8 @@ impl Room {
 
     /// Makes the participants' calls look for the room's host again.
     pub const fn request_move(&mut self, now: u64) {
-        (self.effects.signals, self.moving_until) = (true, now + MOVE_TIME);
+        self.effects.signals = true;
+        self.moving_until = now + MOVE_TIME;
     }
 
     /// Returns the token of the participant that this one coaches, if that is present.
@@ -279,6 +294,7 @@ impl Room {
         if seat.participant.coaches.is_none() {
             return RoomAudience::Room;
         }
+
         let target = self.coached_by(seat).filter(|target| *target != token);
         RoomAudience::only(target.map(RoomChannel::Leg), own)
     }
@@ -288,39 +304,53 @@ impl Room {
         if self.state.has_started {
             return Vec::new();
         }
+
         let has_audio = |ringing| ringing != Ringing::Silent;
-        (self.seats.iter())
+        self.seats
+            .iter()
             .filter(|(_, seat)| seat.participant.ringing.is_some_and(has_audio))
             .map(|(token, seat)| self.audience_with(*token, seat, None))
             .collect()
     }
 
+    /// Returns a seat, unless it is evicted.
     fn admitted(&self, token: u64) -> Option<&Seat> {
-        self.seats.get(&token).filter(|_| !self.is_evicted(token))
+        if self.is_evicted(token) {
+            return None;
+        }
+        self.seats.get(&token)
     }
 
+    /// Returns the number of a seat's current bot, if another participant has removed it.
     fn removed_bot(&self, seat: &Seat) -> Option<u32> {
         let removed = self.applied.get(&seat.participant_id())?.removed_bot;
-        removed.filter(|_| removed == seat.bot_number())
+        removed.filter(|number| seat.bot_number() == Some(*number))
     }
 
     pub(super) fn find(&self, matches: impl Fn(&Seat) -> bool) -> Option<u64> {
-        (self.seats.iter()).find_map(|(token, seat)| matches(seat).then_some(*token))
+        self.seats
+            .iter()
+            .find(|(_, seat)| matches(seat))
+            .map(|(token, _)| *token)
     }
 
     /// Returns whether it would exceed its limit with this participant.
     pub(super) fn is_full(&self, entering: &Seat) -> bool {
         let size = self.participants().count() - self.evicted.len();
         let present = self.participants().map(|(_, seat)| seat);
-        (present.chain([entering])).any(|seat| size >= seat.participant.max.into())
+        present
+            .chain([entering])
+            .any(|seat| size >= seat.participant.max.into())
     }
 
     /// Returns what a seat's call needs to know.
     pub(super) fn status(&self, token: u64) -> Option<(StreamPhase, RoomReport)> {
         let seat = self.seats.get(&token)?;
-        let mut ringing = self.ringing_audiences().into_iter();
-        let gets_ringing =
-            seat.is_counted() && ringing.any(|audience| audience.includes(RoomChannel::Leg(token)));
+        let gets_ringing = seat.is_counted()
+            && self
+                .ringing_audiences()
+                .iter()
+                .any(|audience| audience.includes(RoomChannel::Leg(token)));
         let phase = if self.is_closed || self.is_deserted {
             StreamPhase::Closed
         } else if self.is_evicted(token) {
@@ -359,6 +389,7 @@ impl Room {
         if effects.prompts.len() + effects.private_prompts.len() >= PROMPTS_MAX {
             return false;
         }
+
         match audience {
             RoomAudience::Room => effects.prompts.push((call, prompts)),
             _ => effects.private_prompts.push((call, prompts, audience)),
@@ -366,7 +397,8 @@ impl Room {
         true
     }
 
-    fn play_tone(&mut self, is_entry: bool, audience: RoomAudience) {
+    fn play_tone(&mut self, tone: Tone, audience: RoomAudience) {
+        let is_entry = tone == Tone::Entry;
         match audience {
             RoomAudience::Room => self.effects.tone = Some(is_entry),
             RoomAudience::Nobody => {}
@@ -376,11 +408,13 @@ impl Room {
 
     /// Changes the recording for the API. Returns false if the change does not apply to its phase.
     pub fn change_recording(&mut self, change: RecordingChange) -> bool {
-        let mut admitted = self.participants();
-        let uploader = admitted.find(|(token, _)| !self.is_evicted(*token));
-        let uploader = uploader.map(|(_, seat)| seat.participant_id());
-        drop(admitted);
-        uploader.is_some_and(|uploader| self.change_recording_for(uploader, change))
+        let Some((_, seat)) = self
+            .participants()
+            .find(|(token, _)| !self.is_evicted(*token))
+        else {
+            return false;
+        };
+        self.change_recording_for(seat.participant_id(), change)
     }
 
     fn change_recording_for(&mut self, requester: ParticipantId, change: RecordingChange) -> bool {
@@ -400,9 +434,11 @@ impl Room {
             recording.finished = recording.finished.saturating_add(1);
             recording.uploader = Some(requester);
         }
+
         self.state.is_recorded = true;
         self.is_paused_here = phase == Paused;
-        (self.effects.has_changed, self.effects.signals) = (true, true);
+        self.effects.has_changed = true;
+        self.effects.signals = true;
         true
     }
 
@@ -428,6 +464,7 @@ impl Room {
                 ..merged
             };
         }
+
         self.is_paused_here &= self.state.recording.phase == RecordingPhase::Paused;
     }
 
@@ -462,9 +499,12 @@ impl Room {
         }
     }
 
+    /// Returns whether it has two speakers or bots, and a speaker whose presence starts it.
     fn is_ready_to_start(&self) -> bool {
-        let speakers =
-            || (self.participants()).filter(|(_, seat)| seat.participant.coaches.is_none());
+        let speakers = || {
+            self.participants()
+                .filter(|(_, seat)| seat.participant.coaches.is_none())
+        };
         let bots = speakers().filter(|(token, _)| self.has_bot(*token)).count();
         speakers().count() + bots >= 2 && speakers().any(|(_, seat)| seat.participant.starts)
     }
@@ -475,17 +515,21 @@ impl Room {
         let needs_place = seat.is_counted() && !had_place;
         let has_tone = needs_place && !has_moved && seat.participant.has_tone;
 
-        self.newcomers.retain(|(_, at)| now < at + MOVE_TIME);
+        self.newcomers
+            .retain(|newcomer| now < newcomer.admitted_at + MOVE_TIME);
         if has_moved {
             self.moving_until = now + MOVE_TIME;
         } else if needs_place {
-            self.newcomers.push_back((token, now));
+            self.newcomers.push_back(Newcomer {
+                token,
+                admitted_at: now,
+            });
         }
         if needs_place
             && self.is_full(&seat)
-            && let Some((newest, _)) = self.newcomers.pop_back()
+            && let Some(newest) = self.newcomers.pop_back()
         {
-            self.evicted.insert(newest);
+            self.evicted.insert(newest.token);
             self.effects.signals = true;
         }
 
@@ -494,26 +538,27 @@ impl Room {
         self.on_use(now);
         self.set_seat(token, seat);
         if has_tone {
-            self.play_tone(true, self.prompt_audience(token));
+            self.play_tone(Tone::Entry, self.prompt_audience(token));
         }
     }
 
+    /// Stores a seat, and applies the state, the changes and the prompts that its call has sent.
     pub(super) fn set_seat(&mut self, token: u64, seat: Seat) {
         let before = (self.state, self.ringing_audiences());
         let id = seat.participant_id();
-        let (prompt, changes) = (
-            seat.participant.prompt.clone(),
-            seat.participant.changes.clone(),
-        );
+        let call = seat.call;
+        let prompt = seat.participant.prompt.clone();
+        let changes = seat.participant.changes.clone();
+
         self.merge(seat.participant.state);
         self.seats.insert(token, seat);
         self.apply_changes(id, &changes);
 
         if let Some((number, prompts)) = prompt
             && self.prompts.insert(token, number) != Some(number)
-            && !self.play_to(id.0, prompts, self.prompt_audience(token))
+            && !self.play_to(call, prompts, self.prompt_audience(token))
         {
-            tracing::warn!(key = %id.0, "too many prompts are waiting in a room; skipping one");
+            tracing::warn!(key = %call, "too many prompts are waiting in a room; skipping one");
         }
 
         self.state.has_started = self.state.has_started || self.is_ready_to_start();
@@ -528,7 +573,7 @@ impl Room {
         let seat = self.seats.remove(&token)?;
         self.prompts.remove(&token);
         self.evicted.remove(&token);
-        self.newcomers.retain(|(newcomer, _)| *newcomer != token);
+        self.newcomers.retain(|newcomer| newcomer.token != token);
         self.effects.has_changed = true;
         self.effects.signals |= ringing != self.ringing_audiences();
         if !seat.is_counted() {
@@ -536,8 +581,9 @@ impl Room {
         }
 
         if has_left && seat.participant.has_tone {
-            self.play_tone(false, self.audience_with(token, &seat, None));
+            self.play_tone(Tone::Exit, self.audience_with(token, &seat, None));
         }
+
         if !self.has_participants() {
             let is_last = has_left && now >= self.moving_until;
             self.emptied_by = is_last.then_some(seat.participant_id());

@@ -16,6 +16,11 @@ const SUPERSEDED: &str = "a later step has seated the leg";
 /// The names of an application and a room, and a serial number.
 pub type RoomKey = (String, String, u64);
 
+fn room_key(name: (&str, &str), serial: u64) -> RoomKey {
+    let (app, room) = name;
+    (app.to_owned(), room.to_owned(), serial)
+}
+
 /// All rooms at one host.
 #[derive(Debug, Default)]
 pub struct Rooms {
@@ -38,21 +43,17 @@ impl Rooms {
         self.rooms.get_mut(key)
     }
 
-    /// Returns the first room with this name that matches.
-    pub fn find(
-        &self,
-        (app, name): (&str, &str),
-        matches: impl Fn(&Room) -> bool,
-    ) -> Option<RoomKey> {
-        let key = |serial| (app.to_owned(), name.to_owned(), serial);
-        let mut named = self.rooms.range(key(0)..=key(u64::MAX));
-        named
+    /// Returns the first room that matches. `name` has the names of the application and the room.
+    pub fn find(&self, name: (&str, &str), matches: impl Fn(&Room) -> bool) -> Option<RoomKey> {
+        self.rooms
+            .range(room_key(name, 0)..=room_key(name, u64::MAX))
             .find(|(_, room)| matches(room))
             .map(|(key, _)| key.clone())
     }
 
-    fn create(&mut self, (app, name): (&str, &str), id: u64, now: u64) -> RoomKey {
-        while let Some((_, key)) = self.expiries.pop_front_if(|(at, _)| *at <= now) {
+    /// Creates a room, after it has removed the empty ones that have expired.
+    fn create(&mut self, name: (&str, &str), id: u64, now: u64) -> RoomKey {
+        while let Some((_, key)) = self.expiries.pop_front_if(|(expiry, _)| *expiry <= now) {
             if self
                 .rooms
                 .get(&key)
@@ -61,15 +62,35 @@ impl Rooms {
                 self.rooms.remove(&key);
             }
         }
+
         self.last_serial += 1;
-        let key = (app.to_owned(), name.to_owned(), self.last_serial);
+        let key = room_key(name, self.last_serial);
         self.rooms.insert(key.clone(), Room::new(id, now));
         key
+    }
+
+    /// Returns the ID of the room that `participant` creates: the ID that it already knows, or else
+    /// the one from while its leg was ringing, unless that conference has ended, or else `new_id`.
+    fn id_for_new_room(&self, name: (&str, &str), participant: &Participant, new_id: u64) -> u64 {
+        if participant.state.id != 0 {
+            return participant.state.id;
+        }
+
+        let ringing_id = participant.ringing_id;
+        let has_ended =
+            |room: &Room| (room.is_closed || room.is_deserted) && room.ids.contains(&ringing_id);
+        if ringing_id != 0 && self.find(name, has_ended).is_none() {
+            ringing_id
+        } else {
+            new_id
+        }
     }
 
     /// Seats a participant, in place of one on the same line. A room that does not exist gets
     /// `new_id`. A participant that another host has admitted needs no space, and takes that of one
     /// that has just entered. A ringing leg needs none.
+    ///
+    /// `entering` has the token and the seat. `host` has `new_id` and `has_space`.
     ///
     /// # Errors
     /// [`ROOM_FULL`] if the room or, without `has_space`, the host is full. Another reason if a
@@ -77,12 +98,16 @@ impl Rooms {
     pub fn join(
         &mut self,
         app: &str,
-        (token, seat): (u64, Seat),
-        (new_id, has_space): (u64, bool),
+        entering: (u64, Seat),
+        host: (u64, bool),
         now: u64,
     ) -> Result<RoomKey, &'static str> {
-        let (name, id) = ((app, &*seat.participant.room), seat.participant.state.id);
-        let has_ended = |room: &Room| room.is_closed || room.is_deserted && !seat.is_counted();
+        let (token, seat) = entering;
+        let (new_id, has_space) = host;
+        let name = (app, seat.participant.room.as_str());
+        let id = seat.participant.state.id;
+
+        let has_ended = |room: &Room| room.is_closed || (room.is_deserted && !seat.is_counted());
         let ended = self.find(name, |room| has_ended(room) && room.ids.contains(&id));
         let found = ended.or_else(|| self.find(name, Room::is_open));
         let room = found.as_ref().map(|key| &self.rooms[key]);
@@ -101,17 +126,14 @@ impl Rooms {
         }
 
         let key = found.unwrap_or_else(|| {
-            let ringing_id = Some(seat.participant.ringing_id).filter(|id| {
-                let is_over = |room: &Room| room.is_closed || room.is_deserted;
-                *id != 0
-                    && (self.find(name, |room| is_over(room) && room.ids.contains(id))).is_none()
-            });
-            let new_id = ringing_id.unwrap_or(new_id);
-            self.create(name, if id == 0 { new_id } else { id }, now)
+            let id = self.id_for_new_room(name, &seat.participant, new_id);
+            self.create(name, id, now)
         });
+
         if let Some(replaced) = replaced {
             self.remove(replaced, false, now);
         }
+
         let room = self.rooms.entry(key.clone()).or_default();
         room.admit(token, seat, had_place, now);
         self.keys.insert(token, key.clone());
@@ -142,6 +164,7 @@ impl Rooms {
             .seats
             .get(&token)
             .filter(|seat| seat.version <= version)?;
+
         let seat = Seat {
             version,
             participant: participant.clone(),
@@ -188,12 +211,11 @@ impl Rooms {
             self.expiries.push_back((now + KEPT_FOR, key.clone()));
             key
         });
+
         let room = self.rooms.entry(key).or_default();
-        (
-            room.is_closed,
-            room.effects.signals,
-            room.effects.has_changed,
-        ) = (true, true, true);
+        room.is_closed = true;
+        room.effects.signals = true;
+        room.effects.has_changed = true;
     }
 
     /// Ends a conference for its ringing legs, unless it has a participant. It is for a last exit
@@ -217,13 +239,14 @@ impl Rooms {
     }
 
     /// Returns the room's IDs if it has ended with this exit, and none if it has not. Returns
-    /// `None` if this host cannot tell.
+    /// `None` if this host does not know.
     #[must_use]
     pub fn outcome(&self, call: CallId, exit: &Exit) -> Option<Vec<u64>> {
         let name = (&*exit.app, &*exit.room);
         if let Some(key) = self.find(name, |room| room.emptied_by == Some((call, exit.number))) {
             return Some(self.rooms[&key].ids.clone());
         }
+
         let has_outlasted = |room: &Room| room.has_participants() || room.emptied_by.is_some();
         let found = self.find(name, |room| {
             room.ids.contains(&exit.state.id) && has_outlasted(room)
