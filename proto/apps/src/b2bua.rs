@@ -3,6 +3,17 @@
 //! It gets targets from a `Router` and tries them in order. It forwards responses, re-INVITEs,
 //! UPDATEs, INFOs and REFERs between the legs, or executes a REFER itself, and ends each leg when
 //! the other ends. Both legs are stored in one record.
+//!
+//! The modules form layers, and each imports only from its own layer and those below it:
+//!
+//! 1. Types and pure functions, such as `router`, `header_policy`, `identity` and `offer_answer`.
+//! 2. `state`, the queries in `legs`, and the translation of messages in `bridge`.
+//! 3. `plan`, which applies a route with the help of `balance`, `challenges` and `redial`.
+//! 4. The features, such as `transfer`, `replaces`, `forking` and `in_dialog`. If the next target
+//!    is due, they return that to their caller.
+//! 5. `attempt`, which dials the targets and responds to the caller, and `replacement`.
+//! 6. This module, which dispatches the events, and `media_relay`, which wraps it.
+//! 7. `routes`, the built-in `Router`, which the others know only by that trait.
 
 mod attempt;
 mod balance;
@@ -17,6 +28,7 @@ mod header_policy;
 pub(crate) mod identity;
 mod in_dialog;
 mod legacy;
+mod legs;
 pub mod media_relay;
 mod offer_answer;
 mod peer_profiles;
@@ -85,6 +97,7 @@ impl B2bua {
         if replacement::on_event(router, call, &event) || redial::on_event(router, call, &event) {
             return;
         }
+
         match event {
             Event::Request {
                 id,
@@ -95,7 +108,12 @@ impl B2bua {
                 if *message.method() != Method::Refer {
                     in_dialog::forward(call, id, &message, None);
                 } else if !replaces::start_lookup(router, call, id, &message) {
-                    on_dialog_found(router, call, (call.leg(), id, None));
+                    let result = LookupResult {
+                        leg: call.leg(),
+                        request: id,
+                        dialog: None,
+                    };
+                    on_dialog_found(router, call, result);
                 }
             }
             Event::Progress { mark: 0, message } => attempt::on_progress(call, &message),
@@ -110,7 +128,7 @@ impl B2bua {
                 mark,
                 method,
                 message,
-            } => in_dialog::on_response(call, (mark, &method), message.as_ref()),
+            } => in_dialog::on_response(call, mark, &method, message.as_ref()),
             Event::Ended { cause, message } => {
                 attempt::on_ended(router, call, cause, message.as_ref());
             }
@@ -124,7 +142,7 @@ impl B2bua {
             Event::Task { id, outcome } => on_task(router, call, id, outcome),
             Event::Cancelled(id) => in_dialog::on_cancelled(call, id),
             Event::Signal(body) => match replaces::on_signal(router, call, &body) {
-                Some(found) => on_dialog_found(router, call, found),
+                Some(result) => on_dialog_found(router, call, result),
                 None => reinvite::on_signal(call, &body),
             },
             Event::Phones {
@@ -132,14 +150,14 @@ impl B2bua {
                 phones,
                 is_user,
             } => {
-                let has_failed = forking::on_bindings(router, call, (&user, is_user), &phones);
+                let has_failed = forking::on_bindings(router, call, &user, is_user, &phones);
                 if has_failed {
                     attempt::try_next(router, call);
                 }
             }
             Event::Timer(id) => on_timer(router, call, id),
             Event::Redescribed { message } => {
-                call.state.conversation.reset();
+                call.state.sdp_sync.reset();
                 if *message.method() == Method::Prack {
                     delayed_offer::on_caller_answered(call);
                 }
@@ -154,7 +172,7 @@ fn on_task(router: &dyn Router, call: &mut Call<'_, State>, id: TaskId, outcome:
         (plan::ROUTE_TASK, outcome) => attempt::on_route_response(router, call, outcome),
         (forking::PUSH_TASK.., Err(reason)) => {
             log_push_failure(call.id(), &reason);
-            if let Some(forking) = &mut call.state.ringing {
+            if let Some(forking) = &mut call.state.forking {
                 forking.on_push_failed(id - forking::PUSH_TASK);
             }
         }
@@ -165,11 +183,16 @@ fn on_task(router: &dyn Router, call: &mut Call<'_, State>, id: TaskId, outcome:
 fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
     match id {
         replaces::LOOKUP_TIMER => {
-            for lookup in std::mem::take(&mut call.state.asked) {
-                on_dialog_found(router, call, (lookup.leg, lookup.id, None));
+            for lookup in std::mem::take(&mut call.state.lookups) {
+                let result = LookupResult {
+                    leg: lookup.leg,
+                    request: lookup.id,
+                    dialog: None,
+                };
+                on_dialog_found(router, call, result);
             }
         }
-        replaces::REFERRAL_TIMER => call.state.tail.expects = false,
+        replaces::REFERRAL_TIMER => call.state.tail.expects_third_party = false,
         attempt::PROGRESS_TIMER => attempt::on_progress_timeout(router, call),
         silent_pbx::CHECK_TIMER | silent_pbx::LIMIT_TIMER
             if silent_pbx::on_timer(router, call, id) =>
@@ -177,7 +200,7 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
             attempt::on_progress_timeout(router, call);
         }
         transfer::RELEASE_TIMER => transfer::on_release_timer(call),
-        in_dialog::OVERDUE => in_dialog::on_overdue(call),
+        in_dialog::OVERDUE_TIMER => in_dialog::on_overdue(call),
         reinvite::RETRY_TIMER => reinvite::on_retry(call),
         _ if forking::on_timer(call, id) => attempt::try_next(router, call),
         _ => {}
@@ -185,21 +208,26 @@ fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
 }
 
 /// Resumes a request after the lookup of the dialog that it refers to.
-fn on_dialog_found(router: &dyn Router, call: &mut Call<'_, State>, found: LookupResult) {
-    let (leg, id, dialog) = found;
+fn on_dialog_found(router: &dyn Router, call: &mut Call<'_, State>, result: LookupResult) {
+    let LookupResult {
+        leg,
+        request: id,
+        dialog,
+    } = result;
     let mut call = call.at(leg);
     let Some(message) = call.open_request(id) else {
         return; // The request was cancelled.
     };
-    if *message.method() == Method::Refer && transfer::executes_refer(router, &call) {
-        return transfer::on_refer(router, &mut call, (id, &message), dialog);
-    }
+
     match message.method() {
+        Method::Refer if transfer::executes_refer(router, &call) => {
+            transfer::on_refer(router, &mut call, id, &message, dialog);
+        }
         Method::Refer => {
             let location = dialog.map(|found| found.location);
             in_dialog::forward(&mut call, id, &message, location.as_ref());
         }
-        _ => attempt::dial_dialog(router, &mut call, (id, &message), dialog),
+        _ => attempt::dial_dialog(router, &mut call, id, &message, dialog),
     }
 }
 
@@ -225,8 +253,11 @@ impl App for B2bua {
     }
 
     fn redial_targets<'s>(&self, state: &'s State, leg: LegId) -> Option<&'s [String]> {
-        let redial = state.tail.redial.as_ref().filter(|_| leg != state.caller);
-        redial.map(|one| one.schedule.remaining_targets())
+        if leg == state.caller {
+            return None;
+        }
+        let redial = state.tail.redial.as_ref()?;
+        Some(redial.schedule.remaining_targets())
     }
 
     fn name(&self) -> &'static str {
@@ -235,6 +266,7 @@ impl App for B2bua {
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
         self.handle_event(call, event);
+
         attempt::dial_transfer(&*self.router, call);
         replacement::advance(call);
         reinvite::sync_sdp(call, None);

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_app::{Call, InDialogRequest, Message, Method, PeerLimitExceeded, Reply};
+use callring_app::{Call, InDialogRequest, Message, Method, PeerLimitExceeded, PeerTable, Reply};
 use callring_base::flow::Flow;
 use callring_sip::dialog::next_hop_of;
 use callring_sip::{HeaderName, NameAddr};
@@ -20,12 +20,14 @@ pub(crate) fn ms(span: Duration) -> Ms {
 
 /// Returns whether `deadline` has passed, and clears it if so.
 pub(crate) fn is_due(deadline: &mut Option<Ms>, now: Ms) -> bool {
-    deadline.take_if(|at| *at <= now).is_some()
+    deadline
+        .take_if(|deadline_ms| *deadline_ms <= now)
+        .is_some()
 }
 
 /// Returns whether `name` is one of `names`, ignoring case.
 pub(crate) fn is_among(name: &str, names: &[&str]) -> bool {
-    names.iter().any(|one| one.eq_ignore_ascii_case(name))
+    names.iter().any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
 /// Returns the URI in a name-addr, or the whole value if it is not one.
@@ -38,12 +40,23 @@ pub(crate) fn header_uri<'m>(message: &'m Message, name: &str) -> &'m str {
     uri_of(message.header_named(name).unwrap_or_default())
 }
 
-/// Returns whether a UA is reached over IPv6: on the flow `way`, or else at the address in `uri`.
+/// Returns the shard's table of peers, with their load and their health.
+pub(crate) fn peer_table<'a, S>(call: &Call<'a, S>) -> &'a PeerTable {
+    call.context().books
+}
+
+/// Returns whether a UA is reached over IPv6: on its `flow`, or else at the address in `uri`.
 /// Returns `None` for a host name, and for an internal dialog, which has the broadcast address.
-pub(crate) fn is_ipv6_target(way: Option<&Flow>, uri: &str) -> Option<bool> {
-    let address = way.map(|flow| flow.remote);
-    let address = address.or_else(|| next_hop_of(uri, &[]).address())?;
-    (address.ip() != Ipv4Addr::BROADCAST).then(|| address.ip().to_canonical().is_ipv6())
+pub(crate) fn is_ipv6_target(flow: Option<&Flow>, uri: &str) -> Option<bool> {
+    let address = match flow {
+        Some(flow) => flow.remote,
+        None => next_hop_of(uri, &[]).address()?,
+    };
+    if address.ip() == Ipv4Addr::BROADCAST {
+        return None;
+    }
+
+    Some(address.ip().to_canonical().is_ipv6())
 }
 
 /// A Content-Type and a body.
@@ -98,6 +111,7 @@ impl TryFrom<BTreeMap<String, String>> for Headers {
                     "headers: {name:?} has an invalid name, or a control character in its value"
                 ));
             }
+
             if is_per_leg(HeaderName::from_bytes(name.as_bytes()))
                 && !name.eq_ignore_ascii_case("Retry-After")
             {
@@ -106,6 +120,7 @@ impl TryFrom<BTreeMap<String, String>> for Headers {
                 ));
             }
         }
+
         Ok(Self(fields.into_iter().collect()))
     }
 }

@@ -11,6 +11,8 @@ use std::time::Duration;
 use callring_app::Call;
 use serde::{Deserialize, Serialize};
 
+use crate::common::peer_table;
+
 /// The responses of a server that lead to the next target by default.
 const RETRY_ON: [RangeInclusive<u16>; 5] = [300..=399, 408..=408, 430..=430, 480..=480, 500..=599];
 
@@ -31,7 +33,8 @@ impl FailoverPolicy {
     /// Returns whether this response of a server, or else of a user's phones, leads to the next
     /// target.
     pub(crate) fn retries(&self, status: u16, is_user: bool) -> bool {
-        let lists = |all: &[RangeInclusive<u16>]| all.iter().any(|one| one.contains(&status));
+        let lists =
+            |ranges: &[RangeInclusive<u16>]| ranges.iter().any(|range| range.contains(&status));
         match &self.retry_on {
             Some(listed) => lists(listed),
             None if is_user => status < 600,
@@ -42,15 +45,20 @@ impl FailoverPolicy {
 
 /// Removes and returns the first target that is not down, or the first one if all are down.
 pub(crate) fn take_target<S>(call: &Call<'_, S>, targets: &mut Vec<String>) -> Option<String> {
-    let is_up = |target: &String| !call.is_target_down(target);
-    let best = targets.iter().position(is_up).unwrap_or(0);
-    (!targets.is_empty()).then(|| targets.remove(best))
+    if targets.is_empty() {
+        return None;
+    }
+
+    let first_up = targets
+        .iter()
+        .position(|target| !call.is_target_down(target));
+    Some(targets.remove(first_up.unwrap_or(0)))
 }
 
 /// Returns the target as `registered:USER` if it is a URI of one of the registrar's domains, and
 /// otherwise unchanged.
 pub(crate) fn resolve_local<S>(call: &Call<'_, S>, target: String) -> String {
-    let registered = call.context().books.registered_target(&target);
+    let registered = peer_table(call).registered_target(&target);
     registered.unwrap_or(target)
 }
 

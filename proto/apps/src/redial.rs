@@ -7,11 +7,11 @@ use callring_app::{Call, Command, Dial, HangupOptions, RedialStage};
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
 
-use crate::common::{Ms, is_among, ms};
+use crate::common::{Ms, is_among, ms, peer_table};
 
-/// The most redials of one call. A call that crashes its server must not crash them for ever.
+/// The maximum number of redials. A call that crashes its server must not crash servers for ever.
 const REDIALS_MAX: u8 = 5;
-/// The most INVITEs of one redial, and its time limit.
+/// The maximum number of INVITEs of one redial, and its time limit.
 const ATTEMPTS_MAX: u8 = 16;
 const TIME_LIMIT: Ms = 30_000;
 /// How long one target may ring.
@@ -41,9 +41,12 @@ pub(crate) struct Redial {
     progress: Option<Progress>,
 }
 
+/// The progress of the redial that is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Progress {
+    /// When the redial fails.
     until: Ms,
+    /// The earliest time of the next attempt.
     not_before: Ms,
     attempts: u8,
 }
@@ -82,6 +85,7 @@ impl Redial {
             call.push_command(Command::Redial(self.number + 1, RedialStage::Failed));
             return false;
         }
+
         let now = ms(call.age());
         self.number += 1;
         self.progress = Some(Progress {
@@ -89,7 +93,8 @@ impl Redial {
             not_before: now,
             attempts: 0,
         });
-        self.targets.dyn_sort_by_key(|one| one == lost);
+
+        self.targets.dyn_sort_by_key(|target| target == lost);
         call.push_command(Command::Redial(self.number, RedialStage::Started));
         true
     }
@@ -100,8 +105,9 @@ impl Redial {
         call: &mut Call<'_, S>,
         peer_of: impl Fn(&str) -> Option<&'r str>,
     ) -> RedialStep {
-        let (context, now) = (call.context(), ms(call.age()));
-        let has_budget = |one: &&mut Progress| now < one.until && one.attempts < ATTEMPTS_MAX;
+        let now = ms(call.age());
+        let has_budget =
+            |progress: &&mut Progress| now < progress.until && progress.attempts < ATTEMPTS_MAX;
         let Some(progress) = self.progress.as_mut().filter(has_budget) else {
             self.finish(call, RedialStage::Failed);
             return RedialStep::GiveUp;
@@ -109,30 +115,48 @@ impl Redial {
         if now < progress.not_before {
             return RedialStep::WaitUntil(progress.not_before);
         }
-        let is_early = progress.attempts == 0 && now + TIME_LIMIT < progress.until + RELEASE_LIMIT;
-        let lost = self.targets.last().filter(|_| is_early);
-        if lost.is_some_and(|lost| context.books.has_placed_calls(lost)) {
+
+        // Until the first attempt, the lost server is the last of the targets.
+        let peers = peer_table(call);
+        let may_wait = progress.attempts == 0 && now + TIME_LIMIT < progress.until + RELEASE_LIMIT;
+        if may_wait
+            && self
+                .targets
+                .last()
+                .is_some_and(|lost| peers.has_placed_calls(lost))
+        {
             return RedialStep::WaitUntil(now + RELEASE_CHECK);
         }
-        let is_full = |peer: &&str| context.books.room(peer, 0, context.now).is_err();
+
+        let mut found = None;
         let mut limited = None;
-        let found = self.targets.iter().position(|target| {
-            let is_up = !call.is_target_down(target);
-            let full = peer_of(target).filter(|peer| is_up && is_full(peer));
-            limited = limited.or(full);
-            is_up && full.is_none()
-        });
-        let Some(at) = found else {
+        for (index, target) in self.targets.iter().enumerate() {
+            if call.is_target_down(target) {
+                continue;
+            }
+            match peer_of(target) {
+                Some(peer) if peers.room(peer, 0, call.context().now).is_err() => {
+                    limited = limited.or(Some(peer));
+                }
+                _ => {
+                    found = Some(index);
+                    break;
+                }
+            }
+        }
+        let Some(index) = found else {
             if let Some(peer) = limited {
                 call.push_command(Command::AwaitPeer(peer.to_owned()));
             }
             return RedialStep::WaitUntil(now + WAIT);
         };
+
         progress.attempts += 1;
         if usize::from(progress.attempts).is_multiple_of(self.targets.len()) {
             progress.not_before = now + ROUND_PAUSE;
         }
-        let target = self.targets.remove(at);
+
+        let target = self.targets.remove(index);
         self.targets.push(target.clone());
         RedialStep::Dial(target)
     }
@@ -147,14 +171,18 @@ impl Redial {
         );
         tracing::warn!(key = ?call.id(), "{text}");
         call.push_command(Command::Warning(text));
+
         // The last of the others is the lost server, or one that has just failed.
         let has_other = self
             .targets
             .iter()
             .rev()
             .skip(1)
-            .any(|one| !call.is_target_down(one));
-        if let Some(progress) = self.progress.as_mut().filter(|_| !has_other) {
+            .any(|target| !call.is_target_down(target));
+
+        if let Some(progress) = &mut self.progress
+            && !has_other
+        {
             progress.until = 0;
         }
     }
@@ -171,12 +199,13 @@ impl Redial {
         dial.headers.retain(|(name, _)| !is_among(name, &HEADERS));
         let [key, resumed, elapsed] = HEADERS.map(str::to_owned);
         dial.headers.push((key, call.id().to_string()));
+
         if let Some(progress) = self.progress {
             dial.headers.push((resumed, self.number.to_string()));
             dial.headers
                 .push((elapsed, call.age().as_secs().to_string()));
-            let left = progress.until.saturating_sub(ms(call.age()));
-            dial.ring_timeout = Duration::from_millis(left.clamp(1, RING_LIMIT));
+            let remaining = progress.until.saturating_sub(ms(call.age()));
+            dial.ring_timeout = Duration::from_millis(remaining.clamp(1, RING_LIMIT));
             dial.others = true;
         }
     }

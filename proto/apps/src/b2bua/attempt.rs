@@ -3,28 +3,27 @@
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
-    Task, TaskOutcome, TimerId,
+    Source, Task, TaskOutcome, TimerId,
 };
 use callring_sip::dialog::body::combine_with_sdp;
 use callring_sip::dialog::has_sdp;
 use callring_sip::digest::relay::server_id;
 
-use super::bridge::{
-    body_of, caller_invite, complete_invite, forwarded_headers, forwarded_reply, respond_to_caller,
-    setup_invite,
-};
+use super::bridge::{body_of, complete_invite, forwarded_headers, forwarded_reply};
 use super::dialog_id::USER_TO_USER;
 use super::dialog_lookup::FoundDialog;
+use super::forwarding::Forwarding;
 use super::identity::{Party, Trust};
+use super::legs::{caller_invite, setup_invite};
 use super::plan::{self, ROUTE_TASK};
+use super::route_webhook::RouteResponse;
 use super::router::Router;
-use super::state::{Call, explain};
-use super::transfer::{self, TransferStage};
+use super::state::{Call, TargetKind, TransferStage, explain};
 use super::{
     challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
-    silent_pbx,
+    silent_pbx, transfer,
 };
-use crate::common::{check_limits, is_among, uri_of};
+use crate::common::{Headers, check_limits, is_among, uri_of};
 use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, note_joined};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::dialler::{FailoverPolicy, resolve_local};
@@ -34,13 +33,16 @@ const REDIALS_MAX: u8 = 3;
 /// Fires when the current server has sent no response but 100 for the route's progress timeout.
 pub(super) const PROGRESS_TIMER: TimerId = 10;
 
+/// Routes the caller's initial INVITE, and starts to dial.
 pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId, invite: &Message) {
     call.state.caller = call.leg();
+
     // RFC 3261 16.3: reject a request whose Max-Forwards is exhausted.
     if invite.max_forwards() == Some(0) {
         explain(call, 483, Reason::Loop);
         return call.respond(id, Reply::new(483));
     }
+
     let source = call.source();
     call.state.parties.caller = Party::from_request(router, invite, source);
     if call.context().has_cdr
@@ -48,34 +50,60 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
     {
         call.push_command(Command::NameRoute(name));
     }
+
     let plan = match router.route(invite, source) {
         Ok(plan) => plan,
         Err(rejection) => {
             // An INVITE with Replaces or Join needs no route: it follows the call that it names.
             let has_no_route = matches!(rejection.status, 404 | 484);
-            if !(has_no_route && replaces::start_lookup(router, call, id, invite)) {
-                let has_route = router.route_name(invite, source).is_some();
-                let reason = match rejection.status {
-                    403 if !has_route => Reason::UnknownSource,
-                    403 if router.is_caller_unverified(invite, source) => Reason::Forbidden,
-                    404 if has_route => Reason::UnknownUser,
-                    404 => Reason::NoRoute,
-                    484 => Reason::IncompleteAddress,
-                    _ => Reason::Rejected,
-                };
-                explain(call, rejection.status, reason);
-                call.respond(id, rejection);
+            if has_no_route && replaces::start_lookup(router, call, id, invite) {
+                return;
             }
-            return;
+
+            let reason = rejection_reason(router, invite, source, rejection.status);
+            explain(call, rejection.status, reason);
+            return call.respond(id, rejection);
         }
     };
+
     if let Some(rejection) = check_limits(call, router.caller(invite, source)) {
         return call.respond(id, rejection);
     }
-    let task = plan::adopt(router, call, plan, (invite, source), invite);
-    call.state.came_back = call.is_looped_back();
+
+    let task = plan::adopt(router, call, plan, invite, source, invite);
+    call.state.is_looped_back = call.is_looped_back();
     if !replaces::start_lookup(router, call, id, invite) {
         start_route(router, call, invite, task);
+    }
+}
+
+/// Returns the reason code of an INVITE that the router has rejected with `status`.
+fn rejection_reason(
+    router: &dyn Router,
+    invite: &Message,
+    source: Source<'_>,
+    status: u16,
+) -> Reason {
+    let has_route = router.route_name(invite, source).is_some();
+    match status {
+        403 if !has_route => Reason::UnknownSource,
+        403 if router.is_caller_unverified(invite, source) => Reason::Forbidden,
+        404 if has_route => Reason::UnknownUser,
+        404 => Reason::NoRoute,
+        484 => Reason::IncompleteAddress,
+        _ => Reason::Rejected,
+    }
+}
+
+/// Responds to the INVITE of [`setup_invite`].
+pub(super) fn respond_to_caller(call: &mut Call<'_>, reply: Reply) {
+    if call.state.transfer().is_some() {
+        transfer::on_response(call, reply.status);
+    } else if let Some((id, _)) = caller_invite(call) {
+        // The targets have received the offer of a replaced caller, so their SDP is no answer.
+        if reply.status >= 300 || call.state.replacement().is_none() {
+            call.at(call.state.caller).respond(id, reply);
+        }
     }
 }
 
@@ -89,13 +117,18 @@ fn start_route(router: &dyn Router, call: &mut Call<'_>, invite: &Message, task:
 
 /// Starts to dial the target of a transfer that has been accepted.
 pub(super) fn dial_transfer(router: &dyn Router, call: &mut Call<'_>) {
-    let transfer = call.state.transfer();
-    if let Some(transfer) = transfer.filter(|one| one.stage != TransferStage::Dialling) {
-        let awaits_route = transfer.awaits_route;
-        transfer::update(call.state, |one| one.stage = TransferStage::Dialling);
-        if !awaits_route {
-            try_next(router, call);
-        }
+    let Some(transfer) = call.state.transfer() else {
+        return;
+    };
+    if transfer.stage == TransferStage::Dialling {
+        return;
+    }
+
+    let awaits_route = transfer.awaits_route;
+    call.state
+        .update_transfer(|transfer| transfer.stage = TransferStage::Dialling);
+    if !awaits_route {
+        try_next(router, call);
     }
 }
 
@@ -103,7 +136,8 @@ pub(super) fn dial_transfer(router: &dyn Router, call: &mut Call<'_>) {
 pub(super) fn dial_dialog(
     router: &dyn Router,
     call: &mut Call<'_>,
-    (id, invite): (RequestId, &Message),
+    id: RequestId,
+    invite: &Message,
     found: Option<FoundDialog>,
 ) {
     let task = router
@@ -120,15 +154,22 @@ pub(super) fn dial_dialog(
     };
 
     let server = server_id(&found.location.target);
-    let mut targets = call.state.targets.iter();
-    let routed = targets.find(|target| server_id(target) == server).cloned();
+    let routed = call
+        .state
+        .targets
+        .iter()
+        .find(|target| server_id(target) == server)
+        .cloned();
     let is_callable = !is_unverified && found.is_callable(call, router);
     let is_executed = found.executes_transfers || transfer::executes_refer(router, call);
     let is_forwarded = !is_executed && (is_callable || routed.is_some());
+
     // A caller that only the route's servers authenticate must reach nothing else.
-    let internal = found
-        .internal_target(invite)
-        .filter(|_| !is_unverified && !is_forwarded);
+    let internal = if is_unverified || is_forwarded {
+        None
+    } else {
+        found.internal_target(invite)
+    };
 
     if let Some(internal) = internal {
         call.state.targets.clear();
@@ -161,13 +202,12 @@ fn dial_internal(
     invite: &Message,
     internal: &InternalTarget,
 ) {
-    let (caller, is_executed) = (
-        call.state.caller,
-        call.state.tail.extension().executes_transfers,
-    );
+    let caller = call.state.caller;
+    let is_executed = call.state.tail.extension().executes_transfers;
     let mut dial = internal.invite(call, caller, is_executed);
     dial.body = body_of(invite);
-    let fields = call.state.rules.passed(invite).into_iter();
+
+    let fields = call.state.header_policy.passed(invite).into_iter();
     dial.headers
         .extend(fields.filter(|(name, _)| is_among(name, &[USER_TO_USER])));
     if call.state.parties.caller.hides_name() {
@@ -184,6 +224,7 @@ fn on_internal_failure(call: &mut Call<'_>, status: u16) -> bool {
     if call.state.tail.extension().internal_target.is_none() {
         return false;
     }
+
     call.state
         .tail
         .update(|extension| extension.internal_target = None);
@@ -191,6 +232,7 @@ fn on_internal_failure(call: &mut Call<'_>, status: u16) -> bool {
         call.state.targets.clear();
         call.state.record_failure(Reply::new(status));
     }
+
     true
 }
 
@@ -200,9 +242,12 @@ pub(super) fn stop_dialling(call: &mut Call<'_>) {
     call.state.targets.clear();
     forking::on_answered(call);
     stop_progress_timer(call);
+
     call.state.tail.update(|extension| {
-        (extension.failover, extension.internal_target) = (FailoverPolicy::default(), None);
-        (extension.has_rung, extension.forwards) = (false, 0);
+        extension.failover = FailoverPolicy::default();
+        extension.internal_target = None;
+        extension.has_rung = false;
+        extension.forwards = 0;
     });
 }
 
@@ -211,7 +256,9 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
     let Some(invite) = setup_invite(call) else {
         return; // The INVITE was cancelled.
     };
-    transfer::update(call.state, |one| one.awaits_route = false);
+    call.state
+        .update_transfer(|transfer| transfer.awaits_route = false);
+
     let has_response = outcome.is_ok();
     match route_webhook::parse_response(outcome) {
         Ok(response) => {
@@ -220,16 +267,7 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
                 rejection.reason = response.reason;
                 return respond_to_caller(call, rejection);
             }
-            let (added, headers) = (&mut call.state.rules.add, response.headers.0);
-            added.retain(|(name, _)| headers.iter().all(|(new, _)| !is_among(name, &[new])));
-            added.extend(headers);
-            if let Some(seconds) = response.ring_timeout_s {
-                call.state.ring_ms = seconds.saturating_mul(1_000);
-            }
-            if !response.to.is_empty() {
-                call.state.targets = response.to;
-                redial::keep_targets(call);
-            }
+            apply_route_response(call, response);
         }
         Err(reason) => {
             tracing::warn!(
@@ -245,9 +283,26 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
             }
         }
     }
+
     let transfer = call.state.transfer();
-    if transfer.is_none_or(|one| one.stage == TransferStage::Dialling) {
+    if transfer.is_none_or(|transfer| transfer.stage == TransferStage::Dialling) {
         dial_next(router, call, &invite);
+    }
+}
+
+/// Adopts the header fields, the ring timeout and the targets that the routing webhook has set.
+fn apply_route_response(call: &mut Call<'_>, response: RouteResponse) {
+    let Headers(headers) = response.headers;
+    let added = &mut call.state.header_policy.add;
+    added.retain(|(name, _)| headers.iter().all(|(new, _)| !is_among(name, &[new])));
+    added.extend(headers);
+
+    if let Some(seconds) = response.ring_timeout_s {
+        call.state.ring_ms = seconds.saturating_mul(1_000);
+    }
+    if !response.to.is_empty() {
+        call.state.targets = response.to;
+        redial::keep_targets(call);
     }
 }
 
@@ -263,10 +318,12 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
     if let Some(internal) = call.state.tail.extension().internal_target.clone() {
         return dial_internal(router, call, invite, &internal);
     }
+
     stop_progress_timer(call);
     if call.state.tail.extension().has_rung {
         call.state.targets.clear();
     }
+
     loop {
         let mut targets = std::mem::take(&mut call.state.targets);
         let target = silent_pbx::take_target(router, call, &mut targets);
@@ -274,7 +331,13 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
         let Some(mut target) = target else {
             break;
         };
-        if call.state.replaces.iter().all(|one| one.routes.is_empty()) {
+
+        let has_route_set = call
+            .state
+            .replaces
+            .as_ref()
+            .is_some_and(|dialog| !dialog.routes.is_empty());
+        if !has_route_set {
             target = resolve_local(call, target);
         }
         match try_target(router, call, invite, &target) {
@@ -282,7 +345,8 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
             Err(status) => call.state.record_failure(Reply::new(status)),
         }
     }
-    let rejection = call.state.refusal.take();
+
+    let rejection = call.state.best_failure.take();
     call.state.callee = None;
     respond_to_caller(call, rejection.unwrap_or_else(|| Reply::new(480)));
 }
@@ -295,15 +359,17 @@ fn try_target(
     target: &str,
 ) -> Result<(), u16> {
     let (uri, _) = peers::split(target);
-    if call.state.came_back && uri == invite.request_uri() {
+    if call.state.is_looped_back && uri == invite.request_uri() {
         // RFC 3261 16.3: the Request-URI is unchanged, so this is a loop.
         call.state.targets.clear();
         explain(call, 482, Reason::Loop);
         respond_to_caller(call, Reply::new(482));
         return Ok(());
     }
-    call.state.trail.record(target);
-    target.clone_into(&mut call.state.trying);
+
+    call.state.redirect_history.record(target);
+    target.clone_into(&mut call.state.current_target);
+
     // Trust depends on the first hop, which receives the INVITE. Any UA can put a trusted address
     // in its Contact.
     let dialog = call.state.replaces.as_ref();
@@ -311,10 +377,12 @@ fn try_target(
     let hop = route.map_or(target, |route| uri_of(route));
     call.state.parties.callee = Party::new(Trust::of_target(router, hop));
     transfer::advertise_to_target(router, call, target, invite);
+
     if let Some(callee) = Callee::of(target) {
         forking::begin(call, callee.user);
         return Ok(());
     }
+
     let dial = Dial::new(uri, &call.at(call.state.caller).dialog().remote_uri);
     let dial = complete_invite(call, dial, invite);
     let mut dial = replaces::direct_to_dialog(call, dial, invite);
@@ -333,29 +401,27 @@ fn try_target(
     };
     let leg = Target::new(target, chosen_by).start_leg(call, router, dial, Priority::NewCall)?;
     call.state.callee = Some(leg);
-    let timeout = call.state.tail.extension().failover.progress_timeout;
-    if let Some(timeout) = timeout.filter(|_| !call.state.targets.is_empty()) {
+
+    if let Some(timeout) = call.state.tail.extension().failover.progress_timeout
+        && !call.state.targets.is_empty()
+    {
         call.set_timer(PROGRESS_TIMER, timeout);
     }
     Ok(())
 }
 
 fn stop_progress_timer(call: &mut Call<'_>) {
-    if call
-        .state
-        .tail
-        .extension()
-        .failover
-        .progress_timeout
-        .is_some()
-    {
+    let failover = &call.state.tail.extension().failover;
+    if failover.progress_timeout.is_some() {
         call.cancel_timer(PROGRESS_TIMER);
     }
 }
 
 /// Leaves a server that has made no progress.
 pub(super) fn on_progress_timeout(router: &dyn Router, call: &mut Call<'_>) {
-    if let Some(leg) = call.state.callee.take_if(|_| !call.state.answered) {
+    if !call.state.answered
+        && let Some(leg) = call.state.callee.take()
+    {
         call.at(leg).hang_up();
         explain(call, 408, Reason::NoResponse);
         call.state.record_failure(Reply::new(408));
@@ -368,24 +434,33 @@ pub(super) fn is_current_attempt(call: &Call<'_>) -> bool {
     call.state.is_callee(call.dialled()) && !call.state.answered
 }
 
+/// Forwards a provisional response to the caller. Only one fork may send it early media.
 pub(super) fn on_progress(call: &mut Call<'_>, message: &Message) {
     if !is_current_attempt(call) {
         return;
     }
+
     stop_progress_timer(call);
     if call.state.tail.extension().failover.stops_after_ringing {
-        call.state.tail.update(|one| one.has_rung = true);
+        call.state
+            .tail
+            .update(|extension| extension.has_rung = true);
     }
+
     let mut reply = forwarded_reply(call, message);
     if has_sdp(message) {
         delayed_offer::on_provisional(call, message);
-        let (leg, ringing) = (call.dialled(), call.state.ringing.as_mut());
-        match ringing.is_none_or(|one| one.claim_early_media(leg)) {
+
+        let leg = call.dialled();
+        let forking = call.state.forking.as_mut();
+        if forking.is_none_or(|forking| forking.claim_early_media(leg)) {
             // Send early media reliably if the caller supports PRACK.
-            true => reply.reliability = Reliability::Wanted,
-            false => reply.body = None,
+            reply.reliability = Reliability::Wanted;
+        } else {
+            reply.body = None;
         }
     }
+
     respond_to_caller(call, reply);
 }
 
@@ -396,65 +471,93 @@ pub(super) fn on_final_response(
     message: Option<&Message>,
 ) {
     let status = message.and_then(Message::status).unwrap_or(408);
-    if let Some(message) = message
-        && status < 300
-    {
-        stop_dialling(call);
-        delayed_offer::on_answered(call, message);
-        call.state.callee = Some(call.leg());
-        transfer::on_bridged(router, call);
-        note_joined(call);
-        let mut reply = forwarded_reply(call, message);
-        transfer::advertise_to_caller(router, call, &mut reply);
-        if let Some((_, invite)) = caller_invite(call) {
-            challenges::on_response(router, call, (&invite, message), &mut reply);
-        }
-        let callee_sdp = call.dialog().session.remote.clone();
-        if !has_sdp(message) && !callee_sdp.is_empty() {
-            // RFC 6337 3.1.1: the callee sent its SDP in a reliable provisional response, but the
-            // caller may have received only a preview. The caller's leg omits SDP that it has
-            // already sent reliably.
-            reply.body = Some(combine_with_sdp(callee_sdp, reply.body.take()));
-        }
-        return respond_to_caller(call, reply);
+    match message {
+        Some(response) if status < 300 => on_answered(router, call, response),
+        _ => on_failed(router, call, status, message),
     }
+}
+
+/// Bridges the current leg, which has answered, and forwards its 2xx to the caller.
+fn on_answered(router: &dyn Router, call: &mut Call<'_>, response: &Message) {
+    stop_dialling(call);
+    delayed_offer::on_answered(call, response);
+    call.state.callee = Some(call.leg());
+    transfer::on_bridged(router, call);
+    note_joined(call);
+
+    let mut reply = forwarded_reply(call, response);
+    transfer::advertise_to_caller(router, call, &mut reply);
+    if let Some((_, invite)) = caller_invite(call) {
+        challenges::on_response(router, call, &invite, response, &mut reply);
+    }
+
+    let callee_sdp = call.dialog().session.remote.clone();
+    if !has_sdp(response) && !callee_sdp.is_empty() {
+        // RFC 6337 3.1.1: the callee sent its SDP in a reliable provisional response, but the
+        // caller may have received only a preview. The caller's leg omits SDP that it has already
+        // sent reliably.
+        reply.body = Some(combine_with_sdp(callee_sdp, reply.body.take()));
+    }
+
+    respond_to_caller(call, reply);
+}
+
+/// Follows a redirect or records the failure of the current leg, and dials the next target if that
+/// is due. A timeout has no `response`.
+fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Option<&Message>) {
     let leg = call.dialled();
     call.state.callee = None;
     let Some(invite) = setup_invite(call) else {
         return; // The INVITE was cancelled.
     };
-    if on_internal_failure(call, status)
-        || !call.state.is_fork(leg) && transfer::retries_without_replaces(call.state, status)
-    {
+
+    if on_internal_failure(call, status) {
         return dial_next(router, call, &invite);
     }
-    let forwarded = message.and_then(|one| forwarding::on_redirect(router, call, one, &invite));
-    let is_executed = forwarded.is_some();
-    let failure = match forwarded {
-        Some(Ok(task)) => return start_route(router, call, &invite, task),
-        Some(Err(failure)) => Some(failure),
-        None => message.map(|message| forwarded_failure(router, call, (&invite, message))),
+    if !call.state.is_fork(leg) && transfer::retries_without_replaces(call.state, status) {
+        return dial_next(router, call, &invite);
+    }
+
+    let forwarding =
+        response.and_then(|response| forwarding::on_redirect(router, call, response, &invite));
+    let is_executed = forwarding.is_some();
+    let failure = match forwarding {
+        Some(Forwarding::Routed { webhook }) => return start_route(router, call, &invite, webhook),
+        Some(Forwarding::Failed(failure)) => Some(failure),
+        None => response.map(|response| forwarded_failure(router, call, &invite, response)),
     };
+
     if call.state.is_fork(leg) {
-        if forking::step(call, |one, driver| one.on_failed(driver, leg, failure)) {
+        let has_ended = forking::step(call, |forking, driver| {
+            forking.on_failed(driver, leg, failure)
+        });
+        if has_ended {
             dial_next(router, call, &invite);
         }
         return;
     }
-    let redirects = message.filter(|_| !is_executed);
-    let redirects = redirects.map(|message| call.state.trail.redirect_targets(router, message));
-    let redirects = redirects.unwrap_or_default();
+
+    let redirects = match response {
+        Some(response) if !is_executed => call
+            .state
+            .redirect_history
+            .redirect_targets(router, response),
+        _ => Vec::new(),
+    };
     // RFC 3261 16.7: a 3xx that is followed is not a candidate for the final response.
     if redirects.is_empty() {
         if let Some(failure) = &failure {
-            call.state.on_rejected(failure.status, false);
+            call.state.on_rejected(failure.status, TargetKind::Server);
         }
         let failure = failure.unwrap_or_else(|| Reply::new(status));
         call.state.record_failure(failure);
     } else {
-        call.state.tail.update(|one| one.has_rung = false);
+        call.state
+            .tail
+            .update(|extension| extension.has_rung = false);
         call.state.targets.splice(..0, redirects);
     }
+
     dial_next(router, call, &invite);
 }
 
@@ -463,10 +566,11 @@ pub(super) fn on_final_response(
 fn forwarded_failure(
     router: &dyn Router,
     call: &mut Call<'_>,
-    (invite, message): (&Message, &Message),
+    invite: &Message,
+    response: &Message,
 ) -> Reply {
-    let mut reply = forwarded_reply(call, message);
-    challenges::on_response(router, call, (invite, message), &mut reply);
+    let mut reply = forwarded_reply(call, response);
+    challenges::on_response(router, call, invite, response, &mut reply);
     if reply.status == 503 {
         reply
             .headers
@@ -489,7 +593,8 @@ pub(super) fn on_ended(
         body: body_of(message),
     });
     let options = options.unwrap_or_default();
-    call.state.pending.retain(|one| one.from != leg);
+
+    call.state.pending.retain(|request| request.from != leg);
     if leg == call.state.caller {
         call.state.targets.clear();
         forking::stop(call);
@@ -503,31 +608,51 @@ pub(super) fn on_ended(
             None
         });
     } else if call.state.callee == Some(leg) {
-        if call.state.answered && cause == EndCause::Lost {
-            call.at(call.state.caller)
-                .hang_up_with(crate::redial::server_lost());
-        } else if call.state.answered {
-            call.at(call.state.caller).hang_up_with(options);
-        } else if on_internal_failure(call, 503) {
-            try_next(router, call);
-        } else if cause == EndCause::Lost && call.state.again < REDIALS_MAX {
-            // The owner failed. Redial the same target, unnoticed by the caller.
-            call.state.again += 1;
-            let target = std::mem::take(&mut call.state.trying);
+        on_callee_ended(router, call, cause, options);
+    } else {
+        transfer::on_other_leg_ended(call);
+    }
+}
+
+/// Hangs up the caller of an answered call with `options`, and otherwise continues to dial.
+fn on_callee_ended(
+    router: &dyn Router,
+    call: &mut Call<'_>,
+    cause: EndCause,
+    options: HangupOptions,
+) {
+    if call.state.answered {
+        let options = match cause {
+            EndCause::Lost => crate::redial::server_lost(),
+            _ => options,
+        };
+        return call.at(call.state.caller).hang_up_with(options);
+    }
+    if on_internal_failure(call, 503) {
+        return try_next(router, call);
+    }
+
+    match cause {
+        // The owner failed. Redial the same target, unnoticed by the caller.
+        EndCause::Lost if call.state.redials < REDIALS_MAX => {
+            call.state.redials += 1;
+            let target = std::mem::take(&mut call.state.current_target);
             call.state.targets.insert(0, target);
-            call.state.tail.update(|one| one.has_rung = false);
+            call.state
+                .tail
+                .update(|extension| extension.has_rung = false);
             try_next(router, call);
-        } else if cause == EndCause::Rejected {
-            // RFC 3261 8.1.3.1: a transport failure counts as a 503.
+        }
+        // RFC 3261 8.1.3.1: a transport failure counts as a 503.
+        EndCause::Rejected => {
             call.state.callee = None;
             if let Some(invite) = setup_invite(call) {
                 call.state.record_failure(Reply::new(503));
                 dial_next(router, call, &invite);
             }
-        } else if cause != EndCause::Elsewhere {
-            on_final_response(router, call, None); // The callee hung up before answering.
         }
-    } else {
-        transfer::on_other_leg_ended(call);
+        EndCause::Elsewhere => {}
+        // The callee hung up before answering.
+        _ => on_final_response(router, call, None),
     }
 }

@@ -9,6 +9,7 @@ use callring_sip::digest::relay::server_id;
 use siphasher::sip::SipHasher13;
 
 use super::router::{Balance, FarmOptions, Plan, splitmix64};
+use crate::common::peer_table;
 
 /// Orders a plan's targets for `key` by rendezvous hashing, so that the loss of a server moves only
 /// its own keys. A target draws as many numbers as its weight, and its highest counts.
@@ -17,12 +18,14 @@ pub(super) fn order_by_hash(plan: &mut Plan, key: &str) {
     let mut weights = weights.chain(std::iter::repeat(1));
     let mut hasher = SipHasher13::new();
     hasher.write(key.as_bytes());
+
     let score = |target: String| {
         let seed = splitmix64(hasher.finish() ^ u64::from(server_id(&target)));
         let draws = std::iter::successors(Some(seed), |last| Some(splitmix64(*last)));
         let weight = weights.next().unwrap_or_default();
         (Reverse(draws.take(weight.into()).max()), target)
     };
+
     let mut scored = Vec::from_iter(plan.targets.drain(..).map(score));
     scored.dyn_sort_by_key(|(score, _)| *score);
     plan.targets
@@ -41,7 +44,7 @@ pub(super) fn ordered_targets<S>(
     plan: &mut Plan,
 ) -> Vec<String> {
     let mut targets = balanced_targets(farm, call, plan);
-    call.context().books.prefer_substitute(&mut targets);
+    peer_table(call).prefer_substitute(&mut targets);
     targets
 }
 
@@ -51,28 +54,32 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
     if farm.balance == Balance::Order {
         return plan.ordered_targets(call.id().nonce);
     }
+
     plan.weights.resize(plan.targets.len(), 1);
     let mut order = plan.ordered_targets(call.id().nonce);
-    let all = plan
+    let weights = plan.weights.iter().copied().map(u64::from);
+    let available: Vec<_> = plan
         .targets
         .iter()
-        .zip(plan.weights.iter().map(|one| u64::from(*one)));
-    let up: Vec<_> = all
-        .filter(|(to, weight)| *weight > 0 && !call.is_target_down(to))
+        .zip(weights)
+        .filter(|(target, weight)| *weight > 0 && !call.is_target_down(target))
         .collect();
-    let peers = call.context().books;
+
+    let peers = peer_table(call);
     let first = if farm.balance == Balance::RoundRobin {
         call.push_command(Command::TakeTurn(farm.route));
-        in_turn(&up, peers.turn(farm.route).into())
+        in_turn(&available, peers.turn(farm.route).into())
     } else {
         // Ties are broken at random, or all shards would choose the same target.
-        let load = |(to, weight): &&(&String, u64)| {
-            let calls = u64::from(peers.calls_to(to)) << 20;
-            (calls / weight, order.iter().position(|one| one == *to))
-        };
-        up.iter().min_by_key(load).map(|(to, _)| *to)
+        let least_loaded = available.iter().min_by_key(|(target, weight)| {
+            // The shift keeps the fraction in the integer division.
+            let load = (u64::from(peers.calls_to(target)) << 20) / weight;
+            (load, order.iter().position(|drawn| drawn == *target))
+        });
+        least_loaded.map(|(target, _)| *target)
     };
-    order.dyn_sort_by_key(|one| Some(one) != first);
+
+    order.dyn_sort_by_key(|target| Some(target) != first);
     order
 }
 
@@ -81,12 +88,16 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
 fn in_turn<T: Copy>(targets: &[(T, u64)], turn: u64) -> Option<T> {
     let mut sum: u64 = targets.iter().map(|(_, weight)| weight).sum();
     let mut turn = turn.checked_rem(sum)?;
+
     for &(target, weight) in targets {
         let taken = |turns: u64| (turns * weight).div_ceil(sum);
         if taken(turn + 1) > taken(turn) {
             return Some(target);
         }
-        (turn, sum) = (turn - taken(turn), sum - weight);
+
+        // The other targets share the turns that this one has not taken.
+        turn -= taken(turn);
+        sum -= weight;
     }
     None
 }

@@ -11,22 +11,25 @@ use callring_sip::header::HeaderName;
 use super::balance::is_spread;
 use super::router::{FarmOptions, Plan, Router};
 use super::state::Call;
+use crate::common::peer_table;
 
+/// Returns the source of the caller's leg, whichever leg is the current one.
 fn caller<'a>(call: &Call<'a>) -> Source<'a> {
     let context = call.context();
     let leg = context.legs.leg(call.state.caller);
     let flow = &leg.unwrap_or_else(|| context.legs.first()).dialog().flow;
     let user = context.user.filter(|(leg, _)| *leg == call.state.caller);
+
     Source {
         user: user.map(|(_, user)| user.as_str()),
-        ..context.books.source_of(flow)
+        ..peer_table(call).source_of(flow)
     }
 }
 
 fn relay<'a>(call: &Call<'a>, invite: &'a Message) -> DigestRelay<'a> {
     DigestRelay {
         sealer: call.context().sealer,
-        recent: &call.context().books.challenges,
+        recent: &peer_table(call).challenges,
         request: invite,
         source: caller(call).address,
     }
@@ -41,14 +44,20 @@ pub(super) fn is_unverified(router: &dyn Router, call: &Call<'_>, invite: &Messa
 pub(super) fn targets_of_retry(
     call: &Call<'_>,
     invite: &Message,
-    (farm, plan): (&FarmOptions, &Plan),
+    farm: &FarmOptions,
+    plan: &Plan,
 ) -> Option<Vec<String>> {
-    let credentials = relay(call, invite).credentials();
-    let credentials = credentials.filter(|one| one.is_retry || is_spread(farm, plan))?;
+    let credentials = relay(call, invite).credentials()?;
+    if !credentials.is_retry && !is_spread(farm, plan) {
+        return None;
+    }
+
     let is_issuer = |target: &String| server_id(target) == credentials.server;
     let mut targets = plan.ordered_targets(call.id().nonce);
-    targets.dyn_sort_by_key(|one| !is_issuer(one));
-    Some(targets).filter(|all| all.first().is_some_and(is_issuer))
+    targets.dyn_sort_by_key(|target| !is_issuer(target));
+
+    let has_issuer = targets.first().is_some_and(is_issuer);
+    has_issuer.then_some(targets)
 }
 
 /// Drops the other targets if the caller has credentials for the first. Another server would hide
@@ -72,7 +81,8 @@ pub(super) fn select_credentials(
 ) {
     let names = [HeaderName::Authorization, HeaderName::ProxyAuthorization];
     if names.iter().any(|name| invite.header(*name).is_some()) {
-        let (server, is_strict) = (server_id(&dial.target), is_unverified(router, call, invite));
+        let server = server_id(&dial.target);
+        let is_strict = is_unverified(router, call, invite);
         relay(call, invite).unmark(&mut dial.headers, server, is_strict);
     }
 }
@@ -81,31 +91,38 @@ pub(super) fn select_credentials(
 pub(super) fn on_response(
     router: &dyn Router,
     call: &mut Call<'_>,
-    (invite, response): (&Message, &Message),
+    invite: &Message,
+    response: &Message,
     reply: &mut Reply,
 ) {
-    let (relay, server) = (relay(call, invite), server_id(&call.state.trying));
-    let (credentials, asks) = (
-        relay.credentials_for(server),
-        matches!(reply.status, 401 | 407),
-    );
-    if credentials.is_none() && !asks {
+    let relay = relay(call, invite);
+    let server = server_id(&call.state.current_target);
+    let credentials = relay.credentials_for(server);
+    let is_challenged = matches!(reply.status, 401 | 407);
+    if credentials.is_none() && !is_challenged {
         return;
     }
-    let (source, is_unverified) = (caller(call), is_unverified(router, call, invite));
+
+    let source = caller(call);
+    let is_unverified = is_unverified(router, call, invite);
     if is_unverified {
         let is_rejected = credentials.is_some() && rejects_login(response);
         if let Some((credentials, outcome)) = credentials.zip(LoginOutcome::of(response)) {
             let mut call = call.at(call.state.caller);
             call.push_command(Command::LoginOutcome(credentials.login, outcome));
         }
-        if asks {
-            let reason = [Reason::Challenged, Reason::WrongPassword][usize::from(is_rejected)];
+        if is_challenged {
+            let reason = if is_rejected {
+                Reason::WrongPassword
+            } else {
+                Reason::Challenged
+            };
             call.explain_failure(reply.status, reason.by(EndedBy::Callee));
         }
     }
+
     let spreads = |plan| is_spread(&router.farm_options(invite, source), &plan);
-    if asks && (is_unverified || router.route(invite, source).is_ok_and(spreads)) {
+    if is_challenged && (is_unverified || router.route(invite, source).is_ok_and(spreads)) {
         for (name, value) in &mut reply.headers {
             if is_challenge(HeaderName::from_bytes(name.as_bytes())) {
                 *value = relay.mark_challenge(value, server);

@@ -5,7 +5,7 @@ use callring_app::Message;
 use callring_sip::HeaderName;
 use callring_sip::dialog::has_sdp;
 
-use super::bridge::caller_invite;
+use super::legs::caller_invite;
 use super::state::Call;
 use crate::media::sdp::answer_for;
 
@@ -19,13 +19,14 @@ fn has_offer(call: &Call<'_>, response: &Message) -> bool {
 
 /// Answers the current leg's offer from the caller's SDP, or waits until the caller has sent that.
 fn answer(call: &mut Call<'_>) {
-    let known = call.at(call.state.caller).dialog().session.remote.clone();
-    if known.is_empty() {
+    let caller_sdp = call.at(call.state.caller).dialog().session.remote.clone();
+    if caller_sdp.is_empty() {
         return call.await_answer();
     }
+
     // The caller may have answered the offer of another fork.
-    let adapted = answer_for(&known, &call.dialog().session.remote);
-    call.answer(adapted.map_or(known, Into::into));
+    let adapted = answer_for(&caller_sdp, &call.dialog().session.remote);
+    call.answer(adapted.map_or(caller_sdp, Into::into));
 }
 
 pub(super) fn on_provisional(call: &mut Call<'_>, response: &Message) {

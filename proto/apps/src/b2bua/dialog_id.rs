@@ -43,6 +43,7 @@ impl DialogRef {
             call_id,
             ..Self::default()
         };
+
         for part in parts.map(str::trim) {
             let param = part.split_once('=');
             match param.map(|(key, value)| (key.trim(), value.trim())) {
@@ -53,12 +54,19 @@ impl DialogRef {
                 _ => name.rest += &format!(";{part}"),
             }
         }
+
         Some(name)
     }
 
+    /// Returns the ID as the value of a Replaces or Join field.
     pub(crate) fn text(&self) -> String {
-        let (to, from) = (&self.to_tag, &self.from_tag);
-        format!("{};to-tag={to};from-tag={from}{}", self.call_id, self.rest)
+        let Self {
+            call_id,
+            to_tag,
+            from_tag,
+            rest,
+        } = self;
+        format!("{call_id};to-tag={to_tag};from-tag={from_tag}{rest}")
     }
 
     pub(crate) fn is_early_only(&self) -> bool {
@@ -69,10 +77,12 @@ impl DialogRef {
 
     /// Returns the dialog ID in the request's Replaces, Join or Refer-To, if any.
     pub(crate) fn named_by(request: &Message) -> Option<Self> {
-        match FIELDS.iter().find_map(|name| request.header_named(name)) {
-            Some(value) => Self::parse(value),
-            None => Some(dialog_in_refer_to(request.header_named("Refer-To")?)?.1),
+        if let Some(value) = FIELDS.iter().find_map(|name| request.header_named(name)) {
+            return Self::parse(value);
         }
+
+        let (_, dialog) = dialog_in_refer_to(request.header_named("Refer-To")?)?;
+        Some(dialog)
     }
 }
 
@@ -86,11 +96,11 @@ pub(crate) fn refer_to_fields(request: &Message, name: &str) -> Fields {
     let Some(Ok(refer_to)) = request.header_named("Refer-To").map(NameAddr::parse) else {
         return Vec::new();
     };
-    let fields = refer_to
+
+    refer_to
         .uri
         .headers()
-        .filter(|(key, _)| is_among(key, &[name]));
-    fields
+        .filter(|(key, _)| is_among(key, &[name]))
         .map(|(_, value)| (name.to_owned(), unescape(value).to_string()))
         .collect()
 }

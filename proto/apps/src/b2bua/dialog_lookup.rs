@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use callring_app::{Call, LegId, Message, internal_dialog};
 use callring_base::ids::CallId;
-use callring_sip::dialog::{DialogState, next_hop_of};
+use callring_sip::dialog::{Dialog, DialogState, next_hop_of};
 use serde::{Deserialize, Serialize};
 
 use super::dialog_id::{DialogLocation, DialogRef, has_replaces};
 use super::router::Router;
-use crate::common::uri_of;
+use crate::common::{peer_table, uri_of};
 use crate::dialler::internal::InternalTarget;
 use crate::dialler::resolve_local;
 use crate::dialler::rights::{ChosenBy, Target};
@@ -64,10 +64,10 @@ pub(crate) struct FoundDialog {
 impl FoundDialog {
     /// Returns the internal target that can serve `request`.
     pub(crate) fn internal_target(&self, request: &Message) -> Option<InternalTarget> {
-        self.internal
-            .as_deref()
-            .filter(|_| has_replaces(request))
-            .cloned()
+        if !has_replaces(request) {
+            return None;
+        }
+        self.internal.as_deref().cloned()
     }
 
     /// Returns whether the location may be called without a route to it.
@@ -125,24 +125,49 @@ pub(crate) fn request<S>(call: &mut Call<'_, S>, owner: CallId, dialog: DialogQu
     send(call, owner, &signal);
 }
 
+/// Responds to a lookup. `query` has the key of the requesting call and the mark of its request.
 pub(crate) fn respond<S>(
     call: &mut Call<'_, S>,
-    (asker, mark): (&str, u32),
+    query: (&str, u32),
     mut place: Option<FoundDialog>,
 ) {
-    if let Ok(asker) = asker.parse() {
-        if let Some(found) = place.as_mut().filter(|_| asker == call.id()) {
-            found.internal = None; // A call cannot have both ends of a dialog.
-        }
-        send(call, asker, &LookupSignal::Has { place, mark });
+    let (requester, mark) = query;
+    let Ok(requester) = requester.parse::<CallId>() else {
+        return;
+    };
+
+    if requester == call.id()
+        && let Some(found) = &mut place
+    {
+        found.internal = None; // A call cannot have both ends of a dialog.
     }
+    send(call, requester, &LookupSignal::Has { place, mark });
 }
 
 /// Returns whether one of the call's UAs has this address.
 pub(crate) fn is_participant<S>(call: &Call<'_, S>, address: IpAddr) -> bool {
-    let flows = call.legs().map(|(_, leg)| &leg.dialog().flow);
-    let mut flows = flows.filter(|flow| !internal_dialog::is_internal(flow));
-    flows.any(|flow| flow.remote.ip().to_canonical() == address.to_canonical())
+    call.legs()
+        .map(|(_, leg)| &leg.dialog().flow)
+        .filter(|flow| !internal_dialog::is_internal(flow))
+        .any(|flow| flow.remote.ip().to_canonical() == address.to_canonical())
+}
+
+/// Returns the Route values by which a new INVITE reaches the UA of `dialog`.
+fn routes_to<S>(call: &Call<'_, S>, dialog: &Dialog) -> Vec<String> {
+    if !dialog.is_behind_nat() {
+        return dialog.route_set.clone();
+    }
+
+    // Only the registrar can reach a UA on a connection. It resolves a GRUU that has no route.
+    if dialog.flow.is_stream()
+        && peer_table(call)
+            .registered_target(&dialog.remote_target)
+            .is_some()
+    {
+        return Vec::new();
+    }
+
+    vec![format!("<sip:{};lr>", dialog.flow.remote)]
 }
 
 /// Finds the dialog that `name` is meant for, and its leg. `other_leg` returns a leg's partner,
@@ -164,32 +189,23 @@ pub(crate) fn locate<S>(
     };
     let dialog = legs.leg(id)?.dialog();
     let has_no_location = with_tag(&name.to_tag) == Some(id);
-    // Only the registrar can reach a UA on a connection. It resolves a GRUU that has no route.
-    let is_registered = || {
-        let peers = call.context().books;
-        peers.registered_target(&dialog.remote_target).is_some()
-    };
-    let routes = if !dialog.is_behind_nat() {
-        dialog.route_set.clone()
-    } else if dialog.flow.is_stream() && is_registered() {
-        Vec::new()
-    } else {
-        vec![format!("<sip:{};lr>", dialog.flow.remote)]
-    };
+
+    let routes = routes_to(call, dialog);
     let hop = next_hop_of(&dialog.remote_target, &routes).address();
     let is_at_source =
         hop.is_some_and(|hop| hop.ip().to_canonical() == dialog.flow.remote.ip().to_canonical());
 
     let party = party.map(|address| uri_of(address).to_owned());
-    let internal = party
-        .clone()
-        .filter(|_| call.context().books.allows_internal_dialogs);
-    let internal = internal.map(|party| InternalTarget {
-        uri: internal_dialog::uri_for(call.id()),
-        party,
-        tag: name.to_tag.clone(),
-        is_early_only: name.is_early_only(),
-    });
+    let internal = match &party {
+        Some(party) if peer_table(call).allows_internal_dialogs => Some(InternalTarget {
+            uri: internal_dialog::uri_for(call.id()),
+            party: party.clone(),
+            tag: name.to_tag.clone(),
+            is_early_only: name.is_early_only(),
+        }),
+        _ => None,
+    };
+
     let found = FoundDialog {
         location: DialogLocation {
             name: DialogRef {

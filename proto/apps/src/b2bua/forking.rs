@@ -7,11 +7,12 @@ use callring_app::{
 };
 use callring_sip::registrar::proxied;
 
-use super::bridge::{complete_invite, setup_invite};
+use super::bridge::complete_invite;
 use super::header_policy::AddressField;
+use super::legs::setup_invite;
 use super::replaces;
 use super::router::Router;
-use super::state::{Call, explain};
+use super::state::{Call, TargetKind, explain};
 use crate::dialler::forking::{ForkDialler, ForkDriver, ForkTimer, Forking, ForkingEnd};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 
@@ -23,6 +24,7 @@ const TIMERS: [(TimerId, ForkTimer); 3] = [
     (6, ForkTimer::Probe),
 ];
 
+/// Executes the actions of a [`Forking`] on a B2BUA call.
 pub(super) struct Driver<'a> {
     call: Call<'a>,
     /// The INVITE that the forks repeat, and the router. They are needed only to dial.
@@ -47,13 +49,17 @@ impl ForkDriver<LegId> for Driver<'_> {
     }
 
     fn set_timer(&mut self, timer: ForkTimer, after: Duration) {
-        for (id, _) in TIMERS.into_iter().filter(|(_, one)| *one == timer) {
+        for (id, _) in TIMERS.into_iter().filter(|(_, kind)| *kind == timer) {
             self.call.set_timer(id, after);
         }
     }
 
     fn best_failure(&self) -> Option<u16> {
-        self.call.state.refusal.as_ref().map(|one| one.status)
+        self.call
+            .state
+            .best_failure
+            .as_ref()
+            .map(|best| best.status)
     }
 
     fn record_failure(&mut self, failure: Reply) {
@@ -63,27 +69,31 @@ impl ForkDriver<LegId> for Driver<'_> {
 
 impl ForkDialler<LegId> for Driver<'_> {
     fn dial(&mut self, binding: &Binding, is_direct: bool) -> Option<LegId> {
-        let (call, (invite, router)) = (&mut self.call, self.invite.as_ref()?);
+        let (invite, router) = self.invite.as_ref()?;
+        let call = &mut self.call;
+
         let from = &call.at(call.state.caller).dialog().remote_uri;
         let mut dial = match is_direct {
             true => Dial::new(&binding.uri, from),
             false => Dial::to_phone(binding, from),
         };
         dial = complete_invite(call, dial, invite);
-        if Callee::of(&call.state.trying).is_some_and(proxied::is_token)
+
+        if Callee::of(&call.state.current_target).is_some_and(proxied::is_token)
             && let Some(uri) = proxied::uri_with_number(invite, binding)
         {
             // Some gateways take the number from To.
-            if call.state.rules.address(AddressField::To).is_none() {
+            if call.state.header_policy.address(AddressField::To).is_none() {
                 dial.to = format!("<{uri}>");
             }
             dial.target = uri;
         }
+
         dial = replaces::direct_to_dialog(call, dial, invite);
         // Waking takes longer than the failover timeout.
         dial.others &= binding.wake.is_none();
 
-        let user = call.state.trying.clone();
+        let user = call.state.current_target.clone();
         let target = Target::new(&user, ChosenBy::Registration(binding));
         target
             .start_leg(call, *router, dial, Priority::NewCall)
@@ -99,7 +109,7 @@ fn driver<'a>(call: &'a mut Call<'_>) -> Driver<'a> {
 /// Starts forking to the bindings of `user`.
 pub(super) fn begin(call: &mut Call<'_>, user: &str) {
     let ring = Duration::from_millis(call.state.ring_ms);
-    call.state.ringing = Some(Forking::start(&mut driver(call), user, ring));
+    call.state.forking = Some(Forking::start(&mut driver(call), user, ring));
 }
 
 /// Runs a step of the forking, if the call has one. Returns true if it has ended without an answer,
@@ -108,20 +118,23 @@ pub(super) fn step(
     call: &mut Call<'_>,
     step: impl FnOnce(&mut Forking<LegId>, &mut Driver<'_>) -> Option<ForkingEnd>,
 ) -> bool {
-    let Some(mut forking) = call.state.ringing.take() else {
+    let Some(mut forking) = call.state.forking.take() else {
         return false;
     };
+
     let end = step(&mut forking, &mut driver(call));
     let is_refused = forking.is_refused();
-    call.state.ringing = Some(forking);
-    match (end, &call.state.refusal) {
+    call.state.forking = Some(forking);
+
+    match (end, &call.state.best_failure) {
         (None, _) => return false,
         (Some(ForkingEnd::Unanswered(status, reason)), _) => explain(call, status, reason),
         (Some(ForkingEnd::Rejected), Some(best)) if is_refused => {
-            call.state.on_rejected(best.status, true);
+            call.state.on_rejected(best.status, TargetKind::User);
         }
         (Some(ForkingEnd::Rejected), _) => {}
     }
+
     stop(call);
     true
 }
@@ -130,24 +143,33 @@ pub(super) fn step(
 pub(super) fn on_bindings(
     router: &dyn Router,
     call: &mut Call<'_>,
-    user: (&str, bool),
+    user: &str,
+    is_user: bool,
     bindings: &[Binding],
 ) -> bool {
     let Some(invite) = setup_invite(call) else {
         return false; // The call was cancelled or answered.
     };
-    let target = call.state.trying.clone();
+
+    let target = call.state.current_target.clone();
     step(call, |forking, driver| {
         let call = driver.call.at(driver.call.leg());
         let invite = Some((invite, router));
-        forking.on_bindings(&mut Driver { call, invite }, &target, user, bindings)
+        forking.on_bindings(
+            &mut Driver { call, invite },
+            &target,
+            (user, is_user),
+            bindings,
+        )
     })
 }
 
 /// Handles a timer if it belongs to the forking. Returns true if the next target is due.
 pub(super) fn on_timer(call: &mut Call<'_>, id: TimerId) -> bool {
-    let timer = TIMERS.into_iter().find(|(one, _)| *one == id);
-    timer.is_some_and(|(_, timer)| step(call, |forking, driver| forking.on_timer(driver, timer)))
+    let Some((_, timer)) = TIMERS.into_iter().find(|(timer_id, _)| *timer_id == id) else {
+        return false;
+    };
+    step(call, |forking, driver| forking.on_timer(driver, timer))
 }
 
 /// Ends the forking because the current leg has answered or has forwarded the call.
@@ -162,7 +184,7 @@ pub(super) fn on_answered(call: &mut Call<'_>) {
 
 /// Clears the forking state and its timers.
 pub(super) fn stop(call: &mut Call<'_>) {
-    if call.state.ringing.take().is_some() {
+    if call.state.forking.take().is_some() {
         for (id, _) in TIMERS {
             call.cancel_timer(id);
         }

@@ -5,8 +5,8 @@
 use callring_app::{Callee, Command, Message, Reply, Source, Task};
 use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::HeaderName;
-use callring_sip::uri::user_address;
 
+use super::header_policy::HeaderPolicy;
 use super::router::Router;
 use super::state::Call;
 use super::{forking, plan, transfer};
@@ -15,19 +15,28 @@ use crate::common::{is_among, uri_of};
 /// The maximum number of times that one call or transfer is forwarded.
 const FORWARDS_MAX: u8 = 5;
 
+/// The outcome of a 3xx that callring has executed.
+pub(super) enum Forwarding {
+    /// The call has a new route. The task of its webhook, if any, must run before dialling.
+    Routed { webhook: Option<Task> },
+    /// The current target fails with this response.
+    Failed(Reply),
+}
+
 /// Forwards the call if the current leg's `response` requests it and its UA may. Returns `None` if
-/// not, and otherwise the task of the new route's webhook or the failure of this target.
+/// not.
 pub(super) fn on_redirect(
     router: &dyn Router,
     call: &mut Call<'_>,
     response: &Message,
     invite: &Message,
-) -> Option<Result<Option<Task>, Reply>> {
+) -> Option<Forwarding> {
     // 305 names a proxy and 380 another service.
-    response
-        .status()
-        .filter(|status| (300..=302).contains(status))?;
-    let user = Callee::of(&call.state.trying).map(|one| one.user.to_owned());
+    if !matches!(response.status(), Some(300..=302)) {
+        return None;
+    }
+
+    let user = Callee::of(&call.state.current_target).map(|callee| callee.user.to_owned());
     let source = Source {
         user: user.as_deref(),
         ..call.source()
@@ -35,45 +44,62 @@ pub(super) fn on_redirect(
     if !transfer::is_executed(router, call, source) {
         return None;
     }
-    let by = user.as_deref().map(user_address);
-    let by = by.unwrap_or_else(|| format!("<{}>", uri_of(&call.dialog().remote_uri)));
+
+    let by = transfer::address_of(call, user.as_deref());
     let contact = response.contact();
-    let to = contact.as_ref().map_or("", |one| one.uri.without_headers());
+    let to = contact
+        .as_ref()
+        .map_or("", |contact| contact.uri.without_headers());
     let request = plan::invite_for(to, &by, &Vec::new(), &[]);
     let routed = match &request {
         _ if call.state.tail.extension().forwards >= FORWARDS_MAX => Err(Reply::new(482)),
-        Some(request) => plan::apply(router, call, (request, source), invite),
+        Some(request) => plan::apply(router, call, request, source, invite),
         None => Err(Reply::new(400)),
     };
-    let status = routed.as_ref().map_or_else(|one| one.status, |_| 302);
+
+    let status = routed
+        .as_ref()
+        .map_or_else(|rejection| rejection.status, |_| 302);
     let record = CdrTransfer::new(TransferKind::Forward, uri_of(&by), to, status);
     call.push_command(Command::Transfer(Box::new(record)));
-    let Ok(task) = routed else {
+    let Ok(webhook) = routed else {
         transfer::warn(
             call,
             &format!("{by} cannot forward the call to {to}: {status}"),
         );
-        return Some(Err(Reply::new(if status == 482 { 482 } else { 480 })));
+        let status = if status == 482 { 482 } else { 480 };
+        return Some(Forwarding::Failed(Reply::new(status)));
     };
+
     forking::on_answered(call);
     call.state.tail.update(|extension| {
-        (extension.forwards, extension.has_rung) = (extension.forwards + 1, false);
+        extension.forwards += 1;
+        extension.has_rung = false;
     });
-    (call.state.refusal, call.state.replaces) = (None, None);
-    let rules = &mut call.state.rules;
-    let is_set = rules
+    call.state.best_failure = None;
+    call.state.replaces = None;
+    add_diversion(&mut call.state.header_policy, &by, response);
+
+    Some(Forwarding::Routed { webhook })
+}
+
+/// Names the forwarding party `by` in a Diversion field, unless the route sets or drops that field.
+fn add_diversion(policy: &mut HeaderPolicy, by: &str, response: &Message) {
+    let is_set = policy
         .add
         .iter()
         .any(|(name, _)| is_among(name, &["Diversion"]));
-    if !is_set && rules.forwards((HeaderName::from_bytes(b"Diversion"), "Diversion")) {
-        // RFC 5806 4: the reason is the only part of the UA's own value that can be trusted.
-        let own = response.header_named("Diversion").unwrap_or_default();
-        let mut reasons = ["unconditional", "user-busy", "no-answer"].into_iter();
-        let reason = reasons
-            .find(|one| own.contains(one))
-            .unwrap_or("deflection");
-        let value = format!("{by};reason={reason};counter=1");
-        rules.add.push(("Diversion".to_owned(), value));
+    if is_set || !policy.forwards(HeaderName::from_bytes(b"Diversion"), "Diversion") {
+        return;
     }
-    Some(Ok(task))
+
+    // RFC 5806 4: the reason is the only part of the UA's own value that can be trusted.
+    let received = response.header_named("Diversion").unwrap_or_default();
+    let reason = ["unconditional", "user-busy", "no-answer"]
+        .into_iter()
+        .find(|reason| received.contains(reason))
+        .unwrap_or("deflection");
+
+    let value = format!("{by};reason={reason};counter=1");
+    policy.add.push(("Diversion".to_owned(), value));
 }

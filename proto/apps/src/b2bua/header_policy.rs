@@ -91,16 +91,17 @@ impl AddressField {
     }
 }
 
-/// Returns whether `rule` matches this field name.
-fn matches_rule(rule: &str, (name, text): (HeaderName, &str)) -> bool {
+/// Returns whether `rule` matches a field's name, which is written as `text`.
+fn matches_rule(rule: &str, name: HeaderName, text: &str) -> bool {
     let full = match name {
         HeaderName::Other => text,
         known => known.as_str(), // It may have arrived in compact form.
     };
+
     match rule.strip_suffix('*') {
-        Some(start) => full
-            .get(..start.len())
-            .is_some_and(|head| head.eq_ignore_ascii_case(start)),
+        Some(prefix) => full
+            .get(..prefix.len())
+            .is_some_and(|head| head.eq_ignore_ascii_case(prefix)),
         None => rule.eq_ignore_ascii_case(full),
     }
 }
@@ -124,27 +125,30 @@ impl HeaderPolicy {
     /// Returns the replacement for an address, if one is set.
     #[must_use]
     pub fn address(&self, field: AddressField) -> Option<&str> {
-        let mut rules = self.drop.iter();
-        rules.find_map(|rule| rule.strip_prefix(field.prefix()))
+        self.drop
+            .iter()
+            .find_map(|rule| rule.strip_prefix(field.prefix()))
     }
 
-    /// Returns whether a field with this name is forwarded.
-    pub(super) fn forwards(&self, field: (HeaderName, &str)) -> bool {
-        let wanted = self.pass.is_empty() || self.pass.iter().any(|rule| matches_rule(rule, field));
-        !is_per_leg(field.0) && wanted && !self.drops(field)
+    /// Returns whether a field with this name, which is written as `text`, is forwarded.
+    pub(super) fn forwards(&self, name: HeaderName, text: &str) -> bool {
+        let is_passed =
+            self.pass.is_empty() || self.pass.iter().any(|rule| matches_rule(rule, name, text));
+        !is_per_leg(name) && is_passed && !self.drops(name, text)
     }
 
-    /// Returns whether `drop` lists a field with this name.
-    pub(super) fn drops(&self, field: (HeaderName, &str)) -> bool {
-        self.drop.iter().any(|rule| matches_rule(rule, field))
+    /// Returns whether `drop` lists a field with this name, which is written as `text`.
+    pub(super) fn drops(&self, name: HeaderName, text: &str) -> bool {
+        self.drop.iter().any(|rule| matches_rule(rule, name, text))
     }
 
     /// Returns the fields of `message` that are forwarded, in order.
     #[doc(hidden)]
     pub fn passed(&self, message: &Message) -> Vec<(String, String)> {
-        copy_fields(message, |one| {
-            let field = (one.name, one.name_text);
-            self.forwards(field) || is_essential(message.method(), one.name) && !self.drops(field)
+        copy_fields(message, |field| {
+            self.forwards(field.name, field.name_text)
+                || (is_essential(message.method(), field.name)
+                    && !self.drops(field.name, field.name_text))
         })
     }
 
@@ -161,10 +165,14 @@ impl HeaderPolicy {
 
     /// Adds the configured fields and `Supported: replaces` to the forwarded fields of an INVITE.
     pub(super) fn with_added(&self, mut fields: Fields, invite: &Message) -> Fields {
-        fields.retain(|(name, _)| {
-            let field = (HeaderName::from_bytes(name.as_bytes()), name.as_str());
-            !self.add.iter().any(|(added, _)| matches_rule(added, field))
+        fields.retain(|(text, _)| {
+            let name = HeaderName::from_bytes(text.as_bytes());
+            !self
+                .add
+                .iter()
+                .any(|(added, _)| matches_rule(added, name, text))
         });
+
         fields.extend(self.add.iter().cloned());
         fields.extend(supported_replaces(invite));
         fields

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::header_policy::{AddressField, HeaderPolicy};
 use super::router::Router;
 use crate::common::{Fields, is_among};
+use crate::media::relay_session::CallSide;
 
 const ASSERTED: &str = "P-Asserted-Identity";
 const PRIVACY: &str = "Privacy";
@@ -129,6 +130,7 @@ impl Party {
             self.hides_name |= is_among(privacy.trim(), &["id", "user", "header"]);
             self.hides_history |= is_among(privacy.trim(), &["history", "header"]);
         }
+
         self.hides_name |= message.fields().any(|field| {
             is_among(field.name_text, &["Remote-Party-ID"]) && is_marked_private(field.value)
         });
@@ -145,11 +147,12 @@ pub(super) struct Parties {
 
 impl Parties {
     /// Records the sender's privacy requests in `message` and returns the filter for forwarding it.
-    pub(super) fn filter_for(&mut self, by_caller: bool, message: &Message) -> IdentityFilter {
-        let (from, to) = match by_caller {
-            true => (&mut self.caller, self.callee),
-            false => (&mut self.callee, self.caller),
+    pub(super) fn filter_for(&mut self, sender: CallSide, message: &Message) -> IdentityFilter {
+        let (from, to) = match sender {
+            CallSide::Caller => (&mut self.caller, self.callee),
+            CallSide::Callee => (&mut self.callee, self.caller),
         };
+
         from.record_privacy(message);
         IdentityFilter { from: *from, to }
     }
@@ -186,56 +189,66 @@ impl IdentityFilter {
     /// Returns the fields to forward from an initial request whose sender authenticated as `user`.
     pub(crate) fn initial_headers(
         self,
-        rules: &HeaderPolicy,
+        policy: &HeaderPolicy,
         request: &Message,
         user: Option<&str>,
     ) -> Fields {
-        let mut fields = self.screen(rules.passed(request));
+        let mut fields = self.screen(policy.passed(request));
+
         // RFC 3325 5, 6: assert the authenticated identity, never the one that the UA claims. A
         // phone would display it instead of From, which also has the caller's name.
-        let claims = request.header_named(ASSERTED).is_some();
-        let least = if claims { Trust::User } else { Trust::Trusted };
-        let asserts = self.from.trust == Trust::User && self.to.trust >= least;
+        let claims_identity = request.header_named(ASSERTED).is_some();
+        let required_trust = if claims_identity {
+            Trust::User
+        } else {
+            Trust::Trusted
+        };
+        let asserts = self.from.trust == Trust::User && self.to.trust >= required_trust;
         if let Some(user) = user.filter(|user| user.contains('@'))
             && asserts
-            && rules.forwards((HeaderName::PAssertedIdentity, ASSERTED))
+            && policy.forwards(HeaderName::PAssertedIdentity, ASSERTED)
         {
-            let replaced = self.replaced_from(rules, request);
-            let identity = replaced.and(rules.address(AddressField::AssertedIdentity));
+            let replaced = self.replaced_from(policy, request);
+            let identity = replaced.and(policy.address(AddressField::AssertedIdentity));
             let identity = identity.map_or_else(|| user_address(user), str::to_owned);
             fields.push((ASSERTED.to_owned(), identity));
         }
+
         // The operator configured the added fields, so any recipient gets them unless privacy
         // applies.
-        let mut fields = rules.with_added(fields, request);
+        let mut fields = policy.with_added(fields, request);
         fields.retain(|(name, value)| !self.is_private(name, value));
         if self.from.hides_name || has_anonymous_from(request) {
-            self.withhold(&mut fields, rules, request);
+            self.withhold(&mut fields, policy, request);
         }
+
         fields
     }
 
     /// Keeps the identity of a caller that withholds it from the callee. A trusted peer still gets
     /// it, but may pass it on unless the request has `Privacy: id` (RFC 3325 7).
-    fn withhold(self, fields: &mut Fields, rules: &HeaderPolicy, request: &Message) {
-        let requests = |fields: &Fields, wanted: &str| {
-            let privacy = fields.iter().filter(|(name, _)| is_among(name, &[PRIVACY]));
-            let mut values = privacy.flat_map(|(_, value)| value.split([';', ',']));
-            values.any(|value| is_among(value.trim(), &[wanted]))
-        };
-        if requests(fields, "none") {
+    fn withhold(self, fields: &mut Fields, policy: &HeaderPolicy, request: &Message) {
+        let waives_privacy = fields
+            .iter()
+            .filter(|(name, _)| is_among(name, &[PRIVACY]))
+            .flat_map(|(_, value)| value.split([';', ',']))
+            .any(|value| is_among(value.trim(), &["none"]));
+        if waives_privacy {
             return;
         }
+
         let is_identity = |name: &str| is_among(name, &IDENTITY_FIELDS);
         if self.to.trust != Trust::Trusted {
             return fields.retain(|(name, _)| !is_identity(name));
         }
+
         let identifies = fields.iter().any(|(name, _)| is_identity(name))
-            || self.replaced_from(rules, request).is_some();
+            || self.replaced_from(policy, request).is_some();
         // A route for emergency calls drops Privacy, so that the number is shown.
-        let is_dropped = rules.drops((HeaderName::Privacy, PRIVACY));
+        let is_dropped = policy.drops(HeaderName::Privacy, PRIVACY);
         let has_privacy = fields.iter().any(|(name, _)| is_among(name, &[PRIVACY]));
         let is_missing = !has_privacy || !self.from.hides_name;
+
         if identifies && is_missing && !is_dropped {
             match fields
                 .iter_mut()
@@ -247,17 +260,23 @@ impl IdentityFilter {
         }
     }
 
+    /// Returns whether this field is forwarded to the recipient.
     fn passes(self, name: &str, value: &str) -> bool {
         let allowed = if is_trust_domain_header(name) {
-            let shown = is_among(name, &IDENTITY_FIELDS) || is_among(name, &HISTORY);
-            let least = if shown { Trust::User } else { Trust::Trusted };
-            self.from.trust == Trust::Trusted && self.to.trust >= least
+            let is_displayed = is_among(name, &IDENTITY_FIELDS) || is_among(name, &HISTORY);
+            let required_trust = if is_displayed {
+                Trust::User
+            } else {
+                Trust::Trusted
+            };
+            self.from.trust == Trust::Trusted && self.to.trust >= required_trust
         } else {
             self.to.trust != Trust::Stranger || !names_internal_host(name, value)
         };
         allowed && !self.is_private(name, value)
     }
 
+    /// Returns whether the sender's privacy requests keep this field from the recipient.
     pub(crate) fn is_private(self, name: &str, value: &str) -> bool {
         if self.to.trust == Trust::Trusted {
             return false;
@@ -265,71 +284,88 @@ impl IdentityFilter {
         if is_among(name, &HISTORY) {
             return self.from.hides_history || is_marked_private(value);
         }
+
         // Subject, Referred-By and Identity have compact forms.
         let lists: [&[&str]; 3] = [&IDENTITY_FIELDS, &PERSONAL, &["s", "b", "y"]];
         self.from.hides_name && lists.iter().any(|list| is_among(name, list))
     }
 
     /// Returns the route's From, unless it would identify a caller that withholds its identity.
-    fn replaced_from<'r>(self, rules: &'r HeaderPolicy, request: &Message) -> Option<&'r str> {
-        let from = rules.address(AddressField::From)?;
+    fn replaced_from<'r>(self, policy: &'r HeaderPolicy, request: &Message) -> Option<&'r str> {
+        let from = policy.address(AddressField::From)?;
         let is_withheld = match self.from.hides_name {
             true => self.to.trust != Trust::Trusted,
             // Without a Privacy header, not even a trusted peer would hide the new address.
             false => has_anonymous_from(request),
         };
-        (!is_withheld).then_some(from)
+        if is_withheld { None } else { Some(from) }
     }
 
     /// Like `addresses`, with the route's replacements, which are sent as configured. `callee` is
     /// set if the INVITE goes to a registered user.
     pub(super) fn routed_addresses(
         self,
-        (rules, request): (&HeaderPolicy, &Message),
+        policy: &HeaderPolicy,
+        request: &Message,
         received: [String; 2],
-        (target, callee): (&str, Option<Callee<'_>>),
+        target: &str,
+        callee: Option<Callee<'_>>,
         ours: &str,
     ) -> [String; 2] {
         let [from, to] = self.addresses(received, target, ours);
         // The address-of-record selects the account on a UA with several.
         let to = callee.map_or(to, |callee| user_address(callee.user));
+
         // If the route sets From, a caller can only withhold it, and not choose another.
-        let replaced = self.replaced_from(rules, request);
-        let replaced = rules
-            .address(AddressField::From)
-            .map(|_| replaced.unwrap_or(ANONYMOUS));
-        [
-            replaced.map_or(from, str::to_owned),
-            rules.address(AddressField::To).map_or(to, str::to_owned),
-        ]
+        let from = match policy.address(AddressField::From) {
+            Some(_) => self
+                .replaced_from(policy, request)
+                .unwrap_or(ANONYMOUS)
+                .to_owned(),
+            None => from,
+        };
+        let to = policy.address(AddressField::To).map_or(to, str::to_owned);
+
+        [from, to]
     }
 
-    /// Returns From and To for an INVITE to `target`. `ours` is our address as the caller knows it.
-    pub(crate) fn addresses(
-        self,
-        [from, to]: [String; 2],
-        target: &str,
-        ours: &str,
-    ) -> [String; 2] {
-        let hidden = self.from.hides_name && self.to.trust != Trust::Trusted;
-        let from = if hidden { ANONYMOUS.to_owned() } else { from };
-        let ours = format!("sip:{ours}");
-        let (Ok(target), Ok(ours)) = (Uri::parse(target), Uri::parse(&ours)) else {
+    /// Returns From and To for an INVITE to `target`, given those that were `received`. `ours` is
+    /// our address as the caller knows it.
+    pub(crate) fn addresses(self, received: [String; 2], target: &str, ours: &str) -> [String; 2] {
+        let [from, to] = received;
+        let is_hidden = self.from.hides_name && self.to.trust != Trust::Trusted;
+        let from = if is_hidden {
+            ANONYMOUS.to_owned()
+        } else {
+            from
+        };
+
+        let our_uri = format!("sip:{ours}");
+        let (Ok(target_uri), Ok(our_uri)) = (Uri::parse(target), Uri::parse(&our_uri)) else {
             return [from, to];
         };
-        let (target_host, ours) = (target.host.as_str(), ours.host.as_str());
-        let (outside, untrusted) = (!is_internal(target_host), self.to.trust == Trust::Stranger);
+        let target_host = target_uri.host.as_str();
+        let our_host = our_uri.host.as_str();
+
+        let is_target_public = !is_internal(target_host);
+        let is_untrusted = self.to.trust == Trust::Stranger;
         let leaks = |host: &str| {
-            let far = outside || untrusted && address(host).is_none();
-            far && self.to.trust != Trust::User && is_internal(host)
+            let is_foreign = is_target_public || (is_untrusted && address(host).is_none());
+            is_foreign && self.to.trust != Trust::User && is_internal(host)
         };
+
         // A trusted site's internal host names cannot be recognised, so all of them are hidden.
-        let leaves = self.from.trust == Trust::Trusted && untrusted;
-        let hides_ours = outside && is_internal(ours);
-        let ours = if hides_ours { target_host } else { ours };
-        let reveals = |host: &str| leaks(host) || leaves && !host.ends_with(".invalid");
+        let leaves_trust_domain = self.from.trust == Trust::Trusted && is_untrusted;
+        let reveals =
+            |host: &str| leaks(host) || (leaves_trust_domain && !host.ends_with(".invalid"));
+        let hides_ours = is_target_public && is_internal(our_host);
+        let from_host = if hides_ours { target_host } else { our_host };
+
         [
-            replace_host(&from, ours, |host| host != target_host && reveals(host)).unwrap_or(from),
+            replace_host(&from, from_host, |host| {
+                host != target_host && reveals(host)
+            })
+            .unwrap_or(from),
             replace_host(&to, target_host, leaks).unwrap_or(to),
         ]
     }
@@ -350,28 +386,33 @@ fn strip_identity_headers(refer_to: &str) -> String {
     let Some((bare, headers)) = whole.split_once('?') else {
         return refer_to.to_owned();
     };
+
     let allowed = headers.split('&').filter(|header| {
-        let mut names = header.split('?').filter_map(|one| one.split('=').next());
+        let mut names = header.split('?').filter_map(|part| part.split('=').next());
         !names.any(|name| is_trust_domain_header(&unescape(name)))
     });
+
     let kept = format!("{bare}?{}", allowed.collect::<Vec<_>>().join("&"));
     refer_to.replace(whole, kept.trim_end_matches('?'))
 }
 
 /// Returns whether a value carries its own privacy marker (RFC 5806 4, RFC 7044 10.1.1).
 fn is_marked_private(value: &str) -> bool {
-    let parts = value.split([';', '?', '&', ',', '>']);
-    let mut params = parts.filter_map(|part| part.split_once('='));
-    params.any(|(name, how)| {
-        let how = how.trim().trim_matches('"');
-        is_among(name.trim(), &["privacy"]) && !is_among(how, &["off", "none"])
-    })
+    value
+        .split([';', '?', '&', ',', '>'])
+        .filter_map(|part| part.split_once('='))
+        .any(|(name, level)| {
+            let level = level.trim().trim_matches('"');
+            is_among(name.trim(), &["privacy"]) && !is_among(level, &["off", "none"])
+        })
 }
 
+/// Parses a host that is an IP address, with or without brackets.
 fn address(host: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
+/// Returns whether a host is meaningful only inside one site.
 fn is_internal(host: &str) -> bool {
     match address(host).map(|address| address.to_canonical()) {
         Some(IpAddr::V4(ip)) => {
@@ -390,11 +431,13 @@ fn is_internal(host: &str) -> bool {
     }
 }
 
+/// Returns whether this is one of the [`HOST_FIELDS`], and names an internal host.
 fn names_internal_host(name: &str, value: &str) -> bool {
-    let words = value.split(|one: char| !one.is_ascii_alphanumeric() && !"-.".contains(one));
+    let words = value.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
     let dotted = words.filter(|word| word.trim_matches('.').contains('.'));
     let parts = value.split(['[', ']']);
     let bracketed = parts.filter(|word| address(word).is_some());
+
     is_among(name, &HOST_FIELDS) && dotted.chain(bracketed).any(is_internal)
 }
 
@@ -405,16 +448,20 @@ fn replace_host(value: &str, host: &str, must_hide: impl Fn(&str) -> bool) -> Op
     if !uri.is_sip() || !must_hide(uri.host.as_str()) {
         return None;
     }
+
     let (scheme, _) = uri.as_str().split_once(':')?;
     // A backslash in a name without quotes is not an escape.
     let display = display.map(|name| match value.starts_with('"') {
         true => format!("\"{name}\" "),
         false => format!("\"{}\" ", name.replace('\\', "\\\\")),
     });
+
     let user = uri.user.map(|user| format!("{user}@"));
-    let kind = uri.param("user").map(|kind| format!(";user={kind}"));
-    let [display, user, kind] = [display, user, kind].map(Option::unwrap_or_default);
-    Some(format!("{display}<{scheme}:{user}{host}{kind}>"))
+    let user_param = uri
+        .param("user")
+        .map(|user_param| format!(";user={user_param}"));
+    let [display, user, user_param] = [display, user, user_param].map(Option::unwrap_or_default);
+    Some(format!("{display}<{scheme}:{user}{host}{user_param}>"))
 }
 
 #[cfg(test)]

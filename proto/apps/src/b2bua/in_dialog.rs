@@ -7,10 +7,9 @@ use callring_app::{Leg, LegId, Message, Method, Reply, RequestId, TimerId};
 use callring_sip::dialog::{has_sdp, sdp_of};
 use callring_sip::leg::ALLOW;
 
-use super::bridge::{
-    body_of, bridged_leg, forwarded_headers, forwarded_reply, identity_filter, was_sent,
-};
+use super::bridge::{body_of, forwarded_headers, forwarded_reply, identity_filter};
 use super::dialog_id::{DialogLocation, rewrite_dialog_ids};
+use super::legs::{bridged_leg, was_sent};
 use super::state::{Call, ForwardedRequest};
 use super::{header_policy, refer, reinvite, transfer};
 use crate::common::{in_dialog_request, retry_later};
@@ -23,18 +22,23 @@ use crate::media::sdp::{SDP, answer_for};
 const PENDING_MAX: usize = 16;
 
 /// Fires periodically while forwarded non-INVITE requests await a response.
-pub(super) const OVERDUE: TimerId = 3;
+pub(super) const OVERDUE_TIMER: TimerId = 3;
 /// The interval between checks. A request that is pending at two checks has waited between one and
 /// two intervals.
 const CHECK_INTERVAL: Duration = Duration::from_secs(14);
 
 /// Detects glare: the other leg's UA is waiting for this one to answer its own session change.
 /// Neither leg may send an offer before it has answered (RFC 3261 14.1), so they would deadlock.
-fn is_glare(call: &Call<'_>, (other, leg): (LegId, &Leg), message: &Message) -> bool {
+fn is_glare(call: &Call<'_>, other_id: LegId, other: &Leg, message: &Message) -> bool {
     let method = message.method();
-    let changes = *method == Method::Invite || has_sdp(message);
-    let waits = call.state.pending.iter().any(|one| one.from == other);
-    changes && waits && !leg.may_request(method, has_sdp(message))
+    let changes_session = *method == Method::Invite || has_sdp(message);
+    let is_other_waiting = call
+        .state
+        .pending
+        .iter()
+        .any(|request| request.from == other_id);
+
+    changes_session && is_other_waiting && !other.may_request(method, has_sdp(message))
 }
 
 /// Returns the method with which to forward `request` on `leg`. If that UA lacks a method that we
@@ -54,16 +58,20 @@ fn forwarding_method(leg: &Leg, request: &Message) -> Option<Method> {
 
 /// Returns whether an UPDATE carries a connected identity (RFC 3325, 4916) that can be forwarded.
 fn updates_identity(call: &mut Call<'_>, update: &Message) -> bool {
-    let reveals = identity_filter(call, update).reveals_identity(update);
-    let has_method = |(_, leg): (_, &Leg)| call.state.answered || leg.allows(&Method::Update);
-    reveals && bridged_leg(call).is_some_and(has_method)
+    let reveals_identity = identity_filter(call, update).reveals_identity(update);
+    reveals_identity
+        && bridged_leg(call)
+            .is_some_and(|(_, leg)| call.state.answered || leg.allows(&Method::Update))
 }
 
 /// Answers an offer that cannot be forwarded, in an early dialog or during a transfer, from the
 /// last known SDP. The other side is updated once the call is answered.
 fn answer_early(call: &mut Call<'_>, id: RequestId, offer: &Message) {
+    if !has_sdp(offer) {
+        return call.respond(id, Reply::new(200));
+    }
+
     let reply = match answer_for(&call.dialog().session.local, &sdp_of(offer)) {
-        _ if !has_sdp(offer) => Reply::new(200),
         Some(answer) => Reply::new(200).body(SDP, answer),
         None => Reply::new(500).header("Retry-After", "2"),
     };
@@ -94,6 +102,29 @@ fn triage(call: &mut Call<'_>, id: RequestId, message: &Message) -> bool {
     false
 }
 
+/// Returns whether the current leg's request must be answered by [`answer_early`].
+fn needs_local_answer(call: &Call<'_>, method: &Method) -> bool {
+    let state = &*call.state;
+    let bridged = bridged_leg(call);
+
+    // Of several forks, only one may change the caller's session.
+    let can_forward = || {
+        bridged.is_some_and(|(other, leg)| {
+            let is_mutual = state.other_leg(other) == Some(call.leg());
+            is_mutual && leg.allows(method) && leg.may_request(method, true)
+        })
+    };
+    let is_early_update = *method == Method::Update && !state.answered;
+    if is_early_update && !can_forward() {
+        return true;
+    }
+
+    // A transfer leaves the transferor without a partner, and the transferee while it is dialling.
+    let is_offer = matches!(method, Method::Invite | Method::Update);
+    let was_answered = state.transfer().is_some() || state.answered;
+    is_offer && was_answered && bridged.is_none() && state.tail.extension().transfers > 0
+}
+
 /// Forwards an in-dialog request to the other leg. `dialog` is the dialog that it refers to.
 pub(super) fn forward(
     call: &mut Call<'_>,
@@ -105,6 +136,7 @@ pub(super) fn forward(
     if !triage(call, id, message) {
         return;
     }
+
     if call.state.replacement().is_some() {
         return match method {
             Method::Update if !call.state.answered => answer_early(call, id, message),
@@ -112,24 +144,11 @@ pub(super) fn forward(
             _ => call.respond(id, retry_later()),
         };
     }
-    let bridged = bridged_leg(call);
-    // Of several forks, only one may change the caller's session.
-    let is_free = |(other, leg): (_, &Leg)| {
-        let is_mutual = call.state.other_leg(other) == Some(call.leg());
-        is_mutual && leg.allows(method) && leg.may_request(method, true)
-    };
-    let is_early = *method == Method::Update && !call.state.answered;
-    let is_offer = matches!(method, Method::Invite | Method::Update);
-    let has_transfer = call.state.transfer().is_some() || call.state.answered;
-    if is_early && !bridged.is_some_and(is_free)
-        || is_offer
-            && has_transfer
-            && bridged.is_none()
-            && call.state.tail.extension().transfers > 0
-    {
+    if needs_local_answer(call, method) {
         return answer_early(call, id, message);
     }
-    let Some((other, leg)) = bridged else {
+
+    let Some((other, leg)) = bridged_leg(call) else {
         return call.respond(id, retry_later());
     };
     let Some(method) = forwarding_method(leg, message) else {
@@ -140,9 +159,10 @@ pub(super) fn forward(
     if call.state.pending.len() >= PENDING_MAX {
         return call.respond(id, retry_later());
     }
-    if is_glare(call, (other, leg), message) {
+    if is_glare(call, other, leg, message) {
         return call.respond(id, Reply::new(491));
     }
+
     if is_internal_leg(call, call.leg()) {
         transfer::remember_codecs(call, Codecs::of(message.sdp()));
     }
@@ -158,11 +178,13 @@ fn send_copy(
     method: Method,
     dialog: Option<&DialogLocation>,
 ) {
-    call.state.conversation.reset();
-    let (mark, from) = (call.state.next_mark(), call.leg());
+    call.state.sdp_sync.reset();
+    let mark = call.state.next_mark();
+    let from = call.leg();
     let refer = (method == Method::Refer).then(|| message.cseq_number());
-    let invite = *message.method() == Method::Invite;
-    if !invite && call.state.pending.iter().all(|one| one.invite) {
+    let is_invite = *message.method() == Method::Invite;
+
+    if !is_invite && call.state.pending.iter().all(|request| request.invite) {
         schedule_overdue_check(call);
     }
     call.state.pending.push(ForwardedRequest {
@@ -170,21 +192,26 @@ fn send_copy(
         from,
         id,
         refer,
-        invite,
-        delayed: invite && !has_sdp(message),
+        invite: is_invite,
+        delayed: is_invite && !has_sdp(message),
         early: None,
     });
+
     let mut headers = forwarded_headers(call, message);
     headers.extend(header_policy::required(message));
     if let Some(dialog) = dialog {
         headers = rewrite_dialog_ids(headers, dialog);
     }
+
     // An UPDATE without SDP becomes a re-INVITE that changes nothing. Without SDP, that would
     // solicit an offer that could not be answered.
-    let body = match method == Method::Invite && !invite && !has_sdp(message) {
-        true => Some((SDP.to_owned(), call.dialog().session.remote.clone())),
-        false => body_of(message),
+    let is_converted = method == Method::Invite && !is_invite;
+    let body = if is_converted && !has_sdp(message) {
+        Some((SDP.to_owned(), call.dialog().session.remote.clone()))
+    } else {
+        body_of(message)
     };
+
     let request = in_dialog_request(method, headers, body);
     call.at(other).request_marked(mark, request);
 }
@@ -192,26 +219,27 @@ fn send_copy(
 /// Sends 504 for overdue non-INVITE requests, before their senders time out after 32 s (RFC 3261
 /// 17.1.2.2).
 pub(super) fn on_overdue(call: &mut Call<'_>) {
-    let seen = call.state.seen;
-    let is_late = |one: &mut ForwardedRequest| one.mark <= seen && !one.invite;
+    let checked_mark = call.state.checked_mark;
+    let is_late = |request: &mut ForwardedRequest| request.mark <= checked_mark && !request.invite;
     let late: Vec<_> = call.state.pending.extract_if(.., is_late).collect();
     for ForwardedRequest { from, id, .. } in late {
         call.at(from).respond(id, Reply::new(504));
     }
-    if call.state.pending.iter().any(|one| !one.invite) {
+
+    if call.state.pending.iter().any(|request| !request.invite) {
         schedule_overdue_check(call);
     }
 }
 
 fn schedule_overdue_check(call: &mut Call<'_>) {
-    call.state.seen = call.state.mark;
-    call.set_timer(OVERDUE, CHECK_INTERVAL);
+    call.state.checked_mark = call.state.mark;
+    call.set_timer(OVERDUE_TIMER, CHECK_INTERVAL);
 }
 
 /// Cancels the forwarded copy of a request that its sender has cancelled.
 pub(super) fn on_cancelled(call: &mut Call<'_>, id: RequestId) {
     let leg = call.leg();
-    let is_cancelled = |one: &ForwardedRequest| one.from == leg && one.id == id;
+    let is_cancelled = |request: &ForwardedRequest| request.from == leg && request.id == id;
     if let Some(request) = call.state.take_pending(is_cancelled)
         && let Some(other) = call.state.other_leg(leg)
     {
@@ -222,7 +250,8 @@ pub(super) fn on_cancelled(call: &mut Call<'_>, id: RequestId) {
 /// Forwards the response to a forwarded request back to its sender.
 pub(super) fn on_response(
     call: &mut Call<'_>,
-    (mark, method): (u32, &Method),
+    mark: u32,
+    method: &Method,
     message: Option<&Message>,
 ) {
     if reinvite::on_renegotiation_response(call, mark, message)
@@ -230,21 +259,25 @@ pub(super) fn on_response(
     {
         return;
     }
-    let Some(request) = call.state.take_pending(|one| one.mark == mark) else {
+
+    let Some(request) = call.state.take_pending(|request| request.mark == mark) else {
         return;
     };
-    let (from, id) = (request.from, request.id);
-    let accepted = message.filter(|one| one.status().is_some_and(|status| status < 300));
+    let ForwardedRequest { from, id, .. } = request;
+
+    let accepted = message.filter(|response| response.status().is_some_and(|status| status < 300));
     if let (Some(refer), Some(accepted)) = (request.refer, accepted) {
         let reply = forwarded_reply(call, accepted);
         call.at(from).respond(id, reply);
-        return refer::on_accepted(call, (from, refer), accepted, request.early);
+        return refer::on_accepted(call, from, refer, accepted, request.early);
     }
+
     if reinvite::is_update_unsupported(message)
         && let Some(update) = call.at(from).open_request(id)
     {
         return forward(&mut call.at(from), id, &update, None); // Retry as a re-INVITE.
     }
+
     if request.delayed && accepted.is_some_and(has_sdp) {
         call.await_answer();
     }
@@ -254,15 +287,18 @@ pub(super) fn on_response(
         None if *method == Method::Invite => Reply::new(491),
         None => retry_later(),
     };
+
+    // The response to an UPDATE without SDP has none, although it was sent as a re-INVITE.
     let is_converted = *method == Method::Invite && !request.invite;
     if is_converted
         && call
             .at(from)
             .open_request(id)
-            .is_some_and(|one| !has_sdp(&one))
+            .is_some_and(|update| !has_sdp(&update))
     {
         reply.body = None;
     }
+
     call.at(from).respond(id, reply);
 }
 
@@ -281,7 +317,7 @@ pub(super) fn on_adopted(call: &mut Call<'_>) {
             call.at(from).keep(id);
         } else {
             // The request was still queued, so its sender gets a response that makes it retry.
-            call.state.pending.retain(|one| one.mark != mark);
+            call.state.pending.retain(|request| request.mark != mark);
         }
     }
 }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use callring_app::{
-    App, Call, Command, Event, LegId, Message, Method, Reply, Task, TaskId, TaskOutcome, TimerId,
+    App, Binding, Call, Command, Event, LegId, Message, Method, Reply, Task, TaskId, TaskOutcome,
+    TimerId,
 };
 use callring_base::ids::CallId;
 use callring_sip::dialog::{Session, has_sdp, sdp_of};
@@ -18,18 +19,16 @@ use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
 use super::relay_queue::{self, CalleeKind, DeferredEvent, NeededOp, with_inner};
 use super::router::Router;
-use super::transfer::{self, TransferStage};
+use super::state::TransferStage;
 use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement, route_webhook};
 use crate::common::unavailable;
 use crate::dialler::internal::is_internal_leg;
-use crate::media::commands::STEPS_SKIPPED;
-use crate::media::commands::{MediaEvent, MediaResponse, StepResult};
-use crate::media::interworking::{self, Offerer};
+use crate::media::commands::{MediaEvent, MediaResponse, STEPS_SKIPPED, StepResult};
+use crate::media::interworking::{self, Offerer, Recipient};
 use crate::media::profile::{Requirement, drops_encryption};
-use crate::media::relay_session::RelaySession;
-use crate::media::relay_session::RelayStep;
 pub use crate::media::relay_session::{CallSide, RelayOp, RelayRequest, RelayedSdp, TASK};
-use crate::media::sdp::{is_equivalent, is_ipv6};
+use crate::media::relay_session::{RelaySession, RelayStep};
+use crate::media::sdp::{is_equivalent, is_hold, is_ipv6};
 #[doc(hidden)]
 pub use crate::media::{
     profile::{KeyExchange, LegProfile},
@@ -44,6 +43,9 @@ const LOSSES_MAX: u8 = 3;
 /// The polling interval while a leg is busy. Some exchanges end without an event: a successor's
 /// refresh, or an UPDATE that we answer ourselves.
 const BUSY_POLL: Duration = Duration::from_millis(200);
+/// The pauses in resynchronisation after an engine has rejected SDP, and after none was reached.
+const REJECTED_PAUSE: Duration = Duration::from_secs(30);
+const UNREACHABLE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A `B2bua` whose media is relayed through a media engine.
 #[derive(Clone, Debug)]
@@ -53,14 +55,17 @@ impl Relay {
     /// The application's name in call records.
     pub const NAME: &'static str = "relay";
 
+    fn b2bua(&self) -> &B2bua {
+        &self.0
+    }
+
     fn router(&self) -> &dyn Router {
-        &*self.0.router
+        &*self.b2bua().router
     }
 
     /// Refuses unencrypted media of a peer that requires SRTP. Returns true if it has.
     fn refuse_plain_rtp(&self, call: &mut Call<'_, Relayed>, event: &Event) -> bool {
-        let requirement =
-            peer_profiles::of_leg(self.router(), call, &call.state.joined, Some(call.leg()));
+        let requirement = peer_profiles::of_leg(self.router(), call, &call.state.b2bua, call.leg());
         let leg = call.context().legs.leg(call.leg());
         let is_used = leg.is_some_and(|leg| !leg.is_ending() && !leg.is_cancelled());
         if requirement != Requirement::Srtp || !is_used || !peer_profiles::permits_plain_rtp(event)
@@ -81,9 +86,11 @@ impl Relay {
     /// Rejects the INVITE if the B2BUA would, before any engine port is allocated. Returns true if
     /// so.
     fn try_reject(&self, call: &mut Call<'_, Relayed>, invite: Event) -> bool {
-        let (mut state, mut commands) = (State::default(), Vec::new());
+        let mut state = State::default();
+        let mut commands = Vec::new();
         let mut trial = Call::new(call.context(), &mut state, &mut commands);
-        self.0.handle_event(&mut trial, invite);
+        self.b2bua().handle_event(&mut trial, invite);
+
         let rejected = matches!(commands.last(), Some((_, Command::Respond(..))));
         if rejected {
             relay_queue::intercept(self.router(), call, commands);
@@ -91,17 +98,21 @@ impl Relay {
         rejected
     }
 
+    /// Updates the relay's state for an event, and passes it to the inner `B2bua` unless it is
+    /// deferred or is the engine's response.
     fn handle_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
-        let (leg, looped) = (call.leg(), call.is_looped_back());
+        let leg = call.leg();
+        let came_back = call.is_looped_back();
         let session = &call.dialog().session;
         let is_internal = is_internal_leg(call, leg);
         let state = &mut *call.state;
+
         match &event {
             // A redial offers the engine's ports that the lost callee had.
             Event::Ended { .. }
-                if state.joined.callee == Some(leg)
-                    && state.joined.answered
-                    && state.joined.tail.redial.is_some() =>
+                if state.b2bua.callee == Some(leg)
+                    && state.b2bua.answered
+                    && state.b2bua.tail.redial.is_some() =>
             {
                 state.offers[0] = Some(String::from_utf8_lossy(&session.local).into_owned());
                 state.callee_offered = false;
@@ -111,23 +122,17 @@ impl Relay {
                 initial: true,
                 ..
             } if !is_internal => {
-                (state.joined.caller, state.callee_offered) = (leg, !has_sdp(message));
+                state.b2bua.caller = leg;
+                state.callee_offered = !has_sdp(message);
                 if !self.try_reject(call, event) {
-                    call.state.waits = Some(DeferredEvent::Invite { came_back: looped });
+                    call.state.deferred = Some(DeferredEvent::Invite { came_back });
                 }
                 return;
             }
-            Event::Phones { user, phones, .. } if state.joined.ringing.is_some() => {
-                let kinds = phones
-                    .iter()
-                    .map(|one| CalleeKind::of(Some(&one.flow), &one.uri));
-                if let [Some(first), None] = &state.offers {
-                    let user = user.clone();
-                    if kinds.clone().any(|one| one.is_browser) {
-                        return state.waits = Some(DeferredEvent::Phones { user });
-                    } else if kinds.clone().any(|one| one.differs_from(first.as_bytes())) {
-                        return state.waits = Some(DeferredEvent::OtherFamily { user });
-                    }
+            Event::Phones { user, phones, .. } if state.b2bua.forking.is_some() => {
+                if let Some(deferred) = defer_bindings(&state.offers, user, phones) {
+                    state.deferred = Some(deferred);
+                    return;
                 }
             }
             // The webhook's targets are not known when the offers are prepared.
@@ -135,7 +140,8 @@ impl Relay {
                 id: ROUTE_TASK,
                 outcome: Ok(response),
             } if needs_other_family(&state.offers, &route_webhook::targets_in(response)) => {
-                return state.waits = Some(DeferredEvent::Route(response.clone()));
+                state.deferred = Some(DeferredEvent::Route(response.clone()));
+                return;
             }
             Event::Task {
                 id: ENGINE_TASK,
@@ -155,41 +161,45 @@ impl Relay {
                 mark,
                 message: Some(message),
                 ..
-            } if *mark != 0 && *mark == state.joined.conversation.mark => match message.status() {
-                Some(200..300) => state.callee_offered = leg == state.joined.caller,
+            } if *mark != 0 && *mark == state.b2bua.sdp_sync.mark => match message.status() {
+                Some(200..300) => state.callee_offered = leg == state.b2bua.caller,
                 // Moving to another engine needs both offer attempts, so glare must not use one up.
-                Some(491) => state.joined.conversation.reset(),
+                Some(491) => state.b2bua.sdp_sync.reset(),
                 _ => {}
             },
             _ => {}
         }
-        with_inner(self.router(), call, |call| self.0.handle_event(call, event));
+
+        with_inner(self.router(), call, |call| {
+            self.b2bua().handle_event(call, event);
+        });
     }
 
     /// Returns the targets that the B2BUA would try for this INVITE.
     fn targets_of(&self, call: &Call<'_, Relayed>, invite: &Message) -> Vec<String> {
-        let plan = self.0.router.route(invite, call.source());
+        let plan = self.router().route(invite, call.source());
         plan.map(|plan| plan.targets).unwrap_or_default()
     }
 
     /// Delivers the deferred event once the rewritten offer is ready, so that dialling can start.
     fn deliver_deferred(&self, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
-        let mut call = call.at(call.state.joined.caller);
-        let transfer = call.state.joined.transfer().map(|one| one.invite.clone());
-        let open = || transfer.or_else(|| Some(call.open_invite()?.1));
-        let Some((waits, invite)) = call
-            .state
-            .waits
-            .as_ref()
-            .and_then(|one| Some((one, open()?)))
-        else {
-            call.state.waits = None;
+        let mut call = call.at(call.state.b2bua.caller);
+        if call.state.deferred.is_none() {
+            return Ok(());
+        }
+        let invite = match call.state.b2bua.transfer() {
+            Some(transfer) => Some(transfer.invite.clone()),
+            None => call.open_invite().map(|(_, invite)| invite),
+        };
+        let (Some(deferred), Some(invite)) = (&call.state.deferred, invite) else {
+            call.state.deferred = None; // The INVITE was cancelled.
             return Ok(());
         };
-        match waits {
+
+        match deferred {
             DeferredEvent::Invite { .. } if !has_sdp(&invite) => {
                 if call.state.sessions[0].memo.is_empty() {
-                    return Err((0, RelayOp::Attend.into()));
+                    return Err(NeededOp::new(0, RelayOp::Attend));
                 }
             }
             DeferredEvent::Invite { .. } => {
@@ -197,15 +207,17 @@ impl Relay {
                 prepare_offers(self.router(), call.state, &invite, &targets)?;
             }
             DeferredEvent::Phones { .. } => {
-                prepare_offer(self.router(), call.state, &invite, 1, true)?;
+                prepare_offer(self.router(), call.state, &invite, OfferKind::Browser)?;
             }
-            _ => prepare_offer(self.router(), call.state, &invite, 1, false)?,
+            _ => prepare_offer(self.router(), call.state, &invite, OfferKind::OtherFamily)?,
         }
-        match (call.state.waits.take(), call.open_invite()) {
+
+        match (call.state.deferred.take(), call.open_invite()) {
             (Some(DeferredEvent::Invite { came_back }), Some((id, _))) => {
-                let (mut context, mut commands) = (call.context(), Vec::new());
+                let mut commands = Vec::new();
+                let mut context = call.context();
                 context.came_back = came_back;
-                let mut inner = Call::new(context, &mut call.state.joined, &mut commands);
+                let mut inner = Call::new(context, &mut call.state.b2bua, &mut commands);
                 attempt::on_invite(self.router(), &mut inner, id, &invite);
                 relay_queue::intercept(self.router(), &mut call, commands);
             }
@@ -225,18 +237,22 @@ impl Relay {
     /// Moves the transferee to new sessions, in which it is the caller, and then dials the target.
     /// The old ones carry the transferor's hold music until the transfer has ended.
     fn start_transfer(&self, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
-        let transfer = call.state.joined.transfer();
-        let Some(transfer) = transfer.filter(|one| one.stage != TransferStage::Dialling) else {
+        let Some(transfer) = call.state.b2bua.transfer() else {
             return Ok(());
         };
+        if transfer.stage == TransferStage::Dialling {
+            return Ok(());
+        }
+
         let invite = transfer.invite.clone();
         if transfer.stage == TransferStage::Accepted {
             retire_sessions(call);
-            transfer::update(&mut call.state.joined, |transfer| {
+            call.state.b2bua.update_transfer(|transfer| {
                 transfer.stage = TransferStage::Offering;
             });
         }
-        let targets = call.state.joined.targets.clone();
+
+        let targets = call.state.b2bua.targets.clone();
         prepare_offers(self.router(), call.state, &invite, &targets)?;
         with_inner(self.router(), call, |call| {
             attempt::dial_transfer(self.router(), call);
@@ -252,19 +268,27 @@ impl Relay {
             call.state.retire_session(1);
             // The inner application's timers would keep the call alive.
             super::TIMERS.for_each(|id| call.cancel_timer(id));
-            if call.state.left.is_empty() {
+            if call.state.retired.is_empty() {
                 call.cancel_timer(RESYNC_TIMER);
             }
             return call.state.free_retired();
         }
-        if let Some(index) = call.state.sessions.iter().position(|one| one.doubted) {
-            return Err((index, RelayOp::Attend.into()));
+
+        if let Some(index) = call
+            .state
+            .sessions
+            .iter()
+            .position(|session| session.is_suspect)
+        {
+            return Err(NeededOp::new(index, RelayOp::Attend));
         }
+
         self.start_transfer(call)?;
-        if replacement::is_starting(&call.state.joined) {
+        if replacement::is_starting(&call.state.b2bua) {
             relay_queue::release(self.router(), call)?;
             retire_sessions(call);
         }
+
         with_inner(self.router(), call, replacement::advance);
         self.deliver_deferred(call)?;
         relay_queue::release(self.router(), call)?;
@@ -279,7 +303,37 @@ fn retire_sessions(call: &mut Call<'_, Relayed>) {
     let state = &mut *call.state;
     state.retire_session(0);
     state.retire_session(1);
-    (state.offers, state.waits, state.callee_offered) = ([None, None], None, false);
+    state.offers = [None, None];
+    state.deferred = None;
+    state.callee_offered = false;
+}
+
+/// Returns the event to defer if one of a user's bindings needs a second offer that is not ready.
+fn defer_bindings(
+    offers: &[Option<String>; 2],
+    user: &str,
+    bindings: &[Binding],
+) -> Option<DeferredEvent> {
+    let [Some(first), None] = offers else {
+        return None;
+    };
+
+    let kinds = || {
+        bindings
+            .iter()
+            .map(|binding| CalleeKind::of(Some(&binding.flow), &binding.uri))
+    };
+    if kinds().any(|kind| kind.is_browser) {
+        Some(DeferredEvent::Phones {
+            user: user.to_owned(),
+        })
+    } else if kinds().any(|kind| kind.differs_from(first.as_bytes())) {
+        Some(DeferredEvent::OtherFamily {
+            user: user.to_owned(),
+        })
+    } else {
+        None
+    }
 }
 
 /// Returns whether one of the targets has another address family than the only offer.
@@ -287,17 +341,26 @@ fn needs_other_family(offers: &[Option<String>; 2], targets: &[String]) -> bool 
     let [Some(first), None] = offers else {
         return false;
     };
-    let mut kinds = targets.iter().map(|one| CalleeKind::of(None, one));
-    kinds.any(|one| one.differs_from(first.as_bytes()))
+    targets
+        .iter()
+        .any(|target| CalleeKind::of(None, target).differs_from(first.as_bytes()))
 }
 
-/// Stores the offer of a session. That of the second is for browsers or the other address family.
+/// The callees that an offer is written for. The first kind uses the first session, and the others
+/// share the second.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OfferKind {
+    Ordinary,
+    Browser,
+    OtherFamily,
+}
+
+/// Stores the caller's offer as the engine has rewritten it for one kind of callee.
 fn prepare_offer(
     router: &dyn Router,
     state: &mut Relayed,
     invite: &Message,
-    index: usize,
-    to_browser: bool,
+    kind: OfferKind,
 ) -> Result<(), NeededOp> {
     let offer = sdp_of(invite);
     let from = Offerer {
@@ -306,13 +369,20 @@ fn prepare_offer(
         local: &[],
         recipient: peer_profiles::of_first_offer(router),
     };
-    let first = state.offers[0].as_ref().filter(|_| index == 1);
-    let family = first
-        .and_then(|one| is_ipv6(one.as_bytes()))
-        .map(|one| !one);
-    let to = (to_browser, family);
+
+    // The second session has the address family that the first lacks.
+    let index = usize::from(kind != OfferKind::Ordinary);
+    let to_ipv6 = match &state.offers[0] {
+        Some(first) if index == 1 => is_ipv6(first.as_bytes()).map(|is_ipv6| !is_ipv6),
+        _ => None,
+    };
+    let to = Recipient {
+        is_browser: kind == OfferKind::Browser,
+        is_ipv6: to_ipv6,
+    };
+
     let rewritten = interworking::offer(&state.sessions[index], from, &Session::default(), to);
-    state.offers[index] = Some(rewritten.map_err(|op| (index, op))?);
+    state.offers[index] = Some(rewritten.map_err(|step| NeededOp::new(index, step))?);
     Ok(())
 }
 
@@ -323,59 +393,75 @@ fn prepare_offers(
     invite: &Message,
     targets: &[String],
 ) -> Result<(), NeededOp> {
-    prepare_offer(router, state, invite, 0, false)?;
-    match needs_other_family(&state.offers, targets) {
-        true => prepare_offer(router, state, invite, 1, false),
-        false => Ok(()),
+    prepare_offer(router, state, invite, OfferKind::Ordinary)?;
+    if needs_other_family(&state.offers, targets) {
+        prepare_offer(router, state, invite, OfferKind::OtherFamily)?;
     }
+    Ok(())
 }
 
 /// Resynchronises the media engine and the UAs between offer/answer exchanges. A new or outdated
 /// engine receives the agreed SDP, and a UA that would send media to the wrong address receives a
 /// new offer.
 fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
-    let joined = &call.state.joined;
-    let is_due = joined.answered && !call.state.paused && joined.replacement().is_none();
-    let Some(callee) = joined.callee.filter(|_| is_due) else {
-        return Ok(());
-    };
-    let (first, ids) = match call.state.callee_offered {
-        true => (CallSide::Callee, [callee, joined.caller]),
-        false => (CallSide::Caller, [joined.caller, callee]),
-    };
-    let legs = call.context().legs;
-    let [Some(offerer), Some(answerer)] =
-        ids.map(|id| legs.leg(id).filter(|leg| leg.ended().is_none()))
-    else {
-        return Ok(());
-    };
-    if joined.conversation.mark != 0 {
+    let state = &call.state.b2bua;
+    if !state.answered || call.state.paused || state.replacement().is_some() {
         return Ok(());
     }
-    let is_free = [offerer, answerer].map(|leg| leg.may_request(&Method::Invite, true));
-    if is_free.contains(&false) {
+    let Some(callee) = state.callee else {
+        return Ok(());
+    };
+
+    let (offering_side, offerer_id, answerer_id) = if call.state.callee_offered {
+        (CallSide::Callee, callee, state.caller)
+    } else {
+        (CallSide::Caller, state.caller, callee)
+    };
+    let legs = call.context().legs;
+    let live_leg = |id| legs.leg(id).filter(|leg| leg.ended().is_none());
+    let (Some(offerer), Some(answerer)) = (live_leg(offerer_id), live_leg(answerer_id)) else {
+        return Ok(());
+    };
+
+    // Wait until no offer is outstanding on either leg.
+    if state.sdp_sync.mark != 0 {
+        return Ok(());
+    }
+    if !offerer.may_request(&Method::Invite, true) || !answerer.may_request(&Method::Invite, true) {
         call.set_timer(RESYNC_TIMER, BUSY_POLL);
         return Ok(());
     }
     call.cancel_timer(RESYNC_TIMER);
-    let at = usize::from(relay_queue::is_browser_leg(call, callee));
-    call.state.retire_session(1 - at);
+
+    // Only the session of the callee that has answered is still needed.
+    let index = usize::from(relay_queue::uses_second_session(call, callee));
+    call.state.retire_session(1 - index);
     call.state.offers = [None, None];
-    let [offer, answer] = [offerer, answerer].map(|leg| &leg.dialog().session.remote);
+
+    let offer = &offerer.dialog().session.remote;
+    let answer = &answerer.dialog().session.remote;
     if offer.is_empty() || answer.is_empty() {
         return call.state.free_retired();
     }
-    let rewritten = relay_queue::exchange(router, &call.at(ids[0]), at, offer, answer);
-    let [offered, answered] = rewritten.map_err(|op| (at, op))?;
-    let is_current =
-        |which, sent: &[u8]| is_equivalent(sent, if which == first { &answered } else { &offered });
+    let rewritten = relay_queue::exchange(router, &call.at(offerer_id), index, offer, answer);
+    let [offered, answered] = rewritten.map_err(|step| NeededOp::new(index, step))?;
+
+    let is_current = |side, sent: &[u8]| {
+        let expected = if side == offering_side {
+            &answered
+        } else {
+            &offered
+        };
+        is_equivalent(sent, expected)
+    };
     with_inner(router, call, |call| {
         reinvite::sync_sdp(call, Some(&is_current));
     });
     relay_queue::release(router, call)?;
-    let joined = &call.state.joined;
+
     // A draining engine carries the media until both UAs have moved off it.
-    if joined.conversation.mark != 0 || joined.renewal.is_some() || !joined.pending.is_empty() {
+    let state = &call.state.b2bua;
+    if state.sdp_sync.mark != 0 || state.renegotiation.is_some() || !state.pending.is_empty() {
         return Ok(());
     }
     call.state.free_retired()
@@ -383,68 +469,112 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
 
 /// Returns the [`RelayContext::hold`] to send if a redial has just started or ended.
 fn next_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
-    let caller = call.context().legs.leg(call.state.joined.caller)?;
-    let redial = call.state.joined.tail.redial.as_mut()?;
+    let caller = call.context().legs.leg(call.state.b2bua.caller)?;
+    let redial = call.state.b2bua.tail.redial.as_mut()?;
     let file = redial.hold.as_ref()?;
+
     // The engine cannot play to a caller that receives no audio.
-    let is_wanted = redial.schedule.is_running()
-        && !crate::media::sdp::is_hold(&caller.dialog().session.remote);
-    let has_changed = std::mem::replace(&mut redial.is_holding, is_wanted) != is_wanted;
-    has_changed.then(|| {
-        if is_wanted {
-            file.clone()
-        } else {
-            String::new()
-        }
+    let is_wanted = redial.schedule.is_running() && !is_hold(&caller.dialog().session.remote);
+    if redial.is_holding == is_wanted {
+        return None;
+    }
+
+    redial.is_holding = is_wanted;
+    Some(if is_wanted {
+        file.clone()
+    } else {
+        String::new()
     })
 }
 
+/// Records the result of the outstanding engine request. If the engine cannot serve the call, the
+/// first waiting message fails.
 fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome: &TaskOutcome) {
     let state = &mut *call.state;
     state.context = None;
-    let Some((index, request)) = state.order.take().filter(|(index, _)| *index < 2) else {
+    let Some((index @ 0..2, request)) = state.outstanding.take() else {
         return;
     };
-    if matches!(request.deed, RelayOp::Free { .. }) {
+    let RelayRequest {
+        deed: op,
+        memo: sent_memo,
+        ..
+    } = request;
+    if matches!(op, RelayOp::Free { .. }) {
         return; // Orphan cleanup covers a failed delete.
     }
+
     let bytes = outcome.as_ref().ok();
     let response = bytes.and_then(|bytes| postcard::from_bytes(bytes).ok());
     let MediaResponse { memo, done } = response.unwrap_or(MediaResponse {
-        memo: request.memo,
+        memo: sent_memo,
         done: StepResult::Lost,
     });
     state.sessions[index].memo = memo;
+
     let (rejection, pause) = match done {
-        StepResult::Nothing if request.deed == RelayOp::Attend => return,
+        StepResult::Nothing if op == RelayOp::Attend => return,
         StepResult::Described(rewritten) => {
             // Only an answer resets the count. An engine that accepts offers but loses answers
             // would otherwise be retried for ever.
-            if matches!(request.deed, RelayOp::Answer(_)) {
+            if matches!(op, RelayOp::Answer(_)) {
                 state.losses = 0;
             }
-            state.sessions[1 - index].on_sibling_changed(&request.deed);
-            return state.sessions[index].record(&request.deed, rewritten);
+            state.sessions[1 - index].on_sibling_changed(&op);
+            return state.sessions[index].record(&op, rewritten);
         }
         StepResult::Refused(reason) => {
             state.sessions[index].invalidate();
             tracing::info!(key = ?call.id(), why = reason, "the media engine rejected the SDP");
-            (Reply::new(488), 30)
+            (Reply::new(488), REJECTED_PAUSE)
         }
         _ => {
             state.retire_session(index);
-            state.joined.conversation.reset();
+            state.b2bua.sdp_sync.reset();
             state.losses = state.losses.saturating_add(1);
             if state.losses < LOSSES_MAX {
                 return;
             }
-            (unavailable(), 1)
+            (unavailable(), UNREACHABLE_PAUSE)
         }
     };
+
     if !relay_queue::fail_first(router, call, &rejection) {
         call.state.paused = true;
-        call.set_timer(RESYNC_TIMER, Duration::from_secs(pause));
+        call.set_timer(RESYNC_TIMER, pause);
     }
+}
+
+/// Starts the task that sends an operation to the engine. See [`RelayContext::hold`] for `hold`.
+fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<String>) {
+    let NeededOp {
+        session: index,
+        step: RelayStep { op, profile },
+    } = needed;
+    let state = &mut *call.state;
+
+    // A later loss event sets the flag again.
+    state.sessions[index].is_suspect = false;
+    state.request_number = state.request_number.wrapping_add(1);
+
+    let memo = match op {
+        RelayOp::Free { .. } => state.retired.pop().unwrap_or_default(),
+        _ => state.sessions[index].memo.clone(),
+    };
+    let request = RelayRequest {
+        number: state.request_number,
+        memo,
+        deed: op,
+    };
+    state.outstanding = Some((index, request));
+    state.context = Some(RelayContext {
+        profile,
+        sibling: state.sessions[1 - index].memo.clone(),
+        is_monitored: state.b2bua.tail.redial.is_some(),
+        hold,
+    });
+
+    call.run_task(ENGINE_TASK, Task::of_state(TASK));
 }
 
 impl App for Relay {
@@ -469,21 +599,23 @@ impl App for Relay {
     }
 
     fn redial_targets<'s>(&self, state: &'s Relayed, leg: LegId) -> Option<&'s [String]> {
-        self.0.redial_targets(&state.joined, leg)
+        self.b2bua().redial_targets(&state.b2bua, leg)
     }
 
     fn on_reconciled(&self, state: &mut Relayed) {
         state.sessions.iter_mut().for_each(RelaySession::invalidate);
-        state.orders = state.orders.wrapping_add(STEPS_SKIPPED);
+        state.request_number = state.request_number.wrapping_add(STEPS_SKIPPED);
     }
 
     fn payload(&self, _: CallId, state: &Relayed, _: TaskId) -> Bytes {
-        let (order, context) = (
-            state.order.as_ref(),
-            state.context.clone().unwrap_or_default(),
-        );
-        let request = order.and_then(|(_, request)| postcard::to_stdvec(&(request, context)).ok());
-        request.unwrap_or_default().into()
+        let Some((_, request)) = &state.outstanding else {
+            return Bytes::new();
+        };
+
+        let context = state.context.clone().unwrap_or_default();
+        postcard::to_stdvec(&(request, context))
+            .unwrap_or_default()
+            .into()
     }
 
     fn on_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
@@ -495,39 +627,19 @@ impl App for Relay {
             }
             self.handle_event(call, event);
         }
-        if call.state.order.is_some() {
+
+        if call.state.outstanding.is_some() {
             return;
         }
+
         let hold = next_hold_change(call);
         let needed = match hold {
-            Some(_) => Err((0, RelayOp::Attend.into())),
+            Some(_) => Err(NeededOp::new(0, RelayOp::Attend)),
             None => self.advance(call),
         };
-        let Err((index, RelayStep(op, profile))) = needed else {
-            return;
-        };
-        let state = &mut *call.state;
-        // A later loss event sets the flag again.
-        state.sessions[index].doubted = false;
-        state.orders = state.orders.wrapping_add(1);
-        let memo = match op {
-            RelayOp::Free { .. } => state.left.pop().unwrap_or_default(),
-            _ => state.sessions[index].memo.clone(),
-        };
-        let request = RelayRequest {
-            number: state.orders,
-            memo,
-            deed: op,
-        };
-        let sibling = state.sessions[1 - index].memo.clone();
-        state.context = Some(RelayContext {
-            profile,
-            sibling,
-            is_monitored: state.joined.tail.redial.is_some(),
-            hold,
-        });
-        state.order = Some((index, request));
-        call.run_task(ENGINE_TASK, Task::of_state(TASK));
+        if let Err(needed) = needed {
+            send_to_engine(call, needed, hold);
+        }
     }
 }
 

@@ -44,60 +44,79 @@ pub(super) enum SyncStep {
     Renegotiate,
 }
 
+/// The response to a one-sided offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OfferOutcome {
+    Accepted,
+    /// The offer can be repeated later or with another method.
+    Retry,
+    /// Any other failure. It leads to a full renegotiation.
+    Rejected,
+}
+
 /// The progress of bringing two legs' SDP in sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SdpSync {
     /// The mark of our outstanding offer, or 0 if there is none.
     pub mark: u32,
     /// The number of offers sent since a UA last changed the session.
-    tells: u8,
+    #[serde(rename = "tells")]
+    offers: u8,
     /// Whether the attempts are exhausted. Both sides then keep their current SDP.
-    over: bool,
+    #[serde(rename = "over")]
+    is_exhausted: bool,
 }
 
 impl SdpSync {
     /// Resets the attempts after a UA has requested a change, because they may succeed this time.
     pub(super) fn reset(&mut self) {
-        (self.tells, self.over) = (0, false);
+        self.offers = 0;
+        self.is_exhausted = false;
     }
 
     /// Returns the next action.
     pub(super) fn step(&self, caller: LegSdp<'_>, callee: LegSdp<'_>) -> SyncStep {
-        let is_stale = |side: LegSdp<'_>, other: LegSdp<'_>| {
-            !other.remote.is_empty() && !same_except_origin(side.local, other.remote)
+        let is_stale = |leg: LegSdp<'_>, other: LegSdp<'_>| {
+            !other.remote.is_empty() && !same_except_origin(leg.local, other.remote)
         };
-        let (which, side) = match (is_stale(caller, callee), is_stale(callee, caller)) {
-            (true, _) => (CallSide::Caller, caller),
-            (false, true) => (CallSide::Callee, callee),
-            (false, false) => return SyncStep::Idle,
+        let (side, stale, other) = if is_stale(caller, callee) {
+            (CallSide::Caller, caller, callee)
+        } else if is_stale(callee, caller) {
+            (CallSide::Callee, callee, caller)
+        } else {
+            return SyncStep::Idle;
         };
-        let is_free = caller.method.is_some() && callee.method.is_some();
-        match side.method.filter(|_| is_free) {
-            _ if self.over || self.mark != 0 => SyncStep::Idle,
-            None => SyncStep::Idle,
-            Some(_) if self.tells >= OFFERS_MAX => SyncStep::Renegotiate,
-            Some(method) => SyncStep::Offer(which, method.clone()),
+
+        let (Some(method), Some(_)) = (stale.method, other.method) else {
+            return SyncStep::Idle;
+        };
+
+        if self.is_exhausted || self.mark != 0 {
+            SyncStep::Idle
+        } else if self.offers >= OFFERS_MAX {
+            SyncStep::Renegotiate
+        } else {
+            SyncStep::Offer(side, method.clone())
         }
     }
 
     /// Records that an offer was sent in the request with this mark.
     pub(super) fn on_offer_sent(&mut self, mark: u32) {
         self.mark = mark;
-        self.tells = self.tells.saturating_add(1);
+        self.offers = self.offers.saturating_add(1);
     }
 
-    /// Records the response to that offer. `later` means that it can be retried later or with
-    /// another method. Any other rejection leads to a full renegotiation.
-    pub(super) fn on_response(&mut self, accepted: bool, later: bool) {
+    /// Records the response to that offer.
+    pub(super) fn on_response(&mut self, outcome: OfferOutcome) {
         self.mark = 0;
-        if !accepted && !later {
-            self.tells = OFFERS_MAX;
+        if outcome == OfferOutcome::Rejected {
+            self.offers = OFFERS_MAX;
         }
     }
 
     /// Records that a full renegotiation has started. No attempt follows it.
     pub(super) fn on_renegotiation(&mut self) {
-        self.over = true;
+        self.is_exhausted = true;
     }
 }
 
@@ -144,7 +163,7 @@ mod tests {
             sync.on_offer_sent(mark);
             let next = step(&sync, &old, &new, both);
             assert_eq!(next, SyncStep::Idle, "our offer is outstanding");
-            sync.on_response(true, false);
+            sync.on_response(OfferOutcome::Accepted);
         }
         assert_eq!(step(&sync, &old, &new, both), SyncStep::Renegotiate);
         sync.on_renegotiation();
@@ -152,7 +171,7 @@ mod tests {
         sync.reset();
         assert_eq!(step(&sync, &old, &new, both), caller);
         sync.on_offer_sent(9);
-        sync.on_response(false, false);
+        sync.on_response(OfferOutcome::Rejected);
         let next = step(&sync, &old, &new, both);
         assert_eq!(next, SyncStep::Renegotiate, "the offer was rejected");
         let silent = side(b"", b"", Some(invite));

@@ -4,13 +4,14 @@
 //! offer has keys, and they are removed for each callee that does not need them. The engine is set
 //! to a callee's profile when that callee sends SDP.
 
-use callring_app::{Call, Callee, Dial, Event, Leg, LegId, Method, Source};
+use callring_app::{Call, Callee, Dial, Event, LegId, Method, Source};
 use callring_base::flow::Flow;
 use callring_sip::dialog::DialogState;
 use callring_sip::sdp::description::Description;
 
 use super::router::Router;
 use super::state::State;
+use crate::common::peer_table;
 use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::{Requirement, is_webrtc};
@@ -20,15 +21,12 @@ pub(super) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
     let Some(profiles) = router.media_profiles() else {
         return Requirement::None;
     };
+
+    let is_srtp = |profile: &MediaProfile| *profile == MediaProfile::Srtp;
     match peer.and_then(|peer| profiles.get(peer)) {
         Some(MediaProfile::Rtp) => Requirement::Rtp,
         Some(MediaProfile::Srtp) => Requirement::Srtp,
-        _ if profiles
-            .values()
-            .any(|profile| *profile == MediaProfile::Srtp) =>
-        {
-            Requirement::NoAddedKeys
-        }
+        _ if profiles.values().any(is_srtp) => Requirement::NoAddedKeys,
         _ => Requirement::None,
     }
 }
@@ -52,7 +50,7 @@ fn of_callee<S>(
     let by_flow = || {
         router.peer_from(Source {
             user,
-            ..call.context().books.source_of(flow?)
+            ..peer_table(call).source_of(flow?)
         })
     };
     of_peer(router, router.peer_of(target).or_else(by_flow))
@@ -63,33 +61,41 @@ pub(super) fn of_leg<S>(
     router: &dyn Router,
     call: &Call<'_, S>,
     state: &State,
-    id: Option<LegId>,
+    id: LegId,
 ) -> Requirement {
+    if router.media_profiles().is_none() {
+        return Requirement::None;
+    }
     let context = call.context();
-    let leg = router.media_profiles().and_then(|_| context.legs.leg(id?));
-    let Some(flow) = leg.map(|leg| &leg.dialog().flow) else {
+    let Some(leg) = context.legs.leg(id) else {
         return Requirement::None;
     };
+    if is_internal_leg(call, id) {
+        return of_peer(router, None);
+    }
 
     // After a transfer, the latest target is not that of an earlier callee.
-    let is_current = |leg: &Leg| {
-        id == state.callee
-            || leg.dialog().stage == DialogState::Early
-            || !state.answered
-                && id
-                    .and_then(|id| context.legs.root(id))
-                    .is_some_and(|root| state.is_callee(root))
+    let is_being_dialled = || {
+        !state.answered
+            && context
+                .legs
+                .root(id)
+                .is_some_and(|root| state.is_callee(root))
     };
-    let is_internal = id.is_some_and(|id| is_internal_leg(call, id));
-    if is_internal {
-        return of_peer(router, None);
-    } else if leg.is_some_and(|leg| leg.is_outgoing() && is_current(leg)) {
-        return of_callee(router, call, &state.trying, Some(flow));
+    let is_current = || {
+        state.callee == Some(id) || leg.dialog().stage == DialogState::Early || is_being_dialled()
+    };
+    let flow = &leg.dialog().flow;
+    if leg.is_outgoing() && is_current() {
+        return of_callee(router, call, &state.current_target, Some(flow));
     }
-    let user = context.user.filter(|(own, _)| Some(*own) == id);
+
+    let user = context
+        .user
+        .filter(|(authenticated, _)| *authenticated == id);
     let source = Source {
         user: user.map(|(_, user)| user.as_str()),
-        ..context.books.source_of(flow)
+        ..peer_table(call).source_of(flow)
     };
     of_peer(router, router.peer_from(source))
 }
@@ -107,15 +113,16 @@ pub(super) fn adapt_offer<S>(
         return offer;
     }
 
-    let requirement = of_callee(router, call, &state.trying, dial.way.as_deref());
+    let requirement = of_callee(router, call, &state.current_target, dial.way.as_deref());
     let mut sdp = Description::parse(&offer);
     let profile = requirement.profile(&Description::parse(original), &Description::parse(""));
-    match profile.filter(|_| !is_webrtc(&sdp)) {
-        Some(profile) => {
+
+    match profile {
+        Some(profile) if !is_webrtc(&sdp) => {
             profile.restrict(&mut sdp);
             sdp.to_string()
         }
-        None => offer,
+        _ => offer,
     }
 }
 

@@ -36,16 +36,21 @@ pub struct Peer {
 impl Peer {
     /// Returns whether `source` meets all of this peer's criteria.
     pub(super) fn matches(&self, source: Source<'_>) -> bool {
-        let named = self.rules.names.iter().any(|name| !name.called);
-        let has_address = !self.sources.is_empty() || named;
-        let known = source.peer == Some(self.rules.name.as_str());
-        let from_address = known || self.is_at(source.address.to_canonical());
+        let has_source_name = self.rules.names.iter().any(|name| !name.called);
+        let requires_address = !self.sources.is_empty() || has_source_name;
         let authenticates = !self.tls_names.is_empty() || self.user.is_some() || self.registered;
-        let user = self.user.as_deref();
-        (self.tls_names.is_empty() || self.matches_certificate(source.names))
-            && (user.is_none() || user == source.user)
-            && (!self.registered || source.user.is_some())
-            && (from_address || authenticates && !has_address)
+
+        let is_resolved = source.peer == Some(self.rules.name.as_str());
+        let is_at_address = is_resolved || self.is_at(source.address.to_canonical());
+        let address_matches = is_at_address || (authenticates && !requires_address);
+
+        let user_matches = self.user.is_none() || self.user.as_deref() == source.user;
+        let is_registered_if_required = !self.registered || source.user.is_some();
+
+        address_matches
+            && user_matches
+            && is_registered_if_required
+            && (self.tls_names.is_empty() || self.matches_certificate(source.names))
     }
 
     /// Ranks how specific the criteria are. Of two matching peers, the more specific one wins.
@@ -70,9 +75,8 @@ impl Peer {
 
     /// Returns whether `address` is among the peer's configured networks or addresses.
     pub(super) fn is_at(&self, address: IpAddr) -> bool {
-        let mut addresses = self.rules.addresses.iter();
-        let mut sources = self.sources.iter();
-        sources.any(|net| net.contains(&address)) || addresses.any(|one| one.ip() == address)
+        self.sources.iter().any(|net| net.contains(&address))
+            || self.rules.addresses.iter().any(|own| own.ip() == address)
     }
 }
 
@@ -80,9 +84,10 @@ impl Peer {
 #[doc(hidden)]
 pub fn split(target: &str) -> (&str, Option<&str>) {
     // The user part may contain semicolons, and the caller may have chosen it.
-    let suffix = target.rsplit_once(";peer=");
-    let named = suffix.filter(|(_, name)| !name.contains('@'));
-    named.map_or((target, None), |(uri, name)| (uri, Some(name)))
+    match target.rsplit_once(";peer=") {
+        Some((uri, name)) if !name.contains('@') => (uri, Some(name)),
+        _ => (target, None),
+    }
 }
 
 /// Returns the peer at `target`. Among several, it prefers the one that the target names, then the
@@ -92,13 +97,19 @@ pub fn peer_for_target<'p>(peers: &'p [Peer], target: &str) -> Option<&'p Peer> 
     let (target, named) = split(target);
     let address = next_hop_of(target, &[]).address();
     let host = Uri::parse(target).ok()?.host;
+
     let candidates = peers.iter().filter(|peer| match address {
         Some(address) => peer.is_at(address.ip().to_canonical()),
-        None => peer.rules.names.iter().any(|one| one.is_of(host.as_str())),
+        None => peer
+            .rules
+            .names
+            .iter()
+            .any(|name| name.is_of(host.as_str())),
     });
+
     candidates.min_by_key(|peer| {
-        let exact = address.is_some_and(|address| peer.rules.addresses.contains(&address));
-        (named != Some(&peer.rules.name), !exact)
+        let has_port = address.is_some_and(|address| peer.rules.addresses.contains(&address));
+        (named != Some(&peer.rules.name), !has_port)
     })
 }
 
@@ -113,8 +124,9 @@ pub(super) fn is_server(
             || peer.rules.names.iter().any(|name| name.called)
             || routed.any(|address| peer.is_at(address.ip()));
     }
-    let own = next_hop_of(target, &[]).address();
-    own.is_some_and(|own| routed.any(|address| address.ip() == own.ip().to_canonical()))
+
+    let hop = next_hop_of(target, &[]).address();
+    hop.is_some_and(|hop| routed.any(|address| address.ip() == hop.ip().to_canonical()))
 }
 
 /// Returns the peer that a registered user belongs to, regardless of the source address.
@@ -137,11 +149,16 @@ pub(super) fn peer_for_request<'p>(
     let fits = |peer: &Peer| {
         // If several peers' host names resolve to one address, `source` names only one of them.
         let is_own = |name: &PeerName| peer.rules.names.iter().any(|own| own.is_of(name.host()));
-        let same = source.peer == Some(&first.rules.name) && first.rules.names.iter().all(is_own);
+        let has_same_hosts =
+            source.peer == Some(&first.rules.name) && first.rules.names.iter().all(is_own);
+
         let mut source = source;
-        source.peer = same.then_some(&*peer.rules.name).or(source.peer);
+        if has_same_hosts {
+            source.peer = Some(&peer.rules.name);
+        }
         peer.specificity() == first.specificity() && peer.matches(source)
     };
+
     let uris = [request.request_uri(), header_uri(request, "To")];
     uris.into_iter().find_map(|uri| {
         let user = Uri::parse(uri).ok()?.user?;

@@ -16,19 +16,22 @@ pub struct PlacementRule {
 }
 
 impl PlacementRule {
+    /// Returns the label and the affinity key for the call that `invite` starts.
     pub(super) fn hint(&self, invite: &Message) -> PlacementHint<'_> {
-        let value = |name: &str| {
+        let affinity_key = |name: &str| {
             let value = invite.header_named(name)?;
             if !is_among(name, &["From", "To"]) {
                 return Some(value.to_owned());
             }
+
             let uri = uri_of(value);
             let user = Uri::parse(uri).ok().and_then(|uri| uri.user_text());
             Some(user.as_deref().unwrap_or(uri).to_owned())
         };
+
         PlacementHint {
             label: self.label.as_deref(),
-            affinity: self.affinity.as_deref().and_then(value),
+            affinity: self.affinity.as_deref().and_then(affinity_key),
         }
     }
 }

@@ -21,11 +21,12 @@ pub(super) const ROUTE_TASK: TaskId = 1;
 pub(super) fn apply(
     router: &dyn Router,
     call: &mut Call<'_>,
-    (request, source): (&Message, Source<'_>),
+    request: &Message,
+    source: Source<'_>,
     invite: &Message,
 ) -> Result<Option<Task>, Reply> {
     let plan = router.route(request, source)?;
-    Ok(adopt(router, call, plan, (request, source), invite))
+    Ok(adopt(router, call, plan, request, source, invite))
 }
 
 /// Like [`apply`], with the plan that the router has returned.
@@ -33,23 +34,27 @@ pub(super) fn adopt(
     router: &dyn Router,
     call: &mut Call<'_>,
     mut plan: Plan,
-    (request, source): (&Message, Source<'_>),
+    request: &Message,
+    source: Source<'_>,
     invite: &Message,
 ) -> Option<Task> {
     let farm = router.farm_options(request, source);
-    let retry = challenges::targets_of_retry(call, request, (&farm, &plan));
+    let retry = challenges::targets_of_retry(call, request, &farm, &plan);
     call.state.targets = retry.unwrap_or_else(|| balance::ordered_targets(&farm, call, &mut plan));
-    call.state.rules = plan.rules;
+    call.state.header_policy = plan.rules;
+
     call.state.tail.redial = None;
     redial::prepare(call, farm, invite);
     challenges::drop_other_targets(call, request);
-    call.state.trail.redirects = plan.redirects;
+
+    call.state.redirect_history.redirects = plan.redirects;
     call.state.ring_ms = ms(plan.ring_timeout);
     let options = router.route_options(request, source);
     call.state.tail.update(|extension| {
         extension.failover = options.failover;
         extension.executes_transfers |= options.executes_transfers;
     });
+
     plan.ask
 }
 
@@ -60,13 +65,15 @@ pub(super) fn invite_for(uri: &str, from: &str, fields: &Fields, sdp: &[u8]) -> 
         "INVITE {uri} SIP/2.0\r\nVia: SIP/2.0/UDP callring.invalid;branch=z9hG4bK0\r\n\
          Max-Forwards: 70\r\nFrom: {from};tag=0\r\nTo: <{uri}>\r\nCall-ID: 0\r\nCSeq: 1 INVITE\r\n"
     );
-    let kind = (!sdp.is_empty()).then(|| ("Content-Type".to_owned(), SDP.to_owned()));
-    for (name, value) in fields.iter().chain(&kind) {
+
+    let content_type = (!sdp.is_empty()).then(|| ("Content-Type".to_owned(), SDP.to_owned()));
+    for (name, value) in fields.iter().chain(&content_type) {
         if value.contains(['\r', '\n']) {
             return None;
         }
         text += &format!("{name}: {value}\r\n");
     }
+
     text += &format!("Content-Length: {}\r\n\r\n", sdp.len());
     Message::parse(Bytes::from([text.as_bytes(), sdp].concat())).ok()
 }

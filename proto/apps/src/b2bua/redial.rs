@@ -12,9 +12,9 @@ use callring_app::{
 use super::bridge::complete_invite;
 use super::identity::{Party, Trust};
 use super::offer_answer::SdpSync;
-use super::peers;
 use super::router::{FarmOptions, Router};
 use super::state::{Call, RedialState};
+use super::{challenges, peers};
 use crate::common::{ms, retry_later};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::redial::{HEADERS, Redial, RedialStep, server_lost};
@@ -29,14 +29,19 @@ pub(super) fn prepare(call: &mut Call<'_>, options: FarmOptions, invite: &Messag
     if !options.redial {
         return;
     }
+
     // Every forwarded message passes the policy, so no caller can resume another's session.
-    call.state.rules.drop.extend(HEADERS.map(str::to_owned));
+    call.state
+        .header_policy
+        .drop
+        .extend(HEADERS.map(str::to_owned));
+
     if invite.bytes().len() > INVITE_BYTES_MAX {
         let text = "the INVITE is larger than 16 KiB, so the call cannot be redialled";
         tracing::warn!(key = ?call.id(), "{text}");
         call.push_command(Command::Warning(text.to_owned()));
         let key = (HEADERS[0].to_owned(), call.id().to_string());
-        call.state.rules.add.push(key);
+        call.state.header_policy.add.push(key);
     } else {
         call.state.tail.redial = Some(Box::new(RedialState {
             invite: invite.clone(),
@@ -56,28 +61,27 @@ pub(super) fn keep_targets(call: &mut Call<'_>) {
             .state
             .targets
             .iter()
-            .filter(|one| Callee::of(one).is_none());
+            .filter(|target| Callee::of(target).is_none());
         redial.schedule.targets = servers.cloned().collect();
     }
 }
 
 /// Handles an event if it belongs to a redial, and returns whether it does.
 pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) -> bool {
-    let Some(redial) = call
-        .state
-        .tail
-        .redial
-        .as_ref()
-        .filter(|_| call.state.answered)
-    else {
+    let Some(redial) = &call.state.tail.redial else {
         return false;
     };
+    if !call.state.answered {
+        return false;
+    }
+
     let is_callee = call.state.callee == Some(call.leg());
     let is_attempt = redial.leg == Some(call.dialled());
+
     match event {
         Event::Ended { .. } if call.leg() == call.state.caller => {
-            with_redial(call, |call, one| {
-                one.schedule.finish(call, RedialStage::Cancelled);
+            with_redial(call, |call, redial| {
+                redial.schedule.finish(call, RedialStage::Cancelled);
             });
             call.state.tail.redial = None;
             call.cancel_timer(REDIAL_TIMER);
@@ -97,7 +101,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
             && matches!(response.status(), Some(408 | 481))
             && !matches!(method, Method::Notify | Method::Subscribe) =>
         {
-            if let Some(request) = call.state.take_pending(|one| one.mark == *mark) {
+            if let Some(request) = call.state.take_pending(|request| request.mark == *mark) {
                 call.at(request.from).respond(request.id, retry_later());
             }
             return true;
@@ -107,9 +111,12 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
             method: Method::Invite,
             message,
         } if is_attempt => {
-            let is_answered = message.as_ref().is_some_and(|one| one.status() < Some(300));
+            let is_answered = message
+                .as_ref()
+                .is_some_and(|response| response.status() < Some(300));
             with_redial(call, |call, redial| {
                 redial.leg = None;
+
                 if is_answered {
                     call.state.callee = Some(call.leg());
                     redial.schedule.finish(call, RedialStage::Connected);
@@ -128,6 +135,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         Event::Timer(REDIAL_TIMER) => {}
         _ => return false,
     }
+
     with_redial(call, |call, redial| advance(router, call, redial));
     true
 }
@@ -139,6 +147,7 @@ fn is_loss(call: &Call<'_>, cause: EndCause) -> bool {
     matches!(cause, EndCause::Lost | EndCause::OwnBye) && caller.is_some_and(|leg| !leg.is_ending())
 }
 
+/// Runs `action` on the call and its redial state, which is detached meanwhile, if it has one.
 fn with_redial<T>(
     call: &mut Call<'_>,
     action: impl FnOnce(&mut Call<'_>, &mut RedialState) -> T,
@@ -151,43 +160,52 @@ fn with_redial<T>(
 
 /// Detaches the caller from its lost callee. Returns false if the call cannot be redialled.
 fn start(call: &mut Call<'_>) -> bool {
-    let lost = call.state.trying.clone();
-    if with_redial(call, |call, one| one.schedule.start(call, &lost)) != Some(true) {
+    let lost = call.state.current_target.clone();
+    if with_redial(call, |call, redial| redial.schedule.start(call, &lost)) != Some(true) {
         return false;
     }
+
     let mut call = call.at(call.state.caller);
     for request in std::mem::take(&mut call.state.pending) {
         if request.from == call.leg() {
             call.respond(request.id, retry_later());
         }
     }
+
     let caller = call.context().legs.leg(call.leg());
     if caller.is_some_and(callring_app::Leg::awaits_answer) {
         call.answer(call.dialog().session.local.clone());
     }
-    let state = &mut *call.state;
-    (state.callee, state.renewal, state.conversation) = (None, None, SdpSync::default());
+
+    call.state.callee = None;
+    call.state.renegotiation = None;
+    call.state.sdp_sync = SdpSync::default();
     true
 }
 
+/// Takes the next step of a running redial, unless an attempt is outstanding.
 fn advance(router: &dyn Router, call: &mut Call<'_>, redial: &mut RedialState) {
     if redial.leg.is_some() || !redial.schedule.is_running() {
         return;
     }
+
     match redial.schedule.step(call, |target| router.peer_of(target)) {
         RedialStep::Dial(target) => {
             call.state.parties.callee = Party::new(Trust::of_target(router, &target));
-            call.state.trying.clone_from(&target);
+            call.state.current_target.clone_from(&target);
+
             let dialog = call.at(call.state.caller).dialog().clone();
-            let dial = Dial::new(peers::split(&target).0, &dialog.remote_uri);
+            let (uri, _) = peers::split(&target);
+            let dial = Dial::new(uri, &dialog.remote_uri);
             let mut dial = complete_invite(call, dial, &redial.invite).offer(dialog.session.remote);
             redial.schedule.complete(call, &mut dial);
-            super::challenges::select_credentials(router, call, &redial.invite, &mut dial);
+            challenges::select_credentials(router, call, &redial.invite, &mut dial);
+
             let target = Target::new(&target, ChosenBy::Route);
             redial.leg = target.start_leg(call, router, dial, Priority::Redial).ok();
         }
-        RedialStep::WaitUntil(at) => {
-            let wait = at.saturating_sub(ms(call.age()));
+        RedialStep::WaitUntil(deadline) => {
+            let wait = deadline.saturating_sub(ms(call.age()));
             call.set_timer(REDIAL_TIMER, Duration::from_millis(wait));
         }
         RedialStep::GiveUp => {

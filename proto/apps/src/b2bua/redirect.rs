@@ -18,14 +18,15 @@ const FOLLOWED_MAX: usize = 8;
 pub(super) struct RedirectHistory {
     pub(super) redirects: Redirects,
     /// Every target tried so far.
-    been: Vec<String>,
+    #[serde(rename = "been")]
+    tried: Vec<String>,
 }
 
 impl RedirectHistory {
     /// Records that `target` is being tried.
     pub(super) fn record(&mut self, target: &str) {
         if self.redirects == Redirects::Follow {
-            self.been.push(target.to_owned());
+            self.tried.push(target.to_owned());
         }
     }
 
@@ -35,23 +36,27 @@ impl RedirectHistory {
         if self.redirects != Redirects::Follow || !matches!(response.status(), Some(300..=302)) {
             return Vec::new();
         }
+
         let contacts = response.values(HeaderName::Contact);
         let contacts = contacts.filter_map(|value| NameAddr::parse(value).ok());
         let mut found: Vec<(u16, String)> = Vec::new();
         for contact in contacts {
             // A Request-URI has no headers (RFC 3261 19.1.1).
             let target = contact.uri.without_headers();
-            let known = found.iter().any(|(_, other)| other == target);
-            let tried = self.been.iter().any(|other| other == target);
-            let left = self.been.len() + found.len() < FOLLOWED_MAX;
-            let allowed = Target::new(target, ChosenBy::Redirect)
+
+            let is_duplicate = found.iter().any(|(_, other)| other == target);
+            let was_tried = self.tried.iter().any(|other| other == target);
+            let has_room = self.tried.len() + found.len() < FOLLOWED_MAX;
+            let is_allowed = Target::new(target, ChosenBy::Redirect)
                 .check(router)
                 .is_ok();
-            if left && allowed && !known && !tried {
+
+            if has_room && is_allowed && !is_duplicate && !was_tried {
                 let q = contact.params.get("q").map(|param| param.text());
                 found.push((weight(q.as_deref()), target.to_owned()));
             }
         }
+
         // Stable: ties keep their order.
         found.dyn_sort_by_key(|(weight, _)| std::cmp::Reverse(*weight));
         found.into_iter().map(|(_, target)| target).collect()

@@ -20,38 +20,41 @@ fn parse_progress(notify: &Message) -> Option<ReferProgress> {
     let line = str::from_utf8(notify.body()).ok()?.lines().next()?.trim();
     let state = notify.header(HeaderName::SubscriptionState)?;
     let state = state.split(';').next().unwrap_or_default().trim();
+
     line.starts_with("SIP/2.0 ").then(|| ReferProgress {
         line: line.to_owned(),
         last: state.eq_ignore_ascii_case("terminated"),
     })
 }
 
-fn send_progress(call: &mut Call<'_>, number: u32, progress: &ReferProgress) {
+fn send_progress(call: &mut Call<'_>, cseq: u32, progress: &ReferProgress) {
     // The initial 100 Trying was sent when the REFER was accepted.
     if progress.last || progress.line != "SIP/2.0 100 Trying" {
-        call.notify(number, &progress.line, progress.last);
+        call.notify(cseq, &progress.line, progress.last);
     }
 }
 
-/// Records that this leg's UA accepted the REFER with CSeq `number` from the leg `from`. `early` is
+/// Records that this leg's UA accepted the REFER with CSeq `cseq` from the leg `from`. `early` is
 /// an outcome that arrived before the response.
 pub(super) fn on_accepted(
     call: &mut Call<'_>,
-    (from, number): (LegId, u32),
+    from: LegId,
+    cseq: u32,
     accepted: &Message,
     early: Option<ReferProgress>,
 ) {
-    let last = early.as_ref().is_some_and(|outcome| outcome.last);
-    if !last {
-        call.state.referred.push(ForwardedRefer {
+    let has_ended = early.as_ref().is_some_and(|outcome| outcome.last);
+    if !has_ended {
+        call.state.accepted_refers.push(ForwardedRefer {
             from,
-            number,
+            received_cseq: cseq,
             to: call.leg(),
-            asked: accepted.cseq_number(),
+            sent_cseq: accepted.cseq_number(),
         });
     }
+
     if let Some(outcome) = early {
-        send_progress(&mut call.at(from), number, &outcome);
+        send_progress(&mut call.at(from), cseq, &outcome);
     }
 }
 
@@ -61,24 +64,39 @@ pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
     let Some(outcome) = parse_progress(notify) else {
         return;
     };
+
     let leg = call.leg();
     let event = notify.header(HeaderName::Event).unwrap_or_default();
-    let mut params = event.split(';').skip(1).map(str::trim);
-    let asked = params.find_map(|param| param.strip_prefix("id=")?.parse::<u32>().ok());
-    let mut all = call.state.referred.iter();
-    let found = all.position(|one| one.to == leg && asked.is_none_or(|id| id == one.asked));
-    let Some(at) = found else {
+    let event_id = event
+        .split(';')
+        .skip(1)
+        .find_map(|param| param.trim().strip_prefix("id=")?.parse::<u32>().ok());
+    let found = call
+        .state
+        .accepted_refers
+        .iter()
+        .position(|refer| refer.to == leg && event_id.is_none_or(|id| id == refer.sent_cseq));
+
+    let Some(index) = found else {
         // RFC 6665 4.1.2.2: the NOTIFY may arrive before the response to our REFER.
-        let mut pending = call.state.pending.iter_mut().rev();
-        let waiting = pending.find(|one| one.refer.is_some() && one.from != leg);
+        let waiting = call
+            .state
+            .pending
+            .iter_mut()
+            .rfind(|request| request.refer.is_some() && request.from != leg);
         if let Some(waiting) = waiting {
             waiting.early = Some(outcome);
         }
         return;
     };
-    let ForwardedRefer { from, number, .. } = call.state.referred[at];
+
+    let ForwardedRefer {
+        from,
+        received_cseq,
+        ..
+    } = call.state.accepted_refers[index];
     if outcome.last {
-        call.state.referred.remove(at);
+        call.state.accepted_refers.remove(index);
     }
-    send_progress(&mut call.at(from), number, &outcome);
+    send_progress(&mut call.at(from), received_cseq, &outcome);
 }

@@ -10,8 +10,9 @@ use callring_app::{Command, Leg, LegId, Message, Method, TimerId};
 use callring_sip::dialog::{has_sdp, sdp_of};
 use serde::Deserialize;
 
-use super::bridge::{body_of, was_sent};
-use super::offer_answer::{LegSdp, SyncStep};
+use super::bridge::body_of;
+use super::legs::was_sent;
+use super::offer_answer::{LegSdp, OfferOutcome, SyncStep};
 use super::state::{Call, Renegotiation};
 use crate::common::{Body, in_dialog_request};
 use crate::media::relay_session::CallSide;
@@ -29,10 +30,12 @@ const TRIES_MAX: u8 = 4;
 
 /// Returns the method by which an offer can be sent on this leg, or `None` if the leg is busy.
 fn offer_method(leg: &Leg) -> Option<&'static Method> {
-    match leg.allows(&Method::Update) {
-        _ if !leg.may_request(&Method::Invite, true) => None,
-        true => Some(&Method::Update),
-        false => Some(&Method::Invite),
+    if !leg.may_request(&Method::Invite, true) {
+        None
+    } else if leg.allows(&Method::Update) {
+        Some(&Method::Update)
+    } else {
+        Some(&Method::Invite)
     }
 }
 
@@ -40,73 +43,103 @@ fn offer_method(leg: &Leg) -> Option<&'static Method> {
 /// media relay rewrites the SDP.
 type IsCurrent<'a> = &'a dyn Fn(CallSide, &[u8]) -> bool;
 
+/// Returns the SDP state of `leg`, which is on `side` and should have the SDP `wanted`.
+fn leg_sdp<'a>(
+    leg: &'a Leg,
+    side: CallSide,
+    wanted: &'a [u8],
+    is_current: Option<IsCurrent<'_>>,
+) -> LegSdp<'a> {
+    let session = &leg.dialog().session;
+    let local: &[u8] = match is_current {
+        None => &session.local,
+        Some(is_current) if is_current(side, &session.local) => wanted,
+        Some(_) => &[],
+    };
+
+    LegSdp {
+        remote: &session.remote,
+        local,
+        method: offer_method(leg),
+    }
+}
+
 /// Sends an offer to a side whose copy of the other side's SDP is stale.
 pub(super) fn sync_sdp(call: &mut Call<'_>, is_current: Option<IsCurrent<'_>>) {
-    let free = call.state.pending.is_empty()
-        && call.state.renewal.is_none()
+    let is_idle = call.state.pending.is_empty()
+        && call.state.renegotiation.is_none()
         && call.state.replacement().is_none();
-    let (caller, callee) = (call.state.caller, call.state.callee);
-    let Some(callee) = callee.filter(|_| call.state.answered && free) else {
+    if !call.state.answered || !is_idle {
+        return;
+    }
+
+    let caller = call.state.caller;
+    let Some(callee) = call.state.callee else {
         return;
     };
     let legs = call.context().legs;
-    let (Some(one), Some(other)) = (legs.leg(caller), legs.leg(callee)) else {
+    let (Some(caller_leg), Some(callee_leg)) = (legs.leg(caller), legs.leg(callee)) else {
         return;
     };
-    let [from_caller, from_callee] = [one, other].map(|leg| &leg.dialog().session.remote);
-    let sides = [
-        (CallSide::Caller, one, from_callee),
-        (CallSide::Callee, other, from_caller),
-    ];
-    let sides = sides.map(|(side, leg, wanted)| {
-        let session = &leg.dialog().session;
-        let local: &[u8] = match is_current {
-            None => &session.local,
-            Some(is_current) if is_current(side, &session.local) => wanted,
-            Some(_) => &[],
-        };
-        LegSdp {
-            remote: &session.remote,
-            local,
-            method: offer_method(leg),
-        }
-    });
-    let (leg, sdp, method) = match call.state.conversation.step(sides[0], sides[1]) {
-        SyncStep::Idle if one.is_refreshing() || other.is_refreshing() => {
+
+    let from_caller = &caller_leg.dialog().session.remote;
+    let from_callee = &callee_leg.dialog().session.remote;
+    let caller_sdp = leg_sdp(caller_leg, CallSide::Caller, from_callee, is_current);
+    let callee_sdp = leg_sdp(callee_leg, CallSide::Callee, from_caller, is_current);
+
+    let (leg, sdp, method) = match call.state.sdp_sync.step(caller_sdp, callee_sdp) {
+        SyncStep::Idle if caller_leg.is_refreshing() || callee_leg.is_refreshing() => {
+            // Poll only if something would be due once both legs can take an offer.
             let method = Some(&Method::Invite);
-            let [caller, callee] = sides.map(|side| LegSdp { method, ..side });
-            if call.state.conversation.step(caller, callee) != SyncStep::Idle {
+            let caller = LegSdp {
+                method,
+                ..caller_sdp
+            };
+            let callee = LegSdp {
+                method,
+                ..callee_sdp
+            };
+            if call.state.sdp_sync.step(caller, callee) != SyncStep::Idle {
                 call.set_timer(REFRESH_POLL_TIMER, REFRESH_POLL);
             }
             return;
         }
         SyncStep::Idle => return,
         SyncStep::Renegotiate => {
-            call.state.conversation.on_renegotiation();
+            call.state.sdp_sync.on_renegotiation();
             return renegotiate(call);
         }
-        SyncStep::Offer(CallSide::Caller, by) => (caller, from_callee, by),
-        SyncStep::Offer(CallSide::Callee, by) => (callee, from_caller, by),
+        SyncStep::Offer(CallSide::Caller, method) => (caller, from_callee, method),
+        SyncStep::Offer(CallSide::Callee, method) => (callee, from_caller, method),
     };
+
     let mark = send(call, leg, method, Some((SDP.to_owned(), sdp.clone())));
-    call.state.conversation.on_offer_sent(mark);
+    call.state.sdp_sync.on_offer_sent(mark);
 }
 
 /// Handles the response to an offer from `sync_sdp`. Returns false if it belongs to another
 /// request.
 pub(super) fn on_sync_response(call: &mut Call<'_>, mark: u32, message: Option<&Message>) -> bool {
-    if mark == 0 || call.state.conversation.mark != mark {
+    if mark == 0 || call.state.sdp_sync.mark != mark {
         return false;
     }
+
     let status = message.and_then(Message::status);
-    let accepted = status.is_some_and(|status| status < 300);
+    let is_accepted = status.is_some_and(|status| status < 300);
     // RFC 3311 5.3: the UA is busy or has its own offer outstanding.
-    let later = matches!(status, Some(491 | 500 | 503 | 504));
-    // The leg has recorded that UPDATE is unsupported, so the next attempt uses a re-INVITE.
-    let unsupported = is_update_unsupported(message);
-    let sync = &mut call.state.conversation;
-    sync.on_response(accepted, later || unsupported);
-    if later {
+    let is_busy = matches!(status, Some(491 | 500 | 503 | 504));
+    let outcome = if is_accepted {
+        OfferOutcome::Accepted
+    } else if is_busy || is_update_unsupported(message) {
+        // If UPDATE is unsupported, the leg has recorded that, and a re-INVITE follows.
+        OfferOutcome::Retry
+    } else {
+        OfferOutcome::Rejected
+    };
+
+    let sync = &mut call.state.sdp_sync;
+    sync.on_response(outcome);
+    if is_busy {
         sync.mark = DEFERRED_MARK;
         schedule_retry(call);
     }
@@ -115,9 +148,9 @@ pub(super) fn on_sync_response(call: &mut Call<'_>, mark: u32, message: Option<&
 
 /// Returns whether the UA rejected an UPDATE as unsupported, despite its Allow.
 pub(super) fn is_update_unsupported(message: Option<&Message>) -> bool {
-    let unknown =
-        |one: &Message| *one.method() == Method::Update && matches!(one.status(), Some(405 | 501));
-    message.is_some_and(unknown)
+    message.is_some_and(|response| {
+        *response.method() == Method::Update && matches!(response.status(), Some(405 | 501))
+    })
 }
 
 /// Schedules a retry after a random delay, in case of glare (RFC 3261 14.1).
@@ -138,13 +171,13 @@ struct Signal {
 struct EmptyObject {}
 
 pub(super) fn on_signal(call: &mut Call<'_>, body: &[u8]) {
-    if serde_json::from_slice::<Signal>(body).is_ok() && call.state.renewal.is_none() {
+    if serde_json::from_slice::<Signal>(body).is_ok() && call.state.renegotiation.is_none() {
         renegotiate(call);
     }
 }
 
 fn renegotiate(call: &mut Call<'_>) {
-    call.state.renewal = Some(Renegotiation::default());
+    call.state.renegotiation = Some(Renegotiation::default());
     request_offer(call);
 }
 
@@ -158,26 +191,30 @@ fn send(call: &mut Call<'_>, leg: LegId, method: Method, body: Body) -> u32 {
 
 /// Handles the retry timer.
 pub(super) fn on_retry(call: &mut Call<'_>) {
-    if call.state.conversation.mark == DEFERRED_MARK {
-        call.state.conversation.mark = 0;
+    if call.state.sdp_sync.mark == DEFERRED_MARK {
+        call.state.sdp_sync.mark = 0;
     }
     request_offer(call);
 }
 
 /// Starts an attempt by sending the callee an offerless re-INVITE.
 fn request_offer(call: &mut Call<'_>) {
-    let callee = call.state.callee.filter(|_| call.state.answered);
-    let Some(mut attempt) = call.state.renewal.take() else {
+    let Some(mut attempt) = call.state.renegotiation.take() else {
         return;
     };
-    if let Some(callee) = callee
-        && attempt.tries < TRIES_MAX
-    {
+    let Some(callee) = call.state.callee else {
+        return;
+    };
+    if !call.state.answered {
+        return;
+    }
+
+    if attempt.tries < TRIES_MAX {
         attempt.tries += 1;
         attempt.offered = None;
         attempt.mark = send(call, callee, Method::Invite, None);
-        call.state.renewal = Some(attempt);
-    } else if callee.is_some() {
+        call.state.renegotiation = Some(attempt);
+    } else {
         let text = "the parties have agreed on no new session, so the call may have no audio";
         tracing::warn!(key = ?call.id(), "{text}");
         call.push_command(Command::Warning(text.to_owned()));
@@ -186,10 +223,15 @@ fn request_offer(call: &mut Call<'_>) {
 
 /// Recovers after a takeover from requests that the previous owner had queued but not sent.
 pub(super) fn on_adopted(call: &mut Call<'_>) {
-    if !was_sent(call, call.state.conversation.mark) {
-        call.state.conversation.mark = 0; // `sync_sdp` will check again.
+    if !was_sent(call, call.state.sdp_sync.mark) {
+        call.state.sdp_sync.mark = 0; // `sync_sdp` will check again.
     }
-    let mark = call.state.renewal.as_ref().map_or(0, |one| one.mark);
+
+    let mark = call
+        .state
+        .renegotiation
+        .as_ref()
+        .map_or(0, |attempt| attempt.mark);
     if mark != 0 && !was_sent(call, mark) {
         on_renegotiation_response(call, mark, None);
     }
@@ -201,35 +243,42 @@ pub(super) fn on_renegotiation_response(
     mark: u32,
     message: Option<&Message>,
 ) -> bool {
-    let ours = |one: &&mut Renegotiation| mark != 0 && one.mark == mark;
-    let Some(attempt) = call.state.renewal.as_mut().filter(ours) else {
+    let Some(attempt) = call.state.renegotiation.as_mut() else {
         return false;
     };
+    if mark == 0 || attempt.mark != mark {
+        return false;
+    }
+
     attempt.mark = 0;
-    let accepted = message.filter(|one| one.status().is_some_and(|status| status < 300));
-    let with_sdp = accepted.filter(|one| has_sdp(one));
+    let accepted = message.filter(|response| response.status().is_some_and(|status| status < 300));
+    let with_sdp = accepted.filter(|response| has_sdp(response));
     let offered = attempt.offered.take();
+
     match (offered, with_sdp) {
         (None, Some(offer)) => {
-            let (offerer_leg, caller) = (call.leg(), call.state.caller);
+            let offerer_leg = call.leg();
+            let caller = call.state.caller;
             call.await_answer();
             let mark = send(call, caller, Method::Invite, body_of(offer));
-            if let Some(attempt) = &mut call.state.renewal {
-                (attempt.mark, attempt.offered) = (mark, Some(offerer_leg));
+            if let Some(attempt) = &mut call.state.renegotiation {
+                attempt.mark = mark;
+                attempt.offered = Some(offerer_leg);
             }
         }
         (Some(offerer), Some(answer)) => {
             call.at(offerer).answer(sdp_of(answer));
-            call.state.renewal = None;
+            call.state.renegotiation = None;
         }
         (offerer, None) => {
             if let Some(offerer) = offerer {
                 let mut offerer = call.at(offerer);
-                let before = offerer.dialog().session.local.clone();
-                offerer.answer(before);
+                let previous_sdp = offerer.dialog().session.local.clone();
+                offerer.answer(previous_sdp);
             }
             schedule_retry(call);
         }
     }
+
     true
 }

@@ -4,53 +4,68 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use callring_app::{Call, Command, EndedBy, LegId, Message, Method, Reason, Reply, RequestId};
+use callring_app::{
+    Call, Command, Dial, EndedBy, LegId, Message, Method, Reason, Reply, RequestId,
+};
 use callring_base::extension::last_section;
 use callring_base::flow::Flow;
 use callring_sip::dialog::body::{find_sdp, map_sdp};
 use callring_sip::dialog::{has_sdp, sdp_of};
+use callring_sip::sdp::description::Description;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use super::bridge::respond_to_caller;
+use super::attempt::respond_to_caller;
+use super::legs::ack_with_previous_sdp;
 use super::router::Router;
-use super::state::State;
-use super::transfer::TransferStage;
+use super::state::{State, TransferStage};
 use super::{forking, in_dialog, peer_profiles, replacement};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
 use crate::media::commands::MediaProfile;
-use crate::media::interworking::{self, Offerer};
+use crate::media::interworking::{self, Offerer, Recipient};
 use crate::media::profile::{Requirement, is_webrtc, is_websocket, profile_of, requires_srtp};
 use crate::media::relay_session::{
     CallSide, RelayContext, RelayOp, RelayRequest, RelaySession, RelayStep,
 };
 use crate::media::sdp::is_ipv6;
-use callring_sip::sdp::description::Description;
 
 /// The queue length at which provisional responses are dropped. Outstanding offers bound the rest.
 const PROVISIONALS_MAX: usize = 4;
+/// The number of retired sessions that are remembered until they are deleted.
+const RETIRED_MAX: usize = 8;
 
 /// The per-call state of `Relay`.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Relayed {
-    pub(super) joined: State,
+    /// The state of the inner `B2bua`.
+    #[serde(rename = "joined")]
+    pub(super) b2bua: State,
     /// One session for ordinary callees, and one for WebRTC callees or else for those of the other
     /// address family, since no offer suits both.
     pub(super) sessions: [RelaySession; 2],
     /// The rewritten offer for each kind of callee, until the call is answered.
     pub(super) offers: [Option<String>; 2],
     /// The legs that were dialled with the offer of the second session.
-    browsers: Vec<LegId>,
+    #[serde(rename = "browsers")]
+    second_session_legs: Vec<LegId>,
     /// The event to deliver to the inner `B2bua` once the rewritten offer is ready.
-    pub(super) waits: Option<DeferredEvent>,
-    held: VecDeque<QueuedMessage>,
+    #[serde(rename = "waits")]
+    pub(super) deferred: Option<DeferredEvent>,
+    /// The outgoing messages that wait for the engine, oldest first.
+    #[serde(rename = "held")]
+    queue: VecDeque<QueuedMessage>,
     /// Whether the callee made the offer in the last completed exchange.
     pub(super) callee_offered: bool,
-    /// The outstanding engine request and the index of its session.
-    pub(super) order: Option<(usize, RelayRequest)>,
-    pub(super) orders: u32,
+    /// The index of a session, and the engine request that is outstanding for it.
+    #[serde(rename = "order")]
+    pub(super) outstanding: Option<(usize, RelayRequest)>,
+    /// The sequence number of the latest engine request.
+    #[serde(rename = "orders")]
+    pub(super) request_number: u32,
+    /// The number of requests that have reached no engine since one last rewrote an answer.
     pub(super) losses: u8,
     /// The memos of sessions that are still to be deleted.
-    pub(super) left: Vec<Vec<u8>>,
+    #[serde(rename = "left")]
+    pub(super) retired: Vec<Vec<u8>>,
     /// If true, resynchronisation waits until its timer fires.
     pub(super) paused: bool,
     /// The context of the outstanding request. It must stay last: earlier releases omit and ignore
@@ -66,6 +81,7 @@ fn read_context<'de, D: Deserializer<'de>>(from: D) -> Result<Option<RelayContex
     if from.is_human_readable() {
         return Option::deserialize(from);
     }
+
     let mut contexts = last_section(from)?.unwrap_or_default();
     match contexts.len() {
         0 | 1 => Ok(contexts.pop()),
@@ -76,8 +92,16 @@ fn read_context<'de, D: Deserializer<'de>>(from: D) -> Result<Option<RelayContex
 // Omits the SDP, which may contain keys.
 impl std::fmt::Debug for Relayed {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (joined, orders, held) = (&self.joined, self.orders, self.held.len());
-        write!(f, "{joined:?}, relayed: {orders} orders, {held} held")
+        let Self {
+            b2bua,
+            request_number,
+            ..
+        } = self;
+        let queued = self.queue.len();
+        write!(
+            f,
+            "{b2bua:?}, relayed: {request_number} orders, {queued} held"
+        )
     }
 }
 
@@ -85,39 +109,39 @@ impl Relayed {
     /// Marks the existing sessions, because their engines may have failed.
     pub(super) fn suspect_sessions(&mut self) {
         for session in &mut self.sessions {
-            session.doubted = !session.memo.is_empty();
+            session.is_suspect = !session.memo.is_empty();
         }
     }
 
+    /// Stops using a session, and remembers it for deletion.
     pub(super) fn retire_session(&mut self, index: usize) {
         let memo = std::mem::take(&mut self.sessions[index]).memo;
         // More accumulate only while engines flap. Orphan cleanup deletes those.
-        if !memo.is_empty() && self.left.len() < 8 {
-            self.left.push(memo);
+        if !memo.is_empty() && self.retired.len() < RETIRED_MAX {
+            self.retired.push(memo);
         }
     }
 
+    /// Requests the deletion of a retired session, if there is one.
     pub(super) fn free_retired(&self) -> Result<(), NeededOp> {
-        if self.left.is_empty() {
+        if self.retired.is_empty() {
             return Ok(());
         }
-        let others = self.sessions.each_ref().map(|one| one.memo.clone());
-        Err((0, RelayOp::Free { others }.into()))
+
+        let others = self.sessions.each_ref().map(|session| session.memo.clone());
+        Err(NeededOp::new(0, RelayOp::Free { others }))
     }
 }
 
+/// An event that is withheld from the inner `B2bua` until the engine has rewritten an offer.
 #[derive(Serialize, Deserialize)]
 pub(super) enum DeferredEvent {
-    Invite {
-        came_back: bool,
-    },
-    Phones {
-        user: String,
-    },
+    /// The caller's initial INVITE.
+    Invite { came_back: bool },
+    /// Bindings of which one is a WebRTC client.
+    Phones { user: String },
     /// Bindings of which one has the other address family.
-    OtherFamily {
-        user: String,
-    },
+    OtherFamily { user: String },
     /// The response of a routing webhook, which names a target of the other address family.
     Route(Bytes),
 }
@@ -130,10 +154,10 @@ pub(super) struct CalleeKind {
 }
 
 impl CalleeKind {
-    pub(super) fn of(way: Option<&Flow>, uri: &str) -> Self {
+    pub(super) fn of(flow: Option<&Flow>, uri: &str) -> Self {
         Self {
-            is_browser: is_websocket(way, uri),
-            is_ipv6: is_ipv6_target(way, uri),
+            is_browser: is_websocket(flow, uri),
+            is_ipv6: is_ipv6_target(flow, uri),
         }
     }
 
@@ -141,28 +165,46 @@ impl CalleeKind {
     pub(super) fn differs_from(self, sdp: &[u8]) -> bool {
         self.is_ipv6
             .zip(is_ipv6(sdp))
-            .is_some_and(|(own, other)| own != other)
+            .is_some_and(|(callee, offer)| callee != offer)
     }
 
     /// Returns whether the callee gets the `second` offer instead of the `first`.
-    fn needs(self, [first, second]: [&[u8]; 2]) -> bool {
-        match is_ipv6(first) == is_ipv6(second) || is_webrtc(&Description::parse(second)) {
-            true => self.is_browser,
-            false => self.differs_from(first),
+    fn needs_second(self, first: &[u8], second: &[u8]) -> bool {
+        let is_for_browsers =
+            is_ipv6(first) == is_ipv6(second) || is_webrtc(&Description::parse(second));
+        if is_for_browsers {
+            self.is_browser
+        } else {
+            self.differs_from(first)
         }
     }
 }
 
-/// A session's index and the engine operation that it needs.
-pub(super) type NeededOp = (usize, RelayStep);
+/// The engine operation without which the call cannot proceed.
+pub(super) struct NeededOp {
+    /// The index of the session.
+    pub(super) session: usize,
+    pub(super) step: RelayStep,
+}
+
+impl NeededOp {
+    pub(super) fn new(session: usize, step: impl Into<RelayStep>) -> Self {
+        Self {
+            session,
+            step: step.into(),
+        }
+    }
+}
 
 /// An outgoing message that waits for the engine.
 #[derive(Clone, Serialize, Deserialize)]
 struct QueuedMessage {
     to: LegId,
     /// Whether the callee that it goes to or comes from uses the second session.
-    browser: bool,
-    what: QueuedContent,
+    #[serde(rename = "browser")]
+    uses_second_session: bool,
+    #[serde(rename = "what")]
+    content: QueuedContent,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -182,7 +224,7 @@ enum QueuedContent {
 impl QueuedMessage {
     /// Returns the mark if this is a request.
     const fn mark(&self) -> Option<u32> {
-        match self.what {
+        match self.content {
             QueuedContent::Request { mark, .. } => Some(mark),
             _ => None,
         }
@@ -190,22 +232,22 @@ impl QueuedMessage {
 }
 
 fn sdp_in(body: &Body) -> Option<&[u8]> {
-    let (kind, body) = body.as_ref()?;
-    body.get(find_sdp(kind, body)?)
+    let (content_type, body) = body.as_ref()?;
+    body.get(find_sdp(content_type, body)?)
 }
 
 fn replace_sdp(body: &mut Body, rewritten: String) {
-    if let Some((kind, body)) = body
-        && let Some(new) = map_sdp(kind, body, |_| rewritten.into())
+    if let Some((content_type, body)) = body
+        && let Some(new) = map_sdp(content_type, body, |_| rewritten.into())
     {
         *body = new;
     }
 }
 
 /// Returns whether this leg uses the second session.
-pub(super) fn is_browser_leg(call: &mut Call<'_, Relayed>, leg: LegId) -> bool {
+pub(super) fn uses_second_session(call: &mut Call<'_, Relayed>, leg: LegId) -> bool {
     let dialled = call.at(leg).dialled();
-    call.state.browsers.contains(&dialled)
+    call.state.second_session_legs.contains(&dialled)
 }
 
 /// Runs `act` on the inner `B2bua` and intercepts its commands.
@@ -214,8 +256,9 @@ pub(super) fn with_inner(
     call: &mut Call<'_, Relayed>,
     act: impl FnOnce(&mut Call<'_, State>),
 ) {
-    let (context, mut commands) = (call.context(), Vec::new());
-    let state = &mut call.state.joined;
+    let mut commands = Vec::new();
+    let context = call.context();
+    let state = &mut call.state.b2bua;
     act(&mut Call::new(context, state, &mut commands));
     intercept(router, call, commands);
 }
@@ -226,16 +269,45 @@ pub(super) fn intercept(
     call: &mut Call<'_, Relayed>,
     commands: Vec<(LegId, Command)>,
 ) {
-    let (from, caller) = (call.leg(), call.state.joined.caller);
+    let from = call.leg();
+    let caller = call.state.b2bua.caller;
+
     for (to, command) in commands {
-        if let Some(what) = execute_or_queue(router, &mut call.at(to), from, command) {
-            let callee = [to, from].into_iter().find(|leg| *leg != caller);
-            let joined = &call.state.joined;
-            let callee = joined.callee.filter(|_| joined.answered).or(callee);
-            let browser = callee.is_some_and(|leg| is_browser_leg(call, leg));
-            let message = QueuedMessage { to, browser, what };
-            call.state.held.push_back(message);
-        }
+        let Some(content) = execute_or_queue(router, &mut call.at(to), from, command) else {
+            continue;
+        };
+
+        let callee = match call.state.b2bua.callee {
+            Some(callee) if call.state.b2bua.answered => Some(callee),
+            _ => [to, from].into_iter().find(|leg| *leg != caller),
+        };
+        let uses_second_session = callee.is_some_and(|leg| uses_second_session(call, leg));
+        call.state.queue.push_back(QueuedMessage {
+            to,
+            uses_second_session,
+            content,
+        });
+    }
+}
+
+/// Puts the rewritten offer that suits its callee into the current leg's INVITE.
+fn insert_offer(router: &dyn Router, call: &mut Call<'_, Relayed>, dial: &mut Dial) {
+    let kind = CalleeKind::of(dial.way.as_deref(), &dial.target);
+    let needs_second = match &call.state.offers {
+        [Some(first), Some(second)] => kind.needs_second(first.as_bytes(), second.as_bytes()),
+        _ => false,
+    };
+
+    if let Some(offer) = call.state.offers[usize::from(needs_second)].clone() {
+        let original = sdp_in(&dial.body).unwrap_or_default();
+        let offer =
+            peer_profiles::adapt_offer(router, call, &call.state.b2bua, dial, original, offer);
+        replace_sdp(&mut dial.body, offer);
+    }
+
+    if needs_second {
+        let leg = call.leg();
+        call.state.second_session_legs.push(leg);
     }
 }
 
@@ -248,43 +320,25 @@ fn execute_or_queue(
 ) -> Option<QueuedContent> {
     let to = call.leg();
     match &mut command {
-        Command::Dial(dial) => {
-            let offers = &call.state.offers;
-            let way = dial.way.as_deref();
-            let kind = CalleeKind::of(way, &dial.target);
-            let browser = match offers {
-                [Some(first), Some(second)] => kind.needs([first, second].map(String::as_bytes)),
-                _ => false,
-            };
-            if let Some(offer) = offers[usize::from(browser)].clone() {
-                let original = sdp_in(&dial.body).unwrap_or_default();
-                let offer = peer_profiles::adapt_offer(
-                    router,
-                    call,
-                    &call.state.joined,
-                    dial,
-                    original,
-                    offer,
-                );
-                replace_sdp(&mut dial.body, offer);
-            }
-            call.state.browsers.extend(browser.then_some(to));
-        }
+        Command::Dial(dial) => insert_offer(router, call, dial),
         // SDP in a failure response would reveal the other UA's address.
         Command::Respond(_, reply) if reply.status >= 300 => {
-            let has_sdp = sdp_in(&reply.body).is_some();
-            reply.body.take_if(|_| has_sdp);
+            if sdp_in(&reply.body).is_some() {
+                reply.body = None;
+            }
         }
         // A locally generated response reuses SDP that was already rewritten, so it is not queued.
         Command::Respond(id, reply) if from != to => {
-            let held = &call.state.held;
-            let before = |one: &QueuedMessage| {
-                one.to == to
-                    && matches!(one.what, QueuedContent::Response(other, _) if other == *id)
+            let queue = &call.state.queue;
+            let is_for_same_request = |queued: &QueuedMessage| {
+                queued.to == to
+                    && matches!(queued.content, QueuedContent::Response(other, _) if other == *id)
             };
-            if reply.is_described() || held.iter().any(before) {
-                let has_space = reply.status >= 200 || held.len() < PROVISIONALS_MAX;
-                return has_space.then(|| QueuedContent::Response(*id, reply.clone()));
+            if reply.is_described() || queue.iter().any(is_for_same_request) {
+                if reply.status < 200 && queue.len() >= PROVISIONALS_MAX {
+                    return None;
+                }
+                return Some(QueuedContent::Response(*id, reply.clone()));
             }
         }
         Command::Request(mark, request)
@@ -303,32 +357,38 @@ fn execute_or_queue(
             return Some(QueuedContent::Answer(answer.clone()));
         }
         Command::TakeBack(cancelled) => {
-            call.state.held.retain(|one| one.mark() != Some(*cancelled));
+            call.state
+                .queue
+                .retain(|queued| queued.mark() != Some(*cancelled));
         }
-        Command::HangUp(_) => call.state.held.retain(|one| one.to != to),
+        Command::HangUp(_) => call.state.queue.retain(|queued| queued.to != to),
         _ => {}
     }
+
     call.push_command(command);
     None
 }
 
 /// Sends queued messages in order, up to the first that needs an engine request.
 pub(super) fn release(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
-    while let Some(QueuedMessage { to, browser, what }) = call.state.held.front().cloned() {
-        let at = usize::from(browser);
-        let leg = call.context().legs.leg(to);
+    while let Some(message) = call.state.queue.front().cloned() {
+        let session = usize::from(message.uses_second_session);
+        let leg = call.context().legs.leg(message.to);
         if leg.is_some_and(|leg| leg.ended().is_none()) {
-            send(router, &mut call.at(to), at, what).map_err(|op| (at, op))?;
+            send(router, &mut call.at(message.to), session, message.content)
+                .map_err(|step| NeededOp::new(session, step))?;
         }
-        call.state.held.pop_front();
+        call.state.queue.pop_front();
     }
+
     Ok(())
 }
 
+/// Sends a queued message on the current leg, if the engine has rewritten its SDP.
 fn send(
     router: &dyn Router,
     call: &mut Call<'_, Relayed>,
-    at: usize,
+    session_index: usize,
     content: QueuedContent,
 ) -> Result<(), RelayStep> {
     let remote_sdp = &call.dialog().session.remote;
@@ -339,10 +399,10 @@ fn send(
             };
             if let Some(sdp) = sdp_in(&reply.body) {
                 let rewritten = match request.to_tag() {
-                    _ if !has_sdp(&request) => offer(router, call, at, sdp)?,
+                    _ if !has_sdp(&request) => offer(router, call, session_index, sdp)?,
                     // An UPDATE may have replaced the initial INVITE's offer.
-                    None => answer(router, call, at, remote_sdp, sdp)?,
-                    Some(_) => answer(router, call, at, &sdp_of(&request), sdp)?,
+                    None => answer(router, call, session_index, remote_sdp, sdp)?,
+                    Some(_) => answer(router, call, session_index, &sdp_of(&request), sdp)?,
                 };
                 replace_sdp(&mut reply.body, rewritten);
             }
@@ -354,16 +414,22 @@ fn send(
             headers,
             mut body,
         } => {
-            let rewritten = offer(router, call, at, sdp_in(&body).unwrap_or_default())?;
+            let rewritten = offer(
+                router,
+                call,
+                session_index,
+                sdp_in(&body).unwrap_or_default(),
+            )?;
             replace_sdp(&mut body, rewritten);
-            let method = match invite {
-                true => Method::Invite,
-                false => Method::Update,
+            let method = if invite {
+                Method::Invite
+            } else {
+                Method::Update
             };
             call.request_marked(mark, in_dialog_request(method, headers, body));
         }
         QueuedContent::Answer(sdp) => {
-            let rewritten = answer(router, call, at, remote_sdp, &sdp)?;
+            let rewritten = answer(router, call, session_index, remote_sdp, &sdp)?;
             call.answer(rewritten);
         }
     }
@@ -372,32 +438,29 @@ fn send(
 
 /// Returns this leg's side.
 fn side(call: &Call<'_, Relayed>) -> CallSide {
-    match call.leg() == call.state.joined.caller {
-        true => CallSide::Caller,
-        false => CallSide::Callee,
-    }
+    call.state.b2bua.side_of(call.leg())
 }
 
 /// Returns the SDP that we last sent on the other leg. It is empty while forks ring.
 fn sent_to_other<'a>(call: &Call<'a, Relayed>) -> &'a [u8] {
-    let other = call.state.joined.other_leg(call.leg());
+    let other = call.state.b2bua.other_leg(call.leg());
     let other = other.and_then(|id| call.context().legs.leg(id));
     other.map_or(&[], |leg| &leg.dialog().session.local)
 }
 
-/// Returns what applies to the UA that has sent `answer` to this leg's offer.
+/// Returns content applies to the UA that has sent `answer` to this leg's offer.
 fn answerers_requirement(
     router: &dyn Router,
     call: &Call<'_, Relayed>,
     answer: &[u8],
 ) -> Requirement {
-    let joined = &call.state.joined;
-    match joined.other_leg(call.leg()).filter(|_| joined.answered) {
-        Some(other) => peer_profiles::of_leg(router, call, joined, Some(other)),
-        None if router.media_profiles().is_none() => Requirement::None,
-        // Early media may come from any fork, and its profile shows which offer that has got.
-        None if requires_srtp(&Description::parse(answer)) => Requirement::Srtp,
-        None => Requirement::Rtp,
+    let state = &call.state.b2bua;
+    match state.other_leg(call.leg()) {
+        Some(other) if state.answered => peer_profiles::of_leg(router, call, state, other),
+        _ if router.media_profiles().is_none() => Requirement::None,
+        // Early media may come from any fork, and its profile shows which offer that has received.
+        _ if requires_srtp(&Description::parse(answer)) => Requirement::Srtp,
+        _ => Requirement::Rtp,
     }
 }
 
@@ -405,45 +468,57 @@ fn answerers_requirement(
 fn offer(
     router: &dyn Router,
     call: &Call<'_, Relayed>,
-    at: usize,
+    session_index: usize,
     offer: &[u8],
 ) -> Result<String, RelayStep> {
-    let (side, local, dialog) = (side(call).opposite(), sent_to_other(call), call.dialog());
-    let browser = profile_of(dialog) == MediaProfile::Webrtc;
-    let recipient = peer_profiles::of_leg(router, call, &call.state.joined, Some(call.leg()));
+    let dialog = call.dialog();
     let from = Offerer {
-        side,
+        side: side(call).opposite(),
         offer,
-        local,
-        recipient,
+        local: sent_to_other(call),
+        recipient: peer_profiles::of_leg(router, call, &call.state.b2bua, call.leg()),
     };
+    let to = Recipient {
+        is_browser: profile_of(dialog) == MediaProfile::Webrtc,
+        is_ipv6: None,
+    };
+
     interworking::offer(
-        &call.state.sessions[at],
+        &call.state.sessions[session_index],
         from,
         &dialog.session,
-        (browser, None),
+        to,
     )
+}
+
+/// Describes this leg's UA as the sender of `offer`, to which the other UA has sent `answer`.
+fn offerer<'a>(
+    router: &dyn Router,
+    call: &Call<'a, Relayed>,
+    offer: &'a [u8],
+    answer: &[u8],
+) -> Offerer<'a> {
+    Offerer {
+        side: side(call),
+        offer,
+        local: &call.dialog().session.local,
+        recipient: answerers_requirement(router, call, answer),
+    }
 }
 
 /// Returns the other UA's answer to this leg's offer, rewritten for this leg.
 fn answer(
     router: &dyn Router,
     call: &mut Call<'_, Relayed>,
-    at: usize,
+    session_index: usize,
     offer: &[u8],
     answer: &[u8],
 ) -> Result<String, RelayStep> {
-    let (side, local) = (side(call), &call.dialog().session.local);
-    let recipient = answerers_requirement(router, call, answer);
-    let to = Offerer {
-        side,
-        offer,
-        local,
-        recipient,
-    };
-    let session = &call.state.sessions[at];
+    let to = offerer(router, call, offer, answer);
+
+    let session = &call.state.sessions[session_index];
     let rewritten = interworking::answer(session, to, sent_to_other(call), answer)?;
-    call.state.callee_offered = side == CallSide::Callee;
+    call.state.callee_offered = to.side == CallSide::Callee;
     Ok(rewritten)
 }
 
@@ -451,19 +526,18 @@ fn answer(
 pub(super) fn exchange(
     router: &dyn Router,
     call: &Call<'_, Relayed>,
-    at: usize,
+    session_index: usize,
     offer: &[u8],
     answer: &[u8],
 ) -> Result<[String; 2], RelayStep> {
-    let (side, local) = (side(call), &call.dialog().session.local);
-    let recipient = answerers_requirement(router, call, answer);
-    let from = Offerer {
-        side,
-        offer,
-        local,
-        recipient,
-    };
-    interworking::exchange(&call.state.sessions[at], from, sent_to_other(call), answer)
+    let from = offerer(router, call, offer, answer);
+
+    interworking::exchange(
+        &call.state.sessions[session_index],
+        from,
+        sent_to_other(call),
+        answer,
+    )
 }
 
 /// Fails the first waiting message because the engine cannot serve it. Returns false if none
@@ -473,9 +547,13 @@ pub(super) fn fail_first(
     call: &mut Call<'_, Relayed>,
     rejection: &Reply,
 ) -> bool {
-    if let Some(transfer) = call.state.joined.transfer()
-        && (transfer.stage != TransferStage::Dialling || call.state.waits.take().is_some())
-    {
+    // A transfer that is not dialling yet waits for its offer, like a deferred event.
+    let fails_transfer = match call.state.b2bua.transfer() {
+        Some(transfer) if transfer.stage != TransferStage::Dialling => true,
+        Some(_) => call.state.deferred.take().is_some(),
+        None => false,
+    };
+    if fails_transfer {
         with_inner(router, call, |call| {
             for fork in Vec::from_iter(call.state.forks()) {
                 call.at(fork).hang_up();
@@ -485,23 +563,26 @@ pub(super) fn fail_first(
         });
         return true;
     }
-    if call.state.waits.take().is_some() {
+
+    if call.state.deferred.take().is_some() {
         fail_call(router, call, rejection);
         return true;
     }
-    let Some(QueuedMessage { to, what, .. }) = call.state.held.pop_front() else {
+
+    let Some(QueuedMessage { to, content, .. }) = call.state.queue.pop_front() else {
         return false;
     };
+
     let is_initial = |request: Message| request.to_tag().is_none();
-    match what {
+    match content {
         QueuedContent::Response(_, reply) if reply.status < 200 => {}
         QueuedContent::Request { mark, .. } => with_inner(router, &mut call.at(to), |call| {
-            match call.state.take_pending(|one| one.mark == mark) {
+            match call.state.take_pending(|request| request.mark == mark) {
                 Some(request) => call.at(request.from).respond(request.id, rejection.clone()),
                 None if call.state.replacement().is_some() => {
                     replacement::fail(call, rejection.status);
                 }
-                None => in_dialog::on_response(call, (mark, &Method::Invite), None),
+                None => in_dialog::on_response(call, mark, &Method::Invite, None),
             }
         }),
         QueuedContent::Response(id, _) if !call.at(to).open_request(id).is_some_and(is_initial) => {
@@ -515,30 +596,23 @@ pub(super) fn fail_first(
             fail_call(router, call, rejection);
         }
     }
+
     true
 }
 
 /// Drops the messages between two legs that a transfer has separated.
 pub(super) fn abandon(call: &mut Call<'_, Relayed>) {
-    for QueuedMessage { to, what, .. } in std::mem::take(&mut call.state.held) {
-        if let QueuedContent::Response(id, _) = what {
+    for QueuedMessage { to, content, .. } in std::mem::take(&mut call.state.queue) {
+        if let QueuedContent::Response(id, _) = content {
             call.at(to).respond(id, retry_later());
         }
     }
     ack_with_previous_sdp(call);
 }
 
-/// Releases ACKs that wait for an SDP answer, using the previous SDP.
-pub(super) fn ack_with_previous_sdp<S>(call: &mut Call<'_, S>) {
-    let legs = call.context().legs.legs();
-    for (id, leg) in legs.filter(|(_, leg)| leg.awaits_answer()) {
-        call.at(id).answer(leg.dialog().session.local.clone());
-    }
-}
-
 /// Ends a call whose media could not be set up.
 pub(super) fn fail_call(router: &dyn Router, call: &mut Call<'_, Relayed>, rejection: &Reply) {
-    call.state.held.clear();
+    call.state.queue.clear();
     call.explain_end(Reason::MediaFailed.by(EndedBy::Callring));
     with_inner(router, call, |call| {
         call.state.targets.clear();
@@ -551,9 +625,9 @@ pub(super) fn fail_call(router: &dyn Router, call: &mut Call<'_, Relayed>, rejec
 /// Keeps queued responses after a takeover. Queued requests are dropped, and the B2BUA makes their
 /// senders retry.
 pub(super) fn on_adopted(call: &mut Call<'_, Relayed>) {
-    call.state.held.retain(|one| one.mark().is_none());
-    for QueuedMessage { to, what, .. } in call.state.held.clone() {
-        if let QueuedContent::Response(id, _) = what {
+    call.state.queue.retain(|queued| queued.mark().is_none());
+    for QueuedMessage { to, content, .. } in call.state.queue.clone() {
+        if let QueuedContent::Response(id, _) = content {
             call.at(to).keep(id);
         }
     }

@@ -13,17 +13,18 @@ use callring_app::{
     Command, Event, HangupOptions, LegId, Message, Method, Reply, RequestId, TimerId,
 };
 use callring_sip::dialog::has_sdp;
-use serde::{Deserialize, Serialize};
 
-use super::bridge::{forwarded_reply, is_present, setup_invite, was_sent};
+use super::bridge::forwarded_reply;
 use super::dialog_id::USER_TO_USER;
 use super::identity::{Party, Trust};
+use super::legs::{is_present, setup_invite, was_sent};
 use super::router::Router;
-use super::state::{Call, State};
+use super::state::{Call, Replacement, ReplacementStage, State};
 use super::{attempt, plan, transfer};
 use crate::common::{in_dialog_request, is_among};
 use crate::dialler::internal::{NOT_REPLACEABLE, ReplacementRequest, is_internal_leg, note_joined};
 use crate::media::codecs::Codecs;
+use crate::media::relay_session::CallSide;
 use crate::media::sdp::{SDP, discard_media, placeholder_answer};
 
 /// Fires when the re-INVITE is to be repeated.
@@ -32,45 +33,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The attempts outlast a UA's transaction with a failed node, which blocks offers for 32 s.
 const TRIES_MAX: u8 = 40;
 
-/// A replacement whose two parties have yet to agree on a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Replacement {
-    /// The leg whose initial INVITE waits for an SDP answer.
-    waiting: LegId,
-    /// The replaced party, if it has answered. It gets the call back if the replacement fails.
-    replaced: Option<(LegId, Party)>,
-    stage: Stage,
-    tries: u8,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Stage {
-    /// The re-INVITE is due as soon as the call is answered.
-    Due,
-    /// The re-INVITE with this mark is outstanding.
-    Sent(u32),
-    /// The retry timer is running.
-    Paused,
-}
-
-impl Replacement {
-    pub(super) fn replaced_leg(self) -> Option<LegId> {
-        self.replaced.map(|(leg, _)| leg)
-    }
-}
-
-fn store(state: &mut State, replacement: Option<Replacement>) {
-    state
-        .tail
-        .update(|extension| extension.replacement = replacement);
-}
-
-fn set_stage(state: &mut State, stage: Stage) {
+fn set_stage(state: &mut State, stage: ReplacementStage) {
     let changed = state.replacement().map(|replacement| Replacement {
         stage,
         ..replacement
     });
-    store(state, changed);
+    state.set_replacement(changed);
 }
 
 /// Gives the leg `new` the role of `old`. Returns the party that had it.
@@ -79,7 +47,8 @@ fn substitute(state: &mut State, old: LegId, new: LegId, party: Party) -> Party 
         state.caller = new;
         std::mem::replace(&mut state.parties.caller, party)
     } else {
-        (state.callee, state.tail.redial) = (Some(new), None);
+        state.callee = Some(new);
+        state.tail.redial = None;
         std::mem::replace(&mut state.parties.callee, party)
     }
 }
@@ -98,21 +67,24 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
         }
         return true;
     }
+
     let Some(replacement) = call.state.replacement() else {
         return false;
     };
 
     match (event, replacement.stage) {
-        (Event::Response { mark, message, .. }, Stage::Sent(sent)) if *mark == sent => {
+        (Event::Response { mark, message, .. }, ReplacementStage::Sent(sent)) if *mark == sent => {
             on_response(router, call, replacement, message.as_ref());
         }
-        (Event::Timer(RETRY_TIMER), Stage::Paused) => set_stage(call.state, Stage::Due),
+        (Event::Timer(RETRY_TIMER), ReplacementStage::Paused) => {
+            set_stage(call.state, ReplacementStage::Due);
+        }
         (Event::Ended { .. }, _) if call.leg() == replacement.waiting => {
-            store(call.state, None);
+            call.state.set_replacement(None);
             return restore(call, replacement);
         }
-        (Event::Adopted, Stage::Sent(mark)) if !was_sent(call, mark) => {
-            set_stage(call.state, Stage::Due);
+        (Event::Adopted, ReplacementStage::Sent(mark)) if !was_sent(call, mark) => {
+            set_stage(call.state, ReplacementStage::Due);
             return false;
         }
         _ => return false,
@@ -133,33 +105,40 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
 
     let has_left = other.map_or(state.answered, |other| !is_present(call, other));
     if has_left || request.may_close_cycle(call, other) {
-        Err(NOT_REPLACEABLE)
-    } else if state
-        .replacement()
-        .is_some_and(|_| state.answered || leg == state.caller)
-        || state.answered && request.is_early_only
-    {
-        Err(486)
-    } else {
-        Ok(leg)
+        return Err(NOT_REPLACEABLE);
     }
+
+    let is_being_replaced =
+        state.replacement().is_some() && (state.answered || leg == state.caller);
+    let is_too_late = state.answered && request.is_early_only;
+    if is_being_replaced || is_too_late {
+        return Err(486);
+    }
+
+    Ok(leg)
 }
 
 /// Puts the current leg, which is internal, in the place of the leg that its INVITE names.
 fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
-    let (old, new) = (replaced_leg(call, &request)?, call.leg());
-    let is_caller = old == call.state.caller;
+    let old = replaced_leg(call, &request)?;
+    let new = call.leg();
+    let side = call.state.side_of(old);
+
     // A pickup cannot be undone, because it cancels the ringing phones.
-    let ringing = setup_invite(call).filter(|_| !is_caller && !call.state.answered);
-    if ringing.is_some_and(|offer| Codecs::of(offer.sdp()).is_disjoint(&Codecs::of(invite.sdp()))) {
+    let is_pickup = side == CallSide::Callee && !call.state.answered;
+    if is_pickup
+        && let Some(offer) = setup_invite(call)
+        && Codecs::of(offer.sdp()).is_disjoint(&Codecs::of(invite.sdp()))
+    {
         return Err(488);
     }
+
     transfer::count(call)?;
     transfer::detach(call);
 
     let party = substitute(call.state, old, new, Party::new(Trust::User));
-    call.state.parties.filter_for(is_caller, invite);
+    call.state.parties.filter_for(side, invite);
     call.state.tail.update(|extension| {
         extension.executes_transfers |= request.executes_transfers;
     });
@@ -168,21 +147,22 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
     let mut replacement = Replacement {
         waiting: new,
         replaced: None,
-        stage: Stage::Due,
+        stage: ReplacementStage::Due,
         tries: 0,
     };
     if call.state.answered {
         replacement.replaced = Some((old, party));
         let remaining = call.state.other_leg(new).unwrap_or(new);
         call.at(remaining).push_command(Command::ContinueCall);
-    } else if is_caller {
+    } else if side == CallSide::Caller {
         call.push_command(Command::ContinueCall);
         call.respond(id, Reply::new(180));
         respond(call, old, Reply::new(487)); // RFC 3891 3
     } else {
         replacement.waiting = pick_up(call, old, id, invite);
     }
-    store(call.state, Some(replacement));
+
+    call.state.set_replacement(Some(replacement));
     Ok(())
 }
 
@@ -191,6 +171,7 @@ fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message)
     call.at(ringing).hang_up_with(HangupOptions::elsewhere());
     call.cancel_task(plan::ROUTE_TASK);
     attempt::stop_dialling(call);
+
     if call.state.transfer().is_some() {
         transfer::report(call, 200);
         return call.leg();
@@ -205,6 +186,7 @@ fn pick_up(call: &mut Call<'_>, ringing: LegId, id: RequestId, invite: &Message)
     call.state.caller
 }
 
+/// Responds to the INVITE that is open on `leg`, if there is one.
 fn respond(call: &mut Call<'_>, leg: LegId, reply: Reply) {
     if let Some((id, _)) = call.at(leg).open_invite() {
         call.at(leg).respond(id, reply);
@@ -221,10 +203,13 @@ pub(super) fn is_starting(state: &State) -> bool {
 
 /// Sends the offer of the waiting INVITE to the other leg, if that is due.
 pub(super) fn advance(call: &mut Call<'_>) {
-    let is_due = |replacement: &Replacement| call.state.answered && replacement.stage == Stage::Due;
-    let Some(mut replacement) = call.state.replacement().filter(is_due) else {
+    let Some(mut replacement) = call.state.replacement() else {
         return;
     };
+    if !call.state.answered || replacement.stage != ReplacementStage::Due {
+        return;
+    }
+
     let other = call.state.other_leg(replacement.waiting);
     let Some((other, (_, invite))) = other.zip(call.at(replacement.waiting).open_invite()) else {
         return fail(call, 480);
@@ -232,17 +217,19 @@ pub(super) fn advance(call: &mut Call<'_>) {
 
     let offer = call.at(replacement.waiting).dialog().session.remote.clone();
     let body = (!offer.is_empty()).then(|| (SDP.to_owned(), offer));
-    let mut headers = call.state.rules.passed(&invite);
+    let mut headers = call.state.header_policy.passed(&invite);
     headers.retain(|(name, _)| is_among(name, &[USER_TO_USER]));
+
     let mark = call.state.next_mark();
     call.at(other)
         .request_marked(mark, in_dialog_request(Method::Invite, headers, body));
 
-    (replacement.stage, replacement.tries) =
-        (Stage::Sent(mark), replacement.tries.saturating_add(1));
-    store(call.state, Some(replacement));
+    replacement.stage = ReplacementStage::Sent(mark);
+    replacement.tries = replacement.tries.saturating_add(1);
+    call.state.set_replacement(Some(replacement));
 }
 
+/// Handles the final response to the re-INVITE. `None` means a timeout.
 fn on_response(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -257,31 +244,33 @@ fn on_response(
         (_, Some(500)) if !has_retry_after && replacement.tries > 1 => return fail(call, 488),
         (_, None | Some(491 | 500 | 503 | 504)) if replacement.tries < TRIES_MAX => {
             call.set_timer(RETRY_TIMER, RETRY_DELAY);
-            return set_stage(call.state, Stage::Paused);
+            return set_stage(call.state, ReplacementStage::Paused);
         }
         (_, Some(488 | 606)) => return fail(call, 488),
         _ => return fail(call, 480),
     };
 
-    if call
+    let is_delayed_offer = call
         .at(replacement.waiting)
         .dialog()
         .session
         .remote
-        .is_empty()
-    {
+        .is_empty();
+    if is_delayed_offer {
         call.await_answer();
     }
+
     let mut reply = forwarded_reply(call, response);
     transfer::advertise_to_caller(router, call, &mut reply);
     transfer::on_bridged(router, call);
     note_joined(call);
     note_joined(&mut call.at(replacement.waiting));
     respond(call, replacement.waiting, reply);
+
     if let Some((replaced, _)) = replacement.replaced {
         call.at(replaced).hang_up();
     }
-    store(call.state, None);
+    call.state.set_replacement(None);
 }
 
 /// Rejects the waiting INVITE. The end of its leg then ends the replacement.
@@ -290,7 +279,7 @@ pub(super) fn fail(call: &mut Call<'_>, status: u16) {
         let text = format!("the parties of two joined calls have agreed on no session: {status}");
         transfer::warn(call, &text);
         respond(call, replacement.waiting, Reply::new(status));
-        set_stage(call.state, Stage::Paused);
+        set_stage(call.state, ReplacementStage::Paused);
     }
 }
 

@@ -23,9 +23,11 @@ use super::dialog_id::{DialogRef, rewrite_dialog_ids};
 use super::dialog_lookup::{
     self, DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
 };
+use super::legs::user_of;
 use super::router::Router;
 use super::state::{Call, PendingLookup};
 use super::transfer;
+use crate::common::peer_table;
 
 /// Fires when a lookup times out.
 pub(super) const LOOKUP_TIMER: TimerId = 2;
@@ -46,13 +48,19 @@ pub(super) fn start_lookup(
     let Some(name) = DialogRef::named_by(request) else {
         return false;
     };
-    let owner = dialog_lookup::owner_of(call, &name);
-    let Some(owner) = owner.filter(|_| call.state.asked.len() < LOOKUPS_MAX) else {
+    let Some(owner) = dialog_lookup::owner_of(call, &name) else {
         return false;
     };
-    let (leg, mark, source) = (call.leg(), call.state.next_mark(), call.source());
-    call.state.asked.push(PendingLookup { leg, id, mark });
+    if call.state.lookups.len() >= LOOKUPS_MAX {
+        return false;
+    }
+
+    let leg = call.leg();
+    let mark = call.state.next_mark();
+    call.state.lookups.push(PendingLookup { leg, id, mark });
     call.set_timer(LOOKUP_TIMER, LOOKUP_TIMEOUT);
+
+    let source = call.source();
     let by = match request.method() {
         // A transferor can hand over only a call of its own.
         Method::Refer if transfer::executes_refer(router, call) => {
@@ -65,12 +73,19 @@ pub(super) fn start_lookup(
         _ if router.is_caller_unverified(request, source) => None,
         _ => Some(Requester::Restricted(source.address)),
     };
+
     dialog_lookup::request(call, owner, DialogQuery { name, by }, mark);
     true
 }
 
-/// The result of a lookup: the waiting request's leg and ID, and the dialog if it was found.
-pub(super) type LookupResult = (LegId, RequestId, Option<FoundDialog>);
+/// The result of a lookup.
+pub(super) struct LookupResult {
+    /// The leg on which the waiting request arrived.
+    pub(super) leg: LegId,
+    pub(super) request: RequestId,
+    /// The dialog, if it was found.
+    pub(super) dialog: Option<FoundDialog>,
+}
 
 /// Handles a lookup signal from another call. Returns the result if it completes one of our
 /// lookups.
@@ -85,14 +100,25 @@ pub(super) fn on_signal(
             asker,
             mark,
         } => {
-            let place = locate(router, call, dialog.name).filter(|_| admits(call, dialog.by));
-            dialog_lookup::respond(call, (&asker, mark), place);
+            let found = match locate(router, call, dialog.name) {
+                Some(found) if admits(call, dialog.by) => Some(found),
+                _ => None,
+            };
+            dialog_lookup::respond(call, (&asker, mark), found);
             None
         }
         LookupSignal::Has { place, mark } => {
-            let at = call.state.asked.iter().position(|one| one.mark == mark)?;
-            let PendingLookup { leg, id, .. } = call.state.asked.remove(at);
-            Some((leg, id, place))
+            let index = call
+                .state
+                .lookups
+                .iter()
+                .position(|lookup| lookup.mark == mark)?;
+            let PendingLookup { leg, id, .. } = call.state.lookups.remove(index);
+            Some(LookupResult {
+                leg,
+                request: id,
+                dialog: place,
+            })
         }
     }
 }
@@ -102,10 +128,10 @@ pub(super) fn on_signal(
 fn admits(call: &mut Call<'_>, by: Option<Requester>) -> bool {
     match by {
         Some(Requester::Restricted(address)) => {
-            call.state.tail.expects || is_participant(call, address)
+            call.state.tail.expects_third_party || is_participant(call, address)
         }
         Some(Requester::Referrer(address)) if is_participant(call, address) => {
-            call.state.tail.expects = true;
+            call.state.tail.expects_third_party = true;
             call.set_timer(REFERRAL_TIMER, REFERRAL_WINDOW);
             true
         }
@@ -115,7 +141,7 @@ fn admits(call: &mut Call<'_>, by: Option<Requester>) -> bool {
 
 /// Repeats pending lookups after a takeover, because responses to the previous owner may be lost.
 pub(super) fn on_adopted(router: &dyn Router, call: &mut Call<'_>) {
-    for PendingLookup { leg, id, .. } in std::mem::take(&mut call.state.asked) {
+    for PendingLookup { leg, id, .. } in std::mem::take(&mut call.state.lookups) {
         let mut call = call.at(leg);
         if let Some(message) = call.open_request(id) {
             call.keep(id);
@@ -129,6 +155,7 @@ pub(super) fn direct_to_dialog(call: &Call<'_>, mut dial: Dial, invite: &Message
     let Some(dialog) = &call.state.replaces else {
         return dial;
     };
+
     dial.headers = rewrite_dialog_ids(dial.headers, dialog);
     if invite.lists(HeaderName::Require, "replaces") {
         dial = dial.header("Require", "replaces"); // The remote UA must support it.
@@ -139,10 +166,12 @@ pub(super) fn direct_to_dialog(call: &Call<'_>, mut dial: Dial, invite: &Message
     dial
 }
 
+/// Finds the dialog of this call that `name` is meant for.
 fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<FoundDialog> {
     let is_dialling =
         !call.state.answered && transfer::executes_refer(router, &call.at(call.state.caller));
-    let (state, mut named) = (&*call.state, None);
+    let state = &*call.state;
+    let mut named = None;
     let other_leg = |leg| {
         named = Some(leg);
         match leg == state.caller {
@@ -154,19 +183,20 @@ fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<F
             false => state.is_callee(leg).then_some(state.caller),
         }
     };
+
     let (leg, mut found) = dialog_lookup::locate(call, name, other_leg)?;
-    found.user = transfer::user_of(call, leg);
+    found.user = user_of(call, leg);
     found.executes_transfers =
         named.is_some_and(|leg| transfer::executes_refer(router, &call.at(leg)));
 
     // A UA's own GRUU leads to that UA.
-    let registered = call
-        .context()
-        .books
-        .registered_target(&found.location.target);
+    let registered = peer_table(call).registered_target(&found.location.target);
     if let Some(callee) = registered.as_deref().and_then(Callee::of) {
         let is_own = found.user.as_deref() == Some(callee.user);
-        found.is_elsewhere &= !(is_own && found.location.routes.is_empty());
+        if is_own && found.location.routes.is_empty() {
+            found.is_elsewhere = false;
+        }
     }
+
     Some(found)
 }

@@ -74,14 +74,16 @@ fn posted_headers(invite: &Message) -> Vec<(&str, &str)> {
     headers.collect()
 }
 
-/// Returns the task that posts `invite` to the routing webhook at `url`.
+/// Returns the task that posts `invite` to the routing webhook at `url`. `caller` has the source
+/// address of the INVITE and the name of its peer.
 #[must_use]
 pub fn task(
     url: &str,
     timeout: Duration,
     invite: &Message,
-    (source, peer): (IpAddr, Option<&str>),
+    caller: (IpAddr, Option<&str>),
 ) -> Task {
+    let (source, peer) = caller;
     let query = RouteQuery {
         method: invite.method().as_str(),
         uri: invite.request_uri(),
@@ -108,18 +110,21 @@ pub(super) fn parse_response(outcome: TaskOutcome) -> Result<RouteResponse, Stri
     let bytes = outcome.map_err(|error| error.to_string())?;
     let response: RouteResponse =
         serde_json::from_slice(&bytes).map_err(|error| error.to_string())?;
+
     let has_empty_user = |to: &&String| Uri::parse(to).is_ok_and(|uri| uri.user == Some(""));
     if let Some(to) = response.to.iter().find(has_empty_user) {
         return Err(format!("the target {to} has an empty user part"));
     }
-    let sizes = response.headers.0.iter();
-    if sizes
+
+    let Headers(headers) = &response.headers;
+    let headers_bytes: usize = headers
+        .iter()
         .map(|(name, value)| name.len() + value.len())
-        .sum::<usize>()
-        > HEADERS_BYTES_MAX
-    {
+        .sum();
+    if headers_bytes > HEADERS_BYTES_MAX {
         return Err("headers: more than 8 KiB".to_owned());
     }
+
     match response.refuse {
         Some(status) if !(300..=699).contains(&status) => Err(format!(
             "refuse is {status}; expected a status from 300 to 699"

@@ -116,20 +116,25 @@ impl Plan {
 
     /// Returns the targets in the order in which to try them. `seed` is specific to the call.
     pub(crate) fn ordered_targets(&self, mut seed: u64) -> Vec<String> {
-        let weights = (0..).map(|at| self.weights.get(at).copied().unwrap_or(0).into());
-        let mut left: Vec<(&String, u64)> = self.targets.iter().zip(weights).collect();
-        let mut order = Vec::with_capacity(left.len());
-        while !left.is_empty() {
-            let sum: u64 = left.iter().map(|(_, weight)| weight).sum();
-            let mut drawn = seed.checked_rem(sum).unwrap_or(0);
-            let first = left.iter().position(|(_, weight)| {
-                let found = drawn < *weight;
-                drawn = drawn.saturating_sub(*weight);
-                found
+        let weights = (0..).map(|index| self.weights.get(index).copied().unwrap_or(0).into());
+        let mut remaining: Vec<(&String, u64)> = self.targets.iter().zip(weights).collect();
+
+        let mut order = Vec::with_capacity(remaining.len());
+        while !remaining.is_empty() {
+            let total_weight: u64 = remaining.iter().map(|(_, weight)| weight).sum();
+            let drawn = seed.checked_rem(total_weight).unwrap_or(0);
+
+            // Each target has a range as wide as its weight. If all are empty, the first is next.
+            let mut range_end = 0;
+            let chosen = remaining.iter().position(|(_, weight)| {
+                range_end += weight;
+                drawn < range_end
             });
-            order.push(left.remove(first.unwrap_or(0)).0.clone());
+            let (target, _) = remaining.remove(chosen.unwrap_or(0));
+            order.push(target.clone());
             seed = splitmix64(seed);
         }
+
         order
     }
 }

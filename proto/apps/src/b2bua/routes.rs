@@ -8,6 +8,7 @@ mod literals;
 mod lookup;
 mod matching;
 mod proxy;
+mod route_entry;
 mod test_call;
 mod variables;
 
@@ -26,6 +27,7 @@ pub use self::dry_run::{DryRun, DryRunTarget, RouteLabel, SkippedRoute};
 use self::lookup::Lookup;
 pub use self::lookup::RouteRejection;
 pub use self::matching::Matches;
+use self::route_entry::TableSettings;
 pub use self::test_call::TestCall;
 use super::header_policy::HeaderPolicy;
 use super::peers;
@@ -102,8 +104,10 @@ impl Routes {
 
     /// Returns the addresses that the routes' targets name.
     fn target_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let targets = self.routes.iter().flat_map(|route| &route.to);
-        targets.filter_map(|to| next_hop_of(to, &[]).address())
+        self.lookup()
+            .routes()
+            .flat_map(|route| route.targets)
+            .filter_map(|target| next_hop_of(target, &[]).address())
     }
 
     /// Returns the peer of a target, which may be a registered user.
@@ -118,7 +122,7 @@ impl Routes {
         Lookup {
             table: self,
             index: None,
-            site: None,
+            settings: TableSettings::NONE,
         }
     }
 }
@@ -131,8 +135,11 @@ impl Choose for Routes {
     fn accepts(&self, source: Source<'_>, tag: &str) -> bool {
         let name = self.peer_from(source);
         let is_own = |peer: &&Peer| Some(peer.rules.name.as_str()) == name;
-        let mut tags = self.peers.iter().filter(is_own).flat_map(|one| &one.accept);
-        tags.any(|one| one.eq_ignore_ascii_case(tag))
+        self.peers
+            .iter()
+            .filter(is_own)
+            .flat_map(|peer| &peer.accept)
+            .any(|accepted| accepted.eq_ignore_ascii_case(tag))
     }
 
     fn placing(&self, request: &Message, source: Source<'_>) -> PlacementHint<'_> {
@@ -154,8 +161,7 @@ impl Router for Routes {
     }
 
     fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
-        let position = self.lookup().position(invite, source)?;
-        Some((position + 1).to_string())
+        Some(self.lookup().route(invite, source)?.name_or_number())
     }
 
     fn peers(&self) -> Vec<PeerRules> {
@@ -164,7 +170,8 @@ impl Router for Routes {
 
     /// Allows redirects only to peers and to the targets of routes.
     fn may_call(&self, _: &str, address: SocketAddr) -> bool {
-        self.peer_at(address.ip()).is_some() || self.target_addresses().any(|one| one == address)
+        self.peer_at(address.ip()).is_some()
+            || self.target_addresses().any(|target| target == address)
     }
 
     fn is_server(&self, target: &str) -> bool {
@@ -174,9 +181,15 @@ impl Router for Routes {
     fn user_at(&self, target: &str) -> Option<String> {
         let uri = Uri::parse(target).ok().filter(|uri| uri.port.is_none())?;
         let host = uri.host.as_str().to_ascii_lowercase();
-        let is_host = |one: &String| one.eq_ignore_ascii_case(&host);
-        let is_ours = self.domains.iter().any(is_host);
-        is_ours.then_some(format!("{}@{host}", uri.user_text()?))
+        if !self
+            .domains
+            .iter()
+            .any(|domain| domain.eq_ignore_ascii_case(&host))
+        {
+            return None;
+        }
+
+        Some(format!("{}@{host}", uri.user_text()?))
     }
 
     fn peer_at(&self, address: IpAddr) -> Option<&str> {
@@ -195,7 +208,11 @@ impl Router for Routes {
 
     fn trusts_caller(&self, request: &Message, source: Source<'_>) -> bool {
         let mut trusted = self.peers.iter().filter(|peer| peer.trusted).peekable();
-        let name = trusted.peek().and_then(|_| self.caller(request, source));
+        if trusted.peek().is_none() {
+            return false; // Most tables have none, and need not identify the caller.
+        }
+
+        let name = self.caller(request, source);
         trusted.any(|peer| Some(peer.rules.name.as_str()) == name)
     }
 

@@ -8,9 +8,10 @@ use callring_sip::leg::Leg;
 
 use super::router::Router;
 use super::state::Call;
+use crate::common::peer_table;
 use crate::dialler;
 
-/// Checks whether the pings have given the PBX up.
+/// Fires periodically, to check whether the OPTIONS pings have found the PBX lost.
 pub(super) const CHECK_TIMER: TimerId = 13;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Ends the wait whatever the pings show. It follows the INVITE's retransmission at 7.5 s.
@@ -23,19 +24,21 @@ pub(super) fn take_target(
     call: &Call<'_>,
     targets: &mut Vec<String>,
 ) -> Option<String> {
-    let peers = call.context().books;
+    let peers = peer_table(call);
     let first = targets
         .iter()
         .position(|target| !peers.is_target_lost(target));
-    match first.filter(|at| call.is_target_down(&targets[*at]) && router.is_pbx(&targets[*at])) {
-        Some(stalled) => Some(targets.remove(stalled)),
-        None => dialler::take_target(call, targets),
+    let is_stalled_pbx = |target: &str| call.is_target_down(target) && router.is_pbx(target);
+
+    match first {
+        Some(index) if is_stalled_pbx(&targets[index]) => Some(targets.remove(index)),
+        _ => dialler::take_target(call, targets),
     }
 }
 
 /// Replaces the leg's own timeout for silence if the current target is a PBX.
 pub(super) fn begin_wait(router: &dyn Router, call: &mut Call<'_>, dial: &mut Dial) {
-    if dial.others && router.is_pbx(&call.state.trying) {
+    if dial.others && router.is_pbx(&call.state.current_target) {
         dial.others = false;
         call.set_timer(CHECK_TIMER, CHECK_INTERVAL);
         call.set_timer(LIMIT_TIMER, LIMIT);
@@ -46,13 +49,17 @@ pub(super) fn begin_wait(router: &dyn Router, call: &mut Call<'_>, dial: &mut Di
 pub(super) fn on_timer(router: &dyn Router, call: &mut Call<'_>, id: TimerId) -> bool {
     let context = call.context();
     let leg = call.state.callee.and_then(|leg| context.legs.leg(leg));
-    if !leg.is_some_and(Leg::awaits_first_response) || !router.is_pbx(&call.state.trying) {
+    if !leg.is_some_and(Leg::awaits_first_response) || !router.is_pbx(&call.state.current_target) {
         call.cancel_timer(LIMIT_TIMER);
         return false;
     }
 
     call.set_timer(CHECK_TIMER, CHECK_INTERVAL);
-    let mut others = call.state.targets.iter();
-    others.any(|target| !call.is_target_down(target))
-        && (id == LIMIT_TIMER || context.books.is_target_lost(&call.state.trying))
+
+    let has_spare = call
+        .state
+        .targets
+        .iter()
+        .any(|target| !call.is_target_down(target));
+    has_spare && (id == LIMIT_TIMER || peer_table(call).is_target_lost(&call.state.current_target))
 }

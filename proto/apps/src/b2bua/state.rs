@@ -4,22 +4,22 @@
 use std::sync::LazyLock;
 
 use callring_app::{EndedBy, LegId, Message, Reason, Reply, RequestId};
+use callring_base::cdr::CdrTransfer;
 use callring_base::extension::{ExtensionError, Extensions};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::dialog_id::{DialogLocation, DialogRef};
 use super::header_policy::HeaderPolicy;
-use super::identity::Parties;
+use super::identity::{Parties, Party};
 use super::offer_answer::SdpSync;
 use super::redirect::RedirectHistory;
-use super::replacement::Replacement;
 use super::router::Redirects;
-use super::transfer::Transfer;
 use crate::dialler::forking::Forking;
 use crate::dialler::internal::InternalTarget;
 use crate::dialler::{FailoverPolicy, is_better};
 use crate::media::codecs::Codecs;
+use crate::media::relay_session::CallSide;
 use crate::redial::Redial;
 
 /// The handle on a B2BUA call.
@@ -42,38 +42,51 @@ pub struct State {
     /// Targets that have not been tried.
     pub(super) targets: Vec<String>,
     /// The current target.
-    pub(super) trying: String,
+    #[serde(rename = "trying")]
+    pub(super) current_target: String,
     /// The number of redials after an owner failure.
-    pub(super) again: u8,
+    #[serde(rename = "again")]
+    pub(super) redials: u8,
+    /// The ring timeout per target.
     pub(super) ring_ms: u64,
     /// The best failure response so far (RFC 3261 16.7).
-    pub(super) refusal: Option<Reply>,
+    #[serde(rename = "refusal")]
+    pub(super) best_failure: Option<Reply>,
     /// Forwarded requests that await a response from the other leg.
     pub(super) pending: Vec<ForwardedRequest>,
     /// Which header fields are forwarded.
-    pub(super) rules: HeaderPolicy,
+    #[serde(rename = "rules")]
+    pub(super) header_policy: HeaderPolicy,
     /// Whether the INVITE has passed through this cluster before (a loop or a spiral).
-    pub(super) came_back: bool,
+    #[serde(rename = "came_back")]
+    pub(super) is_looped_back: bool,
     /// Accepted REFERs whose final outcome is not known yet.
-    pub(super) referred: Vec<ForwardedRefer>,
+    #[serde(rename = "referred")]
+    pub(super) accepted_refers: Vec<ForwardedRefer>,
     /// The latest mark. A mark pairs a request that we send with its response.
     pub(super) mark: u32,
     /// The latest mark at the last check for overdue requests.
-    pub(super) seen: u32,
+    #[serde(rename = "seen")]
+    pub(super) checked_mark: u32,
     /// The number of times the call changed owner.
     pub adoptions: u32,
     /// A renegotiation that the B2BUA itself started.
-    pub(super) renewal: Option<Renegotiation>,
+    #[serde(rename = "renewal")]
+    pub(super) renegotiation: Option<Renegotiation>,
     /// The progress of synchronising the two sides' SDP.
-    pub(super) conversation: SdpSync,
+    #[serde(rename = "conversation")]
+    pub(super) sdp_sync: SdpSync,
     /// The redirect policy and the targets tried so far.
-    pub(super) trail: RedirectHistory,
+    #[serde(rename = "trail")]
+    pub(super) redirect_history: RedirectHistory,
     /// Requests that refer to another call's dialog and wait for its lookup.
-    pub(super) asked: Vec<PendingLookup>,
+    #[serde(rename = "asked")]
+    pub(super) lookups: Vec<PendingLookup>,
     /// The dialog that this call replaces or joins. It has no target if the route's are dialled.
     pub(super) replaces: Option<DialogLocation>,
     /// The forking state while a registered user's contacts ring.
-    pub(super) ringing: Option<Forking<LegId>>,
+    #[serde(rename = "ringing")]
+    pub(super) forking: Option<Forking<LegId>>,
     /// The trust level and privacy requests of each side.
     pub(super) parties: Parties,
     pub(super) tail: StateTail,
@@ -84,7 +97,7 @@ pub struct State {
 #[serde(try_from = "EncodedTail", into = "EncodedTail")]
 pub(super) struct StateTail {
     /// Whether a UA of this call has just referred a third party to it.
-    pub(super) expects: bool,
+    pub(super) expects_third_party: bool,
     /// Set if the route redials a lost server.
     pub(super) redial: Option<Box<RedialState>>,
     /// `None` while all its fields have their default, so that earlier releases can read the state.
@@ -124,7 +137,11 @@ impl StateTail {
     }
 
     pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut StateExtension) -> T) -> T {
-        let mut extension = self.extension.take().map(|one| *one).unwrap_or_default();
+        let mut extension = self
+            .extension
+            .take()
+            .map(|boxed| *boxed)
+            .unwrap_or_default();
         let result = change(&mut extension);
         self.extension = (extension != *NO_EXTENSION).then(|| Box::new(extension));
         result
@@ -170,16 +187,20 @@ impl TryFrom<EncodedTail> for StateTail {
     type Error = ExtensionError;
 
     fn try_from(encoded: EncodedTail) -> Result<Self, ExtensionError> {
-        let (expects, redial, extension) = match encoded {
+        let (expects_third_party, redial, extension) = match encoded {
             EncodedTail::False => (false, None, None),
             EncodedTail::True => (true, None, None),
-            EncodedTail::WithRedial(expects, redial) => (expects, Some(redial), None),
-            EncodedTail::Extended(expects, redial, bytes) => {
-                (expects, redial, Some(StateExtension::decode(&bytes)?))
+            EncodedTail::WithRedial(expects_third_party, redial) => {
+                (expects_third_party, Some(redial), None)
             }
+            EncodedTail::Extended(expects_third_party, redial, bytes) => (
+                expects_third_party,
+                redial,
+                Some(StateExtension::decode(&bytes)?),
+            ),
         };
         Ok(Self {
-            expects,
+            expects_third_party,
             redial,
             extension: extension.map(Box::new),
         })
@@ -189,9 +210,11 @@ impl TryFrom<EncodedTail> for StateTail {
 impl From<StateTail> for EncodedTail {
     fn from(tail: StateTail) -> Self {
         match (tail.redial, tail.extension) {
-            (redial, Some(one)) => Self::Extended(tail.expects, redial, one.encode().into()),
-            (Some(redial), None) => Self::WithRedial(tail.expects, redial),
-            (None, None) if tail.expects => Self::True,
+            (redial, Some(extension)) => {
+                Self::Extended(tail.expects_third_party, redial, extension.encode().into())
+            }
+            (Some(redial), None) => Self::WithRedial(tail.expects_third_party, redial),
+            (None, None) if tail.expects_third_party => Self::True,
             (None, None) => Self::False,
         }
     }
@@ -202,7 +225,7 @@ impl From<StateTail> for EncodedTail {
 pub(super) struct RedialState {
     /// The caller's INVITE, whose header fields each attempt repeats.
     pub(super) invite: Message,
-    /// See [`super::FarmOptions::hold`].
+    /// See [`super::router::FarmOptions::hold`].
     pub(super) hold: Option<String>,
     /// Whether the media engine has been asked to play `hold`.
     pub(super) is_holding: bool,
@@ -212,6 +235,7 @@ pub(super) struct RedialState {
 }
 
 impl State {
+    /// Returns a new mark. It is never 0, which stands for no request.
     pub(super) fn next_mark(&mut self) -> u32 {
         self.mark = self.mark.wrapping_add(1).max(1);
         self.mark
@@ -219,13 +243,15 @@ impl State {
 
     /// Keeps a failure if it is the best so far.
     pub(super) fn record_failure(&mut self, failure: Reply) {
-        if is_better(failure.status, self.refusal.as_ref().map(|one| one.status)) {
-            self.refusal = Some(failure);
+        let best_status = self.best_failure.as_ref().map(|best| best.status);
+        if is_better(failure.status, best_status) {
+            self.best_failure = Some(failure);
         }
     }
 
     /// Drops the remaining targets unless this response leads to the next one.
-    pub(super) fn on_rejected(&mut self, status: u16, is_user: bool) {
+    pub(super) fn on_rejected(&mut self, status: u16, target: TargetKind) {
+        let is_user = target == TargetKind::User;
         if !self.tail.extension().failover.retries(status, is_user) {
             self.targets.clear();
         }
@@ -236,7 +262,7 @@ impl State {
         self.targets = vec![dialog.target.clone()];
         self.replaces = Some(dialog);
         self.tail.redial = None; // No other server has the dialog that is replaced.
-        self.trail.redirects = Redirects::Pass; // The route trusts only its own targets.
+        self.redirect_history.redirects = Redirects::Pass; // The route trusts only its own targets.
     }
 
     /// Keeps the targets of the route, and sends them the ID of this dialog.
@@ -259,8 +285,28 @@ impl State {
         self.tail.extension().replacement
     }
 
+    pub(super) fn set_replacement(&mut self, replacement: Option<Replacement>) {
+        self.tail
+            .update(|extension| extension.replacement = replacement);
+    }
+
     pub(super) fn transfer(&self) -> Option<&Transfer> {
         self.tail.extension().transfer.as_deref()
+    }
+
+    /// Changes the transfer that is in progress, if there is one.
+    pub(super) fn update_transfer(&mut self, change: impl FnOnce(&mut Transfer)) {
+        self.tail
+            .update(|extension| extension.transfer.as_deref_mut().map(change));
+    }
+
+    /// Returns the side of `leg`. Every leg but the caller's is on the callee's side.
+    pub(super) fn side_of(&self, leg: LegId) -> CallSide {
+        if leg == self.caller {
+            CallSide::Caller
+        } else {
+            CallSide::Callee
+        }
     }
 
     /// Returns the leg that is bridged to `leg`, if there is one. While forks ring, that is the
@@ -269,10 +315,13 @@ impl State {
         if self.transfer().is_some() {
             return None; // The transferee has no early dialog with the target.
         }
-        let forking = self.ringing.as_ref();
-        match leg == self.caller {
-            true => self.callee.or_else(|| forking?.early_fork()),
-            false => self.is_callee(leg).then_some(self.caller),
+
+        if leg == self.caller {
+            self.callee.or_else(|| self.forking.as_ref()?.early_fork())
+        } else if self.is_callee(leg) {
+            Some(self.caller)
+        } else {
+            None
         }
     }
 
@@ -283,11 +332,11 @@ impl State {
 
     /// Returns whether `leg` is a ringing fork.
     pub(super) fn is_fork(&self, leg: LegId) -> bool {
-        self.forks().any(|one| one == leg)
+        self.forks().any(|fork| fork == leg)
     }
 
     pub(super) fn forks(&self) -> impl Iterator<Item = LegId> {
-        self.ringing.iter().flat_map(Forking::forks)
+        self.forking.iter().flat_map(Forking::forks)
     }
 
     /// Removes and returns the first forwarded request that matches.
@@ -295,9 +344,71 @@ impl State {
         &mut self,
         matches: impl Fn(&ForwardedRequest) -> bool,
     ) -> Option<ForwardedRequest> {
-        let at = self.pending.iter().position(matches)?;
-        Some(self.pending.remove(at))
+        let index = self.pending.iter().position(matches)?;
+        Some(self.pending.remove(index))
     }
+}
+
+/// The kind of target that has rejected a call. Their default failover policies differ.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TargetKind {
+    Server,
+    /// The phones of a registered user.
+    User,
+}
+
+/// A transfer whose target has not answered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Transfer {
+    pub(super) stage: TransferStage,
+    /// The INVITE that each attempt repeats. It has the transferee's SDP.
+    pub(super) invite: Message,
+    /// Whether the route's webhook has yet to respond.
+    pub(super) awaits_route: bool,
+    /// The transferor's leg, and the CSeq number of its REFER.
+    pub(super) transferor: (LegId, u32),
+    /// Whether the transferor has been notified of a provisional response.
+    pub(super) is_ringing: bool,
+    /// The status with which the last target has failed.
+    pub(super) failure: Option<u16>,
+    pub(super) record: CdrTransfer,
+    /// The state that is restored if the transfer fails.
+    pub(super) previous: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum TransferStage {
+    Accepted,
+    /// The media engine is rewriting the transferee's SDP.
+    Offering,
+    Dialling,
+}
+
+/// The replacement of a party by another call, whose two parties have yet to agree on a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Replacement {
+    /// The leg whose initial INVITE waits for an SDP answer.
+    pub(super) waiting: LegId,
+    /// The replaced party, if it has answered. It gets the call back if the replacement fails.
+    pub(super) replaced: Option<(LegId, Party)>,
+    pub(super) stage: ReplacementStage,
+    pub(super) tries: u8,
+}
+
+impl Replacement {
+    pub(super) fn replaced_leg(self) -> Option<LegId> {
+        self.replaced.map(|(leg, _)| leg)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ReplacementStage {
+    /// The re-INVITE is due as soon as the call is answered.
+    Due,
+    /// The re-INVITE with this mark is outstanding.
+    Sent(u32),
+    /// The retry timer is running.
+    Paused,
 }
 
 /// A request from one leg that was forwarded to the other and awaits its response.
@@ -321,10 +432,12 @@ pub(super) struct ForwardedRequest {
 pub(super) struct ForwardedRefer {
     /// The leg on which it arrived, and its CSeq number there.
     pub(super) from: LegId,
-    pub(super) number: u32,
+    #[serde(rename = "number")]
+    pub(super) received_cseq: u32,
     /// The leg on which it was forwarded, and its CSeq number there.
     pub(super) to: LegId,
-    pub(super) asked: u32,
+    #[serde(rename = "asked")]
+    pub(super) sent_cseq: u32,
 }
 
 /// The sipfrag status line of a NOTIFY, and whether it ends the subscription.

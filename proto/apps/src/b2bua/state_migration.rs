@@ -56,21 +56,21 @@ pub(super) fn decode_v1(state: &[u8]) -> Option<State> {
         answered: old.answered,
         targets: old.targets,
         ring_ms: old.ring_ms,
-        refusal: (old.refusal != 0).then(|| Reply::new(old.refusal)),
+        best_failure: (old.refusal != 0).then(|| Reply::new(old.refusal)),
         pending: old.pending.into_iter().map(Into::into).collect(),
-        rules: old.rules,
-        came_back: old.came_back,
-        referred: old.referred,
+        header_policy: old.rules,
+        is_looped_back: old.came_back,
+        accepted_refers: old.referred,
         mark: old.mark,
         adoptions: old.adoptions,
-        renewal: old.renewal,
+        renegotiation: old.renewal,
         ..State::default()
     })
 }
 
 /// Decodes versions 2 to 4 by appending zeros for the missing fields. Version 2 lacks the last
 /// three lists of `Forking`. Versions 2 and 3 lack the six bytes of `parties`, which become
-/// untrusted. All three lack `expects`.
+/// untrusted. All three lack `tail`.
 pub(super) fn decode_v2_to_v4(state: &[u8]) -> Option<State> {
     postcard::from_bytes(&[state, &[0; 10]].concat()).ok()
 }

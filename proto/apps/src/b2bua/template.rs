@@ -94,37 +94,46 @@ impl<'t> AddressTemplate<'t> {
         if template.contains(char::is_control) {
             return Err("it contains a line break or another control character".to_owned());
         }
+
         let Some((name, rest)) = template.rsplit_once('<') else {
-            let (display, uri) = (String::new(), template);
-            return Ok(Self { display, uri });
+            return Ok(Self {
+                display: String::new(),
+                uri: template,
+            });
         };
         let uri = rest.strip_suffix('>');
         let uri = uri.ok_or("it must end with the `>` that closes the URI")?;
+
         let name = name.trim();
         let display = match name.strip_prefix('"') {
             None if name.contains(['<', '>']) => return Err("it has more than one URI".to_owned()),
             None => quote(name),
             Some(rest) => {
-                let mut ends = name.match_indices('"').skip(1);
-                let end = ends.find(|(at, _)| !name.get(..=*at).is_some_and(is_quoted));
-                let is_closed = end.is_some_and(|(at, _)| at + 1 == name.len());
-                let display = rest.strip_suffix('"').filter(|_| is_closed);
-                display
-                    .ok_or("its display name has unbalanced quotes")?
-                    .to_owned()
+                let closing_quote = name
+                    .match_indices('"')
+                    .skip(1)
+                    .map(|(index, _)| index)
+                    .find(|index| !name.get(..=*index).is_some_and(is_quoted));
+                let is_closed = closing_quote.is_some_and(|index| index + 1 == name.len());
+                match rest.strip_suffix('"') {
+                    Some(display) if is_closed => display.to_owned(),
+                    _ => return Err("its display name has unbalanced quotes".to_owned()),
+                }
             }
         };
+
         Ok(Self { display, uri })
     }
 
     /// Expands the template to a name-addr. An empty display name is left out.
     pub(super) fn expand(&self, values: Values<'_, '_>) -> Result<String, String> {
         let uri = target(self.uri, values)?;
-        let address = match expand(&self.display, values, |_, _| UriPosition::Quoted)?.trim_start()
-        {
+        let display = expand(&self.display, values, |_, _| UriPosition::Quoted)?;
+        let address = match display.trim_start() {
             "" => format!("<{uri}>"),
             display => format!("\"{display}\" <{uri}>"),
         };
+
         if address.len() > ADDRESS_MAX {
             return Err(format!("the address is longer than {ADDRESS_MAX} bytes"));
         }
@@ -175,20 +184,24 @@ fn uri_position(before: &str, after: &str) -> UriPosition {
     let Some((_, rest)) = before.split_once(':') else {
         return UriPosition::Whole;
     };
-    let hosted = match rest.split_once('@') {
-        Some((_, hosted)) => hosted,
+
+    let host_part = match rest.split_once('@') {
+        Some((_, host_part)) => host_part,
         None if after.contains('@') => return UriPosition::User,
         None if rest.is_empty() && after.is_empty() => return UriPosition::Whole,
         None => rest,
     };
-    let ends = after.is_empty() || after.starts_with([';', ':']);
-    match hosted {
-        _ if hosted.contains(';') => UriPosition::Param,
-        "" if ends => UriPosition::Host,
+
+    let ends_host = after.is_empty() || after.starts_with([';', ':']);
+    match host_part {
+        _ if host_part.contains(';') => UriPosition::Param,
+        "" if ends_host => UriPosition::Host,
         _ => UriPosition::HostPart,
     }
 }
 
+/// Replaces the placeholders of a template. `position` classifies each by the text before and
+/// after it.
 fn expand(
     template: &str,
     values: Values<'_, '_>,
@@ -196,12 +209,14 @@ fn expand(
 ) -> Result<String, String> {
     let mut out = String::with_capacity(template.len());
     let mut rest = template;
+
     while let Some((plain, reference)) = rest.split_once('$') {
         out.push_str(plain);
         let before = template.get(..template.len() - reference.len() - 1);
         let (name, after) = split_group_name(reference);
         let position = position(before.unwrap_or_default(), after);
         let value = (!name.is_empty()).then(|| values(name));
+
         let text = match value.unwrap_or(Value::Literal) {
             Value::Captured(text) => escape_captured(text, position),
             Value::Decoded(text) => escape_decoded(&text, position),
@@ -213,10 +228,13 @@ fn expand(
                 continue;
             }
         };
-        let misfit = || format!("the value of ${{{name}}} is not valid in that part of a URI");
-        out.push_str(&text.ok_or_else(misfit)?);
+
+        let invalid_value =
+            || format!("the value of ${{{name}}} is not valid in that part of a URI");
+        out.push_str(&text.ok_or_else(invalid_value)?);
         rest = after;
     }
+
     out.push_str(rest);
     Ok(out)
 }
@@ -271,8 +289,12 @@ fn quote(text: &str) -> String {
 #[doc(hidden)]
 pub fn percent_encode(text: &str, plain: &[u8]) -> String {
     let mut out = String::with_capacity(text.len());
-    for (at, byte) in text.bytes().enumerate() {
-        let is_escape = text.as_bytes().get(at..).and_then(escaped_byte).is_some();
+    for (index, byte) in text.bytes().enumerate() {
+        let is_escape = text
+            .as_bytes()
+            .get(index..)
+            .and_then(escaped_byte)
+            .is_some();
         if byte.is_ascii_alphanumeric() || plain.contains(&byte) || is_escape {
             out.push(char::from(byte));
         } else {
@@ -399,7 +421,7 @@ mod tests {
             ("+4930123", None),
         ] {
             let parsed = AddressTemplate::parse(template);
-            let expanded = parsed.and_then(|one| one.expand(&|_| Value::Captured("7")));
+            let expanded = parsed.and_then(|address| address.expand(&|_| Value::Captured("7")));
             assert_eq!(expanded.ok().as_deref(), expected, "{template}");
         }
         let template = AddressTemplate::parse("$1 <sip:h>").unwrap();

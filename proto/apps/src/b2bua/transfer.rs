@@ -6,21 +6,19 @@
 
 use std::time::Duration;
 
-use callring_app::{Callee, Command, Leg, LegId, Message, Reply, RequestId, Source, Task, TimerId};
+use callring_app::{Command, LegId, Message, Reply, RequestId, Source, Task, TimerId};
 use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::uri::user_address;
 use callring_sip::{HeaderName, NameAddr, status};
-use serde::{Deserialize, Serialize};
 
-use super::bridge::is_present;
 use super::dialog_id::{DialogRef, USER_TO_USER, refer_to_fields};
 use super::dialog_lookup::{self, FoundDialog};
 use super::identity::Parties;
+use super::legs::{ack_with_previous_sdp, is_present, user_of};
+use super::offer_answer::SdpSync;
 use super::plan;
-use super::relay_queue::ack_with_previous_sdp;
-use super::replacement::Replacement;
 use super::router::Router;
-use super::state::{Call, State};
+use super::state::{Call, Replacement, State, Transfer, TransferStage};
 use crate::common::{is_default, retry_later, uri_of};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
@@ -32,29 +30,22 @@ const TRANSFERS_MAX: u8 = 16;
 pub(super) const RELEASE_TIMER: TimerId = 11;
 const RELEASE_DELAY: Duration = Duration::from_secs(4);
 
-/// A transfer whose target has not answered.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Transfer {
-    pub(super) stage: TransferStage,
-    /// The INVITE that each attempt repeats. It has the transferee's SDP.
-    pub(super) invite: Message,
-    /// Whether the route's webhook has yet to respond.
-    pub(super) awaits_route: bool,
-    /// The transferor's leg, and the CSeq number of its REFER.
-    transferor: (LegId, u32),
-    is_ringing: bool,
-    /// The status with which the last target has failed.
-    failure: Option<u16>,
-    record: CdrTransfer,
-    previous: State,
+/// The parties of a REFER.
+struct Referral<'a> {
+    /// The transferor's address.
+    by: &'a str,
+    /// The transferor's user, if it is one.
+    user: Option<&'a str>,
+    /// The URI of the transfer's target.
+    to: &'a str,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum TransferStage {
-    Accepted,
-    /// The media engine is rewriting the transferee's SDP.
-    Offering,
-    Dialling,
+/// A transfer that the dial plan has allowed.
+struct RoutedTransfer {
+    /// The INVITE for the targets.
+    invite: Message,
+    /// The task of the route's webhook, which must respond before the targets are dialled.
+    webhook: Option<Task>,
 }
 
 /// Returns whether callring executes the REFERs and redirects of the current leg's UA, which is at
@@ -64,15 +55,12 @@ pub(super) fn is_executed(router: &dyn Router, call: &Call<'_>, source: Source<'
         && !is_internal_leg(call, call.leg())
 }
 
-/// Returns the user at the end of `leg`: the one that has authenticated, or that was dialled.
-pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
-    let authenticated = call.context().user.filter(|(one, _)| *one == leg);
-    let mut known = call.state.tail.extension().users.iter();
-    let known = authenticated.or_else(|| known.find(|(one, _)| *one == leg));
-    let is_dialled = call.state.is_callee(leg) && !is_internal_leg(call, leg);
-    let dialled = Callee::of(&call.state.trying).filter(|_| is_dialled);
-    let dialled = dialled.map(|one| one.user.to_owned());
-    known.map(|(_, user)| user.clone()).or(dialled)
+/// Returns the address of the current leg's UA, which is `user` if that is known.
+pub(super) fn address_of(call: &Call<'_>, user: Option<&str>) -> String {
+    match user {
+        Some(user) => user_address(user),
+        None => format!("<{}>", uri_of(&call.dialog().remote_uri)),
+    }
 }
 
 /// Returns whether callring executes a REFER from the current leg.
@@ -91,6 +79,7 @@ fn supports_replaces() -> (String, String) {
     ("Supported".to_owned(), "replaces".to_owned())
 }
 
+/// Adds [`supports_replaces`] to a response if the caller's transfers are executed.
 pub(super) fn advertise_to_caller(router: &dyn Router, call: &mut Call<'_>, reply: &mut Reply) {
     let is_executed = executes_refer(router, &call.at(call.state.caller));
     if is_executed && !reply.headers.contains(&supports_replaces()) {
@@ -98,18 +87,22 @@ pub(super) fn advertise_to_caller(router: &dyn Router, call: &mut Call<'_>, repl
     }
 }
 
+/// Adds [`supports_replaces`] to the next INVITE if the transfers of `target` are executed.
 pub(super) fn advertise_to_target(
     router: &dyn Router,
     call: &mut Call<'_>,
     target: &str,
     invite: &Message,
 ) {
-    call.state.rules.add.retain(|(name, _)| name != "Supported");
-    let is_executed = call.state.tail.extension().executes_transfers;
-    if (is_executed || router.executes_transfers_of_target(target))
-        && !invite.lists(HeaderName::Supported, "replaces")
-    {
-        call.state.rules.add.push(supports_replaces());
+    call.state
+        .header_policy
+        .add
+        .retain(|(name, _)| name != "Supported");
+
+    let is_executed = call.state.tail.extension().executes_transfers
+        || router.executes_transfers_of_target(target);
+    if is_executed && !invite.lists(HeaderName::Supported, "replaces") {
+        call.state.header_policy.add.push(supports_replaces());
     }
 }
 
@@ -124,6 +117,7 @@ pub(super) fn count(call: &mut Call<'_>) -> Result<(), u16> {
         warn(call, &format!("the call has had {TRANSFERS_MAX} transfers"));
         return Err(403);
     }
+
     call.state.tail.update(|extension| extension.transfers += 1);
     Ok(())
 }
@@ -131,13 +125,13 @@ pub(super) fn count(call: &mut Call<'_>) -> Result<(), u16> {
 /// Remembers the codecs of the caller and of the current leg, if either may transfer the call.
 pub(super) fn on_bridged(router: &dyn Router, call: &mut Call<'_>) {
     let legs = [call.state.caller, call.leg()];
-    if !legs
+    let may_transfer = legs
         .iter()
-        .any(|leg| executes_refer(router, &call.at(*leg)))
-        && call.state.tail.extension().transfers == 0
-    {
+        .any(|leg| executes_refer(router, &call.at(*leg)));
+    if !may_transfer && call.state.tail.extension().transfers == 0 {
         return;
     }
+
     for leg in legs {
         // The first SDP of an internal leg may be a placeholder.
         if !is_internal_leg(call, leg) {
@@ -149,7 +143,9 @@ pub(super) fn on_bridged(router: &dyn Router, call: &mut Call<'_>) {
 
 /// Remembers the codecs in the first SDP of the current leg's UA.
 pub(super) fn remember_codecs(call: &mut Call<'_>, first: Codecs) {
-    let (own, legs) = (call.leg(), call.context().legs);
+    let own = call.leg();
+    let legs = call.context().legs;
+
     call.state.tail.update(|extension| {
         let codecs = &mut extension.codecs;
         codecs.retain(|(leg, _)| legs.leg(*leg).is_some());
@@ -164,51 +160,60 @@ pub(super) fn remember_codecs(call: &mut Call<'_>, first: Codecs) {
 pub(super) fn on_refer(
     router: &dyn Router,
     call: &mut Call<'_>,
-    (id, refer): (RequestId, &Message),
+    id: RequestId,
+    refer: &Message,
     found: Option<FoundDialog>,
 ) {
-    let is_bridged = |leg: &LegId| call.state.answered && is_present(call, *leg);
-    let is_set_up = call
-        .legs()
-        .all(|(_, leg)| leg.open_invite().is_none_or(is_in_dialog));
-    let transferee = call.state.other_leg(call.leg()).filter(is_bridged);
-    let Some(transferee) = transferee.filter(|_| is_set_up) else {
+    let is_set_up = call.legs().all(|(_, leg)| {
+        leg.open_invite()
+            .is_none_or(|(_, invite)| invite.to_tag().is_some())
+    });
+    let is_bridged = |leg: &LegId| call.state.answered && is_set_up && is_present(call, *leg);
+    let Some(transferee) = call.state.other_leg(call.leg()).filter(is_bridged) else {
         return call.respond(id, retry_later());
     };
     if let Err(status) = count(call) {
         return call.respond(id, Reply::new(status));
     }
+
     let refer_to = NameAddr::parse(refer.header_named("Refer-To").unwrap_or_default());
     let refer_to = refer_to
         .as_ref()
-        .map_or("", |one| one.uri.without_headers());
-    let consulted = found.as_ref().and_then(|one| one.party.as_deref());
+        .map_or("", |address| address.uri.without_headers());
+    let consulted = found.as_ref().and_then(|dialog| dialog.party.as_deref());
     let to = consulted.unwrap_or(refer_to).to_owned();
     let user = user_of(call, call.leg());
-    let by = user.as_deref().map(user_address);
-    let by = by.unwrap_or_else(|| format!("<{}>", uri_of(&call.dialog().remote_uri)));
+    let by = address_of(call, user.as_deref());
+
     let kind = match DialogRef::named_by(refer) {
         Some(_) => TransferKind::Attended,
         None => TransferKind::Blind,
     };
     let mut record = CdrTransfer::new(kind, uri_of(&by), &to, 0);
+
     let mut next = successor(call, transferee);
+    let referral = Referral {
+        by: &by,
+        user: user.as_deref(),
+        to: &to,
+    };
     let routed = route(
         router,
         &mut call.with_state(&mut next),
         refer,
-        [&by, &to],
-        user,
+        &referral,
         found,
     );
+
     match routed {
-        Ok((invite, task)) => {
+        Ok(RoutedTransfer { invite, webhook }) => {
             call.respond(id, Reply::new(202));
             detach(call);
+
             let transfer = Transfer {
                 stage: TransferStage::Accepted,
                 invite,
-                awaits_route: task.is_some(),
+                awaits_route: webhook.is_some(),
                 transferor: (call.leg(), refer.cseq_number()),
                 is_ringing: false,
                 failure: None,
@@ -216,9 +221,12 @@ pub(super) fn on_refer(
                 previous: std::mem::replace(call.state, next),
             };
             let transfer = Some(Box::new(transfer));
-            call.state.tail.update(|one| one.transfer = transfer);
+            call.state
+                .tail
+                .update(|extension| extension.transfer = transfer);
+
             call.at(transferee).push_command(Command::ContinueCall);
-            if let Some(task) = task {
+            if let Some(task) = webhook {
                 call.run_task(plan::ROUTE_TASK, task);
             }
         }
@@ -237,10 +245,6 @@ pub(super) fn on_refer(
     }
 }
 
-fn is_in_dialog((_, request): (RequestId, Message)) -> bool {
-    request.to_tag().is_some()
-}
-
 /// Returns the state of a call in which the transferee is the caller, and no target is set.
 fn successor(call: &Call<'_>, transferee: LegId) -> State {
     let state = &*call.state;
@@ -248,6 +252,7 @@ fn successor(call: &Call<'_>, transferee: LegId) -> State {
         true => state.parties.caller,
         false => state.parties.callee,
     };
+
     let mut next = State {
         caller: transferee,
         mark: state.mark,
@@ -258,38 +263,42 @@ fn successor(call: &Call<'_>, transferee: LegId) -> State {
         },
         ..State::default()
     };
+
     next.tail.update(|extension| {
         extension.executes_transfers = state.tail.extension().executes_transfers;
         extension.transfers = state.tail.extension().transfers;
         extension.codecs.clone_from(&state.tail.extension().codecs);
         extension.codecs.retain(|(leg, _)| *leg == transferee);
-        extension.users = Vec::from_iter(user_of(call, transferee).map(|one| (transferee, one)));
+        extension.users = Vec::from_iter(user_of(call, transferee).map(|user| (transferee, user)));
     });
+
     next
 }
 
-/// Gives the successor's state its targets. The request is routed as if the current leg's UA, whose
-/// address is `by`, had dialled `to`. Returns the INVITE for the targets, and the webhook's task.
+/// Gives the successor's state its targets. The request is routed as if the transferor, on the
+/// current leg, had dialled the target.
 fn route(
     router: &dyn Router,
     call: &mut Call<'_>,
     refer: &Message,
-    [by, to]: [&str; 2],
-    user: Option<String>,
+    referral: &Referral<'_>,
     found: Option<FoundDialog>,
-) -> Result<(Message, Option<Task>), Reply> {
+) -> Result<RoutedTransfer, Reply> {
+    let Referral { by, user, to } = *referral;
     let internal = found
         .as_ref()
         .and_then(|found| found.internal_target(refer));
     // A UA does not let anyone replace an early dialog that it has not initiated (RFC 3891 3).
     let found = found.filter(|found| !found.is_early && internal.is_none());
+
     let named = DialogRef::named_by(refer);
-    let replaces = found.as_ref().map(|one| one.location.name.clone());
+    let replaces = found.as_ref().map(|dialog| dialog.location.name.clone());
     let replaces = replaces.or(named.filter(|name| dialog_lookup::is_foreign(call, name)));
     let mut fields = vec![("Referred-By".to_owned(), by.to_owned())];
     fields.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
     fields.extend(refer_to_fields(refer, USER_TO_USER));
     let request = plan::invite_for(to, by, &fields, &[]);
+
     if call.state.parties.caller.hides_name() {
         fields.push(("Privacy".to_owned(), "id".to_owned()));
     }
@@ -299,11 +308,12 @@ fn route(
     let offer = codecs.transfer_offer(&dialog.session.remote);
     let invite = plan::invite_for(to, &dialog.remote_uri, &fields, &offer);
     let (request, invite) = request.zip(invite).ok_or_else(|| Reply::new(400))?;
+
     let source = Source {
-        user: user.as_deref(),
+        user,
         ..call.source()
     };
-    let routed = plan::apply(router, call, (&request, source), &invite);
+    let routed = plan::apply(router, call, &request, source, &invite);
 
     // The transferor is connected to the consulted party, so it needs no route to it.
     if let Some(internal) = internal {
@@ -311,25 +321,29 @@ fn route(
             call.state.targets.clear(); // The route's webhook has not allowed them.
         }
         call.state.set_internal_target(internal);
-        return Ok((invite, None));
+        return Ok(RoutedTransfer {
+            invite,
+            webhook: None,
+        });
     }
-    let Some(found) = found.filter(|found| found.is_callable(call, router)) else {
-        let task = routed?;
-        let has_target = task.is_some() || !call.state.targets.is_empty();
-        return has_target
-            .then_some((invite, task))
-            .ok_or_else(|| Reply::new(480));
-    };
-    call.state.ring_ms = call.state.ring_ms.max(10_000);
-    call.state.tail.update(|one| one.replaced_user = found.user);
-    call.state.replace_dialog(found.location);
-    Ok((invite, None))
-}
 
-pub(super) fn update(state: &mut State, change: impl FnOnce(&mut Transfer)) {
-    state
+    let Some(found) = found.filter(|found| found.is_callable(call, router)) else {
+        let webhook = routed?;
+        if webhook.is_none() && call.state.targets.is_empty() {
+            return Err(Reply::new(480));
+        }
+        return Ok(RoutedTransfer { invite, webhook });
+    };
+
+    call.state.ring_ms = call.state.ring_ms.max(10_000);
+    call.state
         .tail
-        .update(|one| one.transfer.as_deref_mut().map(change));
+        .update(|extension| extension.replaced_user = found.user);
+    call.state.replace_dialog(found.location);
+    Ok(RoutedTransfer {
+        invite,
+        webhook: None,
+    })
 }
 
 /// Ends the exchanges between the two legs that are in progress.
@@ -338,7 +352,9 @@ pub(super) fn detach(call: &mut Call<'_>) {
         call.at(request.from).respond(request.id, retry_later());
     }
     ack_with_previous_sdp(call);
-    (call.state.renewal, call.state.conversation) = Default::default();
+
+    call.state.renegotiation = None;
+    call.state.sdp_sync = SdpSync::default();
 }
 
 /// Handles the response that the transferee would get as a caller.
@@ -349,41 +365,60 @@ pub(super) fn on_response(call: &mut Call<'_>, status: u16) {
     if status < 300 {
         return report(call, status);
     }
+
     call.cancel_task(plan::ROUTE_TASK);
     call.set_timer(RELEASE_TIMER, Duration::ZERO);
-    update(call.state, |one| {
-        (one.stage, one.failure) = (TransferStage::Dialling, Some(status));
+    call.state.update_transfer(|transfer| {
+        transfer.stage = TransferStage::Dialling;
+        transfer.failure = Some(status);
     });
 }
 
 /// Notifies the transferor of this status, and ends the transfer if it is final.
 pub(super) fn report(call: &mut Call<'_>, status: u16) {
-    let Some(mut transfer) = call.state.tail.update(|one| one.transfer.take()) else {
+    let Some(mut transfer) = call
+        .state
+        .tail
+        .update(|extension| extension.transfer.take())
+    else {
         return;
     };
+
+    // Of the provisional responses, only the first is reported.
     let (transferor, cseq) = transfer.transferor;
-    let line = format!("SIP/2.0 {status} {}", status::reason(status));
-    if status >= 200 || !std::mem::replace(&mut transfer.is_ringing, true) {
-        call.at(transferor).notify(cseq, &line, status >= 200);
+    let is_final = status >= 200;
+    if is_final || !transfer.is_ringing {
+        let line = format!("SIP/2.0 {status} {}", status::reason(status));
+        call.at(transferor).notify(cseq, &line, is_final);
     }
-    if status < 200 {
-        return call.state.tail.update(|one| one.transfer = Some(transfer));
+    if !is_final {
+        transfer.is_ringing = true;
+        return call
+            .state
+            .tail
+            .update(|extension| extension.transfer = Some(transfer));
     }
+
     transfer.record.status = status;
     let CdrTransfer { by, to, .. } = &transfer.record;
     let failure = format!("the transfer by {by} to {to} has failed with {status}");
     call.push_command(Command::Transfer(Box::new(transfer.record)));
+
     if status < 300 {
         let callee = call.state.callee;
-        call.state.tail.update(|one| {
-            one.users.extend(callee.zip(one.replaced_user.take()));
+        call.state.tail.update(|extension| {
+            extension
+                .users
+                .extend(callee.zip(extension.replaced_user.take()));
         });
         return call.set_timer(RELEASE_TIMER, RELEASE_DELAY);
     }
+
     warn(call, &failure);
     if !is_present(call, transferor) || !is_present(call, call.state.caller) {
         return call.hang_up_all();
     }
+
     *call.state = State {
         mark: call.state.mark,
         adoptions: call.state.adoptions,
@@ -406,23 +441,31 @@ pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
 /// Dials the consulted party again without Replaces, if the INVITE of a failed owner has already
 /// replaced its dialog. Returns whether `status` calls for that.
 pub(super) fn retries_without_replaces(state: &mut State, status: u16) -> bool {
-    let is_redial = state.transfer().is_some() && state.replaces.is_some() && state.again > 0;
-    let retries =
-        is_redial && status == 481 && !state.rules.drop.iter().any(|one| one == "Replaces");
-    if retries {
-        state.rules.drop.push("Replaces".to_owned());
-        state.targets.insert(0, state.trying.clone());
+    let is_redial = state.transfer().is_some() && state.replaces.is_some() && state.redials > 0;
+    let has_dropped_replaces = state
+        .header_policy
+        .drop
+        .iter()
+        .any(|name| name == "Replaces");
+    if !is_redial || status != 481 || has_dropped_replaces {
+        return false;
     }
-    retries
+
+    state.header_policy.drop.push("Replaces".to_owned());
+    state.targets.insert(0, state.current_target.clone());
+    true
 }
 
 /// Ends a failed transfer, and hangs up the transferors of completed ones.
 pub(super) fn on_release_timer(call: &mut Call<'_>) {
-    if let Some(status) = call.state.transfer().and_then(|one| one.failure) {
+    if let Some(status) = call.state.transfer().and_then(|transfer| transfer.failure) {
         report(call, status);
     }
-    let transfer = call.state.tail.extension().transfer.as_ref();
-    let waiting = transfer.map(|one| one.transferor.0);
+
+    let waiting = call.state.transfer().map(|transfer| {
+        let (transferor, _) = transfer.transferor;
+        transferor
+    });
     let replaced = call.state.replacement().and_then(Replacement::replaced_leg);
     let needed = [
         Some(call.state.caller),
@@ -430,11 +473,11 @@ pub(super) fn on_release_timer(call: &mut Call<'_>) {
         waiting,
         replaced,
     ];
-    let is_spare = |(id, leg): &(LegId, &Leg)| {
+
+    for (id, leg) in call.context().legs.legs() {
         let is_answered = leg.has_received_2xx() || !leg.is_outgoing();
-        is_answered && !needed.contains(&Some(*id))
-    };
-    for (id, _) in call.context().legs.legs().filter(is_spare) {
-        call.at(id).hang_up();
+        if is_answered && !needed.contains(&Some(id)) {
+            call.at(id).hang_up();
+        }
     }
 }

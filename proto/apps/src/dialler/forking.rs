@@ -69,25 +69,34 @@ pub(crate) enum ForkingEnd {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Forking<Id> {
     user: String,
-    legs: Vec<Fork<Id>>,
+    #[serde(rename = "legs")]
+    forks: Vec<Fork<Id>>,
     /// The bindings that have been dialled.
-    called: Vec<u64>,
+    #[serde(rename = "called")]
+    dialled: Vec<u64>,
     /// The dialled bindings that were unreachable. The call waits for them to register again.
-    gone: Vec<u64>,
+    #[serde(rename = "gone")]
+    unreachable: Vec<u64>,
     /// Whether a UA has rejected the call. If so, the call does not wait for unreachable ones.
     refused: bool,
     /// The lowest weight (q-value) that currently rings.
     level: u16,
     /// The number of polls since `level` last changed.
-    asked: u8,
+    #[serde(rename = "asked")]
+    polls: u8,
     /// The fork whose early media the caller receives.
-    heard: Option<Id>,
+    #[serde(rename = "heard")]
+    early_media_fork: Option<Id>,
     /// The dialled devices that support push notifications, and the hashes of [`proxied::follow`].
-    sleepers: Vec<u64>,
+    #[serde(rename = "sleepers")]
+    push_devices: Vec<u64>,
     /// The devices for which a push notification was sent.
-    woken: Vec<u64>,
-    /// Forks sent directly to the Contact of a binding whose flow is lost, including ended ones.
-    sought: Vec<(Id, u64)>,
+    #[serde(rename = "woken")]
+    notified_devices: Vec<u64>,
+    /// Forks sent directly to the Contact of a binding whose flow is lost, including ended ones,
+    /// each with the ID of that binding.
+    #[serde(rename = "sought")]
+    direct_forks: Vec<(Id, u64)>,
 }
 
 /// One ringing INVITE of a forked call.
@@ -95,10 +104,13 @@ pub(crate) struct Forking<Id> {
 struct Fork<Id> {
     leg: Id,
     /// The binding that it was dialled for.
-    by: u64,
+    #[serde(rename = "by")]
+    binding: u64,
+    /// The device that has registered this binding.
     phone: u64,
 }
 
+/// Records a failure with callring's own status, and returns it as the end of the forking.
 fn unanswered<Id>(driver: &mut impl ForkDriver<Id>, status: u16, reason: Reason) -> ForkingEnd {
     driver.record_failure(Reply::new(status));
     ForkingEnd::Unanswered(status, reason)
@@ -124,24 +136,27 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         };
         for (leg, binding) in forks {
             forking.add(leg, binding);
-            forking.called.push(binding.id);
+            forking.dialled.push(binding.id);
         }
         forking
     }
 
     fn add(&mut self, leg: Id, binding: &Binding) {
-        let (by, phone) = (binding.id, binding.phone);
-        self.legs.push(Fork { leg, by, phone });
+        self.forks.push(Fork {
+            leg,
+            binding: binding.id,
+            phone: binding.phone,
+        });
     }
 
     fn remove(&mut self, leg: Id) -> Option<Fork<Id>> {
-        self.heard.take_if(|heard| *heard == leg);
-        let at = self.legs.iter().position(|one| one.leg == leg)?;
-        Some(self.legs.remove(at))
+        self.early_media_fork.take_if(|fork| *fork == leg);
+        let index = self.forks.iter().position(|fork| fork.leg == leg)?;
+        Some(self.forks.remove(index))
     }
 
     pub(crate) fn forks(&self) -> impl Iterator<Item = Id> {
-        self.legs.iter().map(|one| one.leg)
+        self.forks.iter().map(|fork| fork.leg)
     }
 
     pub(crate) const fn is_refused(&self) -> bool {
@@ -150,77 +165,112 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
 
     /// Returns whether the fork goes to its binding's Contact, and not over its flow.
     pub(crate) fn is_direct(&self, fork: Id) -> bool {
-        self.sought.iter().any(|(leg, _)| *leg == fork)
+        self.direct_forks.iter().any(|(leg, _)| *leg == fork)
     }
 
     /// Returns whether the caller receives this fork's early media. The first to send any wins.
     pub(crate) fn claim_early_media(&mut self, fork: Id) -> bool {
-        *self.heard.get_or_insert(fork) == fork
+        *self.early_media_fork.get_or_insert(fork) == fork
     }
 
     /// Returns the fork that the caller's early dialog stands for: that with early media, or else
     /// the only one.
     pub(crate) fn early_fork(&self) -> Option<Id> {
-        let only = self.legs.first().filter(|_| self.legs.len() == 1);
-        self.heard.or(only.map(|one| one.leg))
+        match self.forks[..] {
+            [only] => self.early_media_fork.or(Some(only.leg)),
+            _ => self.early_media_fork,
+        }
     }
 
     /// Handles the result of a location lookup: dials the bindings that have not been dialled yet.
-    /// `target` is the `registered:` target, which may select one device.
+    /// `target` is the `registered:` target, which may select one device. `lookup` has the user
+    /// that was looked up, and whether the registrar knows that user.
     pub(crate) fn on_bindings(
         &mut self,
         driver: &mut impl ForkDialler<Id>,
         target: &str,
-        (user, is_user): (&str, bool),
+        lookup: (&str, bool),
         bindings: &[Binding],
     ) -> Option<ForkingEnd> {
-        let callee = Callee::of(target).filter(|one| one.user == user && self.user == user)?;
-        let bindings: &[Binding] = &proxied::follow(callee, bindings, &mut self.sleepers);
+        let (user, is_user) = lookup;
+        let callee = Callee::of(target)?;
+        if callee.user != user || self.user != user {
+            return None;
+        }
+
+        let bindings: &[Binding] = &proxied::follow(callee, bindings, &mut self.push_devices);
         self.update_unresponsive(driver, bindings);
-        let mut silent = self.unresponsive(driver);
-        silent.retain(|_| self.asked > 0); // Allow one poll interval for a response.
+        // Allow one poll interval for a response.
+        let silent = if self.polls > 0 {
+            self.unresponsive(driver)
+        } else {
+            Vec::new()
+        };
         self.follow_rebinding(bindings);
-        let fresh = |binding: &&Binding| !self.called.contains(&binding.id);
-        let is_new = |one: &&Binding| fresh(one) && one.is_there;
-        let reachable: Vec<&Binding> = bindings.iter().filter(is_new).collect();
-        let gone = |one: &Binding| self.gone.contains(&one.id);
-        let absent = |one: &&Binding| !self.refused && (gone(one) || fresh(one) && !one.is_there);
-        let unreachable: Vec<&Binding> = bindings.iter().filter(absent).collect();
+
+        let reachable: Vec<&Binding> = bindings
+            .iter()
+            .filter(|binding| self.is_dialable(binding))
+            .collect();
+        let awaited: Vec<&Binding> = bindings
+            .iter()
+            .filter(|binding| self.is_awaited(binding))
+            .collect();
         // A UA that wakes up may remove its old binding before it registers the new one.
-        let waking = bindings.is_empty() && !self.woken.is_empty() && !self.refused;
-        let waits = waking || !unreachable.is_empty();
+        let is_waking = bindings.is_empty() && !self.notified_devices.is_empty() && !self.refused;
+        let waits = is_waking || !awaited.is_empty();
+
         let level = self.next_level(&reachable);
-        let capacity = FORKS_MAX.saturating_sub(self.called.len());
-        let next = reachable.into_iter().filter(|one| one.weight >= level);
-        for binding in next.take(capacity) {
+        let is_due = |binding: &&Binding| binding.weight >= level;
+        let capacity = FORKS_MAX.saturating_sub(self.dialled.len());
+        for binding in reachable.into_iter().filter(is_due).take(capacity) {
             self.ring(driver, binding);
         }
-        for binding in unreachable.into_iter().filter(|one| one.weight >= level) {
+        for binding in awaited.into_iter().filter(is_due) {
             self.dial_contact(driver, binding);
             self.send_push(driver, binding);
         }
+
         // A suspended UA leaves its connection open.
-        let is_silent = |one: &&Binding| silent.iter().any(|leg| leg.by == one.id);
+        let is_silent = |binding: &&Binding| silent.iter().any(|fork| fork.binding == binding.id);
         for binding in bindings.iter().filter(is_silent) {
             self.send_push(driver, binding);
         }
+
         // NAMES.md N17: 480 if the user has no bindings, 404 if the user is unknown.
         match bindings {
-            _ if waits || !self.legs.is_empty() => None,
+            _ if waits || !self.forks.is_empty() => None,
             [] if !is_user => Some(unanswered(driver, 404, Reason::UnknownUser)),
             [_, ..] if driver.best_failure().is_some() => Some(ForkingEnd::Rejected),
             _ => Some(unanswered(driver, 480, Reason::NotRegistered)),
         }
     }
 
+    /// Returns whether a binding has a flow and has not been dialled.
+    fn is_dialable(&self, binding: &Binding) -> bool {
+        binding.is_there && !self.dialled.contains(&binding.id)
+    }
+
+    /// Returns whether the call waits for the UA of this binding to register again.
+    fn is_awaited(&self, binding: &Binding) -> bool {
+        let has_lost_flow = !binding.is_there && !self.dialled.contains(&binding.id);
+        !self.refused && (has_lost_flow || self.unreachable.contains(&binding.id))
+    }
+
     /// Updates and returns the lowest weight that rings. `reachable` has the bindings not yet
     /// dialled.
     fn next_level(&mut self, reachable: &[&Binding]) -> u16 {
-        let best = reachable.iter().map(|one| one.weight).max().unwrap_or(0);
-        if self.legs.is_empty() {
-            (self.level, self.asked) = (best, 0);
-        } else if self.asked >= POLLS_PER_LEVEL {
-            (self.level, self.asked) = (best.min(self.level), 0);
+        let best = reachable
+            .iter()
+            .map(|binding| binding.weight)
+            .max()
+            .unwrap_or(0);
+        if self.forks.is_empty() {
+            self.level = best;
+            self.polls = 0;
+        } else if self.polls >= POLLS_PER_LEVEL {
+            self.level = best.min(self.level);
+            self.polls = 0;
         }
         self.level
     }
@@ -228,12 +278,16 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     /// Moves a ringing fork to its device's new binding if the device has registered over another
     /// flow. A second fork would appear as a second call.
     fn follow_rebinding(&mut self, bindings: &[Binding]) {
-        for binding in bindings.iter().filter(|one| one.is_there) {
-            let mut legs = self.legs.iter_mut();
-            let same = legs.find(|one| one.phone == binding.phone && one.by != binding.id);
-            if let Some(fork) = same.filter(|_| !self.called.contains(&binding.id)) {
-                fork.by = binding.id;
-                self.called.push(binding.id);
+        for binding in bindings {
+            if !self.is_dialable(binding) {
+                continue;
+            }
+
+            let is_same_device =
+                |fork: &&mut Fork<Id>| fork.phone == binding.phone && fork.binding != binding.id;
+            if let Some(fork) = self.forks.iter_mut().find(is_same_device) {
+                fork.binding = binding.id;
+                self.dialled.push(binding.id);
             }
         }
     }
@@ -244,28 +298,29 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             self.add(leg, binding);
         }
         driver.set_timer(ForkTimer::Probe, PROBE_DELAY);
-        self.called.push(binding.id);
-        if binding.wake.is_some() && !self.sleepers.contains(&binding.phone) {
-            self.sleepers.push(binding.phone);
+
+        self.dialled.push(binding.id);
+        if binding.wake.is_some() && !self.push_devices.contains(&binding.phone) {
+            self.push_devices.push(binding.phone);
         }
     }
 
     /// Dials the Contact of a binding whose flow is lost, once, if the UA listens there.
     fn dial_contact(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
         if binding.listens()
-            && self.sought.len() < FORKS_MAX
-            && self.sought.iter().all(|(_, id)| *id != binding.id)
-            && self.legs.iter().all(|one| one.phone != binding.phone)
+            && self.direct_forks.len() < FORKS_MAX
+            && self.direct_forks.iter().all(|(_, id)| *id != binding.id)
+            && self.forks.iter().all(|fork| fork.phone != binding.phone)
             && let Some(leg) = driver.dial(binding, true)
         {
             self.add(leg, binding);
-            self.sought.push((leg, binding.id));
+            self.direct_forks.push((leg, binding.id));
         }
     }
 
     /// Cancels all forks.
     pub(crate) fn cancel(&mut self, driver: &mut impl ForkDriver<Id>, options: &HangupOptions) {
-        for fork in self.legs.drain(..) {
+        for fork in self.forks.drain(..) {
             driver.cancel(fork.leg, options.clone());
         }
     }
@@ -285,43 +340,55 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         leg: Id,
         rejection: Option<Reply>,
     ) -> Option<ForkingEnd> {
-        let fork = self.legs.iter().find(|one| one.leg == leg)?;
-        let has_push = self.sleepers.contains(&fork.phone);
+        let fork = self.forks.iter().find(|fork| fork.leg == leg)?;
+        let has_push = self.push_devices.contains(&fork.phone);
+
         let cause = match &rejection {
-            None => has_push.then_some(EndCause::Lost),
-            Some(one) => Binding::is_unreached(one.status, has_push).then_some(EndCause::Rejected),
+            None if has_push => Some(EndCause::Lost),
+            Some(rejection) if Binding::is_unreached(rejection.status, has_push) => {
+                Some(EndCause::Rejected)
+            }
+            _ => None,
         };
         if let Some(cause) = cause {
             self.on_ended(driver, leg, cause);
             return None;
         }
+
         self.remove(leg);
         self.refused = true;
         let rejection = rejection.unwrap_or_else(|| Reply::new(408));
         let is_global = rejection.status >= 600;
+
         // 486 is the most informative response, so only a 6xx replaces it.
         if is_global || driver.best_failure() != Some(486) {
             driver.record_failure(rejection);
         }
+
         if is_global {
             // RFC 3261 21.6: a global failure ends all forks.
             self.cancel(driver, &HangupOptions::default());
-        } else if self.legs.is_empty() {
+            return Some(ForkingEnd::Rejected);
+        }
+
+        if self.forks.is_empty() {
             driver.look_up(&self.user); // Finds the next q-value.
         }
-        is_global.then_some(ForkingEnd::Rejected)
+        None
     }
 
     /// Removes a fork whose UA was unreachable, or which a failed member had dialled.
     pub(crate) fn on_ended(&mut self, driver: &mut impl ForkDriver<Id>, leg: Id, cause: EndCause) {
-        let Some(Fork { by, .. }) = self.remove(leg) else {
+        let Some(Fork { binding, .. }) = self.remove(leg) else {
             return;
         };
+
         if cause == EndCause::Lost {
-            self.called.retain(|one| *one != by); // It will be redialled.
+            self.dialled.retain(|id| *id != binding); // It will be redialled.
         } else {
-            self.gone.push(by);
+            self.unreachable.push(binding);
         }
+
         driver.look_up(&self.user); // Finds a new flow or the next q-value.
     }
 
@@ -331,18 +398,19 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         timer: ForkTimer,
     ) -> Option<ForkingEnd> {
         let silent = self.unresponsive(driver).len();
+
         match timer {
             // A UA that has not responded may have another flow.
             ForkTimer::Probe if silent > 0 => driver.look_up(&self.user),
             ForkTimer::Probe => {}
             // A UA may have registered without the call's owner being notified.
             ForkTimer::Poll => {
-                self.asked = self.asked.saturating_add(1);
+                self.polls = self.polls.saturating_add(1);
                 driver.look_up(&self.user);
                 driver.set_timer(ForkTimer::Poll, POLL_INTERVAL);
             }
             ForkTimer::Ring => {
-                let (status, reason) = match self.legs.len() {
+                let (status, reason) = match self.forks.len() {
                     0 => (480, Reason::NotRegistered),
                     all if silent < all => (408, Reason::NoAnswer),
                     _ => (408, Reason::NoResponse),
@@ -357,39 +425,49 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     /// Returns the forks that have received no provisional response with a To tag.
     fn unresponsive(&self, driver: &impl ForkDriver<Id>) -> Vec<Fork<Id>> {
         let has_no_tag = |leg: &Leg| leg.dialog().remote_tag.is_empty();
-        let is_silent = |one: &&Fork<Id>| driver.leg(one.leg).is_some_and(has_no_tag);
-        self.legs.iter().filter(is_silent).copied().collect()
+        let is_silent = |fork: &&Fork<Id>| driver.leg(fork.leg).is_some_and(has_no_tag);
+        self.forks.iter().filter(is_silent).copied().collect()
     }
 
     /// Handles unresponsive forks whose UA has registered again or lost its flow. The UA must ring
     /// once, without waiting on a path that may be dead: a connection that we opened, or a proxy's
     /// old one.
     fn update_unresponsive(&mut self, driver: &mut impl ForkDriver<Id>, bindings: &[Binding]) {
-        for Fork { leg, by, phone } in self.unresponsive(driver) {
-            let Some(flow) = driver.leg(leg).map(|one| one.dialog().flow.clone()) else {
+        for fork in self.unresponsive(driver) {
+            let Some(flow) = driver.leg(fork.leg).map(|leg| leg.dialog().flow.clone()) else {
                 continue;
             };
-            let replaced = bindings.iter().all(|one| one.id != by);
-            let direct = self.sought.contains(&(leg, by));
+            let is_direct = self.direct_forks.contains(&(fork.leg, fork.binding));
+
             // The member with the flow had failed undetected.
-            let is_lost = |one: &Binding| one.id == by && !one.is_there && one.listens();
-            if !direct && bindings.iter().any(is_lost) {
-                self.called.retain(|one| *one != by);
-                self.replace(driver, leg);
+            let is_lost = |binding: &Binding| {
+                binding.id == fork.binding && !binding.is_there && binding.listens()
+            };
+            if !is_direct && bindings.iter().any(is_lost) {
+                self.dialled.retain(|id| *id != fork.binding);
+                self.replace(driver, fork.leg);
                 continue;
             }
-            let is_new =
-                |one: &&Binding| one.is_there && replaced && !self.called.contains(&one.id);
-            let mut fresh = bindings.iter().filter(is_new);
-            let same_port = |one: &&Binding| {
-                !flow.is_stream() && one.routes.is_empty() && one.flow.remote == flow.remote
+
+            // The other cases need a new binding that has taken the place of the fork's.
+            if bindings.iter().any(|binding| binding.id == fork.binding) {
+                continue;
+            }
+            let new_bindings = || bindings.iter().filter(|binding| self.is_dialable(binding));
+            let has_same_port = |binding: &&Binding| {
+                !flow.is_stream() && binding.routes.is_empty() && binding.flow.remote == flow.remote
             };
-            if let Some(restarted) = fresh.clone().find(same_port) {
+            let has_new_path = |binding: &Binding| {
+                binding.phone == fork.phone && (is_direct || !binding.routes.is_empty())
+            };
+
+            if let Some(restarted) = new_bindings().find(has_same_port) {
                 // Our INVITE is still being retransmitted to that port.
-                let own = self.legs.iter_mut().filter(|one| one.leg == leg);
-                own.for_each(|one| one.phone = restarted.phone);
-            } else if fresh.any(|one| one.phone == phone && (direct || !one.routes.is_empty())) {
-                self.replace(driver, leg);
+                for own in self.forks.iter_mut().filter(|own| own.leg == fork.leg) {
+                    own.phone = restarted.phone;
+                }
+            } else if new_bindings().any(has_new_path) {
+                self.replace(driver, fork.leg);
             }
         }
     }
@@ -402,18 +480,25 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
 
     /// Sends one push notification to a UA that requested them (RFC 8599 5.6.2).
     fn send_push(&mut self, driver: &mut impl ForkDriver<Id>, binding: &Binding) {
-        let is_fresh = self.woken.len() < FORKS_MAX && !self.woken.contains(&binding.phone);
-        if let Some(task) = binding.wake.as_ref().filter(|_| is_fresh) {
-            let number = TaskId::try_from(self.woken.len()).unwrap_or_default();
-            self.woken.push(binding.phone);
+        let is_fresh = self.notified_devices.len() < FORKS_MAX
+            && !self.notified_devices.contains(&binding.phone);
+        if let Some(task) = &binding.wake
+            && is_fresh
+        {
+            let number = TaskId::try_from(self.notified_devices.len()).unwrap_or_default();
+            self.notified_devices.push(binding.phone);
             driver.push(number, task.clone());
         }
     }
 
     /// Handles a failed push request. It is retried at the next lookup of the bindings.
     pub(crate) fn on_push_failed(&mut self, number: TaskId) {
-        let failures = self.woken.iter().filter(|phone| **phone == 0).count();
-        if let Some(phone) = self.woken.get_mut(usize::from(number))
+        let failures = self
+            .notified_devices
+            .iter()
+            .filter(|phone| **phone == 0)
+            .count();
+        if let Some(phone) = self.notified_devices.get_mut(usize::from(number))
             && failures < 2
         {
             *phone = 0; // It is not removed, because the indexes are the numbers of the tasks.

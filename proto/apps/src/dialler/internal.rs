@@ -43,6 +43,7 @@ impl InternalTarget {
             executes_transfers,
         };
         let request = serde_json::to_string(&request).unwrap_or_default();
+
         Dial {
             to: format!("<{}>", self.party),
             ring_timeout: RING_TIMEOUT,

@@ -8,7 +8,7 @@ use callring_sip::dialog::{next_hop_of, next_hop_uri};
 use regex_lite::Regex;
 
 use crate::b2bua::Router;
-use crate::common::uri_of;
+use crate::common::{peer_table, uri_of};
 
 /// The party that has chosen a target, with the source of its rights.
 #[derive(Clone, Copy)]
@@ -90,7 +90,8 @@ impl<'a> Target<'a> {
                 (is_endpoint(router, self.uri, routes), Denial::NeedsRoute)
             }
         };
-        is_allowed.then_some(()).ok_or(denial)
+
+        if is_allowed { Ok(()) } else { Err(denial) }
     }
 
     /// Starts a leg to the target, which counts as a call of its peer.
@@ -124,7 +125,9 @@ impl<'a> Target<'a> {
         };
 
         if priority == Priority::Redial {
-            context.books.room(peer, 0, context.now).or(Err(503_u16))?;
+            peer_table(call)
+                .room(peer, 0, context.now)
+                .or(Err(503_u16))?;
             let leg = call.dial(dial);
             call.at(leg).push_command(Command::Enter(peer.to_owned()));
             return Ok(leg);
@@ -133,17 +136,20 @@ impl<'a> Target<'a> {
         // The parameter selects the outbound proxy, if several peers share the host.
         let hop = format!("{};peer={peer}", next_hop_uri(&dial.target, &dial.routes));
         if dial.way.is_none() && call.is_target_down(&hop) {
-            if !(context.books.is_target_stalled(&hop) && router.is_pbx(&hop)) {
+            let is_stalled_pbx = peer_table(call).is_target_stalled(&hop) && router.is_pbx(&hop);
+            if !is_stalled_pbx {
                 call.explain_failure(503, Reason::PeerDown.by(EndedBy::Callring));
                 return Err(503);
             }
             // The INVITE waits, because the stall is recent or the other targets are down too.
             dial.others = false;
         }
+
         call.dial_peer(peer, dial).or(Err(503))
     }
 }
 
+/// Returns whether one of the `dial_to` patterns allows the target.
 fn is_listed(patterns: &[Regex], target: &str) -> bool {
     // The host follows the first `@`, but a pattern for the host also matches after another.
     let is_ambiguous = Callee::of(target).is_none() && target.matches('@').count() > 1;
@@ -167,6 +173,7 @@ fn has_foreign_server(router: &dyn Router, binding: &Binding) -> bool {
         let is_same_peer = peer.is_some() && peer == router.peer_at(source);
         !is_source && !is_same_peer && router.is_server(hop)
     };
+
     !binding.routes.is_empty() && hops(&binding.uri, &binding.routes).any(is_foreign)
 }
 
@@ -176,5 +183,6 @@ fn is_endpoint(router: &dyn Router, target: &str, routes: &[String]) -> bool {
     let is_user = Callee::of(target).is_some();
     let has_address = next_hop_of(target, routes).address().is_some();
     let is_trunk = |hop| router.peer_of(hop).is_some() || router.is_server(hop);
-    (has_address || is_user && routes.is_empty()) && !hops(target, routes).any(is_trunk)
+
+    (has_address || (is_user && routes.is_empty())) && !hops(target, routes).any(is_trunk)
 }

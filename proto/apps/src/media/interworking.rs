@@ -3,12 +3,12 @@
 //! All of that is derived from the legs' SDP, so it survives takeovers and engine failures.
 
 use callring_sip::dialog::Session;
+use callring_sip::sdp::description::{Description, Stream};
 
 use super::profile::{KeyExchange, LegProfile, Requirement, is_webrtc, requires_srtp};
 use super::relay_session::{CallSide, RelaySession, RelayStep, RelayedSdp, Rewrite};
 use super::sdp::is_ipv6;
 use super::{bundle, payload_types};
-use callring_sip::sdp::description::{Description, Stream};
 
 /// The UA that made an offer.
 #[derive(Clone, Copy)]
@@ -21,9 +21,20 @@ pub(crate) struct Offerer<'a> {
     pub(crate) recipient: Requirement,
 }
 
+/// The UA that an offer is rewritten for.
+#[derive(Clone, Copy)]
+pub(crate) struct Recipient {
+    /// Whether it needs DTLS-SRTP and ICE.
+    pub(crate) is_browser: bool,
+    /// Its address family, which applies until it has sent SDP.
+    pub(crate) is_ipv6: Option<bool>,
+}
+
 /// Makes the engine convert an offer to the profile that its recipient requires, if there is one.
 fn require(input: &mut Rewrite, required: Option<LegProfile>) {
-    if let Some(required) = required.filter(|_| !input.sdp.to_browser) {
+    if let Some(required) = required
+        && !input.sdp.to_browser
+    {
         input.sdp.set_required_protocol(&required.protocol);
         // The negotiated profile has the suite that is in use.
         let negotiated = input
@@ -42,13 +53,18 @@ fn rewrite(
     profile: Option<LegProfile>,
 ) -> Rewrite {
     bundle::set_group(&mut sdp, &[]);
-    let lines = sdp.enabled().chain(&sdp.streams).flat_map(|one| &one.lines);
+
+    let lines = sdp
+        .enabled()
+        .chain(&sdp.streams)
+        .flat_map(|stream| &stream.lines);
     let address = sdp
         .session
         .iter()
         .chain(lines)
         .find(|line| line.starts_with("c="))
         .cloned();
+
     for stream in &mut sdp.streams {
         // The engine would remember the ICE and DTLS attributes of a disabled stream, and would
         // copy 0.0.0.0 from the first stream to the session.
@@ -56,13 +72,16 @@ fn rewrite(
             stream.formats.truncate(1);
             stream.lines = address.iter().cloned().collect();
         }
+
         // Each leg has its own values, so the engine must not match streams by them.
         stream.set_mid(None);
+
         // RFC 8829 5.1.3: these names are equivalent, and the engine knows only those for UDP.
         for name in ["TCP/DTLS/RTP/", "TCP/TLS/RTP/"] {
             stream.protocol = stream.protocol.replace(name, "UDP/TLS/RTP/");
         }
     }
+
     let sdp = RelayedSdp {
         by,
         description: sdp.to_string(),
@@ -81,36 +100,40 @@ fn complete(offer: &Description, previous: &Description) -> Description {
 }
 
 /// Returns the offer for a leg with this `session`, or the step that the engine must perform first.
-/// `to_ipv6` is the leg's address family, which applies until it has sent SDP.
 pub(crate) fn offer(
     relay: &RelaySession,
     from: Offerer<'_>,
     session: &Session,
-    (to_browser, to_ipv6): (bool, Option<bool>),
+    to: Recipient,
 ) -> Result<String, RelayStep> {
     let [offer, remote, local] =
         [from.offer, &session.remote, &session.local].map(Description::parse);
     let offer = complete(&offer, &local);
+
     // If one UA of an unencrypted call turns SRTP on, the other is offered SRTP too.
     let is_upgrade = requires_srtp(&offer)
         && !is_webrtc(&offer)
         && !requires_srtp(&Description::parse(from.local));
     let profile = LegProfile::required(&offer, &remote, &local);
-    let profile = profile.filter(|one| !is_upgrade || one.keys != KeyExchange::None);
-    let mut input = rewrite(from.side, offer.clone(), to_browser, profile);
+    let profile = profile.filter(|profile| !is_upgrade || profile.keys != KeyExchange::None);
+
+    let mut input = rewrite(from.side, offer.clone(), to.is_browser, profile);
     require(&mut input, from.recipient.profile(&offer, &remote));
     input
         .sdp
-        .set_recipient_family(is_ipv6(&session.remote).or(to_ipv6));
+        .set_recipient_family(is_ipv6(&session.remote).or(to.is_ipv6));
+
     let rewritten = relay.offer(input)?;
     let mut rewritten = Description::parse(rewritten);
     for (stream, original) in rewritten.streams.iter_mut().zip(&offer.streams) {
         stream.set_mid(original.mid());
     }
-    if to_browser {
+
+    if to.is_browser {
         keep_identification(&mut rewritten, &remote);
         bundle::add_to_offer(&mut rewritten, &remote, &local);
     }
+
     Ok(rewritten.to_string())
 }
 
@@ -120,20 +143,31 @@ fn keep_identification(offer: &mut Description, remote: &Description) {
     let known = remote.streams.iter().filter_map(Stream::mid);
     let mut used: Vec<String> = known.map(str::to_owned).collect();
     let mut next = 0_usize;
-    for (at, stream) in offer.streams.iter_mut().enumerate() {
-        let mut mid = stream.mid().map_or_else(|| at.to_string(), str::to_owned);
+
+    for (index, stream) in offer.streams.iter_mut().enumerate() {
+        let mut mid = stream
+            .mid()
+            .map_or_else(|| index.to_string(), str::to_owned);
         if !stream.is_enabled() {
             *stream = stream.disabled();
         }
+
         // A stream that replaces a disabled one is new.
-        let previous = remote.streams.get(at).filter(|one| one.kind == stream.kind);
-        if let Some(previous) = previous.filter(|one| one.is_enabled() || !stream.is_enabled()) {
+        let previous = remote
+            .streams
+            .get(index)
+            .filter(|previous| previous.kind == stream.kind);
+        if let Some(previous) =
+            previous.filter(|previous| previous.is_enabled() || !stream.is_enabled())
+        {
             stream.protocol.clone_from(&previous.protocol);
             stream.set_mid(previous.mid());
             continue;
         }
+
         while used.contains(&mid) {
-            (mid, next) = (next.to_string(), next + 1);
+            mid = next.to_string();
+            next += 1;
         }
         stream.set_mid(Some(&mid));
         used.push(mid);
@@ -154,7 +188,9 @@ pub(crate) fn exchange(
     let offer = complete(&original, &sent);
     let mut answer = answer.arranged_like(&offer);
     answer.streams.truncate(offer.streams.len());
-    let (mut engine_offer, mut engine_answer) = (offer.clone(), answer.clone());
+
+    let mut engine_offer = offer.clone();
+    let mut engine_answer = answer.clone();
     for (offered, answered) in engine_offer
         .streams
         .iter_mut()
@@ -162,20 +198,20 @@ pub(crate) fn exchange(
     {
         payload_types::unify(offered, answered);
     }
+
     let answerer = LegProfile::required(&offer, &answer, &answer);
     let offerer = LegProfile::negotiated(&original, &local);
     let mut input = rewrite(from.side, engine_offer, is_webrtc(&answer), answerer);
     require(&mut input, from.recipient.profile(&offer, &answer));
     input.sdp.set_recipient_family(to_ipv6);
-    let [offered, answered] = relay.offer_and_answer(
-        input,
-        rewrite(
-            from.side.opposite(),
-            engine_answer,
-            is_webrtc(&offer),
-            offerer,
-        ),
-    )?;
+    let answer_input = rewrite(
+        from.side.opposite(),
+        engine_answer,
+        is_webrtc(&offer),
+        offerer,
+    );
+    let [offered, answered] = relay.offer_and_answer(input, answer_input)?;
+
     let mut answered = Description::parse(answered);
     let inputs = offer.streams.iter().zip(&answer.streams);
     for (stream, (offered, accepted)) in answered.streams.iter_mut().zip(inputs) {
@@ -189,13 +225,17 @@ pub(crate) fn exchange(
         }
         stream.set_mid(offered.mid());
     }
+
     // Undo the arrangement. The offerer receives exactly the streams that it offered.
     let mut slots: Vec<_> = offer.streams.iter().zip(answered.streams).collect();
-    let answer_to = |stream| {
-        let at = slots.iter().position(|slot| slot.0 == stream)?;
-        Some(slots.remove(at).1)
-    };
-    answered.streams = original.streams.iter().filter_map(answer_to).collect();
+    answered.streams = Vec::new();
+    for stream in &original.streams {
+        if let Some(index) = slots.iter().position(|(offered, _)| *offered == stream) {
+            let (_, answer) = slots.remove(index);
+            answered.streams.push(answer);
+        }
+    }
+
     Ok([offered, answered.to_string()])
 }
 
@@ -210,9 +250,11 @@ pub(crate) fn answer(
     if !is_webrtc(&original) {
         return exchange(relay, to, sent, answer).map(|[_, answer]| answer);
     }
+
     let offer = bundle::without_associations(&original, &local).to_string();
     let offer = offer.as_bytes();
     let [_, answer] = exchange(relay, Offerer { offer, ..to }, sent, answer)?;
+
     let mut answer = Description::parse(answer);
     bundle::add_to_answer(&mut answer, &original, &local);
     Ok(answer.to_string())

@@ -3,10 +3,10 @@
 
 use std::hash::Hasher as _;
 
+use callring_sip::sdp::description::Description;
 use serde::{Deserialize, Serialize};
 
 use super::profile::{LegProfile, is_webrtc};
-use callring_sip::sdp::description::Description;
 
 /// The task that executes a [`RelayRequest`] and returns a
 /// [`MediaResponse`](crate::media_commands::MediaResponse), both in postcard. A call has at most
@@ -63,12 +63,32 @@ pub(crate) struct Rewrite {
     pub(crate) profile: Option<LegProfile>,
 }
 
-/// An operation that the engine must perform, and its [`RelayContext::profile`].
-pub(crate) struct RelayStep(pub(crate) RelayOp, pub(crate) Option<LegProfile>);
+/// An operation that the engine must perform.
+pub(crate) struct RelayStep {
+    pub(crate) op: RelayOp,
+    /// See [`RelayContext::profile`].
+    pub(crate) profile: Option<LegProfile>,
+}
+
+impl RelayStep {
+    fn offer(offer: Rewrite) -> Self {
+        Self {
+            op: RelayOp::Offer(offer.sdp),
+            profile: offer.profile,
+        }
+    }
+
+    fn answer(answer: Rewrite) -> Self {
+        Self {
+            op: RelayOp::Answer(answer.sdp),
+            profile: answer.profile,
+        }
+    }
+}
 
 impl From<RelayOp> for RelayStep {
     fn from(op: RelayOp) -> Self {
-        Self(op, None)
+        Self { op, profile: None }
     }
 }
 
@@ -124,7 +144,7 @@ impl RelayedSdp {
     #[must_use]
     pub fn for_engine(&self) -> (&str, Option<bool>) {
         let (text, is_ipv6) = self.without_family();
-        let last_line = text.trim_end().rfind('\n').map_or(0, |at| at + 1);
+        let last_line = text.trim_end().rfind('\n').map_or(0, |index| index + 1);
         match text.split_at(last_line) {
             (rest, line) if line.starts_with(PROTOCOL_LINE) => (rest, is_ipv6),
             _ => (text, is_ipv6),
@@ -136,21 +156,23 @@ impl RelayedSdp {
         self.description.extend([PROTOCOL_LINE, protocol, "\r\n"]);
     }
 
+    /// Returns the description without its [`family_line`], and whether that names IPv6.
     fn without_family(&self) -> (&str, Option<bool>) {
-        let marked = |is_ipv6| {
-            Some((
-                self.description.strip_suffix(family_line(is_ipv6))?,
-                is_ipv6,
-            ))
-        };
-        let found = marked(false).or_else(|| marked(true));
-        found.map_or((&self.description, None), |(text, one)| (text, Some(one)))
+        for is_ipv6 in [false, true] {
+            if let Some(text) = self.description.strip_suffix(family_line(is_ipv6)) {
+                return (text, Some(is_ipv6));
+            }
+        }
+        (&self.description, None)
     }
 
     /// Notes the address family of the recipient, if it is known and differs.
     pub(crate) fn set_recipient_family(&mut self, is_ipv6: Option<bool>) {
         let own = super::sdp::is_ipv6(self.description.as_bytes());
-        if let Some(is_ipv6) = is_ipv6.filter(|one| own != Some(*one) && !self.to_browser) {
+        if let Some(is_ipv6) = is_ipv6
+            && own != Some(is_ipv6)
+            && !self.to_browser
+        {
             self.description += family_line(is_ipv6);
         }
     }
@@ -160,10 +182,14 @@ impl RelayedSdp {
     fn fingerprint(&self) -> u64 {
         let mut hasher = siphasher::sip::SipHasher13::new();
         hasher.write_u8(2 + u8::from(self.by == CallSide::Caller));
-        let lines = self.without_family().0.split_inclusive('\n');
-        lines
+
+        let (text, _) = self.without_family();
+        for line in text
+            .split_inclusive('\n')
             .filter(|line| !line.starts_with("o="))
-            .for_each(|line| hasher.write(line.as_bytes()));
+        {
+            hasher.write(line.as_bytes());
+        }
         hasher.finish()
     }
 }
@@ -171,9 +197,11 @@ impl RelayedSdp {
 /// The call's view of one session on a media engine.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct RelaySession {
+    /// See [`RelayRequest::memo`].
     pub(crate) memo: Vec<u8>,
     /// Whether its engine may have failed.
-    pub(crate) doubted: bool,
+    #[serde(rename = "doubted")]
+    pub(crate) is_suspect: bool,
     /// The fingerprint of the SDP sent to the engine, and the rewritten SDP.
     offer: Option<(u64, String)>,
     answer: Option<(u64, String)>,
@@ -184,7 +212,7 @@ impl RelaySession {
     pub(crate) fn offer(&self, offer: Rewrite) -> Result<String, RelayStep> {
         match &self.offer {
             Some((hash, rewritten)) if *hash == offer.sdp.fingerprint() => Ok(rewritten.clone()),
-            _ => Err(RelayStep(RelayOp::Offer(offer.sdp), offer.profile)),
+            _ => Err(RelayStep::offer(offer)),
         }
     }
 
@@ -200,8 +228,8 @@ impl RelaySession {
                 Ok([offered, rewritten.clone()])
             }
             // The previous answer removed codecs from the offer, so send it again.
-            Some(_) => Err(RelayStep(RelayOp::Offer(offer.sdp), offer.profile)),
-            None => Err(RelayStep(RelayOp::Answer(answer.sdp), answer.profile)),
+            Some(_) => Err(RelayStep::offer(offer)),
+            None => Err(RelayStep::answer(answer)),
         }
     }
 
@@ -209,7 +237,8 @@ impl RelaySession {
     pub(crate) fn record(&mut self, op: &RelayOp, rewritten: String) {
         match op {
             RelayOp::Offer(sdp) => {
-                (self.offer, self.answer) = (Some((sdp.fingerprint(), rewritten)), None);
+                self.offer = Some((sdp.fingerprint(), rewritten));
+                self.answer = None;
             }
             RelayOp::Answer(sdp) => self.answer = Some((sdp.fingerprint(), rewritten)),
             RelayOp::Attend | RelayOp::Free { .. } => {}
@@ -226,6 +255,7 @@ impl RelaySession {
 
     /// Clears the cached SDP, because the engine may have applied an operation partially.
     pub(crate) fn invalidate(&mut self) {
-        (self.offer, self.answer) = (None, None);
+        self.offer = None;
+        self.answer = None;
     }
 }

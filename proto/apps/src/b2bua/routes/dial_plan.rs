@@ -8,14 +8,15 @@ use callring_app::{
     AppSelection, Choose, Message, Method, OutOfDialogRoute, PeerRules, PlacementHint, ProxyRoute,
     Reply, Source,
 };
-use callring_base::sort::DynSort as _;
 use callring_sip::digest::relay::server_id;
 
 use super::dry_run::{self, DryRun};
 use super::index::RouteIndex;
-use super::lookup::{Lookup, OptionTable};
+use super::lookup::Lookup;
 use super::matching::MatchInput;
+use super::route_entry::TableSettings;
 use super::{Peer, Routes, TestCall};
+use crate::b2bua::peers;
 use crate::b2bua::router::{FarmOptions, Plan, RouteOptions, Router};
 use crate::b2bua::template::with_sample_values;
 use crate::media::commands::MediaProfile;
@@ -29,10 +30,7 @@ use crate::media::commands::MediaProfile;
 pub struct DialPlan {
     table: Arc<Routes>,
     index: Arc<RouteIndex>,
-    names: Arc<[Option<String>]>,
-    /// Ordered by route.
-    farms: Arc<[FarmOptions]>,
-    options: Arc<OptionTable>,
+    settings: Arc<TableSettings>,
     transferring_peers: Arc<BTreeSet<String>>,
     media_profiles: Arc<BTreeMap<String, MediaProfile>>,
 }
@@ -43,10 +41,8 @@ impl DialPlan {
     pub fn new(table: Routes) -> Self {
         Self {
             index: Arc::new(RouteIndex::new(&table)),
+            settings: Arc::new(TableSettings::new(table.routes.len())),
             table: Arc::new(table),
-            names: Arc::default(),
-            farms: Arc::default(),
-            options: Arc::default(),
             transferring_peers: Arc::default(),
             media_profiles: Arc::default(),
         }
@@ -55,23 +51,22 @@ impl DialPlan {
     /// Sets the names of the routes, in the order of the table.
     #[must_use]
     pub fn with_names(mut self, names: &[Option<String>]) -> Self {
-        self.names = names.into();
+        Arc::make_mut(&mut self.settings).set_names(names);
         self
     }
 
     /// Sets the options of the routes that have any. [`FarmOptions::route`] is a position in the
     /// table.
     #[must_use]
-    pub fn with_farms(mut self, mut farms: Vec<FarmOptions>) -> Self {
-        farms.dyn_sort_by_key(|one| one.route);
-        self.farms = farms.into();
+    pub fn with_farms(mut self, farms: Vec<FarmOptions>) -> Self {
+        Arc::make_mut(&mut self.settings).set_farms(farms);
         self
     }
 
     /// Sets the options of the routes that have any, by their position in the table.
     #[must_use]
     pub fn with_route_options(mut self, options: BTreeMap<usize, RouteOptions>) -> Self {
-        self.options = OptionTable::new(options, &self.table).into();
+        Arc::make_mut(&mut self.settings).set_options(&self.table.routes, options);
         self
     }
 
@@ -105,26 +100,18 @@ impl DialPlan {
         let invite = call.invite(&self.table, &caller, ours)?;
         Ok(dry_run::run(
             self,
-            (&invite, caller.source()),
+            &invite,
+            caller.source(),
             default_app,
             ours,
         ))
-    }
-
-    pub(super) fn name(&self, position: usize) -> Option<String> {
-        self.names.get(position)?.clone()
-    }
-
-    pub(super) fn farm(&self, position: usize) -> Option<&FarmOptions> {
-        let at = self.farms.binary_search_by_key(&position, |one| one.route);
-        self.farms.get(at.ok()?)
     }
 
     pub(super) fn lookup(&self) -> Lookup<'_> {
         Lookup {
             table: &self.table,
             index: Some(&self.index),
-            site: Some(&self.options),
+            settings: &self.settings,
         }
     }
 }
@@ -145,7 +132,7 @@ impl Choose for DialPlan {
     }
 
     fn proxies(&self, method: &Method) -> bool {
-        self.options.proxied.contains(method)
+        self.settings.proxied_methods.contains(method)
     }
 
     fn proxy_route(
@@ -183,56 +170,51 @@ impl Router for DialPlan {
         };
         let caller = call.caller(&self.table)?;
         let invite = call.invite(&self.table, &caller, "0.0.0.0")?;
+
         let mut input = MatchInput::new(&invite, None);
         input.is_of_application = true;
-        let found = self.lookup().plan_of(&input, caller.source());
-        Ok(found.map_err(|rejection| rejection.reason)?.1)
+        match self.lookup().plan_of(&input, caller.source()) {
+            Ok(routed) => Ok(routed.plan),
+            Err(rejection) => Err(rejection.reason),
+        }
     }
 
     fn route_name(&self, invite: &Message, source: Source<'_>) -> Option<String> {
-        let position = self.lookup().position(invite, source)?;
-        self.name(position)
-            .or_else(|| Some((position + 1).to_string()))
+        Some(self.lookup().route(invite, source)?.name_or_number())
     }
 
     fn farm_options(&self, invite: &Message, source: Source<'_>) -> FarmOptions {
-        let find = |_| self.farm(self.lookup().position(invite, source)?).cloned();
-        self.farms.first().and_then(find).unwrap_or_default()
+        if self.settings.has_farms
+            && let Some(route) = self.lookup().route(invite, source)
+        {
+            return route.farm.clone();
+        }
+        FarmOptions::default()
     }
 
     fn is_caller_unverified(&self, invite: &Message, source: Source<'_>) -> bool {
-        let lookup = self.lookup();
-        let has_option = |at| {
-            lookup
-                .options(at)
-                .is_some_and(|one| one.server_authenticates)
-        };
-        self.options.has_open_route
+        self.settings.has_open_route
             && source.user.is_none()
             && self.peer_from(source).is_none()
-            && lookup.position(invite, source).is_some_and(has_option)
+            && self
+                .lookup()
+                .route(invite, source)
+                .is_some_and(|route| route.options.server_authenticates)
     }
 
     fn route_options(&self, invite: &Message, source: Source<'_>) -> RouteOptions {
-        let find = |_| {
-            self.options
-                .by_route
-                .get(&self.lookup().position(invite, source)?)
-        };
-        let options = self.options.by_route.first_key_value().and_then(find);
-        options.cloned().unwrap_or_default()
+        if self.settings.has_options
+            && let Some(route) = self.lookup().route(invite, source)
+        {
+            return route.options.clone();
+        }
+        RouteOptions::default()
     }
 
     fn is_pbx(&self, target: &str) -> bool {
-        let proxies = self
-            .options
-            .by_route
+        self.settings
+            .pbx_targets
             .iter()
-            .filter(|(_, options)| options.is_proxy);
-        proxies
-            .filter_map(|(position, _)| self.table.routes.get(*position))
-            .filter(|route| route.matches.methods.contains(&Method::Register))
-            .flat_map(|route| &route.to)
             .any(|server| server_id(&with_sample_values(server)) == server_id(target))
     }
 
@@ -245,7 +227,7 @@ impl Router for DialPlan {
         !names.is_empty()
             && self
                 .peer_from(source)
-                .is_some_and(|one| names.contains(one))
+                .is_some_and(|peer| names.contains(peer))
     }
 
     fn executes_transfers_of_target(&self, target: &str) -> bool {
@@ -268,7 +250,7 @@ impl Router for DialPlan {
 
     fn is_server(&self, target: &str) -> bool {
         let routed = self.index.target_addresses.iter().copied();
-        crate::b2bua::peers::is_server(&self.table.peers, routed, target)
+        peers::is_server(&self.table.peers, routed, target)
     }
 
     fn user_at(&self, target: &str) -> Option<String> {

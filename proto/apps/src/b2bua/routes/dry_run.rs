@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::dial_plan::DialPlan;
 use super::lookup::RouteRejection;
 use super::matching::{MatchInput, Matches, Mismatch, PATTERN_NAMES};
+use super::route_entry::RouteEntry;
 use crate::b2bua::identity::{IdentityFilter, Party, Trust};
 use crate::b2bua::media_relay::Relay;
 use crate::b2bua::peers;
@@ -76,14 +77,20 @@ pub struct DryRunTarget {
     pub headers: Vec<(String, String)>,
 }
 
+/// Routes `invite` and reports the result. See [`DialPlan::dry_run`].
 pub(super) fn run(
     dial_plan: &DialPlan,
-    (invite, source): (&Message, Source<'_>),
+    invite: &Message,
+    source: Source<'_>,
     default_app: &str,
     ours: &str,
 ) -> DryRun {
-    let (lookup, mut report) = (dial_plan.lookup(), DryRun::default());
-    invite.request_uri().clone_into(&mut report.uri);
+    let lookup = dial_plan.lookup();
+    let mut report = DryRun {
+        uri: invite.request_uri().to_owned(),
+        ..DryRun::default()
+    };
+
     let input = match lookup.admit(invite, source) {
         Ok(input) => input,
         Err(rejection) => {
@@ -91,67 +98,81 @@ pub(super) fn run(
             return report;
         }
     };
-    let label = |position: usize| RouteLabel {
-        number: position + 1,
-        name: dial_plan.name(position),
-    };
-    let (routes, position) = (&lookup.table.routes, lookup.position(invite, source));
     report.peer = input.peer.map(str::to_owned);
-    report.route = position.map(label);
-    report.skipped_count = position.unwrap_or(routes.len());
-    let skipped = routes.iter().take(report.skipped_count.min(SKIPPED_MAX));
-    let skipped = skipped.enumerate().filter_map(|(at, route)| {
-        let reason = describe(route.matches.test(&input).err()?, &route.matches, &input);
-        let route = label(at);
-        Some(SkippedRoute { route, reason })
-    });
-    report.skipped = skipped.collect();
+
+    let route = lookup.route(invite, source);
+    report.route = route.map(label);
+    report.skipped_count = route.map_or(lookup.table.routes.len(), |route| route.position);
+    for skipped in lookup.routes().take(report.skipped_count.min(SKIPPED_MAX)) {
+        if let Err(mismatch) = skipped.conditions.test(&input) {
+            report.skipped.push(SkippedRoute {
+                route: label(skipped),
+                reason: describe(mismatch, skipped.conditions, &input),
+            });
+        }
+    }
+
     let selection = lookup.application(invite, source).unwrap_or_default();
     let app = selection.app.unwrap_or(default_app);
     report.app = Some(app.to_owned());
     if !["b2bua", Relay::NAME].contains(&app) {
         return report;
     }
+
     match lookup.plan(invite, source) {
         Ok(plan) => {
             report.webhook = plan.ask.is_some();
-            report.targets = targets(dial_plan, &plan, (invite, source), ours);
+            report.targets = targets(dial_plan, &plan, invite, source, ours);
         }
         Err(rejection) => report.rejection = Some(rejection),
     }
     report
 }
 
+fn label(route: RouteEntry<'_>) -> RouteLabel {
+    RouteLabel {
+        number: route.position + 1,
+        name: route.name.map(str::to_owned),
+    }
+}
+
+/// Describes the INVITE that each target of `plan` would receive.
 fn targets(
     dial_plan: &DialPlan,
     plan: &Plan,
-    (invite, source): (&Message, Source<'_>),
+    invite: &Message,
+    source: Source<'_>,
     ours: &str,
 ) -> Vec<DryRunTarget> {
     let received = ["From", "To"].map(|name| {
         let value = invite.header_named(name).unwrap_or_default();
         // The tag follows the URI, whose own parameters end at the `>`.
-        let end = value.rfind('>').map_or(value.len(), |at| at + 1);
+        let end = value.rfind('>').map_or(value.len(), |index| index + 1);
         value.get(..end).unwrap_or(value).to_owned()
     });
-    let describe = |(at, target): (usize, &String)| {
+    let policy = &plan.rules;
+
+    let mut targets = Vec::new();
+    for (index, target) in plan.targets.iter().enumerate() {
         let filter = IdentityFilter {
             from: Party::from_request(dial_plan, invite, source),
             to: Party::new(Trust::of_target(dial_plan, target)),
         };
         let (uri, _) = peers::split(target);
-        let (request, callee) = ((&plan.rules, invite), Callee::of(target));
-        let [from, to] = filter.routed_addresses(request, received.clone(), (uri, callee), ours);
-        DryRunTarget {
+        let callee = Callee::of(target);
+        let [from, to] =
+            filter.routed_addresses(policy, invite, received.clone(), uri, callee, ours);
+
+        targets.push(DryRunTarget {
             uri: uri.to_owned(),
             peer: dial_plan.peer_of(target).map(str::to_owned),
-            weight: plan.weights.get(at).copied(),
+            weight: plan.weights.get(index).copied(),
             from,
             to,
-            headers: filter.initial_headers(&plan.rules, invite, source.user),
-        }
-    };
-    plan.targets.iter().enumerate().map(describe).collect()
+            headers: filter.initial_headers(policy, invite, source.user),
+        });
+    }
+    targets
 }
 
 fn describe(mismatch: Mismatch, matches: &Matches, input: &MatchInput<'_>) -> String {
@@ -161,11 +182,11 @@ fn describe(mismatch: Mismatch, matches: &Matches, input: &MatchInput<'_>) -> St
             let peer = matches.peer.as_deref().unwrap_or_default();
             format!("the caller is not the peer \"{peer}\"")
         }
-        Mismatch::Pattern(at) => {
-            let pattern = matches.patterns()[at].map_or("", |one| one.as_str());
+        Mismatch::Pattern(index) => {
+            let pattern = matches.patterns()[index].map_or("", |regex| regex.as_str());
             let header = matches.header.as_ref().map_or("", |(name, _)| name);
-            match input.uris.get(at) {
-                Some(uri) => format!("{} '{pattern}' does not match {uri}", PATTERN_NAMES[at]),
+            match input.uris.get(index) {
+                Some(uri) => format!("{} '{pattern}' does not match {uri}", PATTERN_NAMES[index]),
                 None => format!("no {header} header matches '{pattern}'"),
             }
         }

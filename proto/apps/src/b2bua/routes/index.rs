@@ -8,8 +8,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::net::SocketAddr;
 
+use super::Routes;
 use super::literals::{Run, required_runs};
-use super::{Route, Routes};
+use super::route_entry::RouteEntry;
 
 /// The longest key, in bytes. It bounds the work for each byte of a URI.
 const KEY_MAX: usize = 64;
@@ -28,39 +29,54 @@ pub(super) struct RouteIndex {
 
 impl RouteIndex {
     pub(super) fn new(table: &Routes) -> Self {
+        let routes = || table.lookup().routes();
         let mut index = Self {
-            has_placement: table.routes.iter().any(Route::has_placement),
-            has_selection: table.routes.iter().any(Route::has_selection),
+            has_placement: routes().any(|route| route.has_placement()),
+            has_selection: routes().any(|route| route.has_selection()),
             target_addresses: table.target_addresses().collect(),
             ..Self::default()
         };
-        let runs: Vec<Vec<(usize, Run)>> = table.routes.iter().map(runs_of).collect();
+
+        // Count how often each key occurs for each URI.
+        let runs_by_route: Vec<Vec<UriRun>> = routes().map(runs_of).collect();
         let mut uses: BTreeMap<(usize, &[u8]), usize> = BTreeMap::new();
-        for (uri, run) in runs.iter().flatten() {
+        for UriRun { uri, run } in runs_by_route.iter().flatten() {
             for text in run {
                 *uses.entry((*uri, key(text))).or_default() += 1;
             }
         }
-        for (position, runs) in runs.iter().enumerate() {
+
+        for (position, runs) in runs_by_route.iter().enumerate() {
             // The best run is shared with the fewest routes. Among those, a long one is rarest.
-            let best = runs.iter().min_by_key(|(uri, run)| {
+            let best = runs.iter().min_by_key(|UriRun { uri, run }| {
                 let shared = run.iter().map(|text| uses.get(&(*uri, key(text)))).max();
                 (shared, Reverse(run.iter().map(String::len).min()))
             });
-            match best.and_then(|(uri, run)| Some((index.tries.get_mut(*uri)?, run))) {
-                Some((trie, run)) => run.iter().for_each(|text| trie.insert(key(text), position)),
-                None => index.unindexed.push(position),
+
+            if let Some(best) = best
+                && let Some(trie) = index.tries.get_mut(best.uri)
+            {
+                for text in &best.run {
+                    trie.insert(key(text), position);
+                }
+            } else {
+                index.unindexed.push(position);
             }
         }
+
         index
     }
 
     /// Returns the positions of the routes that may match these URIs, in ascending order.
     pub(super) fn candidates(&self, uris: &[String; 3]) -> impl Iterator<Item = usize> {
-        let found = self.tries.iter().zip(uris);
-        let lists = found.flat_map(|(trie, uri)| trie.find_in(uri.as_bytes()));
+        let lists = self
+            .tries
+            .iter()
+            .zip(uris)
+            .flat_map(|(trie, uri)| trie.find_in(uri.as_bytes()))
+            .chain([self.unindexed.as_slice()]);
+
         // The lists are merged lazily, because the caller stops at the first match.
-        let lists = lists.chain([self.unindexed.as_slice()]);
         let mut heads: BinaryHeap<_> = lists.filter_map(<[_]>::split_first).map(Reverse).collect();
         let mut previous = None;
         std::iter::from_fn(move || {
@@ -75,15 +91,25 @@ impl RouteIndex {
     }
 }
 
-/// Returns the runs of a route's URI patterns, each with the position of its URI.
-fn runs_of(route: &Route) -> Vec<(usize, Run)> {
-    let [uri, to, from, _] = route.matches.patterns();
-    let mut all = Vec::new();
-    for (at, pattern) in [uri, to, from].into_iter().enumerate() {
-        let runs = pattern.map(|pattern| required_runs(pattern.as_str()));
-        all.extend(runs.into_iter().flatten().map(|run| (at, run)));
+/// A run that the pattern for one of a request's URIs requires.
+struct UriRun {
+    /// The position of that URI in `RouteIndex::tries`.
+    uri: usize,
+    run: Run,
+}
+
+/// Returns the runs of a route's URI patterns.
+fn runs_of(route: RouteEntry<'_>) -> Vec<UriRun> {
+    let [request_uri, to, from, _] = route.conditions.patterns();
+
+    let mut runs = Vec::new();
+    for (uri, pattern) in [request_uri, to, from].into_iter().enumerate() {
+        if let Some(pattern) = pattern {
+            let required = required_runs(pattern.as_str());
+            runs.extend(required.into_iter().map(|run| UriRun { uri, run }));
+        }
     }
-    all
+    runs
 }
 
 fn key(text: &str) -> &[u8] {
@@ -92,10 +118,13 @@ fn key(text: &str) -> &[u8] {
 
 /// A prefix tree of lower-case keys. The first node is the root.
 #[derive(Debug, Default)]
-struct Trie(Vec<TrieNode>);
+struct Trie {
+    nodes: Vec<TrieNode>,
+}
 
 #[derive(Debug, Default)]
 struct TrieNode {
+    /// The next byte of a key, and the index of the node that it leads to.
     children: Vec<(u8, usize)>,
     /// The positions of the routes with this key, in ascending order.
     routes: Vec<usize>,
@@ -103,24 +132,33 @@ struct TrieNode {
 
 impl Trie {
     fn child(&self, node: usize, byte: u8) -> Option<usize> {
-        let mut children = self.0.get(node)?.children.iter();
-        children.find(|(edge, _)| *edge == byte).map(|(_, at)| *at)
+        let children = &self.nodes.get(node)?.children;
+        children
+            .iter()
+            .find(|(edge, _)| *edge == byte)
+            .map(|(_, child)| *child)
     }
 
     fn insert(&mut self, key: &[u8], position: usize) {
-        if self.0.is_empty() {
-            self.0.push(TrieNode::default());
+        if self.nodes.is_empty() {
+            self.nodes.push(TrieNode::default());
         }
+
         let mut node = 0;
         for &byte in key {
-            node = self.child(node, byte).unwrap_or_else(|| {
-                let child = self.0.len();
-                self.0[node].children.push((byte, child));
-                self.0.push(TrieNode::default());
-                child
-            });
+            node = match self.child(node, byte) {
+                Some(child) => child,
+                None => self.add_child(node, byte),
+            };
         }
-        self.0[node].routes.push(position);
+        self.nodes[node].routes.push(position);
+    }
+
+    fn add_child(&mut self, node: usize, byte: u8) -> usize {
+        let child = self.nodes.len();
+        self.nodes[node].children.push((byte, child));
+        self.nodes.push(TrieNode::default());
+        child
     }
 
     /// Returns the routes of each distinct key that occurs in `text`.
@@ -131,9 +169,12 @@ impl Trie {
                 *node = self.child(*node, byte.to_ascii_lowercase())?;
                 Some(*node)
             });
-            found.extend(path.filter(|node| !self.0[*node].routes.is_empty()));
+            found.extend(path.filter(|node| !self.nodes[*node].routes.is_empty()));
         }
-        found.into_iter().map(|node| self.0[node].routes.as_slice())
+
+        found
+            .into_iter()
+            .map(|node| self.nodes[node].routes.as_slice())
     }
 }
 
@@ -144,8 +185,9 @@ mod tests {
     use callring_app::Message;
     use regex_lite::Regex;
 
-    use super::super::Matches;
     use super::super::lookup::Lookup;
+    use super::super::route_entry::TableSettings;
+    use super::super::{Matches, Route};
     use super::*;
     use crate::b2bua::placement::PlacementRule;
     use crate::b2bua::{HeaderPolicy, Redirects};
@@ -153,7 +195,7 @@ mod tests {
     /// Builds an open table from patterns for the Request-URI and From, separated by a space.
     fn table(patterns: impl Iterator<Item = String>) -> Routes {
         let route = |text: String| {
-            let mut patterns = text.split(' ').map(|one| Regex::new(one).unwrap());
+            let mut patterns = text.split(' ').map(|pattern| Regex::new(pattern).unwrap());
             Route {
                 matches: Matches {
                     uri: patterns.next(),
@@ -208,7 +250,7 @@ mod tests {
         let letters = ["", "1", "2", "a", "A"];
         for _ in 0..patterns.len() {
             patterns.rotate_left(1);
-            let table = &table(patterns.iter().map(|one| (*one).to_owned()));
+            let table = &table(patterns.iter().map(|pattern| (*pattern).to_owned()));
             let index = RouteIndex::new(table);
             for number in 1..5_usize.pow(4) {
                 let user = [1, 5, 25, 125]
@@ -224,9 +266,10 @@ mod tests {
                     Lookup {
                         table,
                         index,
-                        site: None,
+                        settings: TableSettings::NONE,
                     }
-                    .position(&invite, source)
+                    .route(&invite, source)
+                    .map(|route| route.position)
                 });
                 assert_eq!(indexed, scanned, "{user} {patterns:?}");
             }

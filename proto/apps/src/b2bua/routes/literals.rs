@@ -57,14 +57,14 @@ impl Runs {
                     text => Self::any_of(text.as_bytes().chunks(1).map(Self::literal)),
                 }
             }
-            HirKind::Repetition(one) => match (one.min, one.max) {
-                (0, Some(1)) => Self::of(&one.sub).or(&Self::empty()),
+            HirKind::Repetition(repetition) => match (repetition.min, repetition.max) {
+                (0, Some(1)) => Self::of(&repetition.sub).or(&Self::empty()),
                 (0, _) => Self::arbitrary(),
-                _ => Self::of(&one.sub).then_arbitrary(),
+                _ => Self::of(&repetition.sub).then_arbitrary(),
             },
             HirKind::Capture(group) => Self::of(&group.sub),
-            HirKind::Concat(all) => all.iter().map(Self::of).fold(Self::empty(), Self::then),
-            HirKind::Alternation(all) => Self::any_of(all.iter().map(Self::of)),
+            HirKind::Concat(parts) => parts.iter().map(Self::of).fold(Self::empty(), Self::then),
+            HirKind::Alternation(parts) => Self::any_of(parts.iter().map(Self::of)),
         }
     }
 
@@ -75,16 +75,19 @@ impl Runs {
         }
     }
 
-    fn any_of(all: impl Iterator<Item = Self>) -> Self {
-        let union = all.reduce(|union, next| union.or(&next));
+    fn any_of(alternatives: impl Iterator<Item = Self>) -> Self {
+        let union = alternatives.reduce(|union, next| union.or(&next));
         union.unwrap_or_else(Self::arbitrary)
     }
 
+    /// Appends arbitrary text.
     fn then_arbitrary(mut self) -> Self {
         self.0.push(vec![String::new()]);
         self
     }
 
+    /// Appends the runs of the next subexpression. Adjacent runs are joined unless that would give
+    /// too many alternatives.
     fn then(mut self, next: Self) -> Self {
         let mut next = next.0.into_iter().peekable();
         if let Some(last) = self.0.last_mut()
@@ -97,10 +100,12 @@ impl Runs {
                 *last = last.iter().flat_map(joined).collect();
             }
         }
+
         self.0.extend(next);
         self
     }
 
+    /// Returns the runs of an alternation. Only the first and the last run of each side are kept.
     fn or(self, other: &Self) -> Self {
         let union = |runs: [Option<&Run>; 2]| -> Option<Run> {
             let mut all = Run::new();
@@ -111,6 +116,7 @@ impl Runs {
             }
             (all.len() <= ALTERNATIVES_MAX).then_some(all)
         };
+
         let first = union([self.0.first(), other.0.first()]);
         match first.zip(union([self.0.last(), other.0.last()])) {
             Some((first, _)) if self.0.len() == 1 && other.0.len() == 1 => Self(vec![first]),
@@ -174,7 +180,7 @@ mod tests {
                     continue;
                 };
                 let found = found.as_str().to_ascii_lowercase();
-                let occurs = |run: &Run| run.iter().any(|one| found.contains(one));
+                let occurs = |run: &Run| run.iter().any(|text| found.contains(text));
                 assert!(runs.iter().all(occurs), "{pattern} {text} {runs:?}");
                 checked += 1;
             }

@@ -75,6 +75,7 @@ fn normalize_uri(text: &str) -> String {
     let Ok(uri) = Uri::parse(text) else {
         return text.to_owned();
     };
+
     let (scheme, rest) = text.split_once(':').unwrap_or_default();
     let scheme = scheme.to_ascii_lowercase();
     let (user, host) = match uri.user.and(rest.split_once('@')) {
@@ -82,6 +83,7 @@ fn normalize_uri(text: &str) -> String {
         None if uri.is_sip() => (String::new(), rest),
         None => return format!("{scheme}:{}", unescaped(rest)),
     };
+
     let (host_port, params) = host.split_at(host.find([';', '?']).unwrap_or(host.len()));
     format!("{scheme}:{user}{}{params}", host_port.to_ascii_lowercase())
 }
@@ -90,14 +92,18 @@ fn normalize_uri(text: &str) -> String {
 fn unescaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some((before, escape)) = rest.find('%').and_then(|at| rest.split_at_checked(at)) {
+    while let Some((before, escape)) = rest
+        .find('%')
+        .and_then(|index| rest.split_at_checked(index))
+    {
         out.push_str(before);
+
         let byte = escaped_byte(escape.as_bytes()).map(|(byte, _)| byte);
         let plain =
             byte.filter(|byte| byte.is_ascii_alphanumeric() || USER_UNRESERVED.contains(byte));
         out.push(plain.map_or('%', char::from));
-        let read = if plain.is_some() { 3 } else { 1 };
-        rest = escape.get(read..).unwrap_or_default();
+        let consumed = if plain.is_some() { 3 } else { 1 };
+        rest = escape.get(consumed..).unwrap_or_default();
     }
     out + rest
 }
@@ -122,26 +128,31 @@ impl Matches {
         if !self.methods.is_empty() && !self.methods.contains(input.request.method()) {
             return Err(Mismatch::Method);
         }
+
         let mut groups = Groups::default();
-        for (at, (pattern, group)) in self.patterns().into_iter().zip(&mut groups).enumerate() {
+        for (index, (pattern, group)) in self.patterns().into_iter().zip(&mut groups).enumerate() {
             let Some(pattern) = pattern else { continue };
-            let found = match input.uris.get(at) {
+            let found = match input.uris.get(index) {
                 Some(uri) => pattern.captures(uri),
                 None => self.header_captures(input.request),
             };
-            *group = Some(found.ok_or(Mismatch::Pattern(at))?);
+            *group = Some(found.ok_or(Mismatch::Pattern(index))?);
         }
+
         Ok(groups)
     }
 
     fn header_captures<'m>(&self, request: &'m Message) -> Option<Captures<'m>> {
         let (name, pattern) = self.header.as_ref()?;
         let known = HeaderName::from_bytes(name.as_bytes());
-        let same = |field: &Field<'m>| match known {
+        let is_named = |field: &Field<'m>| match known {
             HeaderName::Other => field.name_text.eq_ignore_ascii_case(name),
             known => field.name == known,
         };
-        let mut values = request.fields().filter(same).map(|field| field.value);
-        values.find_map(|value| pattern.captures(value))
+
+        request
+            .fields()
+            .filter(is_named)
+            .find_map(|field| pattern.captures(field.value))
     }
 }

@@ -6,9 +6,10 @@ use callring_sip::header::HeaderName;
 use callring_sip::registrar::aor_in;
 
 use super::DialPlan;
+use super::lookup::RoutedPlan;
 use crate::b2bua::balance::{is_spread, order_by_hash};
 use crate::b2bua::identity::Party;
-use crate::b2bua::router::{FarmOptions, Router as _};
+use crate::b2bua::router::Router as _;
 use crate::common::header_uri;
 
 /// The fields that a B2BUA writes for each leg, but that a proxy forwards.
@@ -26,16 +27,19 @@ pub(super) fn route(
     request: &Message,
     source: Source<'_>,
 ) -> Option<Result<ProxyRoute, u16>> {
-    let (lookup, method) = (dial_plan.lookup(), request.method());
+    let lookup = dial_plan.lookup();
+    let method = request.method();
     let domains = &lookup.table.domains;
+
     // An IP address in To stands for the registrar's first domain.
     if *method == Method::Register && aor_in(request, domains).is_some() {
         return None;
     }
-    let (at, mut plan) = match lookup.placed_plan(request, source) {
+
+    let RoutedPlan { route, mut plan } = match lookup.routed_plan(request, source) {
         Ok(found) => found,
         Err(rejection) => {
-            let has_route = lookup.position(request, source).is_some();
+            let has_route = lookup.route(request, source).is_some();
             let status = match method {
                 Method::Message => return None,
                 Method::Subscribe | Method::Options if !has_route => return None,
@@ -46,29 +50,38 @@ pub(super) fn route(
             return Some(Err(status));
         }
     };
-    let options = lookup.options(at).filter(|one| one.is_proxy)?;
+    if !route.options.is_proxy {
+        return None;
+    }
+
     let is_unknown = source.user.is_none() && dial_plan.peer_from(source).is_none();
-    let is_unverified = options.server_authenticates && is_unknown;
+    let is_unverified = route.options.server_authenticates && is_unknown;
     if *method == Method::Message && !is_unverified {
         return None;
     }
+
     // A retry with credentials, and a PUBLISH with an entity tag, must reach the same server.
-    let spreads = is_spread(dial_plan.farm(at).unwrap_or(&FarmOptions::default()), &plan);
+    let spreads = is_spread(route.farm, &plan);
     if spreads {
         order_by_hash(&mut plan, header_uri(request, "From"));
     }
+
     let from = Party::from_request(lookup.table, request, source);
-    let mut route = lookup.proxied(&plan, (request, source), from);
-    route.headers.retain(|(name, _)| name != "Supported");
+    let mut proxied = lookup.proxied(&plan, request, source, from);
+    proxied.headers.retain(|(name, _)| name != "Supported");
     let fields = request
         .fields()
-        .filter(|one| END_TO_END.contains(&one.name));
-    let fields = fields.map(|one| (one.full_name().to_owned(), one.value.to_owned()));
-    route.headers.extend(fields);
-    let peer = plan.targets.first().and_then(|one| dial_plan.peer_of(one));
+        .filter(|field| END_TO_END.contains(&field.name));
+    let fields = fields.map(|field| (field.full_name().to_owned(), field.value.to_owned()));
+    proxied.headers.extend(fields);
+
+    let peer = plan
+        .targets
+        .first()
+        .and_then(|target| dial_plan.peer_of(target));
     Some(Ok(ProxyRoute {
-        targets: route.targets,
-        headers: route.headers,
+        targets: proxied.targets,
+        headers: proxied.headers,
         peer: peer.map(str::to_owned),
         is_unverified,
         has_spares: !spreads,

@@ -56,26 +56,34 @@ impl TestCall {
         let peer = peer.transpose()?;
         let user = self.user.as_deref().map(|user| qualify(table, user));
         let user = user.transpose()?.or_else(|| peer?.user.clone());
+
         if let Some(peer) = peer.filter(|peer| peer.registered && user.is_none()) {
             let name = peer.rules.name.escape_debug();
             return Err(format!(
                 "callers of the peer \"{name}\" authenticate; name a user too"
             ));
         }
+
         let address = self.source.or_else(|| {
             let network = peer?.sources.first().and_then(|net| net.hosts().next());
             network.or_else(|| Some(peer?.rules.addresses.first()?.ip()))
         });
         let names = peer.iter().flat_map(|peer| &peer.tls_names);
+
         Ok(TestCaller {
             address: address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             // A peer with host names is recognised as if one of them resolved to the address.
-            peer: self.peer.clone().filter(|_| address.is_none()),
+            peer: if address.is_none() {
+                self.peer.clone()
+            } else {
+                None
+            },
             names: names.map(|name| name.replace('*', "host")).collect(),
             user,
         })
     }
 
+    /// Builds the INVITE of this call. `ours` is its host if the registrar has no domain.
     pub(super) fn invite(
         &self,
         table: &Routes,
@@ -91,11 +99,13 @@ impl TestCall {
                 "\"{shown}\" is not a valid URI, e.g. sip:0301234@example.com"
             ));
         }
+
         let from = match (&self.from, &caller.user) {
             (None, Some(user)) => user_address(user),
             (from, _) => complete_address(from.as_deref().unwrap_or("caller"), host)?,
         };
         let to = complete_address(self.to.as_deref().unwrap_or(&uri), host)?;
+
         let mut text = format!(
             "INVITE {uri} SIP/2.0\r\nVia: SIP/2.0/UDP caller.invalid;branch=z9hG4bK1\r\n\
              From: {from};tag=1\r\nTo: {to}\r\nCall-ID: 1\r\nCSeq: 1 INVITE\r\n"
@@ -109,6 +119,7 @@ impl TestCall {
             }
             text += &format!("{}\r\n", header.trim());
         }
+
         let invite = Message::parse((text + "\r\n").into());
         invite.map_err(|error| format!("the INVITE is not valid: {error}"))
     }
@@ -130,22 +141,28 @@ fn qualify(table: &Routes, user: &str) -> Result<String, String> {
     let first = table.domains.first();
     let first = first.ok_or("no caller can authenticate, because no users are configured")?;
     let (name, domain) = user.rsplit_once('@').unwrap_or((user, first));
-    if !table
+
+    let is_ours = table
         .domains
         .iter()
-        .any(|one| one.eq_ignore_ascii_case(domain))
-    {
-        let (domain, ours) = (domain.escape_debug(), table.domains.join(", "));
+        .any(|ours| ours.eq_ignore_ascii_case(domain));
+    if !is_ours {
+        let domain = domain.escape_debug();
+        let ours = table.domains.join(", ");
         return Err(format!(
             "\"{domain}\" is not one of the registrar's domains: {ours}"
         ));
     }
+
     Ok(format!("{name}@{}", domain.to_ascii_lowercase()))
 }
 
 /// Adds the scheme, and then `host`, to a URI that lacks them.
 fn complete_uri(text: &str, host: &str) -> String {
-    match text.find([':', '@']).and_then(|at| text.as_bytes().get(at)) {
+    match text
+        .find([':', '@'])
+        .and_then(|index| text.as_bytes().get(index))
+    {
         Some(b':') => text.to_owned(),
         Some(_) => format!("sip:{text}"),
         None => format!("sip:{}@{host}", percent_encode(text, USER_UNRESERVED)),
@@ -157,10 +174,12 @@ fn complete_address(text: &str, host: &str) -> Result<String, String> {
         true => text.trim().to_owned(),
         false => format!("<{}>", complete_uri(text, host)),
     };
+
     let is_valid = NameAddr::parse(&address).is_ok() && address.ends_with('>');
     if is_valid && !address.contains(char::is_control) {
         return Ok(address);
     }
+
     let shown = text.escape_debug();
     Err(format!(
         "\"{shown}\" is not a valid address, e.g. '\"Alice\" <sip:201@example.com>'"

@@ -35,26 +35,37 @@ const VARIABLES: [(&str, Placeholder); 6] = [
 
 impl Matches {
     fn resolve(&self, name: &str) -> Option<Placeholder> {
-        let variable = || VARIABLES.iter().find(|(known, _)| *known == name);
-        self.group(name).or_else(|| Some(variable()?.1))
+        self.group(name).or_else(|| {
+            let (_, placeholder) = VARIABLES.iter().find(|(variable, _)| *variable == name)?;
+            Some(*placeholder)
+        })
     }
 
     /// Resolves `1` in the first pattern, `from.1` in the named pattern, and a group's name in the
     /// first pattern that has it.
     fn group(&self, name: &str) -> Option<Placeholder> {
-        let (only, name) = name
-            .split_once('.')
-            .map_or((None, name), |(a, b)| (Some(a), b));
-        let all = PATTERN_NAMES.into_iter().zip(self.patterns()).enumerate();
-        let all = all.filter(|(_, (key, _))| only.is_none_or(|only| only == *key));
-        let mut all = all.filter_map(|(at, (_, pattern))| Some((at, pattern?)));
+        let (pattern_name, name) = match name.split_once('.') {
+            Some((pattern_name, group)) => (Some(pattern_name), group),
+            None => (None, name),
+        };
+        let mut candidates = PATTERN_NAMES
+            .into_iter()
+            .zip(self.patterns())
+            .enumerate()
+            .filter(|(_, (key, _))| pattern_name.is_none_or(|wanted| wanted == *key))
+            .filter_map(|(index, (_, pattern))| Some((index, pattern?)));
+
         if let Ok(number) = name.parse() {
-            let (at, pattern) = all.next()?;
-            return (number < pattern.captures_len()).then_some(Placeholder::Group(at, number));
+            let (index, pattern) = candidates.next()?;
+            let exists = number < pattern.captures_len();
+            return exists.then_some(Placeholder::Group(index, number));
         }
-        all.find_map(|(at, pattern)| {
-            let number = pattern.capture_names().position(|one| one == Some(name))?;
-            Some(Placeholder::Group(at, number))
+
+        candidates.find_map(|(index, pattern)| {
+            let number = pattern
+                .capture_names()
+                .position(|group| group == Some(name))?;
+            Some(Placeholder::Group(index, number))
         })
     }
 
@@ -75,13 +86,18 @@ impl Matches {
     /// # Errors
     /// A description of the first mistake, with its remedy.
     pub fn check_template(&self, template: &str) -> Result<(), String> {
-        let mut names = template::placeholders(template);
-        if let Some(name) = names.find(|name| self.resolve(name).is_none()) {
+        let unknown = template::placeholders(template).find(|name| self.resolve(name).is_none());
+        if let Some(name) = unknown {
             return Err(self.describe_unknown(name));
         }
+
         let plain = template.replace("$$", "").replace("\\\\", "");
-        let mut escaped = plain.split('\\').skip(1);
-        match escaped.find_map(|rest| rest.chars().next().filter(|c| "$0123456789".contains(*c))) {
+        let escaped = plain
+            .split('\\')
+            .skip(1)
+            .filter_map(|rest| rest.chars().next())
+            .find(|c| "$0123456789".contains(*c));
+        match escaped {
             Some('$') => Err("a backslash does not escape `$`; write $$ for a dollar sign".into()),
             Some(digit) => Err(format!("`\\{digit}` is not a group; write ${digit}")),
             None if template::with_sample_values(&plain).contains("${") => {
@@ -100,6 +116,7 @@ impl Matches {
     /// As `check_template`, or if the template does not yield an address.
     pub fn check_address(&self, template: &str) -> Result<(), String> {
         self.check_template(template)?;
+
         let sample = AddressTemplate::parse(template);
         let sample = sample.and_then(|sample| sample.expand(&|_| Value::Captured("1")));
         sample.map(drop).map_err(|reason| {
@@ -107,20 +124,27 @@ impl Matches {
         })
     }
 
+    /// Explains why `name` is not a placeholder, and how to correct it.
     fn describe_unknown(&self, name: &str) -> String {
         let shown = name.escape_debug();
         let digits = name.bytes().take_while(u8::is_ascii_digit).count();
         let (number, rest) = name.split_at(digits);
         let mut patterns = PATTERN_NAMES.into_iter().zip(self.patterns());
         let capture = "capture the number with match = { uri = '^sip:([^@]+)@' } and write $1";
-        if let Some((only, _)) = name.split_once('.')
-            && let Some((_, pattern)) = patterns.clone().find(|(key, _)| *key == only)
+
+        if let Some((pattern_name, _)) = name.split_once('.')
+            && let Some((_, pattern)) = patterns.clone().find(|(key, _)| *key == pattern_name)
         {
             return match pattern {
-                Some(_) => format!("${{{shown}}}: the pattern `match.{only}` has no such group"),
-                None => format!("${{{shown}}} needs a group, but `match` has no pattern `{only}`"),
+                Some(_) => {
+                    format!("${{{shown}}}: the pattern `match.{pattern_name}` has no such group")
+                }
+                None => format!(
+                    "${{{shown}}} needs a group, but `match` has no pattern `{pattern_name}`"
+                ),
             };
         }
+
         match patterns.find_map(|(key, pattern)| Some((key, pattern?.captures_len() - 1))) {
             _ if number.is_empty() => {
                 let known = VARIABLES.map(|(name, _)| format!("${{{name}}}")).join(", ");
@@ -152,15 +176,15 @@ impl<'m> Variables<'m> {
         match self.matches.resolve(name) {
             None if self.matches.has_pattern() => Value::Captured(""),
             None => Value::Literal,
-            Some(Placeholder::Group(at, number)) => {
+            Some(Placeholder::Group(index, number)) => {
                 let group = self
                     .groups
-                    .get(at)
-                    .and_then(|all| all.as_ref()?.get(number));
+                    .get(index)
+                    .and_then(|captures| captures.as_ref()?.get(number));
                 Value::Captured(group.map_or("", |group| group.as_str()))
             }
-            Some(Placeholder::UserPart(at)) => {
-                let user = self.input.uris.get(at).and_then(|uri| user_part(uri));
+            Some(Placeholder::UserPart(index)) => {
+                let user = self.input.uris.get(index).and_then(|uri| user_part(uri));
                 Value::Decoded(user.unwrap_or_default())
             }
             Some(Placeholder::DisplayName) => Value::Decoded(self.display_name()),
@@ -180,13 +204,15 @@ impl<'m> Variables<'m> {
         let request = self.input.request;
         let name = request.from().ok().and_then(|from| from.display);
         let name = name.unwrap_or_default();
+
         // A backslash in a name without quotes is not an escape.
-        if !request
+        let is_quoted = request
             .header_named("From")
-            .is_some_and(|from| from.starts_with('"'))
-        {
+            .is_some_and(|from| from.starts_with('"'));
+        if !is_quoted {
             return name.to_owned();
         }
+
         let mut letters = name.chars();
         let unescaped = std::iter::from_fn(|| match letters.next()? {
             '\\' => letters.next(),

@@ -1,0 +1,62 @@
+//! Queries about the legs of a call: which are bridged, who is at their ends, and what they await.
+
+use callring_app::{Callee, Leg, LegId, Message, RequestId};
+
+use super::state::Call;
+use crate::dialler::internal::is_internal_leg;
+
+/// Returns the leg that is bridged to the current one, if it still exists.
+pub(super) fn bridged_leg<'a>(call: &Call<'a>) -> Option<(LegId, &'a Leg)> {
+    let id = call.state.other_leg(call.leg())?;
+    Some((id, call.context().legs.leg(id)?))
+}
+
+/// Returns whether a leg has neither ended nor been hung up.
+pub(super) fn is_present(call: &Call<'_>, leg: LegId) -> bool {
+    let leg = call.context().legs.leg(leg);
+    leg.is_some_and(|leg| leg.ended().is_none() && !leg.is_ending())
+}
+
+/// Returns the caller's INVITE, unless it was cancelled or has its final response.
+pub(super) fn caller_invite(call: &Call<'_>) -> Option<(RequestId, Message)> {
+    call.context().legs.leg(call.state.caller)?.open_invite()
+}
+
+/// Returns the INVITE for which targets are being dialled: the caller's, or that of a transfer.
+pub(super) fn setup_invite(call: &Call<'_>) -> Option<Message> {
+    match call.state.transfer() {
+        Some(transfer) => Some(transfer.invite.clone()),
+        None => caller_invite(call).map(|(_, invite)| invite),
+    }
+}
+
+/// Returns whether a leg has sent the request with this mark. A queued one is lost in a takeover.
+pub(super) fn was_sent(call: &Call<'_>, mark: u32) -> bool {
+    call.legs().any(|(_, leg)| leg.has_labelled_request(mark))
+}
+
+/// Returns the user at the end of `leg`: the one that has authenticated, or that was dialled.
+pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
+    let authenticated = call.context().user;
+    let remembered = &call.state.tail.extension().users;
+    let known = authenticated
+        .into_iter()
+        .chain(remembered)
+        .find(|(id, _)| *id == leg);
+    if let Some((_, user)) = known {
+        return Some(user.clone());
+    }
+
+    if !call.state.is_callee(leg) || is_internal_leg(call, leg) {
+        return None;
+    }
+    Callee::of(&call.state.current_target).map(|callee| callee.user.to_owned())
+}
+
+/// Releases ACKs that wait for an SDP answer, using the previous SDP.
+pub(super) fn ack_with_previous_sdp<S>(call: &mut callring_app::Call<'_, S>) {
+    let legs = call.context().legs.legs();
+    for (id, leg) in legs.filter(|(_, leg)| leg.awaits_answer()) {
+        call.at(id).answer(leg.dialog().session.local.clone());
+    }
+}
