@@ -6,19 +6,33 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_millis(10);
 const PAUSE_UNDER_LOAD: Duration = Duration::from_millis(40);
 
-/// Decides how long a task pauses between two batches.
+/// Detects batches that follow each other closely. Only then is a pause worthwhile, because the end
+/// of a pause is one more wake-up.
 #[derive(Debug, Default)]
-pub struct BatchPacer {
+pub(super) struct BusyDetector {
     last_batch_at: Option<Instant>,
 }
 
-impl BatchPacer {
-    /// Returns the pause after a batch of `count` entries. While entries are rare there is none,
-    /// because its end would be one more wake-up.
-    pub fn pause_after(&mut self, count: usize, now: Instant) -> Option<Duration> {
+impl BusyDetector {
+    /// Records a batch, and returns whether the previous one was less than `interval` ago.
+    pub(super) fn record_batch(&mut self, now: Instant, interval: Duration) -> bool {
         let previous = self.last_batch_at.replace(now);
+        previous.is_some_and(|previous| now - previous < interval)
+    }
+}
+
+/// Decides how long a task pauses between two batches.
+#[derive(Debug, Default)]
+pub struct BatchPacer {
+    busy: BusyDetector,
+}
+
+impl BatchPacer {
+    /// Returns the pause after a batch of `count` entries. While entries are rare there is none.
+    pub fn pause_after(&mut self, count: usize, now: Instant) -> Option<Duration> {
+        let is_busy = self.busy.record_batch(now, PAUSE);
         match count {
-            1 if previous.is_none_or(|at| now - at >= PAUSE) => None,
+            1 if !is_busy => None,
             // With more entries, the queue might fill up during the longer pause.
             8..512 => Some(PAUSE_UNDER_LOAD),
             _ => Some(PAUSE),

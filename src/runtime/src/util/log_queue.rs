@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::batch_pacer::BusyDetector;
 use super::locked;
 
 /// The capacity of the queue. As much again can be in the write that is under way.
@@ -57,14 +58,19 @@ pub fn lines_dropped() -> u64 {
 
 /// Waits for up to `limit` until the queued lines are written. Returns whether they are.
 pub fn flush(limit: Duration) -> bool {
-    let waited = DRAINED.wait_timeout_while(locked(&STATE), limit, |state| state.is_writing);
-    !waited.unwrap_or_else(PoisonError::into_inner).0.is_writing
+    let (state, _) = DRAINED
+        .wait_timeout_while(locked(&STATE), limit, |state| state.is_writing)
+        .unwrap_or_else(PoisonError::into_inner);
+    !state.is_writing
 }
 
 /// Copies the queue to stderr, for ever.
 pub fn run() {
-    let (mut bytes, mut reported) = (Vec::new(), 0);
-    let mut written_at = Instant::now();
+    let mut bytes = Vec::new();
+    let mut reported = 0;
+    let mut busy = BusyDetector::default();
+    busy.record_batch(Instant::now(), BUSY_INTERVAL);
+
     loop {
         let mut state = locked(&STATE);
         while state.bytes.is_empty() {
@@ -74,6 +80,7 @@ pub fn run() {
         }
         std::mem::swap(&mut state.bytes, &mut bytes);
         drop(state);
+
         if io::stderr().write_all(&bytes).is_err() {
             let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
             reported += lines as u64; // A report could not be written either.
@@ -81,6 +88,7 @@ pub fn run() {
         }
         bytes.clear();
         bytes.shrink_to(64 << 10);
+
         let dropped = lines_dropped() - reported;
         if dropped > 0 {
             reported += dropped;
@@ -91,7 +99,7 @@ pub fn run() {
             );
         }
 
-        if std::mem::replace(&mut written_at, Instant::now()).elapsed() < BUSY_INTERVAL {
+        if busy.record_batch(Instant::now(), BUSY_INTERVAL) {
             std::thread::sleep(PAUSE);
         }
     }
