@@ -28,9 +28,11 @@ fn released_token_admits_a_node() {
     let (issuer, new) = (copy.0.join("issuer"), copy.0.join("new"));
     let token: Token = read("3bb3eee/pki/token").parse().unwrap();
     let request = token.join_request(&new, "sip-4").unwrap();
-    let from = ([192, 0, 2, 4].into(), false);
+    let from = [192, 0, 2, 4].into();
     let authority = Authority::read(&issuer).unwrap();
-    let response = authority.admit(&request, from, valid_time()).unwrap();
+    let response = authority
+        .admit(&request, from, false, valid_time())
+        .unwrap();
     response.unpack(&new, "sip-4").unwrap();
     let secrets = |dir, name| pki::load(dir, name, valid_time()).unwrap().secrets;
     assert_eq!(secrets(&new, "sip-4"), secrets(&issuer, "sip-1"));

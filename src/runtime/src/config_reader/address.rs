@@ -9,9 +9,9 @@ use super::origin::{Problem, Sourced};
 /// Whether `name` is one DNS label: letters, digits and inner hyphens, at most 63.
 #[must_use]
 pub fn is_dns_label(name: &str) -> bool {
-    let inner = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
     (1..=63).contains(&name.len())
-        && name.bytes().all(inner)
+        && name.bytes().all(is_allowed)
         && !name.starts_with('-')
         && !name.ends_with('-')
 }
@@ -22,6 +22,7 @@ pub fn is_host(host: &str) -> bool {
         let address = inner.strip_suffix(']').map(str::parse::<IpAddr>);
         return matches!(address, Some(Ok(IpAddr::V6(_))));
     }
+
     let labels = host.strip_suffix('.').unwrap_or(host);
     let all_digits = labels
         .split('.')
@@ -42,6 +43,7 @@ pub fn host_port(text: &str) -> Option<(&str, Option<u16>)> {
     if !is_host(host) {
         return None;
     }
+
     match rest.strip_prefix(':') {
         None if rest.is_empty() => Some((host, None)),
         Some(port) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
@@ -88,6 +90,7 @@ pub fn listener(text: &str) -> Result<Listener, String> {
     let Some((scheme, rest)) = text.split_once("://") else {
         return Err(format!("\"{shown}\" has no transport; {form}"));
     };
+
     // The default ports are those of RFC 3261 19.1.2 and RFC 6455 3.
     let (transport, default_port) = match &*scheme.to_ascii_lowercase() {
         "udp" => (Transport::Udp, 5060),
@@ -101,13 +104,15 @@ pub fn listener(text: &str) -> Result<Listener, String> {
             ));
         }
     };
+
     let (address, query) = match rest.split_once('?') {
         Some((address, query)) => (address, Some(query)),
         None => (rest, None),
     };
-    let (address, path) = match address.find('/').filter(|_| transport.is_web()) {
-        Some(at) => address.split_at(at),
-        None => (address, ""),
+
+    let (address, path) = match address.find('/') {
+        Some(at) if transport.is_web() => address.split_at(at),
+        _ => (address, ""),
     };
     if !path.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(format!(
@@ -115,12 +120,14 @@ pub fn listener(text: &str) -> Result<Listener, String> {
             path.escape_debug()
         ));
     }
+
     let listen = ip_port(address, Some(default_port)).ok_or_else(|| {
         format!(
             "\"{}\" is not a valid IP:PORT; {form}",
             address.escape_debug()
         )
     })?;
+
     let advertise = match query {
         None => None,
         Some(query) => match query.strip_prefix("advertise=") {
@@ -133,6 +140,7 @@ pub fn listener(text: &str) -> Result<Listener, String> {
             }
         },
     };
+
     Ok(Listener {
         transport,
         listen,

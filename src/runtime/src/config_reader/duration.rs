@@ -41,6 +41,7 @@ impl TimeUnit {
         if let Ok(count) = text.trim().parse() {
             return Some(count);
         }
+
         let unit = match self {
             Self::Seconds => 1_000 * NANOS_PER_MS,
             Self::Milliseconds => NANOS_PER_MS,
@@ -52,15 +53,19 @@ impl TimeUnit {
 
 /// Parses one or more pairs of a decimal number and a unit, and returns their sum in nanoseconds.
 pub(super) fn nanos(text: &str) -> Option<u128> {
-    let (mut rest, mut sum) = (text.trim(), 0_u128);
+    let mut rest = text.trim();
+    let mut sum = 0_u128;
     loop {
         let number = take_while(&mut rest, |c| c.is_ascii_digit() || c == '.');
         let unit = take_while(&mut rest, |c| c.is_ascii_alphabetic()).to_ascii_lowercase();
         let (_, millis) = UNITS.iter().find(|(names, _)| names.contains(&&*unit))?;
+
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let digits = u128::from(format!("{whole}{fraction}").parse::<u64>().ok()?);
+        // A millisecond has 10^6 nanoseconds, so a fraction may have up to six digits.
         let scale = 10_u128.pow(6_u32.checked_sub(fraction.len().try_into().ok()?)?);
         sum = sum.checked_add(digits * scale * millis)?;
+
         if rest.is_empty() {
             return Some(sum);
         }

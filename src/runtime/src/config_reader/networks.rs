@@ -10,11 +10,12 @@ pub fn parse(text: &str) -> Option<Vec<IpNet>> {
     if let Some((first, last)) = text.split_once(['-', '–']) {
         return range(first.trim().parse().ok()?, last.trim()).map(Iterator::collect);
     }
-    let masked = |(address, mask): (&str, &str)| {
+
+    let with_netmask = |address: &str, mask: &str| {
         IpNet::with_netmask(address.parse().ok()?, mask.parse().ok()?).ok()
     };
     let network = match text.split_once('/') {
-        Some(parts) => text.parse().ok().or_else(|| masked(parts))?,
+        Some((address, mask)) => text.parse().ok().or_else(|| with_netmask(address, mask))?,
         None => text.parse::<IpAddr>().ok()?.into(),
     };
     Some(vec![network])
@@ -39,8 +40,9 @@ fn range(first: IpAddr, last: &str) -> Option<IpSubnets> {
 /// `192.0.2.9-1` and `192.0.2.x`.
 pub fn is_numeric(text: &str) -> bool {
     let is_number = |label: &str| label.bytes().all(|b| b.is_ascii_digit() || b == b'-');
-    let mut labels = text.trim_end_matches('.').split('.');
-    labels.all(|label| is_number(label) || label.eq_ignore_ascii_case("x"))
+    text.trim_end_matches('.')
+        .split('.')
+        .all(|label| is_number(label) || label.eq_ignore_ascii_case("x"))
 }
 
 #[cfg(test)]

@@ -48,11 +48,11 @@ impl<T> Sourced<T> {
     }
 
     /// Returns the values of a list, without their origins.
-    pub fn values(all: &[Self]) -> Vec<T>
+    pub fn values(list: &[Self]) -> Vec<T>
     where
         T: Clone,
     {
-        all.iter().map(|one| one.value.clone()).collect()
+        list.iter().map(|item| item.value.clone()).collect()
     }
 
     /// Returns an error located at this value.

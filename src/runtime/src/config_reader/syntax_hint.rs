@@ -9,10 +9,12 @@ pub(super) fn hint(message: &str, before: &str, rest: &str) -> Option<String> {
     let line = format!("{before}{rest}");
     let line = line.trim_ascii();
     let code = line.split('#').next().unwrap_or_default();
+
     let value = rest.split(['#', ',', '}', ']']).next().unwrap_or_default();
     let value = value.trim();
     let word = before.rsplit(['=', ',', '[']).next().unwrap_or_default();
     let word = format!("{}{value}", word.trim_start());
+
     let fix = if message.contains("escape") {
         "a backslash starts an escape between double quotes; use single quotes, as in \
          '^sip:(\\d+)@'"
@@ -43,6 +45,7 @@ pub(super) fn hint(message: &str, before: &str, rest: &str) -> Option<String> {
     } else {
         return None;
     };
+
     Some(fix.to_owned())
 }
 

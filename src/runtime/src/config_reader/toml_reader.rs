@@ -41,11 +41,13 @@ impl<'a> Document<'a> {
             let span = error.span().unwrap_or_default();
             let place = self.place(&span, "");
             let mut text = error.message().replace('\n', "; ");
+
             let (before, rest) = self.text.split_at_checked(span.start).unwrap_or_default();
             let before = before.rsplit('\n').next().unwrap_or_default();
             if let Some(fix) = hint(&text, before, rest.lines().next().unwrap_or_default()) {
                 text = format!("{text}; {fix}");
             }
+
             Problems(vec![Problem { place, text }])
         })
     }
@@ -104,11 +106,13 @@ pub struct WrittenKey {
 pub fn written(file: &str, text: &str) -> Result<Vec<WrittenKey>, Problems> {
     let document = Document::new(file, text);
     let tree = document.parse()?;
+
     let mut found = Vec::new();
     for (key, value) in tree.get_ref() {
         document.collect(key.get_ref(), None, value, &mut found);
     }
-    found.dyn_sort_by_key(|one| one.line);
+
+    found.dyn_sort_by_key(|written| written.line);
     Ok(found)
 }
 
@@ -126,11 +130,14 @@ impl Document<'_> {
                 self.collect(path, Some(item), value, found);
             }
         }
+
         let DeValue::Table(table) = value.get_ref() else {
             return;
         };
+
         for (key, value) in table {
-            let tables = |items: &DeArray<'_>| items.iter().all(|item| item.get_ref().is_table());
+            let are_tables =
+                |items: &DeArray<'_>| items.iter().all(|item| item.get_ref().is_table());
             match value.get_ref() {
                 // Only `[app]` has subtables with user-defined names.
                 DeValue::Table(_) if path == "app" => {
@@ -141,7 +148,7 @@ impl Document<'_> {
                     if !path.contains('.')
                         && key.get_ref() != "certificates"
                         && !items.is_empty()
-                        && tables(items) =>
+                        && are_tables(items) =>
                 {
                     self.collect(&format!("{path}.{}", key.get_ref()), None, value, found);
                 }
@@ -179,11 +186,10 @@ fn to_json(value: &DeValue<'_>) -> Value {
         DeValue::Datetime(time) => Value::from(time.to_string()),
         DeValue::Array(items) => items.iter().map(|item| to_json(item.get_ref())).collect(),
         DeValue::Table(table) => {
-            let field = |(key, value): (&Spanned<_>, &Spanned<DeValue<'_>>)| {
-                let key: &std::borrow::Cow<'_, str> = key.get_ref();
-                (key.to_string(), to_json(value.get_ref()))
-            };
-            Value::Object(table.iter().map(field).collect())
+            let fields = table
+                .iter()
+                .map(|(key, value)| (key.get_ref().to_string(), to_json(value.get_ref())));
+            Value::Object(fields.collect())
         }
     }
 }
@@ -216,8 +222,11 @@ impl<'t, 'a> Section<'t, 'a> {
 
     /// Reads an array of strings. A single string counts as an array of one.
     pub fn strings(&mut self, key: &'static str) -> Vec<Sourced<String>> {
-        let all = self.array(key, ["an array of strings", "a string"], string);
-        all.unwrap_or_default()
+        let expected = Expected {
+            array: "an array of strings",
+            item: "a string",
+        };
+        self.array(key, expected, string).unwrap_or_default()
     }
 
     /// Reads a string or an array of strings.
@@ -230,8 +239,12 @@ impl<'t, 'a> Section<'t, 'a> {
         let Some((value, _)) = self.take(key) else {
             return Vec::new();
         };
-        let items = value.get_ref().as_array();
-        let items = items.map_or(std::slice::from_ref(value), |items| &items[..]);
+
+        let items = match value.get_ref().as_array() {
+            Some(items) => &items[..],
+            None => std::slice::from_ref(value),
+        };
+
         let read = |item: &'t Spanned<DeValue<'a>>| {
             let place = self.document.place(&item.span(), &self.path_of(key));
             match item.get_ref() {
@@ -278,14 +291,20 @@ impl<'t, 'a> Section<'t, 'a> {
         let Some(unit) = TimeUnit::of(key).or_else(|| TimeUnit::of(table?)) else {
             return self.scalar(key, "a non-negative integer", non_negative);
         };
+
         let (given, place) = self.take(key)?;
         let text = given.get_ref().as_str();
-        let value = text.map_or_else(|| non_negative(given.get_ref()), |text| unit.count(text));
+        let value = match text {
+            Some(text) => unit.count(text),
+            None => non_negative(given.get_ref()),
+        };
+
         match (value, text) {
             (Some(value), _) => Some(Sourced { value, place }),
             (None, None) => self.mistyped(given, place, &unit.expected()),
             (None, Some(text)) => {
-                let (shown, expected) = (text.escape_debug(), unit.expected());
+                let shown = text.escape_debug();
+                let expected = unit.expected();
                 let text = format!("invalid value \"{shown}\"; expected {expected}");
                 self.document.report(Problem { place, text });
                 None
@@ -295,26 +314,33 @@ impl<'t, 'a> Section<'t, 'a> {
 
     /// Reads a string or an integer, and parses it. The parser's error is reported as it is.
     pub fn parsed<T: FromStr<Err = String>>(&mut self, key: &'static str) -> Option<Sourced<T>> {
-        let text =
-            |value: &DeValue<'_>| string(value).or(non_negative(value).map(|n| n.to_string()));
-        let given = self.scalar(key, "a string or a non-negative integer", text)?;
-        let parsed = given.value.parse();
-        let value = parsed.map_err(|text| self.document.report(given.problem(text)));
-        Some(Sourced::new(value.ok()?, given.place))
+        let given = self.scalar(key, "a string or a non-negative integer", string_or_number)?;
+        match given.value.parse() {
+            Ok(value) => Some(Sourced::new(value, given.place)),
+            Err(text) => {
+                self.document.report(given.problem(text));
+                None
+            }
+        }
     }
 
     /// Reads an array of non-negative integers. A single integer counts as an array of one.
     pub fn numbers(&mut self, key: &'static str) -> Vec<Sourced<u64>> {
-        let expected = ["an array of non-negative integers"; 2];
+        let text = "an array of non-negative integers";
+        let expected = Expected {
+            array: text,
+            item: text,
+        };
         self.array(key, expected, non_negative).unwrap_or_default()
     }
 
     /// Reads an array of non-negative integers and strings, each as text.
     pub fn numbers_or_strings(&mut self, key: &'static str) -> Option<Vec<Sourced<String>>> {
-        let expected = ["an array of numbers or strings", "a number or a string"];
-        let read =
-            |value: &DeValue<'_>| string(value).or_else(|| Some(non_negative(value)?.to_string()));
-        self.array(key, expected, read)
+        let expected = Expected {
+            array: "an array of numbers or strings",
+            item: "a number or a string",
+        };
+        self.array(key, expected, string_or_number)
     }
 
     /// Reads a boolean.
@@ -351,10 +377,12 @@ impl<'t, 'a> Section<'t, 'a> {
         let Some((value, place)) = self.take(key) else {
             return Vec::new();
         };
+
         let expected = format!("an array of tables ([[{}]])", self.path_of(key));
         let Some(items) = value.get_ref().as_array() else {
             return self.mistyped(value, place, &expected).unwrap_or_default();
         };
+
         let mut sections = Vec::new();
         for item in items {
             match item.get_ref().as_table() {
@@ -388,6 +416,7 @@ impl<'t, 'a> Section<'t, 'a> {
             if self.known_keys.contains(&name) {
                 continue;
             }
+
             let hint = nearest(name, &self.known_keys).map_or_else(
                 || format!("valid settings: {}", self.known_keys.join(", ")),
                 |near| format!("did you mean `{near}`?"),
@@ -417,30 +446,34 @@ impl<'t, 'a> Section<'t, 'a> {
         }
     }
 
-    /// Reads an array. `expected` describes the array and its items in errors.
+    /// Reads an array. A single item counts as an array of one.
     fn array<T>(
         &mut self,
         key: &'static str,
-        expected: [&str; 2],
+        expected: Expected,
         read: Read<T>,
     ) -> Option<Vec<Sourced<T>>> {
         let (value, place) = self.take(key)?;
         let Some(items) = value.get_ref().as_array() else {
             return match read(value.get_ref()) {
                 Some(value) => Some(vec![Sourced { value, place }]),
-                None => self.mistyped(value, place, expected[0]),
+                None => self.mistyped(value, place, expected.array),
             };
         };
-        let all = items.iter().map(|item| {
-            let place = self.document.place(&item.span(), &self.path_of(key));
-            match read(item.get_ref()) {
-                Some(value) => Some(Sourced { value, place }),
-                None => self.mistyped(item, place, expected[1]),
-            }
-        });
-        all.collect()
+
+        items
+            .iter()
+            .map(|item| {
+                let place = self.document.place(&item.span(), &self.path_of(key));
+                match read(item.get_ref()) {
+                    Some(value) => Some(Sourced { value, place }),
+                    None => self.mistyped(item, place, expected.item),
+                }
+            })
+            .collect()
     }
 
+    /// Marks `key` as known, and returns its value and location if it is present.
     fn take(&mut self, key: &'static str) -> Option<(&'t Spanned<DeValue<'a>>, Place)> {
         self.known_keys.push(key);
         let (_, value) = self.table.iter().find(|(name, _)| name.get_ref() == key)?;
@@ -466,6 +499,7 @@ impl<'t, 'a> Section<'t, 'a> {
         }
     }
 
+    /// Reports that `value` has the wrong type. Always returns `None`.
     fn mistyped<T>(&self, value: &Spanned<DeValue<'a>>, place: Place, expected: &str) -> Option<T> {
         let found = match value.get_ref().as_integer() {
             Some(digits) if digits.as_str().starts_with('-') => "negative integer",
@@ -479,11 +513,22 @@ impl<'t, 'a> Section<'t, 'a> {
     }
 }
 
+/// How errors describe the expected type of an array.
+#[derive(Clone, Copy)]
+struct Expected {
+    array: &'static str,
+    item: &'static str,
+}
+
 /// Converts a value, if it has the expected type.
 type Read<T> = fn(&DeValue<'_>) -> Option<T>;
 
 fn string(value: &DeValue<'_>) -> Option<String> {
     value.as_str().map(str::to_owned)
+}
+
+fn string_or_number(value: &DeValue<'_>) -> Option<String> {
+    string(value).or_else(|| Some(non_negative(value)?.to_string()))
 }
 
 fn boolean(value: &DeValue<'_>) -> Option<bool> {

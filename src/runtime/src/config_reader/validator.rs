@@ -29,8 +29,13 @@ impl Validator {
         given: &Sourced<String>,
         default_port: u16,
     ) -> Option<SocketAddr> {
-        let parsed = socket_addr(given, Some(default_port));
-        parsed.map_err(|problem| self.problems.push(problem)).ok()
+        match socket_addr(given, Some(default_port)) {
+            Ok(address) => Some(address),
+            Err(problem) => {
+                self.problems.push(problem);
+                None
+            }
+        }
     }
 
     pub fn number<T: TryFrom<u64> + Default>(
@@ -73,6 +78,7 @@ pub fn choice<T: Copy>(given: &Sourced<String>, choices: &[(&str, T)]) -> Result
     if let Some((_, value)) = choices.iter().find(|(word, _)| *word == given.value) {
         return Ok(*value);
     }
+
     let known: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
     let hint = nearest(&given.value, &known)
         .map(|near| format!("; did you mean \"{near}\"?"))
@@ -84,6 +90,7 @@ pub fn choice<T: Copy>(given: &Sourced<String>, choices: &[(&str, T)]) -> Result
     )))
 }
 
+/// Checks that a number is between 1 and `max`. It is returned even if it is not.
 pub fn in_range(
     given: Option<&Sourced<u64>>,
     max: u64,
@@ -115,18 +122,20 @@ pub fn url(given: Option<&Sourced<String>>, problems: &mut Vec<Problem>) -> Opti
     Some(url.value.clone())
 }
 
+/// Parses a URL and checks it against the destination policy. An error hides its credentials.
 pub fn allowed_url(
     given: &Sourced<String>,
-    plain: bool,
+    allow_plain: bool,
     problems: &mut Vec<Problem>,
 ) -> Option<Url> {
     let reason = match given.value.parse::<Url>() {
-        Ok(url) => match url.allowed(plain) {
+        Ok(url) => match url.allowed(allow_plain) {
             Ok(()) => return Some(url),
             Err(reason) => reason.to_owned(),
         },
         Err(reason) => format!("{reason}, e.g. http://127.0.0.1:9000/route"),
     };
+
     let shown = match (given.value.split_once("://"), given.value.rsplit_once('@')) {
         (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://(secret)@{rest}"),
         _ => given.value.clone(),

@@ -70,32 +70,43 @@ impl Dns {
             }
             search = system_config::search_list();
         }
+
         let servers = &self.servers();
         let send = |question: Question| async move {
-            let reply = query_servers(servers, &question).await;
-            reply.unwrap_or(Reply::Failed)
+            query_servers(servers, &question)
+                .await
+                .unwrap_or(Reply::Failed)
         };
-        let reply = timeout(DNS_QUERY_TIMEOUT, search.resolve(query, send)).await;
-        reply.unwrap_or(Reply::Failed)
+        timeout(DNS_QUERY_TIMEOUT, search.resolve(query, send))
+            .await
+            .unwrap_or(Reply::Failed)
     }
 }
 
 /// Queries the servers at staggered times and keeps all attempts open, because a slow server may be
 /// the only one to respond. Returns `None` if all fail.
 async fn query_servers(servers: &[SocketAddr], query: &Question) -> Option<Reply> {
-    let mut tries = JoinSet::new();
+    let mut attempts = JoinSet::new();
     let mut rotation = servers.iter().cycle();
-    let (mut started, mut due) = (0, 1);
+    let mut started = 0;
+    let mut due = 1;
+
     loop {
         if started < due {
-            tries.spawn(query_server(*rotation.next()?, query.clone()));
+            attempts.spawn(query_server(*rotation.next()?, query.clone()));
             started += 1;
         }
-        match timeout(RETRY_INTERVAL, tries.join_next()).await {
+
+        match timeout(RETRY_INTERVAL, attempts.join_next()).await {
             Ok(Some(Ok(Ok(reply)))) => return Some(reply),
             Ok(Some(failure)) => {
-                let why = failure.map_err(io::Error::other).flatten();
-                tracing::debug!(target: "dns", question = %query, ?why, "query to a DNS server failed");
+                let error = failure.map_err(io::Error::other).flatten();
+                tracing::debug!(
+                    target: "dns",
+                    question = %query,
+                    why = ?error,
+                    "query to a DNS server failed"
+                );
                 // Move on to the next untried server. A server that failed is not retried.
                 due = due.max(servers.len().min(due + 1));
             }
@@ -126,6 +137,7 @@ async fn query_udp(server: SocketAddr, query: &Query) -> io::Result<Option<Reply
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(query.as_bytes()).await?;
+
     let mut buffer = vec![0; 4_096];
     loop {
         let length = socket.recv(&mut buffer).await?;
@@ -145,12 +157,14 @@ async fn query_tcp(server: SocketAddr, query: &Query) -> io::Result<Reply> {
     let mut bytes = length.to_be_bytes().to_vec();
     bytes.extend_from_slice(query.as_bytes());
     stream.write_all(&bytes).await?;
+
     let length = stream.read_u16().await?;
     let mut response = vec![0; length.into()];
     stream.read_exact(&mut response).await?;
-    let response = query.match_response(&response);
-    let other = || io::Error::other("the response does not match the query");
-    response.ok_or_else(other)?.reply()
+    query
+        .match_response(&response)
+        .ok_or_else(|| io::Error::other("the response does not match the query"))?
+        .reply()
 }
 
 // The names of earlier releases.

@@ -21,13 +21,16 @@ pub async fn resolve_uri(
 ) -> io::Result<Result<Targets, ResolveError>> {
     let mut seed = rng::Seed::default();
     getrandom::fill(&mut seed).map_err(io::Error::other)?;
-    let (clock, mut resolver) = (Clock::start(), Resolver::new(rng::from_seed(seed)));
+    let clock = Clock::start();
+    let mut resolver = Resolver::new(rng::from_seed(seed));
     resolver.begin(uri, transports, clock.now());
+
     let mut queries = JoinSet::new();
     loop {
-        if let Some((_, end)) = resolver.poll_end() {
-            return Ok(end);
+        if let Some((_, result)) = resolver.poll_end() {
+            return Ok(result);
         }
+
         while let Some(query) = resolver.poll_question() {
             let dns = dns.clone();
             queries.spawn(async move {
@@ -35,14 +38,15 @@ pub async fn resolve_uri(
                 (query, reply)
             });
         }
-        let until = resolver.poll_timeout().unwrap_or_else(|| clock.now());
+
+        let deadline = resolver.poll_timeout().unwrap_or_else(|| clock.now());
         let response = async {
             match queries.join_next().await {
                 Some(Ok(response)) => response,
                 Some(Err(_)) | None => std::future::pending().await,
             }
         };
-        match tokio::time::timeout_at(clock.wake_at(until), response).await {
+        match tokio::time::timeout_at(clock.wake_at(deadline), response).await {
             Ok((query, reply)) => resolver.on_reply(&query, reply, clock.now()),
             Err(_) => resolver.on_time(clock.now()),
         }

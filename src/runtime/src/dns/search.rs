@@ -28,14 +28,18 @@ pub(super) struct SearchList {
 impl SearchList {
     /// Parses the text of `resolv.conf`. The last `search` or `domain` line applies.
     pub(super) fn parse(text: &str) -> Self {
-        let (mut domains, mut ndots) = (Vec::new(), 1);
+        let mut domains = Vec::new();
+        let mut ndots = 1;
         for line in text.lines() {
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let mut words = line.split_whitespace();
             match words.next() {
                 Some("search" | "domain") => {
-                    let names = words.filter_map(Name::read).filter(|name| !name.is_root());
-                    domains = names.take(MAX_DOMAINS).collect();
+                    domains = words
+                        .filter_map(Name::read)
+                        .filter(|name| !name.is_root())
+                        .take(MAX_DOMAINS)
+                        .collect();
                 }
                 Some("options") => {
                     let value = |word: &str| word.strip_prefix("ndots:")?.parse().ok();
@@ -44,6 +48,7 @@ impl SearchList {
                 _ => {}
             }
         }
+
         // A name without a dot is completed even with `ndots:0`.
         let ndots = ndots.clamp(1, MAX_NDOTS);
         Self { domains, ndots }
@@ -59,27 +64,32 @@ impl SearchList {
         query: impl Fn(Question) -> F,
     ) -> Reply {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
-        let (mut failed, mut negative_ttl) = (false, u32::MAX);
+        let mut failed = false;
+        let mut negative_ttl = u32::MAX;
         for name in self.completions(&question.name) {
             let completed = Question { name, ..*question };
             let found = timeout_at(deadline, try_domain(&completed, &query)).await;
             match found {
-                Ok((true, reply)) => return with_alias(reply, &question.name, completed.name),
-                Ok((false, Reply::Said { ttl_of_none, .. })) => {
+                Ok(DomainResult::HostExists(reply)) => {
+                    return with_alias(reply, &question.name, completed.name);
+                }
+                Ok(DomainResult::NoHost(Reply::Said { ttl_of_none, .. })) => {
                     negative_ttl = negative_ttl.min(ttl_of_none);
                 }
-                Ok((false, Reply::Failed)) => failed = true,
+                Ok(DomainResult::NoHost(Reply::Failed)) => failed = true,
                 Err(_) => {
                     failed = true;
                     break;
                 }
             }
         }
+
         let mut reply = query(question.clone()).await;
         // The name may exist in the domain that failed, so its absence must not be cached.
         if failed && !has_records(&reply) {
             return Reply::Failed;
         }
+
         if let Reply::Said { ttl_of_none, .. } = &mut reply {
             *ttl_of_none = negative_ttl.min(*ttl_of_none);
         }
@@ -91,6 +101,7 @@ impl SearchList {
         if name.is_absolute() || host_of(name).matches('.').count() >= self.ndots {
             return Vec::new();
         }
+
         let complete = |domain: &Name| Name::read(&format!("{name}.{domain}"));
         self.domains.iter().filter_map(complete).collect()
     }
@@ -107,25 +118,35 @@ pub(super) fn host_of(name: &Name) -> &str {
     host
 }
 
-/// Returns whether the host of `question` exists, and the reply to `question`.
+/// The reply to a question in one search domain.
+enum DomainResult {
+    /// The host exists in the domain, perhaps without records of the requested type.
+    HostExists(Reply),
+    /// The host was not found in the domain.
+    NoHost(Reply),
+}
+
+/// Sends `question`. If it has no records, checks whether its host has an address.
 async fn try_domain<F: Future<Output = Reply>>(
     question: &Question,
     query: &impl Fn(Question) -> F,
-) -> (bool, Reply) {
+) -> DomainResult {
     let reply = query(question.clone()).await;
     if has_records(&reply) {
-        return (true, reply);
+        return DomainResult::HostExists(reply);
     }
+
     let Some(host) = Name::read(host_of(&question.name)) else {
-        return (false, reply);
+        return DomainResult::NoHost(reply);
     };
     for kind in [RecordType::A, RecordType::Aaaa] {
         let name = host.clone();
         if kind != question.kind && has_records(&query(Question { name, kind }).await) {
-            return (true, reply);
+            return DomainResult::HostExists(reply);
         }
     }
-    (false, reply)
+
+    DomainResult::NoHost(reply)
 }
 
 fn has_records(reply: &Reply) -> bool {

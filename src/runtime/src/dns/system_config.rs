@@ -28,12 +28,20 @@ pub(super) fn lookup_hosts(query: &Question) -> Option<Reply> {
 fn read_servers(text: &str) -> Vec<SocketAddr> {
     /// The same limit as the system resolver's.
     const MAX_SERVERS: usize = 3;
-    let addresses = text.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        (words.next() == Some("nameserver")).then(|| words.next()?.parse().ok())?
-    });
-    let servers = addresses.map(|address: IpAddr| SocketAddr::new(address, DNS_PORT));
-    let servers: Vec<SocketAddr> = servers.take(MAX_SERVERS).collect();
+
+    let servers: Vec<SocketAddr> = text
+        .lines()
+        .filter_map(|line| {
+            let mut words = line.split_whitespace();
+            if words.next() != Some("nameserver") {
+                return None;
+            }
+            words.next()?.parse().ok()
+        })
+        .map(|address: IpAddr| SocketAddr::new(address, DNS_PORT))
+        .take(MAX_SERVERS)
+        .collect();
+
     match servers.is_empty() {
         true => vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()],
         false => servers,
@@ -55,6 +63,7 @@ fn read_host(text: &str, query: &Question) -> Option<Reply> {
             addresses.push(address);
         }
     }
+
     // RFC 6761 6.3: localhost names are never sent to a server.
     if addresses.is_empty() && (host == "localhost" || host.ends_with(".localhost")) {
         addresses = vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
@@ -62,6 +71,7 @@ fn read_host(text: &str, query: &Question) -> Option<Reply> {
     if addresses.is_empty() {
         return None;
     }
+
     let wanted = |address: &IpAddr| match query.kind {
         RecordType::A => address.is_ipv4(),
         RecordType::Aaaa => address.is_ipv6(),

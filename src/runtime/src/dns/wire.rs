@@ -28,6 +28,7 @@ impl Query {
             RecordType::A => Rtype::A,
             RecordType::Aaaa => Rtype::AAAA,
         };
+
         let number = getrandom::u32().map_err(io::Error::other)?;
         let [first, second, ..] = number.to_be_bytes();
         let mut message = MessageBuilder::new_vec();
@@ -35,6 +36,7 @@ impl Query {
             .header_mut()
             .set_id(u16::from_be_bytes([first, second]));
         message.header_mut().set_rd(true);
+
         // No EDNS, because some forwarders mishandle it. Responses over 512 bytes are fetched over
         // TCP.
         let mut message = message.question();
@@ -67,6 +69,7 @@ impl DnsResponse<'_> {
         if code != Rcode::NOERROR && code != Rcode::NXDOMAIN {
             return Err(io::Error::other(format!("the server returned {code}")));
         }
+
         let malformed = |_| io::Error::other("malformed response");
         let (_, answer, authority, additional) = self.0.sections().map_err(malformed)?;
         Ok(Reply::Said {
@@ -79,15 +82,18 @@ impl DnsResponse<'_> {
 
 /// Returns the section's well-formed records of the types that the resolver uses.
 fn records(section: RecordSection<'_, [u8]>) -> Vec<Record> {
-    let records = section.limit_to::<Rdata<'_>>().take(DNS_RECORDS_MAX);
-    let records = records.filter_map(Result::ok).filter_map(|record| {
-        Some(Record {
-            owner: name(record.owner())?,
-            ttl: record.ttl().as_secs(),
-            data: data(record.data())?,
+    section
+        .limit_to::<Rdata<'_>>()
+        .take(DNS_RECORDS_MAX)
+        .filter_map(Result::ok)
+        .filter_map(|record| {
+            Some(Record {
+                owner: name(record.owner())?,
+                ttl: record.ttl().as_secs(),
+                data: data(record.data())?,
+            })
         })
-    });
-    records.collect()
+        .collect()
 }
 
 fn data(data: &Rdata<'_>) -> Option<RecordData> {
@@ -120,13 +126,15 @@ fn name(name: &ParsedName<&[u8]>) -> Option<Name> {
 /// The negative caching TTL: the smaller of the SOA record's TTL and its MINIMUM field (RFC 2308
 /// 5).
 fn negative_ttl(authority: RecordSection<'_, [u8]>) -> u32 {
-    let mut records = authority.limit_to::<Rdata<'_>>().take(DNS_RECORDS_MAX);
-    let soa = records.find_map(|record| {
-        let record = record.ok()?;
-        let AllRecordData::Soa(soa) = record.data() else {
-            return None;
-        };
-        Some(record.ttl().as_secs().min(soa.minimum().as_secs()))
-    });
-    soa.unwrap_or_default()
+    authority
+        .limit_to::<Rdata<'_>>()
+        .take(DNS_RECORDS_MAX)
+        .find_map(|record| {
+            let record = record.ok()?;
+            let AllRecordData::Soa(soa) = record.data() else {
+                return None;
+            };
+            Some(record.ttl().as_secs().min(soa.minimum().as_secs()))
+        })
+        .unwrap_or_default()
 }

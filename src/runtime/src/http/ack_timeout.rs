@@ -72,8 +72,10 @@ impl AsyncRead for AckTimeout {
         if read.is_pending() && self.checked_at.elapsed() >= CHECK_INTERVAL {
             let limit = self.limit.saturating_sub(CHECK_INTERVAL);
             let is_overdue = unacknowledged_for(&self.stream).is_some_and(|time| time >= limit);
+            let was_overdue = std::mem::replace(&mut self.was_overdue, is_overdue);
             self.checked_at = Instant::now();
-            if std::mem::replace(&mut self.was_overdue, is_overdue) && is_overdue {
+
+            if was_overdue && is_overdue {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
         }

@@ -24,12 +24,20 @@ pub(super) async fn read_body(
 ) -> (Bytes, Option<HttpError>) {
     let mut bytes = Vec::new();
     let mut error = receive(body, &mut bytes, max).await.err();
+
     if is_gzip(headers) && !bytes.is_empty() {
         let decoded = spawn_blocking(move || decompress(&bytes, max)).await;
-        let (plain, failed) = decoded.unwrap_or_else(|error| (Vec::new(), Some(broken(&error))));
-        (bytes, error) = (plain, error.or(failed));
+        let (plain, gzip_error) =
+            decoded.unwrap_or_else(|error| (Vec::new(), Some(broken(&error))));
+        bytes = plain;
+        error = error.or(gzip_error);
     }
-    let start = usize::from(bytes.starts_with(UTF8_BOM)) * UTF8_BOM.len();
+
+    let start = if bytes.starts_with(UTF8_BOM) {
+        UTF8_BOM.len()
+    } else {
+        0
+    };
     (Bytes::from(bytes).slice(start..), error)
 }
 
@@ -37,6 +45,7 @@ async fn receive(mut body: Incoming, bytes: &mut Vec<u8>, max: usize) -> Result<
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| broken(&error))?;
         let data = frame.into_data().unwrap_or_default();
+
         let room = max - bytes.len();
         bytes.extend_from_slice(&data[..data.len().min(room)]);
         if data.len() > room {
@@ -55,10 +64,12 @@ fn is_gzip(headers: &HeaderMap) -> bool {
 }
 
 fn decompress(compressed: &[u8], max: usize) -> (Vec<u8>, Option<HttpError>) {
-    let (mut plain, limit) = (Vec::new(), (max as u64).saturating_add(1));
+    let limit = (max as u64).saturating_add(1);
+    let mut plain = Vec::new();
     let mut decoder = MultiGzDecoder::new(compressed).take(limit);
     let error = match decoder.read_to_end(&mut plain) {
-        Ok(length) => (length > max).then_some(HttpError::TooLarge(max)),
+        Ok(length) if length > max => Some(HttpError::TooLarge(max)),
+        Ok(_) => None,
         Err(error) => Some(HttpError::Broken(format!(
             "the response is not valid gzip: {error}"
         ))),

@@ -39,11 +39,14 @@ pub fn of_blocking(source: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>) -
 pub fn of_reader(mut reader: Box<dyn Read + Send>) -> Chunks {
     of_blocking(Box::new(std::iter::from_fn(move || {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        let read = (&mut reader)
+        match (&mut reader)
             .take(CHUNK_BYTES as u64)
-            .read_to_end(&mut chunk);
-        read.map(|length| (length > 0).then(|| chunk.into()))
-            .transpose()
+            .read_to_end(&mut chunk)
+        {
+            Ok(0) => None,
+            Ok(_) => Some(Ok(chunk.into())),
+            Err(error) => Some(Err(error)),
+        }
     })))
 }
 
@@ -57,19 +60,21 @@ pub async fn write<W: Write + Send + 'static>(mut chunks: Chunks, mut to: W) -> 
 
 /// Returns exactly `length` bytes after the first `skipped`. It fails if there are fewer.
 pub fn section(chunks: Chunks, skipped: u64, length: u64) -> Chunks {
-    let next = move |(mut chunks, at): (Chunks, u64)| async move {
+    stream::try_unfold((chunks, 0_u64), move |(mut chunks, at)| async move {
         if at >= skipped + length {
             return Ok(None);
         }
-        let chunk = chunks.try_next().await?;
-        let chunk = chunk.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let chunk = chunks
+            .try_next()
+            .await?
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
 
         let size = chunk.len() as u64;
         let offset = |position: u64| position.saturating_sub(at).min(size) as usize;
         let part = chunk.slice(offset(skipped)..offset(skipped + length));
         Ok(Some((part, (chunks, at + size))))
-    };
-    stream::try_unfold((chunks, 0), next).boxed()
+    })
+    .boxed()
 }
 
 /// Reads up to `max` bytes into memory.
@@ -89,12 +94,12 @@ pub(super) fn to_body(chunks: Chunks) -> UnsyncBoxBody<Bytes, io::Error> {
 
 /// Reads the body of a response, and keeps its `connection` until the end.
 pub(super) fn of_body<C: Send + 'static>(body: Incoming, connection: C) -> Chunks {
-    let next = |(mut body, connection): (Incoming, C)| async move {
+    stream::try_unfold((body, connection), |(mut body, connection)| async move {
         let frame = timeout(STALL_TIME, body.frame()).await?;
         let frame = frame.transpose().map_err(io::Error::other)?;
         Ok(frame.map(|frame| (frame.into_data().unwrap_or_default(), (body, connection))))
-    };
-    stream::try_unfold((body, connection), next).boxed()
+    })
+    .boxed()
 }
 
 #[cfg(test)]

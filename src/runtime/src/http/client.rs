@@ -48,7 +48,10 @@ type RequestBody = Either<Full<Bytes>, UnsyncBoxBody<Bytes, io::Error>>;
 
 /// An HTTP client. Clones share its connection pool.
 #[derive(Clone)]
-pub struct Client(Arc<ClientInner>, SharedHttpSettings);
+pub struct Client {
+    inner: Arc<ClientInner>,
+    settings: SharedHttpSettings,
+}
 
 /// The header fields and body of one request.
 #[derive(Default)]
@@ -59,8 +62,10 @@ pub struct Content {
 
 impl Content {
     pub fn new(headers: &[(&str, &str)], body: Bytes) -> Self {
-        let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-        let headers = headers.iter().map(owned).collect();
+        let headers = headers
+            .iter()
+            .map(|&(name, value)| (name.to_owned(), value.to_owned()))
+            .collect();
         Self { headers, body }
     }
 }
@@ -88,14 +93,18 @@ impl PooledConnection {
     /// Builds a request to be sent on this connection.
     fn request(
         &self,
-        (method, url): (&Method, &Url),
+        method: &Method,
+        url: &Url,
         authorization: Option<&str>,
         content: Content,
     ) -> Result<Request<RequestBody>, HttpError> {
         let agent = concat!("callring/", env!("CARGO_PKG_VERSION"));
-        let mut request = Request::builder().method(method).uri(&url.path);
-        request = request.header(HOST, &url.authority);
-        request = request.header(USER_AGENT, HeaderValue::from_static(agent));
+        let mut request = Request::builder()
+            .method(method)
+            .uri(&url.path)
+            .header(HOST, &url.authority)
+            .header(USER_AGENT, HeaderValue::from_static(agent));
+
         if let Some(proxy) = &self.proxy {
             // A proxy needs the whole URL (RFC 9112 3.2.2).
             request = request.uri(format!("http://{}{}", url.authority, url.path));
@@ -103,13 +112,18 @@ impl PooledConnection {
                 request = request.header(PROXY_AUTHORIZATION, authorization);
             }
         }
-        let has_own = (content.headers.iter()).any(|(name, _)| name == AUTHORIZATION.as_str());
-        if let Some(authorization) = authorization.filter(|_| !has_own) {
+
+        let has_own = content
+            .headers
+            .iter()
+            .any(|(name, _)| name == AUTHORIZATION.as_str());
+        if !has_own && let Some(authorization) = authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
         for (name, value) in content.headers {
             request = request.header(name, value);
         }
+
         let body = Either::Left(Full::new(content.body));
         request.body(body).map_err(connect_error)
     }
@@ -119,10 +133,10 @@ impl ClientInner {
     /// Locks the pool and evicts closed, expired and surplus connections from its front.
     fn lock_pool(&self) -> MutexGuard<'_, VecDeque<PooledConnection>> {
         let mut pool = locked(&self.pool);
-        let stale = |one: &PooledConnection| {
-            one.sender.is_closed() || one.last_used.elapsed() > IDLE_TIMEOUT
+        let is_stale = |connection: &PooledConnection| {
+            connection.sender.is_closed() || connection.last_used.elapsed() > IDLE_TIMEOUT
         };
-        while pool.len() > POOL_MAX || pool.front().is_some_and(stale) {
+        while pool.len() > POOL_MAX || pool.front().is_some_and(is_stale) {
             pool.pop_front();
         }
         pool
@@ -139,17 +153,23 @@ impl Client {
             tls: OnceLock::new(),
             pool: Mutex::default(),
         };
-        Self(Arc::new(inner), SharedHttpSettings::default())
+        Self {
+            inner: Arc::new(inner),
+            settings: SharedHttpSettings::default(),
+        }
     }
 
     /// Returns the client with a node's proxies, credentials and CAs.
     pub fn with_settings(self, settings: &SharedHttpSettings) -> Self {
-        Self(self.0, settings.clone())
+        Self {
+            inner: self.inner,
+            settings: settings.clone(),
+        }
     }
 
     /// Returns the settings in effect.
     pub fn settings(&self) -> Arc<HttpSettings> {
-        self.1.current()
+        self.settings.current()
     }
 
     /// Creates a client that trusts only the CAs in `ca_pem`.
@@ -159,7 +179,7 @@ impl Client {
     pub fn trusting(ca_pem: &[u8], allow_plain: bool) -> Result<Self, String> {
         let client = Self::new(allow_plain);
         client
-            .0
+            .inner
             .tls
             .get_or_init(|| tls_config_trusting(ca_pem))
             .clone()?;
@@ -174,39 +194,42 @@ impl Client {
     /// [`HttpError`].
     pub async fn send(
         &self,
-        (method, url): (Method, &Url),
+        method_and_url: (Method, &Url),
         headers: &[(&str, &str)],
         body: Bytes,
         max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
         let content = &mut || Content::new(headers, body.clone());
-        self.exchange((method, url), None, content, max).await
+        self.exchange(method_and_url, None, content, max).await
     }
 
     /// Like [`Client::send`], but calls `content` each time that the request is sent. With
     /// `shared_with`, the URL's Authorization header is sent only if one of those URLs has it too.
     pub async fn exchange(
         &self,
-        (method, url): (Method, &Url),
+        method_and_url: (Method, &Url),
         shared_with: Option<&[Url]>,
         content: &mut (dyn FnMut() -> Content + Send),
         max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
+        let (method, url) = method_and_url;
         let settings = self.settings();
         let authorization = settings.authorization(url, shared_with);
         let mut pooled = self.take_pooled(&url.origin, settings.tls(url)).await;
+
         let (connection, response) = loop {
             let (mut connection, is_new) = match pooled.take() {
                 Some(pooled) => (pooled, false),
                 None => (Box::pin(self.open(url, &settings)).await?, true),
             };
-            let request = connection.request((&method, url), authorization, content())?;
+            let request = connection.request(&method, url, authorization, content())?;
             match connection.sender.send_request(request).await {
                 Ok(response) => break (connection, response),
                 Err(error) if is_new || error.is_parse() => return Err(broken(&error)),
                 Err(_) => {}
             }
         };
+
         self.read_response(connection, response, max).await
     }
 
@@ -215,18 +238,21 @@ impl Client {
     #[cfg(feature = "server")]
     pub async fn exchange_once(
         &self,
-        (method, url): (Method, &Url),
+        method_and_url: (Method, &Url),
         shared_with: &[Url],
         content: Content,
         max: usize,
     ) -> Result<Response<Bytes>, HttpError> {
+        let (method, url) = method_and_url;
         let settings = self.settings();
         let mut connection = match self.take_pooled(&url.origin, settings.tls(url)).await {
             Some(pooled) if pooled.last_used.elapsed() < FRESH_FOR => pooled,
             _ => Box::pin(self.open(url, &settings)).await?,
         };
+
         let request = connection.request(
-            (&method, url),
+            &method,
+            url,
             settings.authorization(url, Some(shared_with)),
             content,
         )?;
@@ -235,11 +261,12 @@ impl Client {
             Some(_) => connect_error(failure.into_error()),
             None => broken(&failure.into_error()),
         })?;
-        let kind = response.headers().get(hyper::header::CONTENT_TYPE);
-        match kind.is_some_and(|kind| kind.as_bytes().starts_with(b"audio/")) {
-            true => Ok(response.map(|_| Bytes::new())),
-            false => self.read_response(connection, response, max).await,
+
+        let content_type = response.headers().get(hyper::header::CONTENT_TYPE);
+        if content_type.is_some_and(|value| value.as_bytes().starts_with(b"audio/")) {
+            return Ok(response.map(|_| Bytes::new()));
         }
+        self.read_response(connection, response, max).await
     }
 
     /// Sends a request once, on a new connection and without the settings' Authorization. Neither
@@ -255,7 +282,7 @@ impl Client {
         upload: Option<Chunks>,
     ) -> Result<Response<Chunks>, HttpError> {
         let mut connection = Box::pin(self.open(url, &self.settings())).await?;
-        let mut request = connection.request((&method, url), None, content)?;
+        let mut request = connection.request(&method, url, None, content)?;
         if let Some(upload) = upload {
             *request.body_mut() = Either::Right(chunks::to_body(upload));
         }
@@ -274,15 +301,17 @@ impl Client {
     ) -> Result<Response<Bytes>, HttpError> {
         let (head, body) = response.into_parts();
         let (mut body, error) = read_body(&head.headers, body, max).await;
+
         match error {
             Some(error) if head.status.is_success() => return Err(error),
             None if connection.opened_at.elapsed() < MAX_AGE => {
                 connection.last_used = Instant::now();
-                self.0.lock_pool().push_back(connection);
+                self.inner.lock_pool().push_back(connection);
             }
             // An error status is still useful if its body is too long or unreadable.
             _ => {}
         }
+
         if !head.status.is_success()
             && let Cow::Owned(redacted) = self.settings().redact(&body)
         {
@@ -305,12 +334,13 @@ impl Client {
         origin: &Origin,
         tls: Option<&Arc<ClientConfig>>,
     ) -> Option<PooledConnection> {
-        let fits = |one: &PooledConnection| {
-            one.origin == *origin && one.tls.as_ref().map(Arc::as_ptr) == tls.map(Arc::as_ptr)
+        let fits = |connection: &PooledConnection| {
+            connection.origin == *origin
+                && connection.tls.as_ref().map(Arc::as_ptr) == tls.map(Arc::as_ptr)
         };
         loop {
             let mut found = {
-                let mut pool = self.0.lock_pool();
+                let mut pool = self.inner.lock_pool();
                 let index = pool.iter().rposition(fits)?;
                 pool.remove(index)?
             };
@@ -328,9 +358,10 @@ impl Client {
         ack_limit: Duration,
     ) -> Result<Box<dyn Stream>, HttpError> {
         let settings = self.settings();
-        let wrap = |one: super::connect::QuickAckStream| -> Box<dyn Stream> {
-            Box::new(super::ack_timeout::AckTimeout::new(one.stream, ack_limit))
+        let wrap = |tcp: super::connect::QuickAckStream| -> Box<dyn Stream> {
+            Box::new(super::ack_timeout::AckTimeout::new(tcp.stream, ack_limit))
         };
+
         let stream = match self.proxy(url, &settings).await? {
             // A WebSocket always needs a tunnel (RFC 6455 4.1).
             Some(proxy) => {
@@ -340,7 +371,7 @@ impl Client {
                 };
                 proxy.connect(&origin, wrap).await?
             }
-            None => wrap(connect(&url.origin, self.0.allow_plain).await?),
+            None => wrap(connect(&url.origin, self.inner.allow_plain).await?),
         };
         self.secure(stream, url, &settings).await
     }
@@ -351,7 +382,7 @@ impl Client {
         settings: &'a HttpSettings,
     ) -> Result<Option<&'a Proxy>, HttpError> {
         match settings.proxy_rule(url) {
-            Some(rule) => rule.select(url, self.0.allow_plain).await,
+            Some(rule) => rule.select(url, self.inner.allow_plain).await,
             None => Ok(None),
         }
     }
@@ -366,13 +397,13 @@ impl Client {
         if !url.origin.secure {
             return Ok(stream);
         }
-        let default = || self.0.tls.get_or_init(|| tls_config(system_roots()?));
+
+        let default = || self.inner.tls.get_or_init(|| tls_config(system_roots()?));
         let tls = settings.tls(url).map_or_else(|| default().as_ref(), Ok);
         let tls = TlsConnector::from(tls.map_err(connect_error)?.clone());
         let name = ServerName::try_from(url.origin.host.clone()).map_err(connect_error)?;
-        Ok(Box::new(
-            tls.connect(name, stream).await.map_err(tls_error)?,
-        ))
+        let stream = tls.connect(name, stream).await.map_err(tls_error)?;
+        Ok(Box::new(stream))
     }
 
     async fn open(
@@ -380,18 +411,22 @@ impl Client {
         url: &Url,
         settings: &HttpSettings,
     ) -> Result<PooledConnection, HttpError> {
-        let (origin, own_tls) = (&url.origin, settings.tls(url));
+        let origin = &url.origin;
+        let own_tls = settings.tls(url);
         let proxy = self.proxy(url, settings).await?;
         let stream: Box<dyn Stream> = match proxy {
-            Some(proxy) => proxy.connect(origin, |one| Box::new(one)).await?,
-            None => Box::new(connect(origin, self.0.allow_plain).await?),
+            Some(proxy) => proxy.connect(origin, |tcp| Box::new(tcp)).await?,
+            None => Box::new(connect(origin, self.inner.allow_plain).await?),
         };
+
         let stream = self.secure(stream, url, settings).await?;
-        let (sender, now) = (self.handshake(stream).await?, Instant::now());
+        let sender = self.handshake(stream).await?;
+
+        let now = Instant::now();
         Ok(PooledConnection {
             origin: origin.clone(),
             tls: own_tls.cloned(),
-            proxy: proxy.filter(|_| !origin.secure).cloned(),
+            proxy: if origin.secure { None } else { proxy.cloned() },
             sender,
             opened_at: now,
             last_used: now,
@@ -404,9 +439,12 @@ impl Client {
     ) -> Result<SendRequest<RequestBody>, HttpError> {
         let mut builder = Builder::new();
         builder.max_buf_size(BUFFER_BYTES_MAX);
-        let result = builder.handshake(TokioIo::new(stream)).await;
-        let (sender, mut connection) = result.map_err(connect_error)?;
-        let shared = Arc::downgrade(&self.0);
+        let (sender, mut connection) = builder
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(connect_error)?;
+
+        let shared = Arc::downgrade(&self.inner);
         // The connection ends when its sender is dropped. Locking the pool periodically evicts idle
         // senders.
         spawn(async move {
@@ -424,6 +462,7 @@ impl Client {
 pub fn tls_config_trusting(ca_pem: &[u8]) -> Result<Arc<ClientConfig>, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(pem::certificates(ca_pem)?);
+
     if roots.is_empty() {
         return Err("contains no certificate that can be used as a CA".into());
     }
@@ -443,12 +482,14 @@ fn tls_config(roots: RootCertStore) -> Result<Arc<ClientConfig>, String> {
 pub(crate) fn system_roots() -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     let found = rustls_native_certs::load_native_certs();
-    let (good, _) = roots.add_parsable_certificates(found.certs);
-    if good == 0 {
-        let why = found.errors.first().map(ToString::to_string);
-        let why = why.unwrap_or_else(|| "none found".into());
+    let (added, _) = roots.add_parsable_certificates(found.certs);
+    if added == 0 {
+        let reason = found
+            .errors
+            .first()
+            .map_or_else(|| "none found".into(), ToString::to_string);
         return Err(format!(
-            "cannot load the certificate authorities of this machine: {why}"
+            "cannot load the certificate authorities of this machine: {reason}"
         ));
     }
     Ok(roots)

@@ -24,19 +24,23 @@ pub(super) async fn connect(
     origin: &Origin,
     allow_plain: bool,
 ) -> Result<QuickAckStream, HttpError> {
-    let found = lookup_host((origin.host.as_str(), origin.port)).await;
-    let found = found.map_err(|error| HttpError::Unreached(error.to_string()))?;
-    let mut failed = HttpError::Unreached("the host name has no address".into());
+    let found = lookup_host((origin.host.as_str(), origin.port))
+        .await
+        .map_err(|error| HttpError::Unreached(error.to_string()))?;
+
+    let mut last_error = HttpError::Unreached("the host name has no address".into());
     let mut addresses: Vec<SocketAddr> = Vec::new();
     for address in found {
         match check_address(address.ip(), origin.secure || allow_plain) {
             Ok(()) => addresses.push(address),
-            Err(why) => failed = HttpError::Unreached(why.into()),
+            Err(reason) => last_error = HttpError::Unreached(reason.into()),
         }
     }
+
     let count = addresses.len();
     let mut next = addresses.into_iter().cycle().take(count.max(MIN_ATTEMPTS));
-    let (mut attempts, mut failures) = (JoinSet::new(), 0);
+    let mut attempts = JoinSet::new();
+    let mut failures = 0;
     while failures < count {
         if let Some(address) = next.next() {
             attempts.spawn(TcpStream::connect(address));
@@ -51,7 +55,7 @@ pub(super) async fn connect(
             }
             Ok(Some(Ok(Err(error)))) => {
                 failures += 1;
-                failed = match error.kind() {
+                last_error = match error.kind() {
                     ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => HttpError::Refused,
                     _ => HttpError::Unreached(error.to_string()),
                 };
@@ -60,7 +64,8 @@ pub(super) async fn connect(
             Err(_) => {}
         }
     }
-    Err(failed)
+
+    Err(last_error)
 }
 
 /// A TCP stream that sends an ACK for what it has read before waiting for more. Simple servers
@@ -78,7 +83,8 @@ impl AsyncRead for QuickAckStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        if std::mem::replace(&mut self.ack_pending, read.is_ready()) && read.is_pending() {
+        let had_read = std::mem::replace(&mut self.ack_pending, read.is_ready());
+        if had_read && read.is_pending() {
             #[cfg(target_os = "linux")]
             let _ = self.stream.set_quickack(true);
         }

@@ -24,12 +24,13 @@ pub(super) fn connect_error(error: impl ToString) -> HttpError {
 }
 
 pub(super) fn tls_error(error: std::io::Error) -> HttpError {
-    let cause = error.get_ref().and_then(|one| one.downcast_ref());
+    let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
     if matches!(cause, Some(rustls::Error::InvalidMessage(_))) {
         return connect_error(format!(
             "the server's response is not TLS ({error}); check the URL's scheme and port"
         ));
     }
+
     // rustls has no variant and no message for this fault.
     if !error.to_string().contains("CaUsedAsEndEntity") {
         return connect_error(error);

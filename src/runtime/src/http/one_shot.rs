@@ -12,9 +12,10 @@ use crate::util::Stream;
 /// Builds a JSON request for `path` at `authority`.
 pub fn request(
     authority: &str,
-    (method, path): (Method, &str),
+    method_and_path: (Method, &str),
     body: Bytes,
 ) -> Result<Request<Full<Bytes>>, String> {
+    let (method, path) = method_and_path;
     Request::builder()
         .method(method)
         .uri(path)
@@ -34,6 +35,7 @@ pub async fn send(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| failed(&error))?;
+
     let exchange = async {
         let response = sender
             .send_request(request)
@@ -44,6 +46,7 @@ pub async fn send(
         let body = body.map_err(|error| failed(&error))?;
         Ok((status, body.to_bytes()))
     };
+
     // The connection future does the IO, so it must be polled until the response is complete.
     tokio::pin!(exchange, connection);
     tokio::select! {

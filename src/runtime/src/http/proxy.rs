@@ -43,19 +43,24 @@ impl ProxyRule {
     /// Parses `url`, the value of the environment variable `variable`. `exempt` is the value of
     /// `NO_PROXY`. Returns `None` if all hosts are exempt.
     pub fn new(variable: &str, url: &str, exempt: &str) -> Option<Self> {
-        if exempt.split(',').any(|one| one.trim() == "*") {
+        if exempt.split(',').any(|host| host.trim() == "*") {
             return None;
         }
+
         let parse = || {
             let any = hyper::Uri::from_static("http://example.com/");
             let parsed = Matcher::builder().all(url.trim()).build().intercept(&any)?;
             let Url { origin, .. } = parsed.uri().to_string().parse().ok()?;
             let authorization = parsed.basic_auth().cloned();
-            (!origin.secure).then_some(Proxy {
+            if origin.secure {
+                return None;
+            }
+            Some(Proxy {
                 origin,
                 authorization,
             })
         };
+
         // The value may contain a password, so the error does not quote it.
         let expected = "expected http://[USER:PASSWORD@]HOST:PORT";
         Some(Self {
@@ -81,20 +86,30 @@ impl ProxyRule {
         let uri = format!("http://{}/", url.authority).parse().ok();
         let is_exempt = uri.is_some_and(|uri| self.matcher.intercept(&uri).is_none());
         // A direct connection rejects plain HTTP to other machines.
-        if is_exempt || !secure && !allow_plain || host == "localhost" {
+        let is_forbidden_plain = !secure && !allow_plain;
+        if is_exempt || is_forbidden_plain || host == "localhost" {
             return Ok(None);
         }
+
         let found = timeout(LOOKUP_TIMEOUT, lookup_host((host.as_str(), *port))).await;
-        let found = found.into_iter().flatten().flatten();
-        let addresses = Vec::from_iter(found.map(|address| address.ip().to_canonical()));
+        // A lookup that fails or times out yields no addresses.
+        let addresses: Vec<_> = found
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|address| address.ip().to_canonical())
+            .collect();
         if !addresses.is_empty() && addresses.iter().all(IpAddr::is_loopback) {
             return Ok(None);
         }
+
         for address in addresses {
-            check_address(address, true).map_err(|why| HttpError::Unreached(why.into()))?;
+            check_address(address, true).map_err(|reason| HttpError::Unreached(reason.into()))?;
         }
-        let proxy = self.proxy.as_ref().map(Some);
-        proxy.map_err(|why| HttpError::Unreached(why.clone()))
+        match &self.proxy {
+            Ok(proxy) => Ok(Some(proxy)),
+            Err(reason) => Err(HttpError::Unreached(reason.clone())),
+        }
     }
 }
 
@@ -105,29 +120,41 @@ impl Proxy {
         to: &Origin,
         wrap: impl FnOnce(QuickAckStream) -> Box<dyn Stream>,
     ) -> Result<Box<dyn Stream>, HttpError> {
-        let stream = connect(&self.origin, true).await;
-        let stream = wrap(stream.map_err(|error| self.error(&error))?);
+        let stream = connect(&self.origin, true)
+            .await
+            .map_err(|error| self.error(&error))?;
+        let stream = wrap(stream);
         if !to.secure {
             return Ok(stream);
         }
+
         let authority = to.host_and_port();
         let mut request = Request::connect(&authority).header(HOST, &authority);
         if let Some(authorization) = &self.authorization {
             request = request.header(PROXY_AUTHORIZATION, authorization);
         }
-        let request = request.body(Full::<Bytes>::default());
-        let request = request.map_err(|error| self.error(&error))?;
-        let opened = handshake(TokioIo::new(stream)).await;
-        let (mut sender, connection) = opened.map_err(|error| self.error(&error))?;
+        let request = request
+            .body(Full::<Bytes>::default())
+            .map_err(|error| self.error(&error))?;
+
+        let (mut sender, connection) = handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| self.error(&error))?;
+
         // The task ends with the upgrade, or when the request is dropped.
         spawn(async move { drop(connection.with_upgrades().await) });
-        let response = sender.send_request(request).await;
-        let response = response.map_err(|error| self.error(&error))?;
+
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(|error| self.error(&error))?;
         if !response.status().is_success() {
             return Err(self.error(&format!("CONNECT returned {}", response.status())));
         }
-        let tunnel = hyper::upgrade::on(response).await;
-        let tunnel = tunnel.map_err(|error| self.error(&error))?;
+
+        let tunnel = hyper::upgrade::on(response)
+            .await
+            .map_err(|error| self.error(&error))?;
         Ok(Box::new(TokioIo::new(tunnel)))
     }
 

@@ -13,9 +13,12 @@ use super::Url;
 /// be a secret, so it is left out, also where the body repeats it.
 pub fn describe_response(url: &Url, response: &Response<Bytes>) -> String {
     let mut body = String::from_utf8_lossy(response.body()).into_owned();
-    if let Some((_, query)) = url.path.split_once('?').filter(|(_, all)| !all.is_empty()) {
+    if let Some((_, query)) = url.path.split_once('?')
+        && !query.is_empty()
+    {
         body = body.replace(query, "[redacted]");
     }
+
     let body = Vec::from_iter(body.split_whitespace()).join(" ");
     let separator = if body.is_empty() { "" } else { ": " };
     let status = response.status();

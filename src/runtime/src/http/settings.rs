@@ -54,23 +54,27 @@ impl HttpSettings {
 
     /// Returns the entry with the longest prefix of `url` among those that `has_key`.
     fn longest(&self, url: &Url, has_key: fn(&UrlSettings) -> bool) -> Option<&UrlSettings> {
-        let all = self.urls.iter();
-        let matching = all.filter(|one| has_key(one) && url.starts_with(&one.prefix));
-        matching.max_by_key(|one| one.prefix.path.len())
+        self.urls
+            .iter()
+            .filter(|entry| has_key(entry) && url.starts_with(&entry.prefix))
+            .max_by_key(|entry| entry.prefix.path.len())
     }
 
     pub(super) fn tls(&self, url: &Url) -> Option<&Arc<ClientConfig>> {
-        self.longest(url, |one| one.tls.is_some())?.tls.as_ref()
+        self.longest(url, |entry| entry.tls.is_some())?.tls.as_ref()
     }
 
     /// Returns the Authorization header for `url`. With `shared_with`, it must also be the header
     /// of one of those URLs.
     pub fn authorization(&self, url: &Url, shared_with: Option<&[Url]>) -> Option<&str> {
-        let entry_of = |url| self.longest(url, |one| one.authorization.is_some());
+        let entry_of = |url| self.longest(url, |entry| entry.authorization.is_some());
         let entry = entry_of(url)?;
-        let is_same = |other| entry_of(other).is_some_and(|one| std::ptr::eq(one, entry));
-        let is_allowed = shared_with.is_none_or(|urls| urls.iter().any(is_same));
-        entry.authorization.as_deref().filter(|_| is_allowed)
+
+        let is_same = |other| entry_of(other).is_some_and(|found| std::ptr::eq(found, entry));
+        if shared_with.is_some_and(|urls| !urls.iter().any(is_same)) {
+            return None;
+        }
+        entry.authorization.as_deref()
     }
 
     /// Cuts `body` off where it repeats a credential, so that it can be logged.
@@ -81,6 +85,7 @@ impl HttpSettings {
             let start = credential.as_bytes().chunks(RECOGNISED_BYTES).next()?;
             body.windows(start.len()).position(|part| part == start)
         };
+
         match self.urls.iter().filter_map(find).min() {
             Some(end) => [&body[..end], b"[redacted]"].concat().into(),
             None => body.into(),

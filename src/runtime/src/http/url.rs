@@ -34,6 +34,7 @@ impl FromStr for Url {
             Some("https") => (true, 443),
             _ => return Err("the URL must begin with http:// or https://"),
         };
+
         let authority = parsed.authority().ok_or("the URL has no host")?;
         if authority.as_str().contains('@') {
             return Err("the URL must not contain a user name or password");
@@ -43,6 +44,7 @@ impl FromStr for Url {
             None if authority.as_str() == authority.host() => default_port,
             None => return Err("the URL has an invalid port"),
         };
+
         let host = authority
             .host()
             .trim_matches(['[', ']'])
@@ -70,10 +72,11 @@ impl Url {
     /// Parses a `ws` or `wss` URL into that of its upgrade request. Returns `None` for others.
     #[cfg(feature = "server")]
     pub fn of_websocket(text: &str) -> Option<Result<Self, &'static str>> {
-        let rest = text
-            .strip_prefix("ws")
-            .filter(|rest| rest.starts_with("://") || rest.starts_with("s://"));
-        Some(format!("http{}", rest?).parse())
+        let rest = text.strip_prefix("ws")?;
+        if !rest.starts_with("://") && !rest.starts_with("s://") {
+            return None;
+        }
+        Some(format!("http{rest}").parse())
     }
 
     /// Returns `HOST:PORT`.

@@ -47,6 +47,7 @@ pub async fn add_separated(node: &Node, view: &View, unreachable: &mut Vec<Strin
         .filter(|member| member.state == MemberState::Down)
         .count();
     let responding = view.live().count().saturating_sub(unreachable.len());
+
     if down > 0 && responding <= down + unreachable.len() {
         let separated = query(node, Vec::new())
             .await
@@ -74,7 +75,7 @@ pub async fn check(node: &Node, unreachable: &[String]) -> Result<(), Incomplete
 async fn has_failed(node: &Node, member: NodeId) -> bool {
     let deadline = Instant::now() + CONFIRM_TIMEOUT;
     while Instant::now() < deadline {
-        let shards = Vec::from_iter(query(node, vec![member]).await);
+        let shards: Vec<_> = query(node, vec![member]).await.collect();
         if shards.iter().any(|shard| shard.failed.contains(&member)) {
             return shards
                 .iter()

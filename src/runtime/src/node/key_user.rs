@@ -18,7 +18,8 @@ impl KeyUser for Node {
     }
 
     async fn renew_identity(&self, identity: Identity) -> Result<(), String> {
-        let renewed = Self::reload_identity(self, identity).await;
-        renewed.map_err(|error| error.to_string())
+        Self::reload_identity(self, identity)
+            .await
+            .map_err(|error| error.to_string())
     }
 }

@@ -13,6 +13,7 @@ pub mod replies;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -125,7 +126,7 @@ impl Node {
     /// a simple query, five for a listing of calls or users, and six for a signal or an originate
     /// request.
     pub async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
-        self.runtime.ask(request).await
+        self.runtime.query_shards(request).await
     }
 
     /// Delivers a signal to a call, on whichever member owns it. `{"hangup":{}}` ends the call; any
@@ -136,10 +137,10 @@ impl Node {
     /// [`SignalError`] if the signal was not accepted.
     pub async fn signal(&self, key: CallId, body: impl Into<Bytes>) -> Result<(), SignalError> {
         let body = body.into();
-        signal_result(
-            self.query_shards(ControlRequest::Signal { key, body })
-                .await,
-        )
+        let responses = self
+            .query_shards(ControlRequest::Signal { key, body })
+            .await;
+        signal_result(responses)
     }
 
     /// Removes all bindings of `user` (such as `alice@example.com`), or only the one with the
@@ -181,11 +182,12 @@ impl Node {
     /// # Errors
     /// [`FabricError`] if there is no link to the member, or no response within two seconds.
     pub async fn query_member(&self, node: NodeId, request: Bytes) -> Result<Bytes, FabricError> {
-        let fabric = self.runtime.fabric.as_ref();
-        fabric
-            .ok_or(FabricError::Standalone)?
-            .request(node, &request)
-            .await
+        let fabric = self
+            .runtime
+            .fabric
+            .as_ref()
+            .ok_or(FabricError::Standalone)?;
+        fabric.request(node, &request).await
     }
 
     /// Installs the handler for other members' [`Node::query_member`] requests. Until then, they
@@ -213,20 +215,19 @@ impl Node {
 
     /// Asks the program that runs the node to stop it, as a termination signal would.
     pub fn request_stop(&self) {
-        self.runtime.stop_asked.send_replace(true);
+        self.runtime.stop_requested.send_replace(true);
     }
 
     /// Waits until [`Node::request_stop`] has been called.
     pub async fn stop_requested(&self) {
-        let mut asked = self.runtime.stop_asked.subscribe();
+        let mut requested = self.runtime.stop_requested.subscribe();
         // The sender lives as long as the node.
-        let _ = asked.wait_for(|asked| *asked).await;
+        let _ = requested.wait_for(|is_requested| *is_requested).await;
     }
 
     /// Makes [`Node::stop`] hang up the calls that no member can take over, even with a store.
     pub fn hang_up_at_stop(&self) {
-        let hangs_up = &self.runtime.hangs_up;
-        hangs_up.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.runtime.hangs_up.store(true, Ordering::Relaxed);
     }
 
     /// Stops counting a member that is down towards the majority, at this node. Returns false if
@@ -260,10 +261,11 @@ impl Node {
         &self,
         streams: &(dyn Fn() -> usize + Sync),
     ) -> Result<(), DrainTimeout> {
-        let until = tokio::time::Instant::now() + self.runtime.stop_timeout;
+        let deadline = tokio::time::Instant::now() + self.runtime.stop_timeout;
         let drained = self.runtime.drain_to_stop().await;
-        self.runtime.wait_for_streams(streams, until).await;
+        self.runtime.wait_for_streams(streams, deadline).await;
         self.runtime.wait_for_cdrs().await;
+
         self.shutdown().await;
         drained
     }
@@ -294,7 +296,7 @@ impl Node {
     /// Statistics on the shards' datagrams and queues.
     #[must_use]
     pub fn node_stats(&self) -> NodeStats {
-        self.runtime.counters.show()
+        self.runtime.counters.snapshot()
     }
 
     /// Returns the node's task functions, which hold its service errors and HTTP settings.
@@ -406,8 +408,9 @@ impl Node {
 
     /// Replaces the connection limits, except for `move_rate`.
     pub fn reload_limits(&self, limits: SipLimits) {
-        let context = self.runtime.connection_context.get();
-        context.inspect(|context| context.set_limits(limits));
+        if let Some(context) = self.runtime.connection_context.get() {
+            context.set_limits(limits);
+        }
     }
 
     /// Replaces the applications with their routes, peers and quotas, and advertises `config_hash`
@@ -432,11 +435,12 @@ impl Node {
     /// # Errors
     /// [`RevokeError`].
     pub async fn revoke(&self, line: &str) -> Result<RevocationReport, RevokeError> {
-        let fabric = self.runtime.fabric.as_ref();
-        fabric
-            .ok_or(RevokeError::Standalone)?
-            .revoke(line, &self.view())
-            .await
+        let fabric = self
+            .runtime
+            .fabric
+            .as_ref()
+            .ok_or(RevokeError::Standalone)?;
+        fabric.revoke(line, &self.view()).await
     }
 
     /// Waits until a shard fails or the node's certificate is revoked, and returns the reason. The

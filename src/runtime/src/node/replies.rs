@@ -24,8 +24,10 @@ impl<T> Replies<T> {
 
     /// Converts the replies, and drops those for which `pick` returns `None`.
     pub fn select<U>(self, pick: impl Fn(T) -> Option<U>) -> Replies<U> {
-        let all = self.by_node.into_iter();
-        let picked = all.filter_map(|(node, reply)| Some((node, pick(reply)?)));
+        let picked = self
+            .by_node
+            .into_iter()
+            .filter_map(|(node, reply)| Some((node, pick(reply)?)));
         Replies {
             view: self.view,
             by_node: picked.collect(),
@@ -37,15 +39,15 @@ impl<T> Replies<T> {
 /// Keeps the newest record for each key. Both the owner and a successor that finds the owner silent
 /// can list the same call or user. `recency` returns an item's key, epoch and version.
 pub fn newest<T>(
-    all: impl IntoIterator<Item = T>,
+    items: impl IntoIterator<Item = T>,
     recency: impl Fn(&T) -> (CallId, (u32, Version)),
 ) -> Vec<T> {
     let mut newest: BTreeMap<CallId, T> = BTreeMap::new();
-    for one in all {
-        let (key, new) = recency(&one);
+    for item in items {
+        let (key, new) = recency(&item);
         let known = newest.get(&key).map(|known| recency(known).1);
         if known.is_none_or(|known| known < new) {
-            newest.insert(key, one);
+            newest.insert(key, item);
         }
     }
     newest.into_values().collect()

@@ -1,5 +1,6 @@
 //! The cluster's certificate authority, backed by files in a directory.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -47,30 +48,34 @@ fn with_certificate<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> 
 
 /// Whether the first certificate of `pem` is for this key.
 pub(super) fn matches_key(pem: &str, key: &impl PublicKeyData) -> bool {
-    with_certificate(pem, |one| {
-        one.public_key().raw == key.subject_public_key_info()
+    with_certificate(pem, |certificate| {
+        certificate.public_key().raw == key.subject_public_key_info()
     }) == Some(true)
 }
 
 /// Returns the subject alternative names after the first.
 fn extra_sans(certificate: &X509Certificate<'_>) -> Vec<String> {
-    let names = certificate.subject_alternative_name().ok().flatten();
-    let names = names.iter().flat_map(|names| &names.value.general_names);
+    let extension = certificate.subject_alternative_name().ok().flatten();
+    let names = extension
+        .iter()
+        .flat_map(|extension| &extension.value.general_names);
     let text = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(name.to_owned()),
         GeneralName::IPAddress(octets) => {
-            let four = <[u8; 4]>::try_from(octets).map(std::net::IpAddr::from);
-            let ip = four.or_else(|_| <[u8; 16]>::try_from(octets).map(std::net::IpAddr::from));
+            let ipv4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+            let ip = ipv4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from));
             ip.ok().map(|ip| ip.to_string())
         }
         _ => None,
     };
+
     names.filter_map(text).skip(1).collect()
 }
 
 impl Authority {
     pub(crate) fn read(dir: &Path) -> Result<Self, PkiError> {
-        let (ca_path, key_path) = (dir.join(CA_PEM), dir.join(CA_KEY));
+        let ca_path = dir.join(CA_PEM);
+        let key_path = dir.join(CA_KEY);
         let hint = match ca_path.exists() {
             true => {
                 "it stays on the host where `callring pki init` was run; issue certificates there \
@@ -78,19 +83,24 @@ impl Authority {
             }
             false => "`callring pki init` creates it",
         };
+
         let ca_pem = read(&ca_path, hint)?;
         let key_pem = read_secret(&key_path, hint)?;
         let key = KeyPair::from_pem(&key_pem).map_err(|error| {
             PkiError::new(&key_path, format!("is not a valid private key: {error}"))
         })?;
+
         let no_ca =
             |error| PkiError::new(&ca_path, format!("is not a valid CA certificate: {error}"));
         Issuer::from_ca_cert_pem(&ca_pem, &key).map_err(no_ca)?;
-        let own_pem = split_pem(&ca_pem).find(|one| matches_key(one, &key));
-        let foreign = || PkiError::new(&key_path, format!("is not the key of {CA_PEM}"));
-        let own_pem = own_pem.ok_or_else(foreign)?.to_owned();
+        let own_pem = split_pem(&ca_pem)
+            .find(|pem| matches_key(pem, &key))
+            .ok_or_else(|| PkiError::new(&key_path, format!("is not the key of {CA_PEM}")))?
+            .to_owned();
+
         let mut revoked = Revocations::default();
         revoked.read(dir, ca_pem.as_bytes())?;
+
         Ok(Self {
             dir: dir.into(),
             issuer: Issuer::from_ca_cert_pem(&own_pem, key).map_err(no_ca)?,
@@ -117,6 +127,7 @@ impl Authority {
             let after = UNIX_EPOCH + Duration::from_secs(time + 1);
             params.not_before = params.not_before.max(after.into());
         }
+
         params.distinguished_name.push(DnType::CommonName, name);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -124,6 +135,7 @@ impl Authority {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
+
         Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
     }
 
@@ -133,13 +145,17 @@ impl Authority {
         let pem = read(&self.dir.join(format!("{name}.pem")), "").ok()?;
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let parsed = webpki::EndEntityCert::try_from(&der).ok()?;
+
         // The directory may also contain SIP certificates.
-        let issuer = with_certificate(&pem, |one| one.issuer().as_raw().to_vec())?;
+        let issuer = with_certificate(&pem, |certificate| certificate.issuer().as_raw().to_vec())?;
         let has_issued =
             |ca| with_certificate(ca, |ca| ca.subject().as_raw() == issuer) == Some(true);
         let is_ours = split_pem(&self.ca_pem).any(has_issued);
         let name_matches = parsed.valid_dns_names().next() == Some(name);
-        (is_ours && name_matches && self.revoked.line_for(&der).is_none()).then_some(pem)
+        if !is_ours || !name_matches || self.revoked.line_for(&der).is_some() {
+            return None;
+        }
+        Some(pem)
     }
 
     /// Returns the sorted names of all nodes with an unrevoked certificate.
@@ -157,21 +173,27 @@ impl Authority {
     /// Renews the certificate of `name` if it expires soon or was issued by a former CA. Returns
     /// true if it did.
     pub(crate) fn renew(&self, name: &str, now: SystemTime) -> Result<bool, PkiError> {
-        let own = with_certificate(&self.own_pem, |ca| ca.subject().as_raw().to_vec());
+        let ca_subject = with_certificate(&self.own_pem, |ca| ca.subject().as_raw().to_vec());
         let soon = (now + RENEWAL_MARGIN).duration_since(UNIX_EPOCH);
         let soon = i64::try_from(soon.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
-        let due = |old: &X509Certificate<'_>| {
-            let is_due = old.validity().not_after.timestamp() < soon
-                || Some(old.issuer().as_raw()) != own.as_deref();
-            let key = is_due.then(|| SubjectPublicKeyInfo::from_der(old.public_key().raw));
-            Some((key?.ok()?, extra_sans(old)))
+
+        let renewal_inputs = |old: &X509Certificate<'_>| {
+            let expires_soon = old.validity().not_after.timestamp() < soon;
+            let has_former_ca = Some(old.issuer().as_raw()) != ca_subject.as_deref();
+            if !expires_soon && !has_former_ca {
+                return None;
+            }
+            let key = SubjectPublicKeyInfo::from_der(old.public_key().raw).ok()?;
+            Some((key, extra_sans(old)))
         };
+
         let Some((key, sans)) = self
             .issued(name)
-            .and_then(|pem| with_certificate(&pem, due)?)
+            .and_then(|pem| with_certificate(&pem, renewal_inputs)?)
         else {
             return Ok(false);
         };
+
         let renewed = self.certify(name, sans, &key, now)?;
         replace_file(&self.dir.join(format!("{name}.pem")), &renewed)
     }
@@ -195,8 +217,7 @@ impl Authority {
 
     /// The CA's signature. It is empty, and thus invalid, if signing fails.
     pub(super) fn signature(&self, statement: &[u8]) -> String {
-        let signer = Signer::new(self.key_pem.as_bytes());
-        signer
+        Signer::new(self.key_pem.as_bytes())
             .and_then(|signer| signer.sign(statement))
             .unwrap_or_default()
     }

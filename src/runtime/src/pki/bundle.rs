@@ -45,24 +45,27 @@ impl CredentialBundle {
     /// signed it for this `boot` ID.
     pub(crate) fn install(&self, dir: &Path, name: &str, boot: u32) -> Result<(), PkiError> {
         let trusted = read(&dir.join(CA_PEM), "the node was started with it")?;
-        let mut trusted = CertificateDer::pem_slice_iter(trusted.as_bytes()).flatten();
-        if !trusted.any(|ca| is_signed(&ca, &self.statement(boot), &self.signature)) {
+        let is_trusted = CertificateDer::pem_slice_iter(trusted.as_bytes())
+            .flatten()
+            .any(|ca| is_signed(&ca, &self.statement(boot), &self.signature));
+        if !is_trusted {
             let text = "did not sign the keys that a member sent; ignoring them";
             return Err(PkiError::new(&dir.join(CA_PEM), text));
         }
+
         if dir.join(CA_KEY).exists() && dir.join(super::tokens::TOKENS).exists() {
             return Ok(()); // this is the issuer's own directory
         }
-        let (offered, own) = (
-            generation_of(&self.secrets),
-            generation_of(&read_cluster_key(dir)?),
-        );
+
+        let offered = generation_of(&self.secrets);
+        let own = generation_of(&read_cluster_key(dir)?);
         if offered < own {
             let text = format!(
                 "has generation {own}, and {OUTDATED} {offered}: it was restored from an old backup"
             );
             return Err(PkiError::new(&dir.join(CLUSTER_KEY), text));
         }
+
         self.unpack(dir, name)
     }
 
@@ -78,14 +81,16 @@ impl CredentialBundle {
 
 /// Merges `more` into the revocations in `dir`, keeping only those signed by a CA in `ca_pem`.
 pub(super) fn prune_revocations(dir: &Path, more: &str, ca_pem: &str) -> Result<(), PkiError> {
-    let mut all = Revocations::default();
-    all.read(dir, ca_pem.as_bytes())?;
+    let mut revocations = Revocations::default();
+    revocations.read(dir, ca_pem.as_bytes())?;
     for line in more.lines() {
-        all.add(line, ca_pem.as_bytes());
+        revocations.add(line, ca_pem.as_bytes());
     }
+
     let path = dir.join(REVOKED);
-    match all.text() {
-        none if none.is_empty() && !path.exists() => Ok(()),
-        lines => replace_file(&path, &lines).map(drop),
+    let text = revocations.text();
+    if text.is_empty() && !path.exists() {
+        return Ok(());
     }
+    replace_file(&path, &text).map(drop)
 }

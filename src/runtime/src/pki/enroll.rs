@@ -49,6 +49,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Returns the issuer's membership view.
 type CurrentView = Arc<dyn Fn() -> Arc<View> + Send + Sync>;
 
+/// The state of the route for join requests.
+#[derive(Clone)]
+struct JoinState {
+    view: CurrentView,
+    /// The PKI directory. Its lock serialises the requests.
+    dir: Arc<Mutex<PathBuf>>,
+}
+
 /// Serves join requests until the future is dropped.
 pub(super) async fn serve(
     view: CurrentView,
@@ -59,11 +67,15 @@ pub(super) async fn serve(
     let Some((bound, address)) = addresses else {
         return;
     };
-    let listener = TcpListener::bind(bound).await;
-    let announced = |one| announce(dir, name, &address.to_string()).map(|()| one);
-    let listener = listener.map_err(|error| format!("{bound} (TCP): {error}"));
-    let listener = match listener.and_then(|one| announced(one).map_err(|error| error.to_string()))
-    {
+
+    let listener = TcpListener::bind(bound)
+        .await
+        .map_err(|error| format!("{bound} (TCP): {error}"))
+        .and_then(|listener| {
+            announce(dir, name, &address.to_string()).map_err(|error| error.to_string())?;
+            Ok(listener)
+        });
+    let listener = match listener {
         Ok(listener) => listener,
         Err(reason) => {
             return log::warn!(
@@ -73,10 +85,15 @@ pub(super) async fn serve(
         }
     };
     log::info!(%address, "this node is the issuer and accepts joins by token over TCP");
-    let state = (view.clone(), Arc::new(Mutex::new(dir.to_owned())));
+
+    let state = JoinState {
+        view: view.clone(),
+        dir: Arc::new(Mutex::new(dir.to_owned())),
+    };
     let app = with_fallbacks(Router::new().route(PATH, routing::post(admit)))
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
         .with_state(state);
+
     let Some(first) = server_tls_config(dir, name) else {
         return log::warn!("joining by token is unavailable: cannot read this node's certificate");
     };
@@ -99,6 +116,7 @@ fn server_tls_config(dir: &Path, name: &str) -> Option<Arc<rustls::ServerConfig>
     let files = [format!("{name}.pem"), CA_PEM.into(), format!("{name}.key")];
     let [own, ca, key] = files.map(|file| read_bytes(&dir.join(file), PEM_MAX).ok());
     let [own, ca] = [own?, ca?].map(|file| pem::strict(&file).ok());
+
     let access = Access::new(name, Tokens::default());
     access
         .with_tls(&[own?, ca?].concat().into_bytes(), &key?)
@@ -107,20 +125,24 @@ fn server_tls_config(dir: &Path, name: &str) -> Option<Arc<rustls::ServerConfig>
 }
 
 async fn admit(
-    State((view, dir)): State<(CurrentView, Arc<Mutex<PathBuf>>)>,
+    State(state): State<JoinState>,
     Extension(ClientAddr(remote)): Extension<ClientAddr>,
     Json(join_request): Json<JoinRequest>,
 ) -> JsonResult<CredentialBundle> {
-    let (view, name) = (view(), join_request.name.clone());
+    let view = (state.view)();
+    let name = join_request.name.clone();
     let member = view.node(NodeId::of(&name));
     let is_member = member.is_some_and(|member| member.state.is_live());
+
     // The lock is held until the work finishes, even if the client disconnects.
-    let dir = dir.lock_owned().await;
+    let dir = state.dir.lock_owned().await;
     let admitted = blocking(move || {
         let authority = Authority::read(&dir).map_err(|_| "the issuer cannot read its CA")?;
-        authority.admit(&join_request, (remote.ip(), is_member), SystemTime::now())
-    });
-    let (admitted, node) = (admitted.await, Escaped(&name));
+        authority.admit(&join_request, remote.ip(), is_member, SystemTime::now())
+    })
+    .await;
+
+    let node = Escaped(&name);
     match &admitted {
         Ok(_) => {
             tracing::info!(target: "callring::audit", %remote, %node, "a node has joined by token");
@@ -136,11 +158,13 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
         .join_request(dir, name)
         .map_err(|error| error.to_string())?;
     let body = serde_json::json!(join_request).to_string();
-    let (at, mut tries) = (&token.address, 0);
+
+    let at = &token.address;
+    let mut tries = 0;
     let stream = loop {
         tries += 1;
         let connected = timeout(PAUSE, TcpStream::connect(at)).await;
-        match connected.unwrap_or_else(|late| Err(late.into())) {
+        match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(stream) => break stream,
             Err(error) if tries == TRIES => {
                 return Err(format!(
@@ -153,6 +177,7 @@ pub async fn join(token: &Token, dir: &Path, name: &str) -> Result<(), String> {
         }
         sleep(PAUSE).await;
     };
+
     let result = timeout(TIMEOUT, request_bundle(token, stream, body)).await;
     let bundle = result.map_err(|_| format!("the request to the issuer at {at} timed out"))??;
     bundle.unpack(dir, name).map_err(|error| error.to_string())
@@ -168,6 +193,7 @@ async fn request_bundle(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier(PinnedCa(token.fingerprint))))
         .with_no_client_auth();
+
     let name = ServerName::try_from(token.issuer.clone()).map_err(|error| error.to_string())?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream);
     let stream = stream.await.map_err(|error| {
@@ -176,6 +202,7 @@ async fn request_bundle(
              token is invalid once its CA has been replaced"
         )
     })?;
+
     let request = http::request(at, (Method::POST, PATH), body.into())?;
     let (status, body) = http::send(Box::new(stream), request, BUNDLE_BYTES_MAX).await?;
     serde_json::from_slice(&body).map_err(|_| match serde_json::from_slice(&body) {
@@ -197,8 +224,11 @@ impl ChainCheck for PinnedCa {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let mut roots = rustls::RootCertStore::empty();
-        let pinned = chain.iter().filter(|one| fingerprint(one) == self.0);
+        let pinned = chain
+            .iter()
+            .filter(|certificate| fingerprint(certificate) == self.0);
         roots.add_parsable_certificates(pinned.cloned());
+
         let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
         let verifier = verifier.build().or(Err(CertificateError::UnknownIssuer))?;
         let name = name.ok_or(CertificateError::NotValidForName)?;

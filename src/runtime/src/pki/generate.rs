@@ -43,6 +43,7 @@ pub fn init(dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> 
         );
         return Err(PkiError::new(dir, text));
     }
+
     private_dir(dir)?;
     for name in [CA_PEM, CA_KEY, CLUSTER_KEY] {
         let path = dir.join(name);
@@ -53,9 +54,11 @@ pub fn init(dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> 
             ));
         }
     }
+
     let secrets = ClusterSecrets::generate(cluster).map_err(|text| PkiError::new(dir, text))?;
     let key = new_key(dir)?;
     let certificate = new_authority(dir, &key, cluster, now)?;
+
     write_new(&dir.join(CA_KEY), &key.serialize_pem())?;
     write_new(&dir.join(CLUSTER_KEY), &secrets.to_toml())?;
     write_new(&dir.join(CA_PEM), &certificate)
@@ -73,18 +76,17 @@ pub(super) fn new_authority(
         .distinguished_name
         .push(DnType::CommonName, format!("callring CA of {cluster}"));
     // A random OU distinguishes the two CAs that are trusted during a rotation.
-    let own = hex(random::<4>()
-        .map_err(|why| PkiError::new(dir, why))?
-        .as_slice());
+    let unit = random::<4>().map_err(|reason| PkiError::new(dir, reason))?;
     params
         .distinguished_name
-        .push(DnType::OrganizationalUnitName, own);
+        .push(DnType::OrganizationalUnitName, hex(unit.as_slice()));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let certificate = params.self_signed(key);
-    Ok(certificate
-        .map_err(|error| PkiError::new(dir, error.to_string()))?
-        .pem())
+
+    let certificate = params
+        .self_signed(key)
+        .map_err(|error| PkiError::new(dir, error.to_string()))?;
+    Ok(certificate.pem())
 }
 
 /// Issues a certificate for node `name`, signed by the CA in `dir`. Its first subject alternative
@@ -101,10 +103,12 @@ pub fn issue(dir: &Path, name: &str, sans: &[String], now: SystemTime) -> Result
         );
         return Err(PkiError::new(dir, text));
     }
+
     let authority = Authority::read(dir)?;
     let sans = sans.iter().map(|san| strip_brackets(san).to_owned());
     let key = new_key(dir)?;
     let certificate = authority.certify(name, sans.collect(), &key, now)?;
+
     // Write the certificate last, so that a half-written pair is never a usable identity.
     write_new(&dir.join(format!("{name}.key")), &key.serialize_pem())?;
     write_new(&dir.join(format!("{name}.pem")), &certificate)
@@ -121,17 +125,22 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
     let hint = "revoke certificates on the host where `callring pki init` was run";
     let ca_pem = read(&dir.join(CA_PEM), hint)?;
     let signer = Signer::new(read_secret(&dir.join(CA_KEY), hint)?.as_bytes());
+
     let mut revoked = Revocations::default();
     revoked.read(dir, ca_pem.as_bytes())?;
+
     // The clock may have been ahead when the last certificate was issued.
-    let last = read(&dir.join(format!("{name}.pem")), "").unwrap_or_default();
-    let last = CertificateDer::from_pem_slice(last.as_bytes());
-    let last = last.ok().and_then(|last| valid_from(&last));
-    let last = last.max(revoked.revoked_until(name).map(|time| time + 1));
-    let time = (now - BACKDATED)
+    let last_pem = read(&dir.join(format!("{name}.pem")), "").unwrap_or_default();
+    let last_issued = CertificateDer::from_pem_slice(last_pem.as_bytes())
+        .ok()
+        .and_then(|certificate| valid_from(&certificate));
+    let after_last_revocation = revoked.revoked_until(name).map(|time| time + 1);
+    let earliest = last_issued.max(after_last_revocation).unwrap_or_default();
+    let backdated_now = (now - BACKDATED)
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let time = time.as_secs().max(last.unwrap_or_default());
+    let time = backdated_now.as_secs().max(earliest);
+
     let signature = signer.and_then(|signer| signer.sign(statement(name, time).as_bytes()));
     let line = format!("{name} {time} {}", signature.unwrap_or_default());
     if revoked.add(&line, ca_pem.as_bytes()).is_none() {
@@ -140,12 +149,13 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
             format!("is not the key of {CA_PEM}"),
         ));
     }
+
     revoked.save()?;
     for extension in ["pem", "key"] {
         let path = dir.join(format!("{name}.{extension}"));
         if path.exists() {
-            let moved = std::fs::rename(&path, dir.join(format!("{name}.{extension}.revoked")));
-            moved.map_err(|error| PkiError::new(&path, format!("cannot be renamed: {error}")))?;
+            std::fs::rename(&path, dir.join(format!("{name}.{extension}.revoked")))
+                .map_err(|error| PkiError::new(&path, format!("cannot be renamed: {error}")))?;
         }
     }
     Ok(line)
@@ -157,8 +167,8 @@ pub fn revoke(dir: &Path, name: &str, now: SystemTime) -> Result<String, PkiErro
 /// A description of valid names. `dir` is only used in the error.
 pub fn check_name(dir: &Path, name: &str) -> Result<(), PkiError> {
     let reserved = [CA_PEM, CLUSTER_KEY].map(|file| file.split('.').next());
-    let lower = !name.bytes().any(|byte| byte.is_ascii_uppercase());
-    if !is_dns_label(name) || !lower || reserved.contains(&Some(name)) {
+    let has_upper_case = name.bytes().any(|byte| byte.is_ascii_uppercase());
+    if !is_dns_label(name) || has_upper_case || reserved.contains(&Some(name)) {
         let text = format!(
             "\"{}\" is not a valid node name: expected at most 63 lower-case letters, digits and \
              inner hyphens, and neither \"ca\" nor \"cluster\"",
@@ -228,6 +238,7 @@ impl ClusterSecrets {
             stateless = hex(self.stateless.as_slice()),
             current = self.current,
         );
+
         for seal in &self.seals {
             let key = hex(seal.key.as_slice());
             write!(text, "\n[[seal]]\nid = {}\nkey = \"{key}\"\n", seal.id)
@@ -246,10 +257,12 @@ pub(super) fn random<const N: usize>() -> Result<ByteArray<N>, String> {
 
 /// Creates the directory with mode 0700, or checks that an existing one is private.
 pub(super) fn private_dir(dir: &Path) -> Result<(), PkiError> {
-    match DirBuilder::new().recursive(true).mode(0o700).create(dir) {
-        Ok(()) => {}
-        Err(error) => return Err(PkiError::new(dir, format!("cannot be created: {error}"))),
-    }
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .map_err(|error| PkiError::new(dir, format!("cannot be created: {error}")))?;
+
     let meta = dir
         .metadata()
         .map_err(|error| PkiError::new(dir, error.to_string()))?;
@@ -271,6 +284,7 @@ pub fn write_new(path: &Path, content: &str) -> Result<(), PkiError> {
         file.write_all(content.as_bytes())?;
         file.sync_all()
     });
+
     written.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => PkiError::new(path, "already exists and is never overwritten"),
         _ => PkiError::new(path, format!("cannot be written: {error}")),
@@ -283,9 +297,11 @@ pub(super) fn replace_file(path: &Path, content: &str) -> Result<bool, PkiError>
     if std::fs::read_to_string(path).is_ok_and(|existing| existing == content) {
         return Ok(false);
     }
+
     let temp_path = path.with_added_extension(format!("{}.new", std::process::id()));
     let _ = std::fs::remove_file(&temp_path); // a crash may have left it behind
     write_new(&temp_path, content)?;
+
     let dir = path.parent().filter(|dir| dir != &Path::new(""));
     std::fs::rename(&temp_path, path)
         .and_then(|()| File::open(dir.unwrap_or(Path::new(".")))?.sync_all())

@@ -15,22 +15,33 @@ use super::{CLUSTER_KEY, ClusterSecrets, PkiError, is_signed, read_secret};
 
 const PREFIX: &str = "# generation ";
 
-/// Splits the file into the text before the line, the number and the signature.
-fn split(file: &str) -> (&str, u64, &str) {
-    let parts = file.rsplit_once(PREFIX).and_then(|(before, line)| {
+/// The parts of a `cluster.key` file.
+struct KeyFile<'a> {
+    /// The text before the generation's line.
+    secrets: &'a str,
+    generation: u64,
+    signature: &'a str,
+}
+
+fn split(file: &str) -> KeyFile<'_> {
+    let parts = file.rsplit_once(PREFIX).and_then(|(secrets, line)| {
         let mut words = line.split_whitespace();
-        Some((
-            before,
-            words.next()?.parse().ok()?,
-            words.next().unwrap_or_default(),
-        ))
+        Some(KeyFile {
+            secrets,
+            generation: words.next()?.parse().ok()?,
+            signature: words.next().unwrap_or_default(),
+        })
     });
-    parts.unwrap_or((file, 0, ""))
+    parts.unwrap_or(KeyFile {
+        secrets: file,
+        generation: 0,
+        signature: "",
+    })
 }
 
 /// The generation of a `cluster.key` file.
 pub(crate) fn generation_of(file: &str) -> u64 {
-    split(file).1
+    split(file).generation
 }
 
 /// The contents of `cluster.key` in `dir`.
@@ -40,8 +51,8 @@ pub(crate) fn read_cluster_key(dir: &Path) -> Result<String, PkiError> {
 
 impl Authority {
     fn statement(&self, secrets: &str, generation: u64) -> Vec<u8> {
-        let all = ("callring key generation", generation, &self.ca_pem, secrets);
-        postcard::to_stdvec(&all).unwrap_or_default()
+        let statement = ("callring key generation", generation, &self.ca_pem, secrets);
+        postcard::to_stdvec(&statement).unwrap_or_default()
     }
 
     /// Writes `secrets` as the next generation.
@@ -57,16 +68,24 @@ impl Authority {
     /// A rotation that the outdated directory had under way is abandoned.
     pub(crate) fn adopt_later_generation(&self, file: &str) -> Result<u64, PkiError> {
         let path = self.dir.join(CLUSTER_KEY);
-        let (secrets, generation, signature) = split(file);
+        let KeyFile {
+            secrets,
+            generation,
+            signature,
+        } = split(file);
         let statement = self.statement(secrets, generation);
-        let mut trusted = CertificateDer::pem_slice_iter(self.ca_pem.as_bytes()).flatten();
-        if generation <= generation_of(&read_cluster_key(&self.dir)?)
-            || !trusted.any(|ca| is_signed(&ca, &statement, signature))
-        {
+        let is_signed_by_ca = || {
+            CertificateDer::pem_slice_iter(self.ca_pem.as_bytes())
+                .flatten()
+                .any(|ca| is_signed(&ca, &statement, signature))
+        };
+
+        if generation <= generation_of(&read_cluster_key(&self.dir)?) || !is_signed_by_ca() {
             let text = "is older than the members' copy, which was edited or belongs to a \
                         different ca.pem; restore a later backup, or see docs/joining.md";
             return Err(PkiError::new(&path, text));
         }
+
         super::rotation::abandon(&self.dir)?;
         replace_file(
             &path,

@@ -84,8 +84,11 @@ fn expiries(identity: &Identity) -> Vec<(&'static str, SystemTime)> {
         .chunks(1)
         .filter_map(expiry)
         .max();
-    let both = [("node", own), ("ca", ca)].into_iter();
-    both.filter_map(|(name, at)| Some((name, at?))).collect()
+
+    [("node", own), ("ca", ca)]
+        .into_iter()
+        .filter_map(|(name, at)| Some((name, at?)))
+        .collect()
 }
 
 /// The contents of `cluster.key`, redacted in `Debug` output.
@@ -104,7 +107,10 @@ impl Keyring {
         Self {
             node,
             dir: dir.into(),
-            expiries: read().map(|one| expiries(&one)).unwrap_or_default().into(),
+            expiries: read()
+                .map(|identity| expiries(&identity))
+                .unwrap_or_default()
+                .into(),
             read,
             install_lock: Mutex::default(),
             last_rejection: std::sync::Mutex::default(),
@@ -121,14 +127,17 @@ impl Keyring {
             i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
         };
         let now = seconds(SystemTime::now());
-        let left = |(name, at): &(&str, SystemTime)| ((*name).to_owned(), seconds(*at) - now);
-        locked(&self.expiries).iter().map(left).collect()
+
+        locked(&self.expiries)
+            .iter()
+            .map(|&(name, at)| (name.to_owned(), seconds(at) - now))
+            .collect()
     }
 
     /// Returns the reason if this member has recently rejected the issuer's keys.
     pub fn problem(&self) -> Option<String> {
-        let refused = locked(&self.last_rejection).clone();
-        refused
+        let rejection = locked(&self.last_rejection).clone();
+        rejection
             .filter(|(at, _)| at.elapsed() < 5 * ROUND_INTERVAL)
             .map(|(_, reason)| reason)
     }
@@ -147,21 +156,28 @@ impl Keyring {
     /// Installs a bundle that the issuer has sent.
     pub async fn install(&self, bundle: CredentialBundle) -> Result<(), String> {
         let _guard = self.install_lock.lock().await;
-        let (node, dir, read) = (self.node.clone(), self.dir.clone(), self.read.clone());
+        let node = self.node.clone();
+        let dir = self.dir.clone();
+        let read = self.read.clone();
         let identity = blocking(move || {
-            let installed = bundle.install(&dir, node.name(), node.me().incarnation.boot);
-            installed.map_err(|error| error.to_string())?;
+            bundle
+                .install(&dir, node.name(), node.me().incarnation.boot)
+                .map_err(|error| error.to_string())?;
             read()
-        });
-        let identity = identity.await;
+        })
+        .await;
+
         let outdated = identity
             .as_ref()
             .err()
             .filter(|reason| reason.contains(OUTDATED));
-        if let Some(reason) = outdated.filter(|_| self.problem().is_none()) {
+        if let Some(reason) = outdated
+            && self.problem().is_none()
+        {
             log::warn!(why = reason, "rejected keys from the issuer");
         }
         *locked(&self.last_rejection) = outdated.map(|reason| (Instant::now(), reason.clone()));
+
         let identity = identity?;
         let renewed = expiries(&identity);
         self.node.renew_identity(identity).await?;
@@ -177,10 +193,12 @@ pub fn spawn(
     keyring: Arc<Keyring>,
     addresses: Option<(SocketAddr, SocketAddr)>,
 ) -> JoinSet<()> {
-    let (mut tasks, dir) = (JoinSet::new(), keyring.dir.clone());
+    let mut tasks = JoinSet::new();
+    let dir = keyring.dir.clone();
     if !dir.join(CA_KEY).exists() {
         return tasks;
     }
+
     tasks.spawn_boxed(async move {
         // Several nodes on one machine may share the directory, and only one may be the issuer.
         let _lock = loop {
@@ -189,6 +207,7 @@ pub fn spawn(
                 _ => sleep(ROUND_INTERVAL).await,
             }
         };
+
         let issuer = Issuer {
             cluster: cluster.clone(),
             keyring: keyring.clone(),
@@ -207,15 +226,26 @@ struct Issuer {
     cluster: Arc<dyn IssuerCluster>,
     keyring: Arc<Keyring>,
     /// The bundle that each member has installed, and the incarnation that installed it.
-    sent: BTreeMap<String, (MemberId, CredentialBundle)>,
+    sent: BTreeMap<String, InstalledBundle>,
     /// When all members began to use the new locator key.
     used_since: Option<Instant>,
     /// Whether the previous scan found no call that uses the old key.
     found_none: bool,
 }
 
-/// The CA, the rotation in progress, and a bundle for each node that has a certificate.
-type IssuerFiles = (Authority, Option<Rotation>, Vec<(String, CredentialBundle)>);
+struct InstalledBundle {
+    member: MemberId,
+    bundle: CredentialBundle,
+}
+
+/// The contents of the issuer's directory.
+struct IssuerFiles {
+    authority: Authority,
+    /// The rotation in progress.
+    rotation: Option<Rotation>,
+    /// The bundle of each node that has a certificate, with the node's name.
+    bundles: Vec<(String, CredentialBundle)>,
+}
 
 fn read_files(dir: &Path) -> Result<IssuerFiles, PkiError> {
     let authority = Authority::read(dir)?;
@@ -227,7 +257,11 @@ fn read_files(dir: &Path) -> Result<IssuerFiles, PkiError> {
         let bundle = authority.bundle(&name)?;
         bundles.push((name, bundle));
     }
-    Ok((authority, Rotation::read(dir), bundles))
+    Ok(IssuerFiles {
+        authority,
+        rotation: Rotation::read(dir),
+        bundles,
+    })
 }
 
 impl Issuer {
@@ -235,7 +269,9 @@ impl Issuer {
         let mut logged = None;
         loop {
             let fault = self.round().await.err();
-            if let Some(reason) = fault.as_ref().filter(|_| fault != logged) {
+            if fault != logged
+                && let Some(reason) = &fault
+            {
                 log::warn!(why = reason, "certificate and key maintenance failed");
             }
             logged = fault;
@@ -245,27 +281,44 @@ impl Issuer {
 
     async fn round(&mut self) -> Result<(), String> {
         let dir = self.keyring.dir.clone();
-        let (authority, rotation, bundles) = blocking(move || read_files(&dir)).await?;
-        *locked(&self.keyring.rotation_waits_for) = rotation.as_ref().map(|one| one.waits.clone());
+        let IssuerFiles {
+            authority,
+            rotation,
+            bundles,
+        } = blocking(move || read_files(&dir)).await?;
+        *locked(&self.keyring.rotation_waits_for) =
+            rotation.as_ref().map(|rotation| rotation.waits.clone());
+
         let view = self.cluster.view();
         let is_listed = |name: &str| bundles.iter().any(|(listed, _)| listed == name);
         self.sent.retain(|name, _| is_listed(name));
-        let unlisted = view.live().filter(|member| !is_listed(&member.name));
-        let unlisted =
-            unlisted.map(|one| format!("{} (the issuer does not have its .pem file)", one.name));
-        let mut missing: Vec<String> = unlisted.collect();
+        let mut missing: Vec<String> = view
+            .live()
+            .filter(|member| !is_listed(&member.name))
+            .map(|member| format!("{} (the issuer does not have its .pem file)", member.name))
+            .collect();
+
         for (name, bundle) in bundles {
             let member = view.node(NodeId::of(&name));
             let sent = match member.filter(|member| member.state.is_live()) {
-                Some(member) => self.send(&authority, (&name, member.id), bundle).await,
-                None if self.sent.get(&name).is_some_and(|one| one.1 == bundle) => Ok(()),
+                Some(member) => self.send(&authority, &name, member.id, bundle).await,
+                None if self
+                    .sent
+                    .get(&name)
+                    .is_some_and(|sent| sent.bundle == bundle) =>
+                {
+                    Ok(())
+                }
                 None => Err("not running: start it, or revoke it".to_owned()),
             };
             if sent.as_ref().is_err_and(|reason| reason.contains(OUTDATED)) {
                 return self.catch_up(authority, &name).await;
             }
-            missing.extend(sent.err().map(|reason| format!("{name} ({reason})")));
+            if let Err(reason) = sent {
+                missing.push(format!("{name} ({reason})"));
+            }
         }
+
         let Some(rotation) = rotation else {
             return Ok(());
         };
@@ -273,10 +326,12 @@ impl Issuer {
             true => self.old_key_users(&rotation).await,
             false => Some(missing.join(", ")),
         };
+
         let dir = self.keyring.dir.clone();
         let Some(waits) = waits else {
             log::info!(stage = ?rotation.stage, "all members have the keys for this rotation stage");
-            (self.used_since, self.found_none) = (None, false);
+            self.used_since = None;
+            self.found_none = false;
             return blocking(move || rotation.advance(&dir, SystemTime::now())).await;
         };
         blocking(move || Rotation { waits, ..rotation }.write(&dir)).await
@@ -296,11 +351,13 @@ impl Issuer {
                 return Err(format!("{reason}; this node accepts no calls"));
             }
         };
+
         log::warn!(
             generation,
             member = name,
             "this node's cluster.key was outdated, and was replaced by a member's"
         );
+
         let read = self.keyring.read.clone();
         let identity = blocking(move || read()).await?;
         self.keyring.node.renew_identity(identity).await
@@ -310,19 +367,22 @@ impl Issuer {
     async fn send(
         &mut self,
         authority: &Authority,
-        (name, member): (&str, MemberId),
+        name: &str,
+        member: MemberId,
         bundle: CredentialBundle,
     ) -> Result<(), String> {
-        let has = |(recipient, installed): &(MemberId, CredentialBundle)| {
-            *recipient == member && *installed == bundle
-        };
-        if self.sent.get(name).is_some_and(has) {
+        if let Some(sent) = self.sent.get(name)
+            && sent.member == member
+            && sent.bundle == bundle
+        {
             return Ok(());
         }
+
         let mut signed = bundle.clone();
         authority.sign(&mut signed, member.incarnation.boot);
         self.cluster.install(member.node, signed).await?;
-        self.sent.insert(name.to_owned(), (member, bundle));
+        self.sent
+            .insert(name.to_owned(), InstalledBundle { member, bundle });
         Ok(())
     }
 
@@ -332,16 +392,19 @@ impl Issuer {
         if rotation.stage != Stage::Used || rotation.locator.is_none() {
             return None;
         }
+
         let since = self.used_since.get_or_insert_with(Instant::now).elapsed();
         let waits = Some("calls and transactions that use the old locator key".to_owned());
         if since < T1_X64 {
             return waits;
         }
+
         let age = since.saturating_sub(AGE_SLACK);
         let (call, is_complete) = self.cluster.call_older_than(age).await;
-        let none = call.is_none() && is_complete;
+        let found_none = call.is_none() && is_complete;
+        let found_none_before = std::mem::replace(&mut self.found_none, found_none);
         // Require two empty scans, because a call may be between two owners during one.
-        if std::mem::replace(&mut self.found_none, none) && none {
+        if found_none_before && found_none {
             return None;
         }
         call.map(|key| format!("older calls to end, such as {key}"))

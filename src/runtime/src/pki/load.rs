@@ -75,6 +75,7 @@ impl Identity {
     pub fn keeping_in(mut self, dir: &Path) -> Result<Self, PkiError> {
         self.warnings
             .extend(self.pki.revoked.read(dir, &self.pki.ca_pem)?);
+
         let own = CertificateDer::from_pem_slice(&self.pki.cert_pem);
         if own.is_ok_and(|own| self.pki.revoked.line_for(&own).is_some()) {
             let name = &self.name;
@@ -98,6 +99,7 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
                     `callring pki init`; for a standalone node, remove `pki` and `seeds`";
         return Err(PkiError::new(dir, text));
     }
+
     let hint = format!(
         "create it with `callring pki issue --dir {} --name {name}` on the host that has the \
          cluster's CA",
@@ -108,10 +110,11 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
     let own = Certificate::read(dir.join(format!("{name}.pem")), &hint)?;
     let key_path = dir.join(format!("{name}.key"));
     let key_pem = read_secret(&key_path, &hint)?.into_bytes();
+
     let secrets_path = dir.join(CLUSTER_KEY);
     let damaged = |text| PkiError::new(&secrets_path, text);
-    let secrets = ClusterSecrets::from_toml(&read_secret(&secrets_path, ca_hint)?);
-    let secrets = secrets.map_err(damaged)?;
+    let secrets =
+        ClusterSecrets::from_toml(&read_secret(&secrets_path, ca_hint)?).map_err(damaged)?;
     let keys = secrets.seal_keys().map_err(damaged)?;
 
     let mut warnings = Vec::new();
@@ -120,6 +123,7 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
     own.check_name(name)?;
     own.check_issuer(&ca, now)?;
     own.check_key(&key_path, &key_pem)?;
+
     let identity = Identity {
         name: name.into(),
         pki: Pki {
@@ -142,24 +146,32 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
 /// If either file is unreadable or invalid, or they do not match.
 #[cfg(feature = "server")]
 pub fn check_sip_certificate<'h>(
-    [certificate, key]: [PathBuf; 2],
+    certificate_and_key: [PathBuf; 2],
     hosts: &[&'h str],
     now: SystemTime,
 ) -> Result<(Vec<&'h str>, Vec<String>), PkiError> {
+    let [certificate, key] = certificate_and_key;
     let chain_pem = read_bytes(&certificate, PEM_MAX)?;
     let mut certificate = Certificate::parse(certificate, &chain_pem)?;
-    let signer = pem::private_key(&read_bytes(&key, SECRET_MAX)?);
-    let signer = signer.map_err(|text| PkiError::new(&key, text))?;
+    let signer = pem::private_key(&read_bytes(&key, SECRET_MAX)?)
+        .map_err(|text| PkiError::new(&key, text))?;
     let ordered = pem::certified_key(certificate.chain.clone(), signer);
     certificate.chain = ordered.map_err(|text| certificate.error(text))?.cert;
+
     let mut warnings = Vec::new();
     certificate.check_dates(now, &mut warnings)?;
+
     let parsed = certificate.parsed()?;
-    let is_named = |host: &&&str| {
-        let name = ServerName::try_from(**host);
-        name.is_ok_and(|name| parsed.verify_is_valid_for_subject_name(&name).is_ok())
+    let is_named = |host: &str| {
+        ServerName::try_from(host)
+            .is_ok_and(|name| parsed.verify_is_valid_for_subject_name(&name).is_ok())
     };
-    Ok((hosts.iter().filter(is_named).copied().collect(), warnings))
+    let covered = hosts
+        .iter()
+        .copied()
+        .filter(|host| is_named(host))
+        .collect();
+    Ok((covered, warnings))
 }
 
 /// Rewrites the content of a file in strict PEM, which the fabric and the issuer expect.
@@ -178,9 +190,9 @@ struct Certificate {
 impl Certificate {
     fn read(path: PathBuf, hint: &str) -> Result<Self, PkiError> {
         let content = read(&path, hint)?;
-        let this = Self::parse(path, content.as_bytes())?;
-        this.parsed()?;
-        Ok(this)
+        let certificate = Self::parse(path, content.as_bytes())?;
+        certificate.parsed()?;
+        Ok(certificate)
     }
 
     fn parse(path: PathBuf, content: &[u8]) -> Result<Self, PkiError> {
@@ -190,9 +202,11 @@ impl Certificate {
     }
 
     fn parsed(&self) -> Result<EndEntityCert<'_>, PkiError> {
-        let first = self.chain.first().ok_or(Fault::BadDer);
-        let parsed = first.and_then(EndEntityCert::try_from);
-        parsed.map_err(|error| self.error(format!("is not a valid X.509 certificate: {error}")))
+        self.chain
+            .first()
+            .ok_or(Fault::BadDer)
+            .and_then(EndEntityCert::try_from)
+            .map_err(|error| self.error(format!("is not a valid X.509 certificate: {error}")))
     }
 
     fn error(&self, text: impl Into<String>) -> PkiError {
@@ -208,9 +222,10 @@ impl Certificate {
     ) -> Result<Result<(), Fault>, PkiError> {
         let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
         let algorithms = default_provider().signature_verification_algorithms.all;
-        let others = self.chain.get(1..).unwrap_or_default();
+        let intermediates = self.chain.get(1..).unwrap_or_default();
         let parsed = self.parsed()?;
-        let path = parsed.verify_for_usage(algorithms, anchors, others, at, usage, None, None);
+        let path =
+            parsed.verify_for_usage(algorithms, anchors, intermediates, at, usage, None, None);
         Ok(path.map(drop))
     }
 
@@ -220,8 +235,8 @@ impl Certificate {
         let fault = |at| self.verify(&[], KeyUsage::server_auth(), at);
         match fault(now)? {
             Err(Fault::CertNotValidYet { time, not_before }) => {
-                let left = format_span(not_before, time);
-                let text = format!("is not valid for another {left}; check the clock");
+                let remaining = format_span(not_before, time);
+                let text = format!("is not valid for another {remaining}; check the clock");
                 return Err(self.error(text));
             }
             Err(Fault::CertExpired { time, not_after }) => {
@@ -230,12 +245,13 @@ impl Certificate {
             }
             _ => {}
         }
+
         if let Err(Fault::CertExpired { time, not_after }) = fault(now + EXPIRY_WARNING)? {
             let path = self.path.display();
             let now =
                 UnixTime::since_unix_epoch(Duration::from_secs(time.as_secs()) - EXPIRY_WARNING);
-            let left = format_span(not_after, now);
-            warnings.push(format!("{path}: expires in {left}; issue a new one"));
+            let remaining = format_span(not_after, now);
+            warnings.push(format!("{path}: expires in {remaining}; issue a new one"));
         }
         Ok(())
     }
@@ -256,10 +272,15 @@ impl Certificate {
         if ca.verify(&[], KeyUsage::server_auth(), now)? != Err(Fault::CaUsedAsEndEntity) {
             return Err(ca.error("is not the certificate of a CA"));
         }
+
         // There are two CAs during a rotation.
-        let anchors = ca.chain.iter().map(webpki::anchor_from_trusted_cert);
-        let anchors: Result<Vec<_>, _> = anchors.collect();
-        let anchors = anchors.map_err(|error| ca.error(error.to_string()))?;
+        let anchors = ca
+            .chain
+            .iter()
+            .map(webpki::anchor_from_trusted_cert)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| ca.error(error.to_string()))?;
+
         for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
             let text = match self.verify(&anchors, usage, now)? {
                 Ok(()) => continue,
@@ -279,8 +300,8 @@ impl Certificate {
 
     fn check_key(&self, path: &Path, key_pem: &[u8]) -> Result<(), PkiError> {
         let key = pem::private_key(key_pem).map_err(|text| PkiError::new(path, text))?;
-        let both = CertifiedKey::new(self.chain.clone(), key);
-        both.keys_match().map_err(|_| {
+        let certified = CertifiedKey::new(self.chain.clone(), key);
+        certified.keys_match().map_err(|_| {
             let text = format!("does not match {}", self.path.display());
             PkiError::new(path, text)
         })

@@ -100,7 +100,8 @@ pub fn secret(path: &Path) -> Result<String, PkiError> {
 /// Like [`secret`], for a file of at most `limit` bytes.
 pub fn secret_up_to(path: &Path, limit: u64) -> Result<String, PkiError> {
     let content = read_up_to(path, limit, "the configuration refers to it")?;
-    check_private(path).map(|()| content)
+    check_private(path)?;
+    Ok(content)
 }
 
 /// Reads a file. If it is missing, the error includes `hint`, which explains how to create it.
@@ -127,7 +128,8 @@ fn is_exposed(owner: u32, me: u32, mode: u32) -> bool {
 /// Reads a file that only its owner may read.
 fn read_secret(path: &Path, hint: &str) -> Result<String, PkiError> {
     let content = read(path, hint)?;
-    check_private(path).map(|()| content)
+    check_private(path)?;
+    Ok(content)
 }
 
 /// Checks that other users cannot access a file.
@@ -136,9 +138,12 @@ pub fn check_private(path: &Path) -> Result<(), PkiError> {
         .metadata()
         .map_err(|error| PkiError::new(path, error.to_string()))?;
     let mode = meta.permissions().mode() & 0o7777;
+
     // `/proc/self` is owned by the user that the process runs as.
-    let me = Path::new("/proc/self").metadata();
-    let me = me.map_or(meta.uid(), |process| process.uid());
+    let me = Path::new("/proc/self")
+        .metadata()
+        .map_or(meta.uid(), |process| process.uid());
+
     if is_exposed(meta.uid(), me, mode) {
         let text = format!(
             "is a secret that other users can read (mode {mode:04o}); run chmod 600 {}",

@@ -43,6 +43,7 @@ impl Revocations {
                 ));
             }
         }
+
         self.file = Some(path);
         Ok(warnings)
     }
@@ -53,10 +54,18 @@ impl Revocations {
         if self.lines().any(|known| known == line) {
             return Some(false);
         }
+
         let mut words = line.split_whitespace();
-        let (name, time, signature) = (words.next()?, words.next()?.parse().ok()?, words.next()?);
-        let mut authorities = CertificateDer::pem_slice_iter(ca_pem).flatten();
-        authorities.find(|ca| is_signed(ca, statement(name, time).as_bytes(), signature))?;
+        let name = words.next()?;
+        let time = words.next()?.parse().ok()?;
+        let signature = words.next()?;
+        let is_trusted = CertificateDer::pem_slice_iter(ca_pem)
+            .flatten()
+            .any(|ca| is_signed(&ca, statement(name, time).as_bytes(), signature));
+        if !is_trusted {
+            return None;
+        }
+
         let is_new = self.revoked_until(name) < Some(time);
         if is_new {
             self.by_name.insert(
@@ -111,6 +120,7 @@ impl Revocations {
             )
         };
         let path = self.file.as_deref().ok_or_else(no_file)?;
+
         let existing = content(path)?;
         let missing: Vec<&str> = self
             .lines()
@@ -119,6 +129,7 @@ impl Revocations {
         if missing.is_empty() {
             return Ok(());
         }
+
         let separator = if existing.is_empty() || existing.ends_with('\n') {
             ""
         } else {
@@ -149,10 +160,8 @@ pub(super) fn statement(name: &str, time: u64) -> String {
 /// early.
 pub(super) fn valid_from(certificate: &CertificateDer<'_>) -> Option<u64> {
     let parsed = EndEntityCert::try_from(certificate).ok()?;
-    let (early, usage) = (
-        UnixTime::since_unix_epoch(Duration::ZERO),
-        KeyUsage::server_auth(),
-    );
+    let early = UnixTime::since_unix_epoch(Duration::ZERO);
+    let usage = KeyUsage::server_auth();
     match parsed.verify_for_usage(&[], &[], &[], early, usage, None, None) {
         Err(webpki::Error::CertNotValidYet { not_before, .. }) => Some(not_before.as_secs()),
         _ => None,

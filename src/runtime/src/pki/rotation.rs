@@ -50,7 +50,7 @@ pub struct Rotation {
 fn secrets(dir: &Path) -> Result<ClusterSecrets, PkiError> {
     let path = dir.join(CLUSTER_KEY);
     let text = read_secret(&path, "`callring init` creates it")?;
-    ClusterSecrets::from_toml(&text).map_err(|why| PkiError::new(&path, why))
+    ClusterSecrets::from_toml(&text).map_err(|reason| PkiError::new(&path, reason))
 }
 
 /// Ends the rotation in `dir`, if one is under way.
@@ -75,13 +75,15 @@ impl Rotation {
     ///
     /// # Errors
     /// If a rotation is in progress, or the files cannot be read or written.
-    pub fn ask(dir: &Path, [ca, locator, stateless]: [bool; 3]) -> Result<(), PkiError> {
+    pub fn ask(dir: &Path, selected: [bool; 3]) -> Result<(), PkiError> {
+        let [ca, locator, stateless] = selected;
         let secrets = secrets(dir)?;
         if locator && secrets.seals.len() > 1 {
             let text =
                 "already has two [[seal]] entries; remove the one that no call uses any more";
             return Err(PkiError::new(&dir.join(CLUSTER_KEY), text));
         }
+
         let rotation = Self {
             ca,
             locator: locator.then_some((secrets.current + 1) % 16),
@@ -106,15 +108,17 @@ impl Rotation {
             Stage::Known => Stage::Used,
             Stage::Used => Stage::Alone,
             Stage::Alone => {
-                let removed = std::fs::remove_file(dir.join(ROTATION));
-                return removed.map_err(|error| PkiError::new(dir, error.to_string()));
+                return std::fs::remove_file(dir.join(ROTATION))
+                    .map_err(|error| PkiError::new(dir, error.to_string()));
             }
         };
+
         let mut secrets = secrets(dir)?;
         if self.ca {
             self.rotate_ca(dir, &secrets.cluster, now)?;
         }
-        let rng_error = |why| PkiError::new(dir, why);
+
+        let rng_error = |reason| PkiError::new(dir, reason);
         match (self.locator, self.stage) {
             (Some(id), Stage::Known) if secrets.seals.len() == 1 => {
                 let key = random().map_err(rng_error)?;
@@ -127,14 +131,17 @@ impl Rotation {
         if self.stateless && self.stage == Stage::Used {
             secrets.stateless = random().map_err(rng_error)?;
         }
+
         Authority::read(dir)?.write_next_generation(&secrets)?;
         self.waits = "the members".to_owned();
         self.write(dir)
     }
 
     fn rotate_ca(&self, dir: &Path, cluster: &str, now: SystemTime) -> Result<(), PkiError> {
-        let (current, next) = (Authority::read(dir)?, dir.join(NEXT_KEY));
+        let current = Authority::read(dir)?;
+        let next = dir.join(NEXT_KEY);
         let failed = |error: &dyn std::fmt::Display| PkiError::new(&next, error.to_string());
+
         match self.stage {
             Stage::Known => {
                 if !next.exists() {
@@ -142,7 +149,7 @@ impl Rotation {
                 }
                 let key = KeyPair::from_pem(&read_secret(&next, "it was just created")?);
                 let key = key.map_err(|error| failed(&error))?;
-                if !split_pem(&current.ca_pem).any(|one| matches_key(one, &key)) {
+                if !split_pem(&current.ca_pem).any(|pem| matches_key(pem, &key)) {
                     let both = current.ca_pem + &new_authority(dir, &key, cluster, now)?;
                     replace_file(&dir.join(CA_PEM), &both)?;
                 }

@@ -53,12 +53,14 @@ impl ClusterSecrets {
                 self.current
             ));
         };
+
         let keys = SealKeys {
             current: key(current),
             previous: others.first().map(|seal| key(seal)),
             position_secret: self.position.into_array(),
             stateless_secret: self.stateless.into_array(),
         };
+
         // Let the sealer validate the keys.
         Sealer::new(keys.clone()).map_err(|error| error.to_string())?;
         Ok(keys)
@@ -78,6 +80,7 @@ impl ClusterSecrets {
             let line = 1 + before.unwrap_or_default().matches('\n').count();
             format!("is not a valid cluster key file: invalid TOML on line {line}")
         })?;
+
         let mut secrets = Self {
             cluster: take(&mut top, "cluster", "a name", |value| {
                 value.as_str().map(str::to_owned)
@@ -88,13 +91,16 @@ impl ClusterSecrets {
             current: take_u8(&mut top, "current")?,
             seals: Vec::new(),
         };
+
         let seals = top.remove("seal");
         for seal in seals.iter().filter_map(Value::as_array).flatten() {
             let mut seal = seal.as_table().cloned().unwrap_or_default();
-            let (id, key) = (take_u8(&mut seal, "id")?, take_hex(&mut seal, "key")?);
+            let id = take_u8(&mut seal, "id")?;
+            let key = take_hex(&mut seal, "key")?;
             reject_unknown_fields(&seal)?;
             secrets.seals.push(SealKey { id, key });
         }
+
         reject_unknown_fields(&top)?;
         secrets.seal_keys()?;
         Ok(secrets)
@@ -131,9 +137,10 @@ fn take<T>(
     expected: &str,
     read: impl FnOnce(&Value) -> Option<T>,
 ) -> Result<T, String> {
-    let value = table.remove(key);
-    let value = value.and_then(|value| read(&value));
-    value.ok_or_else(|| format!("`{key}` must be {expected}"))
+    table
+        .remove(key)
+        .and_then(|value| read(&value))
+        .ok_or_else(|| format!("`{key}` must be {expected}"))
 }
 
 fn reject_unknown_fields(table: &Table) -> Result<(), String> {
@@ -153,6 +160,7 @@ fn take_hex<const N: usize>(table: &mut Table, key: &str) -> Result<ByteArray<N>
         if text.len() != 2 * N || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
+
         let mut bytes = [0; N];
         for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
             let digits = str::from_utf8(digits).ok()?;

@@ -34,9 +34,10 @@ pub(crate) fn is_signed(by: &CertificateDer<'_>, text: &[u8], signature: &str) -
     let (Some(bytes), Ok(by)) = (bytes, webpki::EndEntityCert::try_from(by)) else {
         return false;
     };
-    let mut algorithms = default_provider()
+
+    default_provider()
         .signature_verification_algorithms
         .all
-        .iter();
-    algorithms.any(|algorithm| by.verify_signature(*algorithm, text, &bytes).is_ok())
+        .iter()
+        .any(|algorithm| by.verify_signature(*algorithm, text, &bytes).is_ok())
 }

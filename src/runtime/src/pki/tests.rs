@@ -303,8 +303,8 @@ fn revoked_node_can_get_a_new_certificate() {
         earlier.push(dir.load("sip-1").unwrap());
         revoke(&dir.0, "sip-1", now).unwrap();
         issue(&dir.0, "sip-1", &[], now).unwrap();
-        for one in &earlier {
-            let error = one.clone().keeping_in(&dir.0).unwrap_err();
+        for identity in &earlier {
+            let error = identity.clone().keeping_in(&dir.0).unwrap_err();
             assert_contains(&error.text, "is revoked");
         }
     }

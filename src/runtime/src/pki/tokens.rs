@@ -103,9 +103,19 @@ fn seconds(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-fn hash_of(secret: &[u8; 16]) -> (String, String) {
+/// The hash of a token's secret, in hexadecimal.
+struct SecretHash {
+    /// The prefix that identifies the token.
+    id: String,
+    hash: String,
+}
+
+fn hash_of(secret: &[u8; 16]) -> SecretHash {
     let hash = digest(&SHA256, secret);
-    (hex(&hash.as_ref()[..4]), hex(hash.as_ref()))
+    SecretHash {
+        id: hex(&hash.as_ref()[..4]),
+        hash: hex(hash.as_ref()),
+    }
 }
 
 fn file_of(dir: &Path, id: &str) -> PathBuf {
@@ -139,6 +149,7 @@ impl TokenRecord {
 pub fn open(dir: &Path) -> Result<Option<(String, String)>, PkiError> {
     Authority::read(dir)?;
     private_dir(&dir.join(TOKENS))?;
+
     let announced = std::fs::read_to_string(dir.join(TOKENS).join(ISSUER)).unwrap_or_default();
     let announced = announced.trim().split_once(' ');
     Ok(announced.map(|(name, address)| (name.to_owned(), address.to_owned())))
@@ -157,12 +168,15 @@ pub(crate) fn announce(dir: &Path, name: &str, address: &str) -> Result<(), PkiE
 #[must_use]
 pub fn list(dir: &Path, now: SystemTime) -> Vec<TokenRecord> {
     let files = std::fs::read_dir(dir.join(TOKENS)).into_iter().flatten();
-    let all = files.filter_map(|file| TokenRecord::read(&file.ok()?.path()));
-    let (mut valid, expired): (Vec<_>, Vec<_>) = all.partition(|one| one.expires > seconds(now));
-    for one in expired {
-        let _ = revoke(dir, &one.id); // an expired token admits nobody anyway
+    let records = files.filter_map(|file| TokenRecord::read(&file.ok()?.path()));
+    let (mut valid, expired): (Vec<_>, Vec<_>) =
+        records.partition(|token| token.expires > seconds(now));
+
+    for token in expired {
+        let _ = revoke(dir, &token.id); // an expired token admits nobody anyway
     }
-    valid.dyn_sort_by_key(|one| one.expires);
+
+    valid.dyn_sort_by_key(|token| token.expires);
     valid
 }
 
@@ -175,6 +189,7 @@ pub fn revoke(dir: &Path, id: &str) -> Result<(), PkiError> {
     if is_id && std::fs::remove_file(file_of(dir, id)).is_ok() {
         return Ok(());
     }
+
     let text = "has no token with that ID; see `callring token list`";
     Err(PkiError::new(dir, text))
 }
@@ -186,14 +201,18 @@ impl Token {
     /// If the CA cannot be read or the token cannot be saved.
     pub fn make(
         dir: &Path,
-        (issuer, address): (String, String),
-        (uses, lifetime): (Option<u32>, Duration),
+        issuer_and_address: (String, String),
+        uses_and_lifetime: (Option<u32>, Duration),
         now: SystemTime,
     ) -> Result<Self, PkiError> {
-        let ca = CertificateDer::from_pem_slice(Authority::read(dir)?.own_pem.as_bytes());
-        let ca = ca.map_err(|error| PkiError::new(dir, error.to_string()))?;
-        let secret = random().map_err(|why| PkiError::new(dir, why))?;
-        let (id, hash) = hash_of(&secret);
+        let (issuer, address) = issuer_and_address;
+        let (uses, lifetime) = uses_and_lifetime;
+
+        let ca = CertificateDer::from_pem_slice(Authority::read(dir)?.own_pem.as_bytes())
+            .map_err(|error| PkiError::new(dir, error.to_string()))?;
+        let secret = random().map_err(|reason| PkiError::new(dir, reason))?;
+
+        let SecretHash { id, hash } = hash_of(&secret);
         let issued = TokenRecord {
             id,
             hash,
@@ -202,6 +221,7 @@ impl Token {
             joined: Vec::new(),
         };
         issued.write(dir)?;
+
         Ok(Self {
             fingerprint: fingerprint(&ca),
             secret: secret.into_array(),
@@ -213,7 +233,7 @@ impl Token {
     /// The ID by which the token is listed and revoked. It is not secret.
     #[must_use]
     pub fn id(&self) -> String {
-        hash_of(&self.secret).0
+        hash_of(&self.secret).id
     }
 
     /// Builds the join request of node `name`. Its private key is generated in `dir` and never
@@ -221,17 +241,19 @@ impl Token {
     pub(crate) fn join_request(&self, dir: &Path, name: &str) -> Result<JoinRequest, PkiError> {
         check_name(dir, name)?;
         private_dir(dir)?;
+
         let path = dir.join(format!("{name}.key"));
         if !path.exists() {
             write_new(&path, &new_key(dir)?.serialize_pem())?;
         }
+
         let failed = |error: rcgen::Error| PkiError::new(&path, error.to_string());
         let key = KeyPair::from_pem(&read_secret(&path, "it was just created")?).map_err(failed)?;
         let request = CertificateParams::default().serialize_request(&key);
         Ok(JoinRequest {
             secret: self.secret,
             name: name.to_owned(),
-            request_pem: request.and_then(|one| one.pem()).map_err(failed)?,
+            request_pem: request.and_then(|request| request.pem()).map_err(failed)?,
         })
     }
 }
@@ -242,18 +264,22 @@ impl Authority {
     pub(crate) fn admit(
         &self,
         join_request: &JoinRequest,
-        (from, is_member): (IpAddr, bool),
+        from: IpAddr,
+        is_member: bool,
         now: SystemTime,
     ) -> Result<CredentialBundle, String> {
-        let (dir, name) = (&self.dir, &join_request.name);
-        let (id, hash) = hash_of(&join_request.secret);
-        let token = TokenRecord::read(&file_of(dir, &id)).filter(|token| token.hash == hash);
-        let token = token.filter(|token| token.expires > seconds(now));
-        let mut token = token.ok_or("the token is expired, revoked or unknown")?;
+        let dir = &self.dir;
+        let name = &join_request.name;
+        let SecretHash { id, hash } = hash_of(&join_request.secret);
+        let mut token = TokenRecord::read(&file_of(dir, &id))
+            .filter(|token| token.hash == hash && token.expires > seconds(now))
+            .ok_or("the token is expired, revoked or unknown")?;
+
         check_name(dir, name).map_err(|error| error.text)?;
         let request = CertificateSigningRequestParams::from_pem(&join_request.request_pem);
         let key = request.map_err(|error| error.to_string())?.public_key;
         let describe = |error: PkiError| error.to_string();
+
         // This may be a retry after a lost response.
         let is_same = self.issued(name).is_some_and(|pem| matches_key(&pem, &key));
         if is_same && token.joined.contains(name) {
@@ -265,18 +291,22 @@ impl Authority {
         {
             return Err("the token is used up; create another with `callring token`".to_owned());
         }
+
         let path = dir.join(format!("{name}.pem"));
         // A revoked node stays in the membership view for a few seconds.
-        if is_member && self.revoked.revoked_until(name).is_none() || path.exists() {
+        let is_name_in_use = is_member && self.revoked.revoked_until(name).is_none();
+        if is_name_in_use || path.exists() {
             return Err(format!(
                 "a node named \"{name}\" already exists; choose another name, or run `callring \
                  pki revoke {name}` first"
             ));
         }
-        let stolen = super::read(&dir.join(format!("{name}.pem.revoked")), "");
-        if stolen.is_ok_and(|pem| matches_key(&pem, &key)) {
+
+        let revoked_pem = super::read(&dir.join(format!("{name}.pem.revoked")), "");
+        if revoked_pem.is_ok_and(|pem| matches_key(&pem, &key)) {
             return Err(format!("this private key was revoked; remove {name}.key"));
         }
+
         // Include the IP address, so that the node's admin interface can be reached by it.
         let sans = vec![from.to_canonical().to_string()];
         let certificate = self.certify(name, sans, &key, now).map_err(describe)?;

@@ -35,8 +35,15 @@ pub(super) struct AdmissionWeight {
     placement: Placement,
     /// When the ramp-up starts. It is in the future during a back-off.
     ramp_start: Instant,
-    /// The window's start time, and the counts of offered and failed calls at that time.
-    window: (Instant, u64, u64),
+    window: Window,
+}
+
+/// The start of the current window, and the counts of offered and failed calls at that time.
+#[derive(Debug)]
+struct Window {
+    start: Instant,
+    offered: u64,
+    failed: u64,
 }
 
 impl AdmissionWeight {
@@ -44,7 +51,11 @@ impl AdmissionWeight {
         Self {
             placement: placement.clone(),
             ramp_start: Instant::START,
-            window: (Instant::START, 0, 0),
+            window: Window {
+                start: Instant::START,
+                offered: 0,
+                failed: 0,
+            },
         }
     }
 
@@ -56,29 +67,41 @@ impl AdmissionWeight {
         if now < self.ramp_start {
             return BACK_OFF_PERCENT;
         }
-        let steps = now.since(self.ramp_start).as_millis() * u128::from(100 / STEP - 1);
-        let steps = steps.checked_div(self.placement.ramp_up.as_millis());
-        let steps = steps.and_then(|steps| u8::try_from(steps).ok());
-        steps.map_or(100, |steps| steps.min(100 / STEP - 1) * STEP + STEP)
+
+        let steps_max = 100 / STEP - 1;
+        let elapsed_ms = now.since(self.ramp_start).as_millis();
+        (elapsed_ms * u128::from(steps_max))
+            .checked_div(self.placement.ramp_up.as_millis())
+            .and_then(|steps| u8::try_from(steps).ok())
+            .map_or(100, |steps| steps.min(steps_max) * STEP + STEP)
     }
 
     /// Evaluates the current counters. Returns true if a back-off has just started.
     fn observe(&mut self, offered: u64, failed: u64, now: Instant) -> bool {
-        let (since, offered_before, failed_before) = self.window;
-        let sample = offered.saturating_sub(offered_before);
-        let fails = sample >= SAMPLE_MIN && failed.saturating_sub(failed_before) * 2 > sample;
-        if fails || now.since(since) >= WINDOW {
-            self.window = (now, offered, failed);
+        let sample = offered.saturating_sub(self.window.offered);
+        let is_failing =
+            sample >= SAMPLE_MIN && failed.saturating_sub(self.window.failed) * 2 > sample;
+        if is_failing || now.since(self.window.start) >= WINDOW {
+            self.window = Window {
+                start: now,
+                offered,
+                failed,
+            };
         }
-        fails
-            && self.placement.back_off
-            && std::mem::replace(&mut self.ramp_start, now + BACK_OFF_TIME) <= now
+        if !is_failing || !self.placement.back_off {
+            return false;
+        }
+
+        let was_backing_off = self.ramp_start > now;
+        self.ramp_start = now + BACK_OFF_TIME;
+        !was_backing_off
     }
 
     /// Publishes each change through the control task, until that task ends.
     pub(super) async fn run(
         mut self,
-        (clock, counters): (Clock, Arc<NodeCounters>),
+        clock: Clock,
+        counters: Arc<NodeCounters>,
         control: mpsc::WeakSender<Command>,
     ) {
         let mut published = self.percent(Instant::START);
@@ -87,17 +110,21 @@ impl AdmissionWeight {
             let Some(control) = control.upgrade().filter(|control| !control.is_closed()) else {
                 return;
             };
-            let (offered, failed) = (counters.calls_offered.get(), counters.calls_failed.get());
+
+            let offered = counters.calls_offered.get();
+            let failed = counters.calls_failed.get();
             if self.observe(offered, failed, clock.now()) {
                 log::info!(
                     "most new calls fail with 5xx on this node; edge nodes will send it fewer \
                      calls for a while"
                 );
             }
+
             let percent = self.percent(clock.now());
-            if std::mem::replace(&mut published, percent) != percent {
+            if percent != published {
+                published = percent;
                 let update = Command::UpdateMetadata(Box::new(move |meta| meta.intake = percent));
-                // the next iteration detects a closed channel
+                // The next iteration detects a closed channel.
                 let _ = control.send(update).await;
             }
         }

@@ -33,9 +33,10 @@ const METADATA_QUEUE: usize = 256;
 pub(super) fn threads<M: ShardMachine + 'static>(
     shards: u16,
 ) -> Result<Vec<ShardThread<M>>, StartError> {
-    let threads = (0..shards).map(ShardThread::start);
-    let threads: std::io::Result<_> = threads.collect();
-    threads.map_err(|source| system_error("a shard's thread", source))
+    (0..shards)
+        .map(ShardThread::start)
+        .collect::<std::io::Result<_>>()
+        .map_err(|source| system_error("a shard's thread", source))
 }
 
 /// Chooses the runtime for links. A single shard shares its thread with the fabric; with several
@@ -47,15 +48,25 @@ pub(super) fn link_runtime<M: ShardMachine + 'static>(threads: &[ShardThread<M>]
     }
 }
 
-/// Starts the fabric and queries the seeds for this node's incarnation number. Returns the node's
-/// identity, whether a running member responded, and the cluster parts.
+/// The result of [`join_cluster`].
+pub(super) struct Joined {
+    pub(super) identity: Identity,
+    /// Whether a running member has responded.
+    pub(super) has_members: bool,
+    /// `None` for a standalone node.
+    pub(super) cluster: Option<ClusterParts>,
+}
+
+/// Starts the fabric and queries the seeds for this node's incarnation number.
 pub(super) async fn join_cluster(
-    (config, recovery): (&NodeConfig, Option<&Recovery>),
+    config: &NodeConfig,
+    recovery: Option<&Recovery>,
     ports: &Arc<[ShardPort]>,
     clock: Clock,
     runtime: Handle,
-) -> Result<(Identity, bool, Option<ClusterParts>), StartError> {
-    let mut life = join::new_incarnation(1).map_err(|source| system_error("randomness", source))?;
+) -> Result<Joined, StartError> {
+    let mut incarnation =
+        join::new_incarnation(1).map_err(|source| system_error("randomness", source))?;
     let identity = |addr, incarnation| Identity {
         name: config.name.as_str().into(),
         addr,
@@ -63,20 +74,30 @@ pub(super) async fn join_cluster(
     };
     let Some(cluster) = &config.cluster else {
         let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        return Ok((identity(unspecified, life), false, None));
+        return Ok(Joined {
+            identity: identity(unspecified, incarnation),
+            has_members: false,
+            cluster: None,
+        });
     };
+
     let parts = start_fabric(&config.name, cluster, ports, clock, runtime)?;
     let responses = join::query_seeds(&parts.fabric, &cluster.seeds).await;
     if responses.count == 0 && !cluster.seeds.is_empty() {
         log::warn!(seeds = ?cluster.seeds, "no seed responded; starting alone");
     }
+
     let known = responses
         .known
         .max(recovery.map_or(0, Recovery::incarnation));
-    life.number = known.saturating_add(1);
-    parts.fabric.set_incarnation(life);
-    let identity = identity(parts.fabric.address(), life);
-    Ok((identity, responses.members > 0, Some(parts)))
+    incarnation.number = known.saturating_add(1);
+    parts.fabric.set_incarnation(incarnation);
+
+    Ok(Joined {
+        identity: identity(parts.fabric.address(), incarnation),
+        has_members: responses.members > 0,
+        cluster: Some(parts),
+    })
 }
 
 fn start_fabric(
@@ -86,7 +107,7 @@ fn start_fabric(
     clock: Clock,
     runtime: Handle,
 ) -> Result<ClusterParts, StartError> {
-    let (events, events_end) = mpsc::channel(control::EVENT_QUEUE);
+    let (events, event_receiver) = mpsc::channel(control::EVENT_QUEUE);
     let (metadata, inbound) = mpsc::channel(METADATA_QUEUE);
     let fabric = Fabric::start(FabricConfig {
         name,
@@ -100,9 +121,10 @@ fn start_fabric(
         metadata,
         link_runtime: runtime,
     })?;
+
     Ok(ClusterParts {
         fabric,
-        events: events_end,
+        events: event_receiver,
         inbound: Arc::new(tokio::sync::Mutex::new(inbound)),
         seeds: cluster.seeds.clone(),
     })
@@ -110,7 +132,7 @@ fn start_fabric(
 
 pub(super) fn preset(cluster: Option<&ClusterConfig>) -> MembershipConfig {
     cluster
-        .map(|one| one.membership)
+        .map(|cluster| cluster.membership)
         .unwrap_or_default()
         .timing()
 }
@@ -126,9 +148,11 @@ pub(super) fn sealer(config: &NodeConfig) -> Result<Arc<Sealer>, StartError> {
 }
 
 pub(super) fn random_keys() -> Result<SealKeys, StartError> {
-    let (key, secrets) = (seed()?, seed()?);
+    let key = seed()?;
+    let secrets = seed()?;
     let (position, stateless) = secrets.split_at(16);
     let half = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).unwrap_or_default();
+
     Ok(SealKeys {
         current: SealKey { id: 0, key },
         previous: None,
@@ -143,18 +167,24 @@ pub(super) fn own_metadata(
     sip: &[Listener],
     recovery: Option<&Recovery>,
 ) -> Metadata {
-    let labels = config.placement.labels.iter();
     Metadata {
         zone: config.zone.as_str().into(),
         site: config.placement.site.as_str().into(),
-        labels: labels.map(|label| label.as_str().into()).collect(),
+        labels: config
+            .placement
+            .labels
+            .iter()
+            .map(|label| label.as_str().into())
+            .collect(),
         intake: AdmissionWeight::new(&config.placement).percent(Instant::START),
         weight: config.weight,
         role: config.role,
         draining: false,
         sip: sip
             .iter()
-            .map(|one| format!("{}://{}", one.transport.uri_name(), one.advertise).into())
+            .map(|listener| {
+                format!("{}://{}", listener.transport.uri_name(), listener.advertise).into()
+            })
             .collect(),
         version: version.into(),
         wire: wire_max(config),
@@ -166,7 +196,7 @@ pub(super) fn own_metadata(
     }
 }
 
-/// Highest wire version this node speaks.
+/// The highest wire version that this node uses.
 pub(super) fn wire_max(config: &NodeConfig) -> u8 {
     config
         .cluster

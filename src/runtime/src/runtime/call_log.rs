@@ -15,10 +15,18 @@ use crate::util::{BatchPacer, spawn};
 /// The capacity of the queue of ended calls. Entries that do not fit are dropped and counted.
 const QUEUE_MAX: usize = 4_096;
 
+/// An entry of the queue.
+#[derive(Debug)]
+struct Entry {
+    end: Box<CallEnd>,
+    /// The number of entries that were dropped just before this one.
+    dropped_before: u64,
+}
+
 /// A shard's handle to its call log writer.
 #[derive(Debug)]
 pub(super) struct CallLog {
-    ends: mpsc::Sender<(Box<CallEnd>, u64)>,
+    ends: mpsc::Sender<Entry>,
     dropped: u64,
     /// Dropping this makes the writer flush the remaining entries immediately.
     _open: oneshot::Sender<()>,
@@ -30,28 +38,36 @@ impl CallLog {
         if !tracing::enabled!(target: "callring::calls", tracing::Level::INFO) {
             return None;
         }
-        let (ends, mut waiting) = mpsc::channel::<(Box<CallEnd>, u64)>(QUEUE_MAX);
+
+        let (ends, mut waiting) = mpsc::channel::<Entry>(QUEUE_MAX);
         let (open, mut closed) = oneshot::channel::<()>();
         spawn(async move {
-            let (mut batch, mut is_open) = (Vec::new(), true);
+            let mut batch = Vec::new();
+            let mut is_open = true;
             let mut pacer = BatchPacer::default();
             while waiting.recv_many(&mut batch, QUEUE_MAX).await > 0 {
                 let pause = pacer.pause_after(batch.len(), Instant::now());
-                for (end, left_out) in batch.drain(..) {
-                    if left_out > 0 {
+                for Entry {
+                    end,
+                    dropped_before,
+                } in batch.drain(..)
+                {
+                    if dropped_before > 0 {
                         log::warn!(
-                            left_out,
+                            left_out = dropped_before,
                             "calls ended faster than they could be logged; some log lines are \
                              missing"
                         );
                     }
                     log_call_end(&end);
                 }
+
                 if is_open && let Some(pause) = pause {
                     is_open = tokio::time::timeout(pause, &mut closed).await.is_err();
                 }
             }
         });
+
         Some(Self {
             ends,
             dropped: 0,
@@ -61,7 +77,10 @@ impl CallLog {
 
     /// Queues an ended call for logging.
     pub(super) fn push(&mut self, end: Box<CallEnd>) {
-        match self.ends.try_send((end, self.dropped)) {
+        match self.ends.try_send(Entry {
+            end,
+            dropped_before: self.dropped,
+        }) {
             Ok(()) => self.dropped = 0,
             Err(_) => self.dropped += 1,
         }
@@ -69,7 +88,7 @@ impl CallLog {
 }
 
 fn log_call_end(end: &CallEnd) {
-    macro_rules! tell {
+    macro_rules! log_end {
         ($target:literal, $text:literal) => {
             tracing::info!(
                 target: $target,
@@ -92,19 +111,20 @@ fn log_call_end(end: &CallEnd) {
             )
         };
     }
+
     match end.status {
         // Unauthenticated sources can cause any number of these, so they have their own log target,
         // which may be rate-limited.
-        401 | 403 | 407 => tell!("callring::refused", "call refused"),
-        _ => tell!("callring::calls", "call ended"),
+        401 | 403 | 407 => log_end!("callring::refused", "call refused"),
+        _ => log_end!("callring::calls", "call ended"),
     }
 }
 
 /// Logs the membership changes between two views.
 pub(super) fn log_member_changes(old: &View, new: &View) {
-    for (member, is) in changes(old, new) {
+    for (member, state) in changes(old, new) {
         let live = new.live().count();
-        tracing::info!(target: "callring::members", member, is, live, "member changed");
+        tracing::info!(target: "callring::members", member, is = state, live, "member changed");
     }
 }
 
@@ -114,24 +134,25 @@ fn changes<'a>(old: &View, new: &'a View) -> Vec<(&'a str, &'static str)> {
     for member in new.members() {
         let before = old.member(member.id);
         // This node's own state is not logged.
-        let known = before.is_some_and(|before| before.state == member.state);
-        if !known && member.id != new.me {
-            let is = match member.state {
+        let is_unchanged = before.is_some_and(|before| before.state == member.state);
+        if !is_unchanged && member.id != new.me {
+            let state = match member.state {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",
                 MemberState::Down => "down",
                 MemberState::Left => "left",
             };
-            found.push((&*member.name, is));
+            found.push((&*member.name, state));
         }
-        let drained = before.is_some_and(|before| before.meta.draining);
-        if member.meta.draining != drained && member.state.is_live() {
-            let is = if drained {
+
+        let was_draining = before.is_some_and(|before| before.meta.draining);
+        if member.meta.draining != was_draining && member.state.is_live() {
+            let state = if was_draining {
                 "taking calls again"
             } else {
                 "draining"
             };
-            found.push((&*member.name, is));
+            found.push((&*member.name, state));
         }
     }
     found

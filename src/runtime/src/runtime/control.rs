@@ -81,9 +81,9 @@ pub(super) struct ControlParts {
     pub(super) views: watch::Sender<Arc<View>>,
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) counters: Arc<NodeCounters>,
-    pub(super) twins: Arc<DuplicateDetector>,
+    pub(super) duplicates: Arc<DuplicateDetector>,
     /// The shards' reports on peers.
-    pub(super) board: Arc<PeerReports>,
+    pub(super) peer_reports: Arc<PeerReports>,
     /// Whether digest authentication is enabled.
     pub(super) uses_auth: bool,
     pub(super) cluster: Option<ClusterParts>,
@@ -102,19 +102,18 @@ pub(super) struct ControlTask {
     epoch_base: u64,
     commands: mpsc::Receiver<Command>,
     counters: Arc<NodeCounters>,
-    twins: Arc<DuplicateDetector>,
-    board: Arc<PeerReports>,
-    rounds: ReportTracker,
+    duplicates: Arc<DuplicateDetector>,
+    peer_reports: Arc<PeerReports>,
+    report_tracker: ReportTracker,
     /// `None` if digest authentication is disabled.
     nonce_epoch: Option<NonceEpoch>,
     cluster: Option<ClusterParts>,
     gossip: Option<MetadataGossip>,
     /// The metadata last passed to `membership`, by member.
     applied_metadata: BTreeMap<MemberId, Metadata>,
-    resolved: (
-        mpsc::Sender<Vec<SocketAddr>>,
-        mpsc::Receiver<Vec<SocketAddr>>,
-    ),
+    /// The queue through which DNS lookups of the seeds return their results.
+    resolved_sender: mpsc::Sender<Vec<SocketAddr>>,
+    resolved_receiver: mpsc::Receiver<Vec<SocketAddr>>,
     seeds: Vec<SocketAddr>,
     /// When this node last rejoined because a later incarnation with its name was known.
     last_rejoin: Option<Instant>,
@@ -135,8 +134,10 @@ impl ControlTask {
     pub(super) async fn start(parts: ControlParts) -> anyhow::Result<Self> {
         let mut rng = rng::from_seed(parts.seed);
         let now = parts.clock.now();
-        let own = rng::fork(&mut rng);
-        let membership = Membership::new(parts.identity, parts.config, own, now);
+        let membership_rng = rng::fork(&mut rng);
+        let membership = Membership::new(parts.identity, parts.config, membership_rng, now);
+        let (resolved_sender, resolved_receiver) = mpsc::channel(1);
+
         let mut control = Self {
             membership,
             config: parts.config,
@@ -148,18 +149,20 @@ impl ControlTask {
             epoch_base: 0,
             commands: parts.commands,
             counters: parts.counters,
-            twins: parts.twins,
-            board: parts.board,
-            rounds: ReportTracker::default(),
+            duplicates: parts.duplicates,
+            peer_reports: parts.peer_reports,
+            report_tracker: ReportTracker::default(),
             nonce_epoch: parts.uses_auth.then(|| NonceEpoch::new(now)),
             cluster: parts.cluster,
             gossip: None,
             applied_metadata: BTreeMap::new(),
-            resolved: mpsc::channel(1),
+            resolved_sender,
+            resolved_receiver,
             seeds: Vec::new(),
             last_rejoin: None,
             ticks: 0,
         };
+
         control.start_gossip().await?;
         control.apply_own_metadata();
         control.apply_effects().await;
@@ -170,17 +173,19 @@ impl ControlTask {
     pub(super) async fn run(mut self) {
         self.resolve_seeds();
         let (mut tick, _) = TimeGrid::shared().interval(TICK);
+
         loop {
             let distant = self.clock.now() + Duration::from_hours(1);
             let deadline = self.membership.next_deadline().unwrap_or(distant);
             let next = tokio::select! {
                 Some(event) = next_event(&mut self.cluster) => Wakeup::Event(event),
                 command = self.commands.recv() => Wakeup::Command(command),
-                Some(seeds) = self.resolved.1.recv() => Wakeup::Seeds(seeds),
-                () = self.board.urgent.notified() => Wakeup::PeerReports,
+                Some(seeds) = self.resolved_receiver.recv() => Wakeup::Seeds(seeds),
+                () = self.peer_reports.urgent.notified() => Wakeup::PeerReports,
                 _ = tick.tick() => Wakeup::Tick,
                 () = sleep_until(self.clock.wake_at(deadline)) => Wakeup::Deadline,
             };
+
             let now = self.clock.now();
             match next {
                 Wakeup::Event(event) => self.on_event(event).await,
@@ -223,6 +228,7 @@ impl ControlTask {
     async fn on_event(&mut self, event: FabricEvent) {
         let now = self.clock.now();
         self.membership.set_ceiling(ceiling());
+
         match event {
             FabricEvent::Gossip(from, bytes) => self.membership.handle_gossip(from, &bytes, now),
             FabricEvent::LinkUp(remote) => {
@@ -245,7 +251,7 @@ impl ControlTask {
             FabricEvent::Superseded(by) => self.rejoin(by).await,
             FabricEvent::Stopped(member) => {
                 if self.membership.view().is_live(member) {
-                    self.twins.note_stopped(member);
+                    self.duplicates.note_stopped(member);
                 }
             }
         }
@@ -258,56 +264,18 @@ impl ControlTask {
                 .refresh(self.membership.view(), self.clock.now())
                 .await;
         }
+
         self.exchange_peer_reports().await;
         self.update_nonce_epoch().await;
-        let Some(cluster) = &self.cluster else {
+        if self.cluster.is_none() {
             return;
-        };
+        }
+
         let now = self.clock.now();
-        let received = cluster.fabric.active_members();
-        if received.is_empty() {
-            cluster.fabric.check_all_ports();
-        }
-        for member in received {
-            self.membership.set_heard_as(member, now);
-        }
-        cluster.fabric.dial_due();
-        if self.ticks.is_multiple_of(LOSS_TICKS) {
-            cluster.fabric.sample_loss();
-        }
-        // A closed port proves that a member is dead. One member that is down is tried per turn.
-        if self.ticks.is_multiple_of(PORT_CHECK_TICKS) {
-            let members = self.membership.view().members().iter();
-            let down = Vec::from_iter(members.filter(|one| one.state == MemberState::Down));
-            let round = usize::try_from(self.ticks / PORT_CHECK_TICKS).unwrap_or_default();
-            if let Some(index) = round.checked_rem(down.len()) {
-                cluster
-                    .fabric
-                    .check_port(down[index].cluster_addr, down[index].id);
-            }
-        }
-        if let Some(gossip) = &mut self.gossip {
-            for (member, meta) in gossip.read() {
-                if self.applied_metadata.get(&member) != Some(&meta) {
-                    self.applied_metadata.insert(member, meta.clone());
-                    self.membership.set_metadata(member, meta);
-                    gossip.mark_changed(now);
-                }
-            }
-            if self.ticks.is_multiple_of(SPREAD_TICKS) {
-                let (me, view) = (self.membership.identity().addr, self.membership.view());
-                let others = view.live().map(|member| member.cluster_addr);
-                let others: Vec<SocketAddr> = others.filter(|one| *one != me).collect();
-                gossip.spread(&others, now);
-            }
-            if self.ticks.is_multiple_of(FETCH_TICKS) {
-                let view = self.membership.view();
-                for member in view.live().filter(|member| !member.known) {
-                    gossip.gossip_with(member.cluster_addr);
-                }
-            }
-        }
+        self.maintain_links(now);
+        self.exchange_metadata(now);
         self.publish_activity().await;
+
         if self.ticks.is_multiple_of(SEED_TICKS) {
             let view = self.membership.view().clone();
             self.applied_metadata
@@ -316,13 +284,80 @@ impl ControlTask {
         }
     }
 
+    /// Passes the links' activity to the membership protocol, and runs the fabric's periodic work.
+    fn maintain_links(&mut self, now: Instant) {
+        let Some(ClusterParts { fabric, .. }) = &self.cluster else {
+            return;
+        };
+
+        let active = fabric.active_members();
+        if active.is_empty() {
+            fabric.check_all_ports();
+        }
+        for member in active {
+            self.membership.set_heard_as(member, now);
+        }
+
+        fabric.dial_due();
+        if self.ticks.is_multiple_of(LOSS_TICKS) {
+            fabric.sample_loss();
+        }
+
+        // A closed port proves that a member is dead. One member that is down is tried per turn.
+        if self.ticks.is_multiple_of(PORT_CHECK_TICKS) {
+            let down: Vec<_> = self
+                .membership
+                .view()
+                .members()
+                .iter()
+                .filter(|member| member.state == MemberState::Down)
+                .collect();
+            let round = usize::try_from(self.ticks / PORT_CHECK_TICKS).unwrap_or_default();
+            if let Some(index) = round.checked_rem(down.len()) {
+                fabric.check_port(down[index].cluster_addr, down[index].id);
+            }
+        }
+    }
+
+    /// Passes changed metadata to the membership protocol, and starts the extra gossip rounds.
+    fn exchange_metadata(&mut self, now: Instant) {
+        let Some(gossip) = &mut self.gossip else {
+            return;
+        };
+
+        for (member, meta) in gossip.read() {
+            if self.applied_metadata.get(&member) != Some(&meta) {
+                self.applied_metadata.insert(member, meta.clone());
+                self.membership.set_metadata(member, meta);
+                gossip.mark_changed(now);
+            }
+        }
+
+        let view = self.membership.view();
+        if self.ticks.is_multiple_of(SPREAD_TICKS) {
+            let own_address = self.membership.identity().addr;
+            let others: Vec<SocketAddr> = view
+                .live()
+                .map(|member| member.cluster_addr)
+                .filter(|address| *address != own_address)
+                .collect();
+            gossip.spread(&others, now);
+        }
+        if self.ticks.is_multiple_of(FETCH_TICKS) {
+            for member in view.live().filter(|member| !member.known) {
+                gossip.gossip_with(member.cluster_addr);
+            }
+        }
+    }
+
     /// Publishes this node's load, and whether it is sending target refreshes, if either changed.
     async fn publish_activity(&mut self) {
-        let telling = self.counters.is_refreshing_targets();
-        if telling != self.meta.telling {
-            self.meta.telling = telling;
+        let is_refreshing = self.counters.is_refreshing_targets();
+        if is_refreshing != self.meta.telling {
+            self.meta.telling = is_refreshing;
             self.publish_own().await;
         }
+
         if self.ticks.is_multiple_of(LOAD_TICKS) {
             let load = quantise_load(self.counters.load());
             if load != self.meta.load {
@@ -337,19 +372,25 @@ impl ControlTask {
         let now = self.clock.now();
         let mut members = Vec::new();
         if let Some(gossip) = &mut self.gossip {
-            if let Some(own) = self.rounds.own(&self.board) {
+            if let Some(own) = self.report_tracker.own(&self.peer_reports) {
                 gossip.publish_peers(&own).await;
                 gossip.mark_changed(now);
             }
             members = gossip.read_peers();
         }
+
         let view = self.membership.view();
         let is_live = |member| view.is_live(member);
         let shards = self.ports.len();
-        let others = self.rounds.others(shards, &self.board, &members, is_live);
-        if let Some(gossip) = self.gossip.as_mut().filter(|_| !others.is_empty()) {
+        let others = self
+            .report_tracker
+            .others(shards, &self.peer_reports, &members, is_live);
+        if !others.is_empty()
+            && let Some(gossip) = &mut self.gossip
+        {
             gossip.mark_changed(now);
         }
+
         for (shard, report) in others {
             let input = LocalInput::Input(Input::Peers(report));
             let _ = self.ports[shard].local.send(input).await; // see `send_to_shards`
@@ -357,9 +398,11 @@ impl ControlTask {
     }
 
     async fn update_nonce_epoch(&mut self) {
-        let (Some(epoch), now) = (&mut self.nonce_epoch, self.clock.now()) else {
+        let now = self.clock.now();
+        let Some(epoch) = &mut self.nonce_epoch else {
             return;
         };
+
         let received = match &self.gossip {
             Some(gossip) => gossip.read_nonce_epoch().await,
             None => 0,
@@ -367,6 +410,7 @@ impl ControlTask {
         let Some(change) = epoch.update(received, now) else {
             return;
         };
+
         if let (EpochChange::Raised(number), Some(gossip)) = (change, &mut self.gossip) {
             gossip.publish_nonce_epoch(number).await;
             gossip.mark_changed(now);
@@ -398,12 +442,13 @@ impl ControlTask {
             later.epoch += self.epoch_base;
             Arc::new(later)
         };
+
         if let Some(cluster) = &self.cluster {
             cluster.fabric.set_view(&view);
         }
         log::debug!(epoch = view.epoch, live = view.live().count(), "view");
         call_log::log_member_changes(&self.views.borrow(), &view);
-        self.twins.note_view(&view, self.clock.now());
+        self.duplicates.note_view(&view, self.clock.now());
         self.views.send_replace(view.clone());
         self.send_to_shards(&Input::View(view)).await;
     }
@@ -414,13 +459,15 @@ impl ControlTask {
             "the other members declared this node down; rejoining with its calls"
         );
         self.send_to_shards(&Input::Renamed(me)).await;
+
         if let Some(cluster) = &self.cluster {
             cluster.fabric.set_incarnation(me.incarnation);
         }
         if let Some(gossip) = self.gossip.take() {
             gossip.stop().await;
         }
-        self.rounds.reset();
+        self.report_tracker.reset();
+
         if let Err(error) = self.start_gossip().await {
             log::error!(
                 %error,
@@ -437,17 +484,24 @@ impl ControlTask {
         let own = self.membership.identity();
         if by > own.incarnation {
             let node = own.member().node;
-            self.twins
+            self.duplicates
                 .note_superseded(node, &own.name, own.addr, by, now);
         }
-        let paused = |since| now.since(since) >= REJOIN_INTERVAL;
-        if !self.last_rejoin.is_none_or(paused) {
+
+        if self
+            .last_rejoin
+            .is_some_and(|at| now.since(at) < REJOIN_INTERVAL)
+        {
             return;
         }
         let old = self.membership.identity().clone();
-        let Some(number) = by.number.checked_add(1).filter(|_| by > old.incarnation) else {
+        if by <= old.incarnation {
+            return;
+        }
+        let Some(number) = by.number.checked_add(1) else {
             return;
         };
+
         log::warn!(
             known = by.number,
             "a member knows a later incarnation of this node, so it is rejoining; if this \
@@ -456,6 +510,7 @@ impl ControlTask {
         let Ok(incarnation) = join::new_incarnation(number) else {
             return;
         };
+
         let identity = Identity { incarnation, ..old };
         let me = identity.member();
         let view = self.membership.view().clone();
@@ -464,8 +519,9 @@ impl ControlTask {
         self.seeds.extend(others);
         self.applied_metadata.clear();
         self.last_rejoin = Some(now);
-        let own = rng::fork(&mut self.rng);
-        self.membership = Membership::new(identity, self.config, own, now);
+
+        let membership_rng = rng::fork(&mut self.rng);
+        self.membership = Membership::new(identity, self.config, membership_rng, now);
         self.on_new_incarnation(me).await;
         self.membership.join(&self.seeds, now);
     }
@@ -507,7 +563,8 @@ impl ControlTask {
         if let Some(cluster) = &self.cluster
             && !cluster.seeds.is_empty()
         {
-            let (seeds, resolved) = (cluster.seeds.clone(), self.resolved.0.clone());
+            let seeds = cluster.seeds.clone();
+            let resolved = self.resolved_sender.clone();
             spawn(async move {
                 let addresses = join::resolve_all(seeds).await;
                 // If the queue is full, an equally good result is already waiting.

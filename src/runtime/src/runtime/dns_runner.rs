@@ -38,23 +38,26 @@ impl DnsRunner {
     /// Starts a query. The result is sent to `port`.
     pub(crate) fn query(&self, query: Question, port: &ShardPort) {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
-        let (runner, local) = (self.clone(), port.local.clone());
+        let runner = self.clone();
+        let local = port.local.clone();
         self.runtime.spawn_boxed(async move {
             let reply = match permit {
                 Ok(_permit) => runner.dns.ask(&query).await,
                 Err(_) => Reply::Failed,
             };
+
             let counters = &runner.counters;
             match &reply {
-                Reply::Said { answer, .. } if answer.is_empty() => counters.dns_none.one(),
-                Reply::Said { .. } => counters.dns_answered.one(),
-                Reply::Failed => counters.dns_failed.one(),
+                Reply::Said { answer, .. } if answer.is_empty() => counters.dns_none.increment(),
+                Reply::Said { .. } => counters.dns_answered.increment(),
+                Reply::Failed => counters.dns_failed.increment(),
             }
-            // The node may be stopping.
+
             let input = Input::Resolved {
                 question: query,
                 reply,
             };
+            // This fails if the node is stopping.
             let _ = local.send(LocalInput::Input(input)).await;
         });
     }

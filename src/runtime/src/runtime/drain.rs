@@ -52,8 +52,9 @@ impl NodeRuntime {
     /// Whether another member may take this node's calls.
     fn has_successor(&self) -> bool {
         let view = self.view();
-        let may_take = |one: &MemberInfo| !one.known || one.takes_calls();
-        view.live().any(|one| one.id != view.me && may_take(one))
+        let may_take = |member: &MemberInfo| !member.known || member.takes_calls();
+        view.live()
+            .any(|member| member.id != view.me && may_take(member))
     }
 
     /// Drains before a stop. If no member can take its calls, a node waits for them to end only if
@@ -62,6 +63,7 @@ impl NodeRuntime {
         if self.hangs_up.load(Ordering::Relaxed) {
             self.wait_for_recovery().await;
         }
+
         let no_successor = async {
             loop {
                 // In the first pause, calls that are still ringing get a record.
@@ -72,6 +74,7 @@ impl NodeRuntime {
                 }
             }
         };
+
         tokio::select! {
             drained = self.drain(self.stop_timeout) => {
                 // A drain ignores calls that were restored or orphaned and are not yet adopted.
@@ -85,7 +88,9 @@ impl NodeRuntime {
                     let calls = self.remaining_calls().await.calls;
                     match self.store.as_ref().and_then(|store| store.problem()) {
                         None => log::info!(calls, "the calls stay in the store for a restart"),
-                        Some(why) => log::warn!(calls, why, "these calls may not be restored"),
+                        Some(problem) => {
+                            log::warn!(calls, why = problem, "these calls may not be restored");
+                        }
                     }
                 } else {
                     self.hang_up().await;
@@ -96,39 +101,44 @@ impl NodeRuntime {
     }
 
     pub(crate) async fn drain(&self, limit: Duration) -> Result<(), DrainTimeout> {
-        let until = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         // A handover can finish before the first poll.
         let owned = u64::from(self.counters.load());
         self.set_draining(true).await;
+
         let first = self.remaining_calls().await;
         let mut remaining = first;
         while remaining != DrainTimeout::default() {
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 if self.keeps_calls() || !self.is_alone() {
                     return Err(remaining);
                 }
                 self.hang_up().await;
                 return Ok(());
             }
-            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
             remaining = self.remaining_calls().await;
         }
+
         if first != remaining || owned > 0 {
             log::info!(calls = first.calls.max(owned), "drained");
             // Messages that have just arrived for those calls may still be in transit to their new
             // owners.
-            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
-            self.wait_for_target_refreshes(until).await;
+            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
+            self.wait_for_target_refreshes(deadline).await;
         }
-        self.hand_over_registrations(until).await;
-        self.move_connections(until).await;
+
+        self.hand_over_registrations(deadline).await;
+        self.move_connections(deadline).await;
         Ok(())
     }
 
     /// Waits for registrations to be handed over. Any that remain would have only one replica,
     /// possibly on the member that stops next.
-    async fn hand_over_registrations(&self, until: Instant) {
-        let users = self.wait_for_zero(Summary::registrations_left, until).await;
+    async fn hand_over_registrations(&self, deadline: Instant) {
+        let users = self
+            .wait_for_zero(Summary::registrations_left, deadline)
+            .await;
         if users > 0 {
             log::warn!(
                 users,
@@ -139,20 +149,22 @@ impl NodeRuntime {
 
     /// Waits while client connections are closed at a limited rate, which avoids a reconnection
     /// storm on the other members.
-    async fn move_connections(&self, until: Instant) {
+    async fn move_connections(&self, deadline: Instant) {
         if !self.views.borrow().leads_elsewhere() {
             return; // no other member to reconnect to
         }
+
         let connections = |summary: &Summary| summary.connections_left;
         let remaining = self.count(connections).await;
         if remaining == 0 {
             return;
         }
+
         log::info!(
             connections = remaining,
             "closing client connections so that endpoints reconnect to other members"
         );
-        let remaining = self.wait_for_zero(connections, until).await;
+        let remaining = self.wait_for_zero(connections, deadline).await;
         if remaining > 0 {
             log::warn!(
                 connections = remaining,
@@ -160,60 +172,65 @@ impl NodeRuntime {
                  least 5 + connections / `move_rate`"
             );
         }
-        // their last messages are still being forwarded
-        sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+
+        // The connections' last messages are still being forwarded.
+        sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
     }
 
     /// Waits until this node hosts no audio streams, because moving one resets its bot.
     pub(crate) async fn wait_for_streams(
         &self,
         streams: &(dyn Fn() -> usize + Sync),
-        until: Instant,
+        deadline: Instant,
     ) {
         let must_wait = || streams() > 0 && self.has_successor();
         if must_wait() {
             log::info!(streams = streams(), "waiting for the audio streams to end");
         }
+
         while must_wait() {
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 let text = "stopping with open audio streams; other members resume them";
                 return log::warn!(streams = streams(), "{text}");
             }
-            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
         }
     }
 
     /// Waits briefly for the sinks that work to confirm their CDRs.
     pub(crate) async fn wait_for_cdrs(&self) {
         let pending = |summary: &Summary| {
-            let working = summary
+            summary
                 .outcomes
                 .cdr_sinks
                 .iter()
-                .filter(|one| one.error.is_none());
-            working.map(|one| one.pending).sum()
+                .filter(|sink| sink.error.is_none())
+                .map(|sink| sink.pending)
+                .sum()
         };
         self.wait_for_zero(pending, Instant::now() + CDR_TIME).await;
     }
 
     /// Waits until `gauge` is zero or the deadline passes. Returns its last value.
-    async fn wait_for_zero(&self, gauge: fn(&Summary) -> u64, until: Instant) -> u64 {
+    async fn wait_for_zero(&self, gauge: fn(&Summary) -> u64, deadline: Instant) -> u64 {
         loop {
             let remaining = self.count(gauge).await;
-            if remaining == 0 || Instant::now() >= until {
+            if remaining == 0 || Instant::now() >= deadline {
                 return remaining;
             }
-            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+            sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
         }
     }
 
     async fn count(&self, gauge: fn(&Summary) -> u64) -> u64 {
-        let responses = self.ask(ControlRequest::Summary).await.into_iter();
-        let counts = responses.map(|answer| match answer {
-            ControlResponse::Summary(summary) => gauge(&summary),
-            _ => 0,
-        });
-        counts.sum()
+        let responses = self.query_shards(ControlRequest::Summary).await;
+        responses
+            .into_iter()
+            .map(|response| match response {
+                ControlResponse::Summary(summary) => gauge(&summary),
+                _ => 0,
+            })
+            .sum()
     }
 
     fn is_alone(&self) -> bool {
@@ -223,14 +240,15 @@ impl NodeRuntime {
     /// Waits until this node owns the restored calls that fall to it. A drain ignores the others,
     /// which would stay in the store.
     async fn wait_for_recovery(&self) {
-        let until = Instant::now() + self.stop_timeout;
-        while self.is_recovering().await && Instant::now() < until {
+        let deadline = Instant::now() + self.stop_timeout;
+        while self.is_recovering().await && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
+
         // A minority adopts nothing, so this wait is short.
-        let until = until.min(Instant::now() + ADOPTION_TIMEOUT);
+        let deadline = deadline.min(Instant::now() + ADOPTION_TIMEOUT);
         while self.live_calls().await.len() as u64 > self.remaining_calls().await.calls
-            && Instant::now() < until
+            && Instant::now() < deadline
         {
             sleep(POLL_INTERVAL).await;
         }
@@ -238,8 +256,9 @@ impl NodeRuntime {
 
     /// Ends the calls that no member takes over.
     async fn hang_up(&self) {
-        let until = Instant::now() + HANG_UP_TIME;
+        let deadline = Instant::now() + HANG_UP_TIME;
         let mut ended = BTreeSet::new();
+
         loop {
             // Calls can still arrive from members that are stopping too.
             let mut keys = self.live_calls().await;
@@ -250,20 +269,23 @@ impl NodeRuntime {
                     "no other node can take over the remaining calls, so they are hung up"
                 );
             }
+
             for key in keys {
                 let body = Bytes::from_static(HANG_UP);
-                let signal = self.ask(ControlRequest::Signal { key, body });
-                if timeout_at(until, signal).await.is_err() {
+                let signal = self.query_shards(ControlRequest::Signal { key, body });
+                if timeout_at(deadline, signal).await.is_err() {
                     break;
                 }
             }
+
             // Stay for the whole time: a BYE may need a retransmission, or another member may be
             // sending its own BYEs through this node.
-            if ended.is_empty() || Instant::now() >= until {
+            if ended.is_empty() || Instant::now() >= deadline {
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
+
         let calls = self.live_calls().await.len();
         if calls > 0 || self.is_recovering().await {
             log::warn!(calls, "stopping before every call has been hung up");
@@ -284,30 +306,37 @@ impl NodeRuntime {
             limit: usize::MAX,
             ..CallFilter::default()
         };
-        let calls = self.ask(ControlRequest::Calls(Box::new(filter))).await;
-        let calls = calls.into_iter().filter_map(|answer| match answer {
-            ControlResponse::Calls(calls) => Some(calls),
-            _ => None,
-        });
-        let live = calls
+        let responses = self
+            .query_shards(ControlRequest::Calls(Box::new(filter)))
+            .await;
+
+        responses
+            .into_iter()
+            .filter_map(|response| match response {
+                ControlResponse::Calls(calls) => Some(calls),
+                _ => None,
+            })
             .flatten()
-            .filter(|call| call.state != CallState::Ending);
-        live.map(|call| call.key).collect()
+            .filter(|call| call.state != CallState::Ending)
+            .map(|call| call.key)
+            .collect()
     }
 
     /// Waits until the new owners have sent target refreshes to endpoints that know only this
     /// node's address. Until then, this node forwards those endpoints' messages.
-    async fn wait_for_target_refreshes(&self, until: Instant) {
+    async fn wait_for_target_refreshes(&self, deadline: Instant) {
         let mut views = self.views.clone();
         let all_refreshed = |view: &Arc<View>| {
-            let mut others = view.live().filter(|info| info.id != view.me);
-            !others.any(|info| info.meta.telling)
+            !view
+                .live()
+                .any(|member| member.id != view.me && member.meta.telling)
         };
         if self.is_alone() || !self.has_node_scoped_address {
             return;
         }
-        sleep(GOSSIP_DELAY.min(until - Instant::now())).await;
-        if timeout_at(until, views.wait_for(all_refreshed))
+
+        sleep(GOSSIP_DELAY.min(deadline - Instant::now())).await;
+        if timeout_at(deadline, views.wait_for(all_refreshed))
             .await
             .is_err()
         {
@@ -319,13 +348,13 @@ impl NodeRuntime {
 
     /// Counts the calls that the node still owns.
     async fn remaining_calls(&self) -> DrainTimeout {
-        let responses = self.ask(ControlRequest::Summary).await;
+        let responses = self.query_shards(ControlRequest::Summary).await;
         let mut remaining = DrainTimeout {
             shards_mute: self.ports.len().saturating_sub(responses.len()),
             ..DrainTimeout::default()
         };
-        for answer in responses {
-            if let ControlResponse::Summary(summary) = answer {
+        for response in responses {
+            if let ControlResponse::Summary(summary) = response {
                 remaining.calls += summary.calls_owned;
                 remaining.in_setup += summary.in_setup;
             }

@@ -51,16 +51,18 @@ impl DuplicateDetector {
     pub(super) fn note_view(&self, view: &View, now: Instant) {
         let mut histories = locked(&self.0);
         histories.retain(|node, _| view.node(*node).is_some() || *node == view.me.node);
+
         for info in view.members().iter().filter(|info| info.id != view.me) {
-            let history = histories.entry(info.id.node);
-            let history =
-                history.or_insert_with(|| NameHistory::new(&info.name, info.cluster_addr));
+            let history = histories
+                .entry(info.id.node)
+                .or_insert_with(|| NameHistory::new(&info.name, info.cluster_addr));
             if history
                 .stopped
                 .take_if(|stopped| *stopped < info.id.incarnation)
                 .is_some()
             {
-                (history.current, history.previous) = (info.cluster_addr, None);
+                history.current = info.cluster_addr;
+                history.previous = None;
             }
             if !info.state.is_live() {
                 history.stopped = Some(info.id.incarnation);
@@ -75,10 +77,11 @@ impl DuplicateDetector {
             if history.current == info.cluster_addr {
                 continue;
             }
-            let back = |(before, until): (SocketAddr, Instant)| {
-                before == info.cluster_addr && now.since(until) < WINDOW
-            };
-            if history.previous.is_some_and(back) {
+
+            if let Some((address, last_used)) = history.previous
+                && address == info.cluster_addr
+                && now.since(last_used) < WINDOW
+            {
                 history.report(now);
             }
             history.previous = Some((history.current, now));
@@ -106,11 +109,14 @@ impl DuplicateDetector {
         let history = histories
             .entry(me)
             .or_insert_with(|| NameHistory::new(name, own));
+
         if history.superseded_by.replace(by) == Some(by) {
             return; // every member reports the same one, repeatedly
         }
-        let again = |(_, until): (SocketAddr, Instant)| now.since(until) < WINDOW;
-        if history.previous.is_some_and(again) {
+
+        if let Some((_, last_superseded)) = history.previous
+            && now.since(last_superseded) < WINDOW
+        {
             history.report(now);
         }
         history.previous = Some((own, now));
@@ -119,7 +125,8 @@ impl DuplicateDetector {
     /// Returns the duplicates detected within the window before `now`.
     pub(crate) fn found(&self, now: Instant) -> Vec<DuplicateNodeName> {
         let histories = locked(&self.0);
-        let lately =
+
+        let is_recent =
             |history: &&NameHistory| history.detected_at.is_some_and(|at| now.since(at) < WINDOW);
         let duplicate = |history: &NameHistory| {
             let before = history.previous.map(|(address, _)| address);
@@ -131,7 +138,12 @@ impl DuplicateDetector {
                 addresses,
             }
         };
-        histories.values().filter(lately).map(duplicate).collect()
+
+        histories
+            .values()
+            .filter(is_recent)
+            .map(duplicate)
+            .collect()
     }
 }
 
@@ -148,8 +160,8 @@ impl NameHistory {
     }
 
     fn report(&mut self, now: Instant) {
-        let known = self.detected_at.is_some_and(|at| now.since(at) < WINDOW);
-        if !known {
+        let is_reported = self.detected_at.is_some_and(|at| now.since(at) < WINDOW);
+        if !is_reported {
             log::error!(
                 name = self.name,
                 "two nodes are running with this name and disconnect each other; stop one, or \

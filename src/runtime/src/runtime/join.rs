@@ -44,6 +44,7 @@ pub(super) async fn query_seeds(fabric: &Arc<Fabric>, seeds: &[String]) -> SeedR
     for seed in seeds {
         queries.spawn(query_seed(fabric.clone(), seed.clone()));
     }
+
     let first = timeout(SEEDS_TIMEOUT, collect_next(&mut queries, &mut responses)).await;
     if first == Ok(true) {
         let _ = timeout(MORE_TIMEOUT, async {
@@ -54,6 +55,7 @@ pub(super) async fn query_seeds(fabric: &Arc<Fabric>, seeds: &[String]) -> SeedR
     responses
 }
 
+/// Waits for the next response and adds it to `responses`. Returns false if no query is left.
 async fn collect_next(
     queries: &mut JoinSet<Option<SeedResponse>>,
     responses: &mut SeedResponses,
@@ -77,6 +79,7 @@ async fn query_seed(fabric: Arc<Fabric>, seed: String) -> Option<SeedResponse> {
         if !addresses.is_empty() && addresses.iter().all(|address| *address == fabric.address()) {
             return None;
         }
+
         for address in addresses {
             if address == fabric.address() {
                 continue;
@@ -85,7 +88,8 @@ async fn query_seed(fabric: Arc<Fabric>, seed: String) -> Option<SeedResponse> {
                 Ok(response) => return Some(response),
                 // Often the seed has just not started yet. Log the reason once, in case that
                 // persists.
-                Err(error) if !std::mem::replace(&mut logged, true) => {
+                Err(error) if !logged => {
+                    logged = true;
                     log::info!(seed, %address, error, "cannot reach a seed yet");
                 }
                 Err(_) => {}

@@ -49,14 +49,22 @@ enum ListenerSockets {
 impl ListenerSockets {
     fn mark(&self, dscp: Dscp) -> io::Result<()> {
         match self {
-            Self::Datagrams(sockets) => sockets.iter().try_for_each(|one| dscp.mark(one)),
+            Self::Datagrams(sockets) => sockets.iter().try_for_each(|socket| dscp.mark(socket)),
             Self::Connections(socket) => dscp.mark(socket),
         }
     }
 }
 
-/// One shard's UDP sockets, each with its listener's index and advertised address.
-pub(super) type Sockets = Vec<(u16, UdpSocket, Arc<str>)>;
+/// One shard's socket of a UDP listener.
+pub(super) struct ShardSocket {
+    /// The listener's index.
+    pub(super) listener: u16,
+    pub(super) socket: UdpSocket,
+    pub(super) advertise: Arc<str>,
+}
+
+/// One shard's UDP sockets.
+pub(super) type Sockets = Vec<ShardSocket>;
 
 /// Binds all configured listeners.
 pub(super) fn listen(
@@ -64,21 +72,39 @@ pub(super) fn listen(
     sealer: &tokio::sync::watch::Receiver<Arc<Sealer>>,
 ) -> Result<BoundListeners, StartError> {
     let shards = config.shards;
-    let bound = config.sip.iter().map(|listener| bind(listener, shards));
-    let bound: Vec<BoundListener> = bound.collect::<Result<_, _>>()?;
+    let bound: Vec<BoundListener> = config
+        .sip
+        .iter()
+        .map(|listener| bind(listener, shards))
+        .collect::<Result<_, _>>()?;
     if let Some(dscp) = config.dscp {
-        let marked = bound.iter().try_for_each(|one| one.sockets.mark(dscp));
-        let what = "cannot set the DSCP of a SIP listener";
-        marked.map_err(|source| StartError::System { what, source })?;
+        for listener in &bound {
+            listener
+                .sockets
+                .mark(dscp)
+                .map_err(|source| StartError::System {
+                    what: "cannot set the DSCP of a SIP listener",
+                    source,
+                })?;
+        }
     }
-    let address = |one: &BoundListener| (one.address, one.descriptor.advertise.clone());
-    let url = |one: &BoundListener| {
-        let transport = one.descriptor.transport.uri_name();
-        format!("{transport}://{}", one.address)
-    };
-    let descriptors = bound.iter().map(|one| one.descriptor.clone()).collect();
-    let addresses = bound.iter().map(address).collect();
-    let urls = bound.iter().map(url).collect();
+
+    let descriptors = bound
+        .iter()
+        .map(|listener| listener.descriptor.clone())
+        .collect();
+    let addresses = bound
+        .iter()
+        .map(|listener| (listener.address, listener.descriptor.advertise.clone()))
+        .collect();
+    let urls = bound
+        .iter()
+        .map(|listener| {
+            let transport = listener.descriptor.transport.uri_name();
+            format!("{transport}://{}", listener.address)
+        })
+        .collect();
+
     let (sockets, stream_listeners) = split_sockets(bound, shards);
     Ok(BoundListeners {
         descriptors,
@@ -94,20 +120,25 @@ fn bind(listener: &SipListener, shards: u16) -> Result<BoundListener, StartError
     let sockets = if listener.transport.is_stream() {
         bind_tcp(listen).map(|(address, socket)| (address, ListenerSockets::Connections(socket)))
     } else {
-        udp::bind(listen, shards).map(|(address, all)| (address, ListenerSockets::Datagrams(all)))
+        udp::bind(listen, shards)
+            .map(|(address, sockets)| (address, ListenerSockets::Datagrams(sockets)))
     };
     let (address, sockets) = sockets.map_err(|source| StartError::Bind {
         address: listen,
         source,
     })?;
+
     let advertise = match &listener.advertise {
         Some(name) => name.as_str().into(),
         None if address.ip().is_unspecified() => {
-            let what = "SIP listener";
-            return Err(StartError::NoAddress { what, address });
+            return Err(StartError::NoAddress {
+                what: "SIP listener",
+                address,
+            });
         }
         None => address.to_string().into(),
     };
+
     Ok(BoundListener {
         address,
         descriptor: Listener {
@@ -152,6 +183,7 @@ pub fn open(listen: SocketAddr, freebind: bool) -> io::Result<TcpListener> {
     } else if freebind {
         socket.set_freebind_v4(true)?;
     }
+
     socket.set_nonblocking(true)?;
     socket.bind(&listen.into())?;
     socket.listen(BACKLOG)?;
@@ -170,7 +202,11 @@ fn split_sockets(
         match listener.sockets {
             ListenerSockets::Datagrams(sockets) => {
                 for (row, socket) in rows.iter_mut().zip(sockets) {
-                    row.push((index, socket, advertise.clone()));
+                    row.push(ShardSocket {
+                        listener: index,
+                        socket,
+                        advertise: advertise.clone(),
+                    });
                 }
             }
             ListenerSockets::Connections(socket) => streams.push(BoundStreamListener {
@@ -181,5 +217,6 @@ fn split_sockets(
             }),
         }
     }
+
     (rows, streams)
 }

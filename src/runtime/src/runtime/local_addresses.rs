@@ -47,11 +47,13 @@ impl LocalAddresses {
             return number(slot);
         }
         drop(rows);
+
         let mut rows = write_locked(&self.rows);
         let Some(row) = rows.get_mut(usize::from(listener)) else {
             return listener;
         };
         row.resize(SLOTS, None);
+
         let free = probe(local).find(|slot| row[*slot].is_none_or(|known| known == local));
         let Some(slot) = free else {
             return listener;
@@ -75,8 +77,8 @@ impl LocalAddresses {
     }
 
     fn number_of_slot(&self, listener: u16, slot: usize) -> Option<u16> {
-        let turns = u16::try_from(slot).ok()?.checked_add(1)?;
-        self.listeners.checked_mul(turns)?.checked_add(listener)
+        let multiple = u16::try_from(slot).ok()?.checked_add(1)?;
+        self.listeners.checked_mul(multiple)?.checked_add(listener)
     }
 }
 

@@ -54,7 +54,7 @@ const COMPLETE: &str = "complete";
 /// The key prefix for reports on named peers.
 const PEER: &str = "peer.";
 /// The key of the nonce epoch.
-const ERA: &str = "era";
+const NONCE_EPOCH_KEY: &str = "era";
 /// The maximum number of SIP listeners, and of labels, read from a member's metadata.
 const LISTED_MAX: usize = 16;
 
@@ -74,7 +74,7 @@ pub(crate) struct MetadataGossip {
     /// chitchat's versions of this node's state. An unexpected change means that another member
     /// wrote to it.
     versions: (u64, u64),
-    said: VerifiedMetadata,
+    verified: VerifiedMetadata,
     revoked: watch::Receiver<Revocations>,
     /// When chitchat was last restarted.
     last_restart: Option<Instant>,
@@ -119,6 +119,7 @@ impl MetadataGossip {
             Signer::new(&fabric.pki.key_pem).context("cannot sign with the node's private key")?;
         let revoked = fabric.revoked.subscribe();
         let transport = FabricTransport { fabric, inbound };
+
         let mut gossip = Self {
             handle: spawn(me, &me.name, &transport).await?,
             transport,
@@ -127,7 +128,7 @@ impl MetadataGossip {
             own: Keys::new(),
             serial: 0,
             versions: (0, 0),
-            said: VerifiedMetadata::default(),
+            verified: VerifiedMetadata::default(),
             revoked,
             last_restart: None,
             last_change: None,
@@ -141,6 +142,7 @@ impl MetadataGossip {
         self.own.extend(keys);
         self.serial += 1;
         let proof = proof(&self.signer, self.me.incarnation, self.serial, &self.own);
+
         let chitchat = self.handle.chitchat();
         let mut chitchat = chitchat.lock().await;
         let state = chitchat.self_node_state();
@@ -162,36 +164,42 @@ impl MetadataGossip {
     /// revocation.
     pub(crate) async fn refresh(&mut self, view: &View, now: Instant) {
         let forged = self.handle.with_chitchat(|chitchat| {
-            self.said.refresh(chitchat.node_states(), view);
+            self.verified.refresh(chitchat.node_states(), view);
             chitchat.self_node_state().monotonic_property() != self.versions
         });
+        let is_forged = forged.await;
         // chitchat panics on inconsistent input.
-        let corrupted = forged.await || self.has_ended();
-        let due = corrupted || self.revoked.has_changed().unwrap_or_default();
-        if !due
-            || self
-                .last_restart
-                .is_some_and(|at| now.since(at) < RESTART_INTERVAL)
-        {
+        let corrupted = is_forged || self.has_ended();
+        let is_due = corrupted || self.revoked.has_changed().unwrap_or_default();
+        let has_just_restarted = self
+            .last_restart
+            .is_some_and(|at| now.since(at) < RESTART_INTERVAL);
+        if !is_due || has_just_restarted {
             return;
         }
+
         if corrupted {
             log::warn!("a member forged this node's metadata; a private key may be stolen");
         }
         self.revoked.mark_unchanged();
         self.last_restart = Some(now);
         self.handle.abort();
+
         let name = format!(
             "{}/{:x}",
             self.me.name,
             getrandom::u64().unwrap_or(self.serial)
         );
         match spawn(&self.me, &name, &self.transport).await {
-            Ok(handle) => (self.handle, self.versions) = (handle, (0, 0)),
+            Ok(handle) => {
+                self.handle = handle;
+                self.versions = (0, 0);
+            }
             Err(error) => {
                 return log::warn!(%error, "cannot publish this node's metadata for now");
             }
         }
+
         self.set_keys([]).await;
         self.mark_changed(now);
     }
@@ -206,7 +214,7 @@ impl MetadataGossip {
     /// Records a new link's certificate for verifying the member's metadata, and gossips with the
     /// member.
     pub(crate) fn on_link_up(&mut self, remote: &RemoteMember) {
-        self.said.on_link_up(remote);
+        self.verified.on_link_up(remote);
         self.gossip_with(remote.address);
     }
 
@@ -218,7 +226,7 @@ impl MetadataGossip {
     /// Returns the known metadata of every other member.
     pub(crate) fn read(&self) -> Vec<(MemberId, Metadata)> {
         let meta = |keys: &Keys| read(|key| keys.get(key).map(String::as_str));
-        self.said
+        self.verified
             .all()
             .filter_map(|(id, keys)| Some((id, meta(keys)?)))
             .collect()
@@ -234,20 +242,29 @@ impl MetadataGossip {
 
     /// Returns the other members' peer reports.
     pub(crate) fn read_peers(&self) -> Vec<(MemberId, PeerReportMap)> {
-        let all = self.said.all().map(|(id, keys)| {
-            let reports = keys.iter().filter_map(|(key, value)| {
-                let name = key.strip_prefix(PEER)?;
-                let is_idle = value == peer_gossip::IDLE && peer_gossip::is_of_peer(name);
-                (!is_idle).then(|| (name.to_owned(), peer_gossip::read(value)))
-            });
-            (id, reports.collect::<PeerReportMap>())
-        });
-        all.filter(|(_, reports)| !reports.is_empty()).collect()
+        let reports_of = |keys: &Keys| -> PeerReportMap {
+            keys.iter()
+                .filter_map(|(key, value)| {
+                    let name = key.strip_prefix(PEER)?;
+                    if value == peer_gossip::IDLE && peer_gossip::is_of_peer(name) {
+                        return None;
+                    }
+                    Some((name.to_owned(), peer_gossip::read(value)))
+                })
+                .collect()
+        };
+
+        self.verified
+            .all()
+            .map(|(id, keys)| (id, reports_of(keys)))
+            .filter(|(_, reports)| !reports.is_empty())
+            .collect()
     }
 
     /// Publishes this node's nonce epoch.
     pub(crate) async fn publish_nonce_epoch(&mut self, epoch: u32) {
-        self.set_keys([(ERA.to_owned(), epoch.to_string())]).await;
+        self.set_keys([(NONCE_EPOCH_KEY.to_owned(), epoch.to_string())])
+            .await;
     }
 
     /// Returns the highest nonce epoch in gossip. Values above the ceiling are ignored, so that no
@@ -255,10 +272,11 @@ impl MetadataGossip {
     pub(crate) async fn read_nonce_epoch(&self) -> u32 {
         self.handle
             .with_chitchat(|chitchat| {
-                let states = chitchat.node_states().values();
-                let epochs = states.filter_map(|state| state.get(ERA)?.parse().ok());
                 let max = ceiling();
-                epochs
+                chitchat
+                    .node_states()
+                    .values()
+                    .filter_map(|state| state.get(NONCE_EPOCH_KEY)?.parse().ok())
                     .filter(|epoch| *epoch <= max)
                     .max()
                     .unwrap_or_default()
@@ -276,19 +294,23 @@ impl MetadataGossip {
         self.last_change = self
             .last_change
             .filter(|since| now.since(*since) < SPREAD_TIME);
-        if self.last_change.is_some() {
-            // The random offset only keeps nodes from all contacting the same members.
-            let random = getrandom::u32()
-                .ok()
-                .and_then(|random| usize::try_from(random).ok());
-            let from = random
-                .unwrap_or_default()
-                .checked_rem(members.len())
-                .unwrap_or_default();
-            let targets = members.iter().cycle().skip(from);
-            for member in targets.take(members.len().min(FANOUT)) {
-                self.gossip_with(*member);
-            }
+        if self.last_change.is_none() {
+            return;
+        }
+
+        // The random offset only keeps nodes from all contacting the same members.
+        let random = getrandom::u32()
+            .ok()
+            .and_then(|random| usize::try_from(random).ok())
+            .unwrap_or_default();
+        let offset = random.checked_rem(members.len()).unwrap_or_default();
+        for member in members
+            .iter()
+            .cycle()
+            .skip(offset)
+            .take(members.len().min(FANOUT))
+        {
+            self.gossip_with(*member);
         }
     }
 
@@ -324,13 +346,16 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
         Role::Member => "member",
         Role::Edge => "edge",
     };
+
+    let cold_start = &meta.night;
+    let is_unread = cold_start.is_store_unread();
     // Release 3bb3eee would take the in-memory marker for a list of members.
-    let is_unread = meta.night.is_store_unread();
-    let night = if is_unread {
+    let published_cold_start = if is_unread {
         ColdStartState::Woke([].into())
     } else {
-        meta.night.clone()
+        cold_start.clone()
     };
+
     [
         ("zone", meta.zone.to_string()),
         ("site", meta.site.to_string()),
@@ -346,7 +371,7 @@ fn write(meta: &Metadata) -> Vec<(String, String)> {
         ("config_hash", format!("{:016x}", meta.config_hash)),
         ("load", meta.load.to_string()),
         ("telling", meta.telling.to_string()),
-        ("night", serde_json::json!(night).to_string()),
+        ("night", serde_json::json!(published_cold_start).to_string()),
         ("store_unread", is_unread.to_string()),
         (COMPLETE, "1".to_owned()),
     ]
@@ -363,6 +388,7 @@ fn read<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Metadata> {
     let small = |key: &str| number(key).and_then(|value| u16::try_from(value).ok());
     let sip = get("sip").unwrap_or_default().split_whitespace();
     let labels = get("labels").unwrap_or_default().split_whitespace();
+
     Some(Metadata {
         zone: get("zone").unwrap_or_default().into(),
         site: get("site").unwrap_or_default().into(),

@@ -17,7 +17,8 @@ use tokio::time::timeout;
 
 use super::admission_weight::AdmissionWeight;
 use super::assemble::{
-    join_cluster, link_runtime, own_metadata, preset, sealer, seed, system_error, threads, wire_max,
+    Joined, join_cluster, link_runtime, own_metadata, preset, sealer, seed, system_error, threads,
+    wire_max,
 };
 use super::config::{NodeConfig, SipLimits, StartError};
 use super::connections::{
@@ -80,7 +81,7 @@ pub struct NodeRuntime {
     pub(super) threads: Mutex<Vec<JoinHandle<()>>>,
     failed: watch::Receiver<Option<String>>,
     pub(crate) stop_timeout: Duration,
-    pub(crate) stop_asked: watch::Sender<bool>,
+    pub(crate) stop_requested: watch::Sender<bool>,
     pub(super) stopping: tokio::sync::Mutex<bool>,
     pub(crate) sealer: watch::Sender<Arc<Sealer>>,
     /// A round-robin counter that picks the shard for an originated call.
@@ -100,21 +101,31 @@ impl NodeRuntime {
         let clock = Clock::start();
         let (sealer, keys) = watch::channel(sealer(&config)?);
         let listening = listen(&config, &keys)?;
-        let (listeners, threads) = (&listening.descriptors, threads(config.shards)?);
+
+        let listeners = &listening.descriptors;
+        let threads = threads(config.shards)?;
         let (ports, queues): (Vec<_>, Vec<_>) = (0..config.shards).map(|_| port()).unzip();
         let ports: Arc<[ShardPort]> = ports.into();
-        let (counters, first_keys) = (Arc::<NodeCounters>::default(), keys.borrow().clone());
+
+        let counters = Arc::<NodeCounters>::default();
+        let first_keys = keys.borrow().clone();
         let recovery = read_store(&config, &first_keys, &counters).await;
-        let (settings, links) = ((&config, recovery.as_ref()), link_runtime(&threads));
-        let (identity, has_members, cluster) = join_cluster(settings, &ports, clock, links).await?;
-        let (me, (failed, failed_end)) = (identity.member(), watch::channel(None));
-        let (commands, commands_end) = mpsc::channel(COMMAND_QUEUE);
-        let (views, views_end) = watch::channel(Arc::new(View::new(0, me, Vec::new())));
+        let links = link_runtime(&threads);
+        let Joined {
+            identity,
+            has_members,
+            cluster,
+        } = join_cluster(&config, recovery.as_ref(), &ports, clock, links).await?;
+
+        let me = identity.member();
+        let (failed, failed_receiver) = watch::channel(None);
+        let (commands, command_receiver) = mpsc::channel(COMMAND_QUEUE);
+        let (views, view_receiver) = watch::channel(Arc::new(View::new(0, me, Vec::new())));
         let node = Self {
             name: config.name.clone(),
             sip: listening.addresses,
             urls: listening.urls,
-            views: views_end,
+            views: view_receiver,
             ports: ports.clone(),
             counters,
             tasks: config.tasks.clone(),
@@ -131,20 +142,24 @@ impl NodeRuntime {
             fabric: cluster.as_ref().map(|parts| parts.fabric.clone()),
             commands,
             threads: Mutex::default(),
-            failed: failed_end,
+            failed: failed_receiver,
             stop_timeout: config.stop_timeout,
-            stop_asked: watch::Sender::new(false),
+            stop_requested: watch::Sender::new(false),
             sealer,
             next_shard: AtomicUsize::new(0),
-            has_node_scoped_address: listeners.iter().any(|one| one.scope == Scope::Node),
+            has_node_scoped_address: listeners
+                .iter()
+                .any(|listener| listener.scope == Scope::Node),
             stopping: tokio::sync::Mutex::new(false),
         };
+
         let context = node.init_connection_context(me, config.limits);
         let joined_by = (has_members || recovery.is_some()).then(|| clock.now() + JOIN_TIMEOUT);
         let dialer = Dialer::new(&context, &listening.streams, node.bound());
-        let shards = node.shards(listeners, (me, joined_by), dialer);
+        let shards = node.shards(listeners, me, joined_by, dialer);
         let inputs = queues.into_iter().zip(listening.sockets);
         shards.start(threads.into_iter().zip(inputs), &config, &build, &failed)?;
+
         let parts = ControlParts {
             identity,
             config: preset(config.cluster.as_ref()),
@@ -153,16 +168,17 @@ impl NodeRuntime {
             clock,
             ports,
             views,
-            commands: commands_end,
+            commands: command_receiver,
             counters: node.counters.clone(),
-            twins: node.duplicates.clone(),
-            board: node.peer_reports.clone(),
+            duplicates: node.duplicates.clone(),
+            peer_reports: node.peer_reports.clone(),
             uses_auth: config.apps.has_users(),
             cluster,
         };
         node.start_control(parts, &config, has_members).await?;
-        let streams = listening.streams;
-        node.start_accepting(recovery, streams, &context).await?;
+
+        node.start_accepting(recovery, listening.streams, &context)
+            .await?;
         Ok(node)
     }
 
@@ -180,9 +196,12 @@ impl NodeRuntime {
                 fabric: self.fabric.as_ref().map(Arc::downgrade).unwrap_or_default(),
                 commands: self.commands.downgrade(),
             });
-            let ran = recovery.run(host, self.views.clone(), self.clock).await;
-            ran.map_err(|source| system_error("the store's thread", source))?;
+            recovery
+                .run(host, self.views.clone(), self.clock)
+                .await
+                .map_err(|source| system_error("the store's thread", source))?;
         }
+
         // This runs only once.
         let _ = self
             .streams
@@ -193,19 +212,20 @@ impl NodeRuntime {
     /// Collects what is needed to start the shards.
     fn shards(
         &self,
-        named: &[Listener],
-        (me, joined_by): (MemberId, Option<Instant>),
+        listeners: &[Listener],
+        me: MemberId,
+        joined_by: Option<Instant>,
         dialer: Dialer,
     ) -> ShardLauncher<'_> {
-        let listeners = u16::try_from(named.len()).unwrap_or(u16::MAX);
+        let listener_count = u16::try_from(listeners.len()).unwrap_or(u16::MAX);
         ShardLauncher {
             runtime: self,
             tasks: TaskRunner::new(self.tasks.clone(), self.counters.clone()),
-            locals: Arc::new(LocalAddresses::new(listeners)),
+            locals: Arc::new(LocalAddresses::new(listener_count)),
             dialer,
             peer_reports: self.peer_reports.clone(),
             me,
-            listeners: named.to_vec(),
+            listeners: listeners.to_vec(),
             joined_by,
         }
     }
@@ -236,11 +256,10 @@ impl NodeRuntime {
             .await
             .map_err(|error| system_error("metadata gossip", std::io::Error::other(error)))?;
         spawn(control.run());
-        let (weight, own) = (
-            AdmissionWeight::new(&config.placement),
-            self.counters.clone(),
-        );
-        spawn(weight.run((self.clock, own), self.commands.downgrade()));
+
+        let weight = AdmissionWeight::new(&config.placement);
+        spawn(weight.run(self.clock, self.counters.clone(), self.commands.downgrade()));
+
         if has_members {
             self.wait_for_members().await;
         }
@@ -259,8 +278,8 @@ impl NodeRuntime {
     async fn wait_for_members(&self) {
         let mut views = self.views.clone();
         let has_members = |view: &Arc<View>| {
-            let mut live = view.live();
-            live.any(|member| member.id != view.me && member.known)
+            view.live()
+                .any(|member| member.id != view.me && member.known)
         };
         if timeout(JOIN_TIMEOUT, views.wait_for(has_members))
             .await
@@ -336,8 +355,12 @@ async fn read_store(
     counters: &NodeCounters,
 ) -> Option<Recovery> {
     let holds_records = config.cluster.is_some() && config.role == Role::Member;
-    let options = config.store.clone().filter(|_| holds_records)?;
-    Some(Recovery::read(options, sealer, &|| counters.store_failures.one()).await)
+    if !holds_records {
+        return None;
+    }
+
+    let options = config.store.clone()?;
+    Some(Recovery::read(options, sealer, &|| counters.store_failures.increment()).await)
 }
 
 fn check(config: &NodeConfig) -> Result<(), StartError> {
@@ -374,13 +397,15 @@ impl ShardLauncher<'_> {
         build: &(impl Fn(ShardConfig) -> M + Clone + Send + 'static),
         failed: &watch::Sender<Option<String>>,
     ) -> Result<(), StartError> {
-        for (shard, (thread, own)) in (0..).zip(threads) {
-            let (parts, core) = (
-                self.parts(shard, own, config),
-                self.shard_config(shard, config)?,
-            );
-            let fabric = self.runtime.fabric.clone();
-            let colocated = fabric.filter(|_| config.shards == 1);
+        for (shard, (thread, (queues, sockets))) in (0..).zip(threads) {
+            let parts = self.parts(shard, queues, sockets, config);
+            let core = self.shard_config(shard, config)?;
+            let colocated = if config.shards == 1 {
+                self.runtime.fabric.clone()
+            } else {
+                None
+            };
+
             let build = build.clone();
             let thread = thread.run(
                 parts,
@@ -396,7 +421,8 @@ impl ShardLauncher<'_> {
     fn parts(
         &self,
         shard: u16,
-        (queues, sockets): (ShardQueues, Sockets),
+        queues: ShardQueues,
+        sockets: Sockets,
         config: &NodeConfig,
     ) -> ShardParts {
         ShardParts {
@@ -412,7 +438,7 @@ impl ShardLauncher<'_> {
             dns: DnsRunner::new(self.runtime.counters.clone()),
             dialer: self.dialer.clone(),
             peer_reports: self.peer_reports.clone(),
-            memory: MemoryMonitor::new(config.apps.granted().and_then(|one| one.memory_mb)),
+            memory: MemoryMonitor::new(config.apps.granted().and_then(|quotas| quotas.memory_mb)),
         }
     }
 

@@ -41,6 +41,7 @@ impl NonceEpoch {
         } else {
             return None;
         };
+
         let (EpochChange::Received(number) | EpochChange::Raised(number)) = next;
         *self = Self { number, since: now };
         Some(next)

@@ -52,8 +52,9 @@ impl PeerReports {
     #[cfg(feature = "server")]
     pub fn set_drain(&self, server: SocketAddr, mode: DrainMode) {
         let mut drains = locked(&self.drains);
-        let known = DrainSetting::all(&drains).find(|(one, _)| *one == server);
-        let version = known.map_or(0, |(_, one)| one.version) + 1;
+        let known = DrainSetting::all(&drains).find(|(address, _)| *address == server);
+        let version = known.map_or(0, |(_, setting)| setting.version) + 1;
+
         drains.extend([DrainSetting { version, mode }.report(server)]);
         self.urgent.notify_one();
     }
@@ -61,18 +62,20 @@ impl PeerReports {
     /// Stores the aggregate of the other members, and returns it with the latest drain settings.
     fn update_members(&self, members: &PeerReportMap) -> PeerReportMap {
         locked(&self.members).clone_from(members);
+
         let mut drains = locked(&self.drains);
         let merged = merge_reports([members, &*drains]);
         *drains = DrainSetting::all(&merged)
-            .map(|(server, one)| one.report(server))
+            .map(|(server, setting)| setting.report(server))
             .collect();
         merged
     }
 
     /// Replaces a shard's report. Idle peers are left out, so that they cost nothing at each tick.
     pub(crate) fn put(&self, shard: u16, mut report: PeerReportMap) {
-        report.retain(|name, one| !is_of_peer(name) || *one != PeerReport::default());
+        report.retain(|name, peer| !is_of_peer(name) || *peer != PeerReport::default());
         let shard = usize::from(shard);
+
         let mut reports = locked(&self.reports);
         if reports.len() <= shard {
             reports.resize_with(shard + 1, PeerReportMap::new);
@@ -96,11 +99,12 @@ pub(crate) struct ReportTracker {
 impl ReportTracker {
     /// Returns this node's aggregate if it has changed since it was last published.
     /// A peer that has become idle has an empty report, which replaces the published one.
-    pub(crate) fn own(&mut self, board: &PeerReports) -> Option<PeerReportMap> {
-        let mut own = board.of_node();
+    pub(crate) fn own(&mut self, peer_reports: &PeerReports) -> Option<PeerReportMap> {
+        let mut own = peer_reports.of_node();
         if own == self.published {
             return None;
         }
+
         let before = std::mem::replace(&mut self.published, own.clone());
         for name in before.into_keys().filter(|name| is_of_peer(name)) {
             own.entry(name).or_default();
@@ -118,34 +122,41 @@ impl ReportTracker {
     pub(crate) fn others(
         &mut self,
         shards: usize,
-        board: &PeerReports,
+        peer_reports: &PeerReports,
         members: &[(MemberId, PeerReportMap)],
         is_live: impl Fn(MemberId) -> bool,
     ) -> Vec<(usize, Arc<PeerReportMap>)> {
-        let reports = locked(&board.reports).clone();
-        let live = members.iter().filter(|(member, _)| is_live(*member));
-        let live = board.update_members(&merge_reports(live.map(|(_, report)| report)));
+        let reports = locked(&peer_reports.reports).clone();
+        let of_live = members
+            .iter()
+            .filter(|(member, _)| is_live(*member))
+            .map(|(_, report)| report);
+        let live = peer_reports.update_members(&merge_reports(of_live));
+
         self.sent.resize_with(shards, Arc::default);
-        let mut new = Vec::new();
+        let mut changed = Vec::new();
         for (shard, sent) in self.sent.iter_mut().enumerate() {
-            let siblings = reports.iter().enumerate().filter(|(at, _)| *at != shard);
-            let siblings = siblings.map(|(_, report)| report);
+            let siblings = reports
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| *index != shard)
+                .map(|(_, report)| report);
             let report = merge_reports(std::iter::once(&live).chain(siblings));
             if report != **sent {
                 *sent = Arc::new(report);
-                new.push((shard, Arc::clone(sent)));
+                changed.push((shard, Arc::clone(sent)));
             }
         }
-        new
+        changed
     }
 }
 
 /// Encodes a report as a metadata value: calls, rates and unreachable addresses. In `12 5+7 -` the
 /// peer is not monitored from here; in `12 - =` all of its addresses respond.
 pub(super) fn write(report: &PeerReport) -> String {
-    let joined = |items: Vec<String>, none: &str, mark: &str| match items.as_slice() {
+    let joined = |items: Vec<String>, none: &str, separator: &str| match items.as_slice() {
         [] => none.to_owned(),
-        items => items.join(mark),
+        items => items.join(separator),
     };
     let rates = report.rates.iter().map(ToString::to_string).collect();
     let down = report.down.as_ref().map_or_else(
@@ -159,13 +170,20 @@ pub(super) fn write(report: &PeerReport) -> String {
 pub(super) fn read(text: &str) -> PeerReport {
     let mut words = text.split(' ');
     let calls = words.next().and_then(|word| word.parse().ok());
-    let rates = words.next().unwrap_or_default().split('+').take(ITEMS_MAX);
-    let rates = rates.filter_map(|rate| rate.parse().ok());
+    let rates = words
+        .next()
+        .unwrap_or_default()
+        .split('+')
+        .take(ITEMS_MAX)
+        .filter_map(|rate| rate.parse().ok());
     let down = words.next().filter(|word| !word.is_empty() && *word != "-");
     let addresses = |word: &str| -> Vec<SocketAddr> {
-        let words = word.split(',').take(ITEMS_MAX);
-        words.filter_map(|address| address.parse().ok()).collect()
+        word.split(',')
+            .take(ITEMS_MAX)
+            .filter_map(|address| address.parse().ok())
+            .collect()
     };
+
     PeerReport {
         calls: calls.unwrap_or_default(),
         rates: rates.collect(),
@@ -193,7 +211,7 @@ mod tests {
             let own = tracker.own(&board).unwrap_or_default();
             Vec::from_iter(
                 own.iter()
-                    .map(|(name, one)| format!("{name} {}", write(one))),
+                    .map(|(name, report)| format!("{name} {}", write(report))),
             )
         };
         assert_eq!(publish(0), [""; 0]);
@@ -205,7 +223,7 @@ mod tests {
     #[test]
     fn report_round_trips_through_text() {
         let down = |addresses: &[&str]| {
-            let addresses = addresses.iter().map(|one| one.parse().unwrap());
+            let addresses = addresses.iter().map(|address| address.parse().unwrap());
             Some(addresses.collect::<Vec<SocketAddr>>())
         };
         for (calls, rates, down, text) in [
@@ -263,7 +281,7 @@ mod tests {
         assert_eq!(tracker.own(&board), None);
         let members = [(member("b"), calls(10)), (member("c"), calls(100))];
         let mut received = |dead: Option<MemberId>| {
-            let new = tracker.others(2, &board, &members, |one| Some(one) != dead);
+            let new = tracker.others(2, &board, &members, |member| Some(member) != dead);
             let counts = new
                 .iter()
                 .map(|(shard, report)| (*shard, report["trunk"].calls));

@@ -37,9 +37,12 @@ pub(super) fn receive(
     let mut parts = [IoSliceMut::new(buffer)];
     let fd = socket.as_raw_fd();
     let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(control), MsgFlags::empty())?;
-    let remote = message.address.as_ref().and_then(socket_addr);
-    let remote =
-        remote.ok_or_else(|| io::Error::other("received a datagram without a source address"))?;
+
+    let remote = message
+        .address
+        .as_ref()
+        .and_then(socket_addr)
+        .ok_or_else(|| io::Error::other("received a datagram without a source address"))?;
     let local = message.cmsgs()?.find_map(|cmsg| match cmsg {
         ControlMessageOwned::Ipv4PacketInfo(info) => {
             // Not the IP header's destination, which may be a broadcast address.
@@ -61,6 +64,7 @@ pub(super) fn send(
 ) -> io::Result<()> {
     let parts = [IoSlice::new(bytes)];
     let remote = SockaddrStorage::from(remote);
+
     let (v4, v6);
     let from = match local {
         IpAddr::V4(local) => {
@@ -83,6 +87,7 @@ pub(super) fn send(
             ControlMessage::Ipv6PacketInfo(&v6)
         }
     };
+
     let fd = socket.as_raw_fd();
     sendmsg(fd, &parts, &[from], MsgFlags::empty(), Some(&remote))?;
     Ok(())

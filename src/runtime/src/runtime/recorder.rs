@@ -116,8 +116,10 @@ impl ShardRecorder {
             // A message from a connection may be a slice of a much larger buffer.
             Input::Sip { flow, bytes } => {
                 return self.record(bytes.len(), || {
-                    let (flow, bytes) = (flow.clone(), Bytes::copy_from_slice(bytes));
-                    RecordedEvent::Taken(Input::Sip { flow, bytes })
+                    RecordedEvent::Taken(Input::Sip {
+                        flow: flow.clone(),
+                        bytes: Bytes::copy_from_slice(bytes),
+                    })
                 });
             }
             Input::Resolved {
@@ -149,6 +151,7 @@ impl ShardRecorder {
             Input::Ended { .. } | Input::Refused(_) | Input::View(_) => 0,
             _ => return,
         };
+
         self.record(bytes, || RecordedEvent::Taken(input.clone()));
     }
 
@@ -166,15 +169,20 @@ impl ShardRecorder {
         });
     }
 
-    fn record(&mut self, bytes: usize, what: impl FnOnce() -> RecordedEvent) {
+    fn record(&mut self, bytes: usize, event: impl FnOnce() -> RecordedEvent) {
         self.sink.take_if(|sink| sink.to.is_closed());
         let Some(sink) = &self.sink else {
             return;
         };
+
         let bytes = u32::try_from(bytes + EVENT_OVERHEAD_BYTES).unwrap_or(u32::MAX);
         match sink.capacity.clone().try_acquire_many_owned(bytes) {
-            Ok(capacity) => drop(sink.to.send((SystemTime::now(), what(), capacity))),
-            Err(_) => drop(sink.lost.fetch_add(1, Ordering::Relaxed)),
+            Ok(capacity) => {
+                let _ = sink.to.send((SystemTime::now(), event(), capacity));
+            }
+            Err(_) => {
+                sink.lost.fetch_add(1, Ordering::Relaxed);
+            }
         }
     }
 }

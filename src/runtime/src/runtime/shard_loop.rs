@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::call_log::CallLog;
 use super::connections::{ConnectionWriter, Dialer, StreamInput};
 use super::dns_runner::DnsRunner;
-use super::listeners::Sockets;
+use super::listeners::{ShardSocket, Sockets};
 use super::local_addresses::LocalAddresses;
 use super::peer_gossip::PeerReports;
 use super::quic::LinkSender;
@@ -82,7 +82,7 @@ pub(crate) trait ShardMachine: Send {
         0
     }
     /// Whether target refreshes are still pending for calls taken over from a draining member.
-    fn is_telling(&self) -> bool {
+    fn is_refreshing_targets(&self) -> bool {
         false
     }
     /// Whether most incoming messages are only being queued.
@@ -98,7 +98,7 @@ pub(crate) trait ShardMachine: Send {
         false
     }
     /// Enables `Output::Ended` for each call that ends.
-    fn tell_ends(&mut self) {}
+    fn report_call_ends(&mut self) {}
     /// Returns the real shard, for access to applications and records. Stubs return `None`.
     fn shard(&mut self) -> Option<&mut Shard> {
         None
@@ -121,7 +121,7 @@ impl ShardMachine for Shard {
     fn load(&self) -> u32 {
         self.load()
     }
-    fn is_telling(&self) -> bool {
+    fn is_refreshing_targets(&self) -> bool {
         self.is_telling()
     }
     fn has_backlog(&self) -> bool {
@@ -133,7 +133,7 @@ impl ShardMachine for Shard {
     fn is_shedding(&self) -> bool {
         self.is_shedding()
     }
-    fn tell_ends(&mut self) {
+    fn report_call_ends(&mut self) {
         self.tell_ends();
     }
     fn shard(&mut self) -> Option<&mut Shard> {
@@ -230,18 +230,19 @@ impl ShardQueues {
 
 /// Creates a shard's input queues.
 pub(crate) fn port() -> (ShardPort, ShardQueues) {
-    let (fabric, fabric_end) = mpsc::channel(FABRIC_QUEUE);
-    let (streams, streams_end) = mpsc::channel(STREAM_QUEUE);
-    let (local, local_end) = mpsc::channel(LOCAL_QUEUE);
+    let (fabric, fabric_receiver) = mpsc::channel(FABRIC_QUEUE);
+    let (streams, stream_receiver) = mpsc::channel(STREAM_QUEUE);
+    let (local, local_receiver) = mpsc::channel(LOCAL_QUEUE);
+
     let port = ShardPort {
         fabric,
         streams,
         local,
     };
     let queues = ShardQueues {
-        fabric: fabric_end,
-        streams: streams_end,
-        local: local_end,
+        fabric: fabric_receiver,
+        streams: stream_receiver,
+        local: local_receiver,
     };
     (port, queues)
 }
@@ -267,6 +268,12 @@ pub(crate) struct ShardParts {
     pub(crate) memory: MemoryMonitor,
 }
 
+/// The current link to a member.
+struct MemberLink {
+    session: u64,
+    sender: LinkSender,
+}
+
 /// The event loop of one shard, with its sockets, queues and links.
 pub(super) struct ShardLoop<M> {
     machine: M,
@@ -289,7 +296,7 @@ pub(super) struct ShardLoop<M> {
     memory: MemoryMonitor,
     /// `None` if the node has no store.
     store: Option<StoreLink>,
-    links: HashMap<MemberId, (u64, LinkSender)>,
+    links: HashMap<MemberId, MemberLink>,
     /// Writers of the SIP connections, by connection number.
     streams: HashMap<u64, ConnectionWriter>,
     /// The connections that were reported to the shard as congested.
@@ -302,7 +309,9 @@ pub(super) struct ShardLoop<M> {
     scratch: Vec<u8>,
     /// The shard's number of calls at the last counter update.
     load: u32,
-    outcomes: (u64, u64),
+    /// The shard's counts of offered and failed calls at the last counter update.
+    calls_offered: u64,
+    calls_failed: u64,
     refreshing_targets: bool,
     is_cut_off: bool,
     stopping: bool,
@@ -316,13 +325,22 @@ impl<M: ShardMachine> ShardLoop<M> {
         call_log: Option<CallLog>,
     ) -> io::Result<Self> {
         if call_log.is_some() {
-            machine.tell_ends();
+            machine.report_call_ends();
         }
+
         let locals = &parts.locals;
-        let sockets = parts.sockets.into_iter();
-        let sockets = sockets
-            .map(|(listener, socket, name)| SipSocket::new(socket, listener, name, locals))
+        let sockets = parts
+            .sockets
+            .into_iter()
+            .map(
+                |ShardSocket {
+                     listener,
+                     socket,
+                     advertise,
+                 }| SipSocket::new(socket, listener, advertise, locals),
+            )
             .collect::<io::Result<_>>()?;
+
         Ok(Self {
             machine,
             node: parts.node,
@@ -353,7 +371,8 @@ impl<M: ShardMachine> ShardLoop<M> {
             local_inputs: Vec::with_capacity(LOCALS_PER_TURN),
             scratch: vec![0; SIP_MESSAGE_BYTES_MAX],
             load: 0,
-            outcomes: (0, 0),
+            calls_offered: 0,
+            calls_failed: 0,
             refreshing_targets: false,
             is_cut_off: false,
             stopping: false,
@@ -375,9 +394,11 @@ impl<M: ShardMachine> ShardLoop<M> {
             }
             self.turn();
         }
-        let (number, now) = (self.shard, self.clock.now());
+
+        let number = self.shard;
+        let now = self.clock.now();
         if let Some((link, shard)) = self.store() {
-            link.close((number, shard), now).await;
+            link.close(number, shard, now).await;
         }
         if let Some(shard) = self.machine.shard() {
             shard.log_undelivered_cdrs(self.clock.now());
@@ -392,8 +413,11 @@ impl<M: ShardMachine> ShardLoop<M> {
             store_due,
             self.leases.next_deadline(),
         ];
-        let deadline = deadlines.into_iter().flatten().min();
-        let deadline = deadline.unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
+        let deadline = deadlines
+            .into_iter()
+            .flatten()
+            .min()
+            .unwrap_or_else(|| self.clock.now() + Duration::from_hours(1));
         timer.set(self.clock.wake_at(deadline));
 
         let mut paused = false;
@@ -430,24 +454,29 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Processes available inputs up to the per-turn limits, then executes the outputs.
     fn turn(&mut self) {
-        self.counters.turns.one();
+        self.counters.turns.increment();
         let now = self.clock.now();
         self.check_congested(now);
+
         if let Some(due) = self.machine.next_deadline().filter(|due| *due <= now) {
             self.machine.handle_timeout(now);
             if has_stalled(due, now) {
                 self.discard_stale_input(now.since(due));
             }
         }
+
         if let Some(headroom) = self.memory.sample_headroom(now) {
             self.machine.handle(now, Input::Room(headroom));
         }
+
         self.take_locals(now);
         if let Some((link, shard)) = self.store() {
             link.update(shard, now);
         }
-        let more = self.take_fabric(now) | self.take_streams(now);
-        self.take_datagrams(more, now);
+        let has_more_frames = self.take_fabric(now);
+        let has_more_messages = self.take_streams(now);
+        self.take_datagrams(has_more_frames || has_more_messages, now);
+
         self.drain(self.clock.now());
         self.update_counters();
         self.update_readiness();
@@ -456,7 +485,8 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Publishes whether the shard is cut off from most members (PROTOCOL.md rule 39).
     fn update_readiness(&mut self) {
         let is_cut_off = self.machine.shard().is_some_and(|shard| shard.is_cut_off());
-        if is_cut_off != std::mem::replace(&mut self.is_cut_off, is_cut_off) {
+        if is_cut_off != self.is_cut_off {
+            self.is_cut_off = is_cut_off;
             self.dialer.readiness().report(is_cut_off);
         }
     }
@@ -464,28 +494,34 @@ impl<M: ShardMachine> ShardLoop<M> {
     /// Updates the node's counters from the shard's.
     fn update_counters(&mut self) {
         let outcomes = self.machine.shard().map(|shard| shard.outcomes());
-        if let Some((offered, failed)) = outcomes.filter(|now| *now != self.outcomes) {
-            self.counters.calls_offered.add(offered - self.outcomes.0);
-            self.counters.calls_failed.add(failed - self.outcomes.1);
-            self.outcomes = (offered, failed);
+        if let Some((offered, failed)) = outcomes
+            && (offered != self.calls_offered || failed != self.calls_failed)
+        {
+            self.counters
+                .calls_offered
+                .add(offered - self.calls_offered);
+            self.counters.calls_failed.add(failed - self.calls_failed);
+            self.calls_offered = offered;
+            self.calls_failed = failed;
         }
+
         let load = self.machine.load();
-        let (more, less) = (
-            load.saturating_sub(self.load),
-            self.load.saturating_sub(load),
-        );
+        let begun = load.saturating_sub(self.load);
+        let departed = self.load.saturating_sub(load);
         self.load = load;
-        let refreshing = self.machine.is_telling();
+
+        let refreshing = self.machine.is_refreshing_targets();
         if refreshing != self.refreshing_targets {
             self.refreshing_targets = refreshing;
-            let count = if refreshing {
+            let counter = if refreshing {
                 &self.counters.tellings_begun
             } else {
                 &self.counters.tellings_done
             };
-            count.one();
+            counter.increment();
         }
-        self.counters.calls_begun.add(u64::from(more));
-        self.counters.calls_left.add(u64::from(less));
+
+        self.counters.calls_begun.add(u64::from(begun));
+        self.counters.calls_left.add(u64::from(departed));
     }
 }

@@ -24,7 +24,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl NodeRuntime {
-    pub(crate) async fn ask(&self, request: ControlRequest) -> Vec<ControlResponse> {
+    /// See [`crate::node::Node::query_shards`].
+    pub(crate) async fn query_shards(&self, request: ControlRequest) -> Vec<ControlResponse> {
         let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX);
         let shard = match &request {
             ControlRequest::Call(key)
@@ -41,6 +42,7 @@ impl NodeRuntime {
             | ControlRequest::Coverage(_)
             | ControlRequest::Sources(_) => None,
         };
+
         let time_limit = match &request {
             ControlRequest::Signal { .. }
             | ControlRequest::Begin { .. }
@@ -52,10 +54,12 @@ impl NodeRuntime {
             | ControlRequest::Ban { .. } => QUERY_TIMEOUT,
             ControlRequest::Calls(_) | ControlRequest::Users(_) => SEARCH_TIMEOUT,
         };
+
         let ports = match shard {
             Some(shard) => self.ports.get(shard..=shard).unwrap_or_default(),
             None => &self.ports,
         };
+
         let mut responses = Vec::with_capacity(ports.len());
         let mut waiting = Vec::with_capacity(ports.len());
         for port in ports {
@@ -68,6 +72,7 @@ impl NodeRuntime {
                 waiting.push(response);
             }
         }
+
         let deadline = tokio::time::sleep(time_limit);
         tokio::pin!(deadline);
         for response in waiting {
@@ -108,14 +113,17 @@ impl NodeRuntime {
 
     pub(crate) async fn reload_identity(&self, identity: Identity) -> Result<(), StartError> {
         let sealer = Arc::new(Sealer::new(identity.keys)?);
-        let pki_error = |why: &str| StartError::Pki(why.to_owned());
-        let fabric = self.fabric.as_ref();
-        let fabric = fabric.ok_or_else(|| pki_error("this node is not in a cluster"))?;
+        let pki_error = |reason: &str| StartError::Pki(reason.to_owned());
+        let fabric = self
+            .fabric
+            .as_ref()
+            .ok_or_else(|| pki_error("this node is not in a cluster"))?;
         if sealer.position(b"") != self.sealer.borrow().position(b"") {
             return Err(pki_error(
                 "position_secret has changed, so existing calls could not be located",
             ));
         }
+
         fabric.reload(&identity.pki)?;
         self.sealer.send_replace(sealer.clone());
         self.apply(|done| LocalInput::Rekey(sealer.clone(), done))
@@ -140,6 +148,7 @@ impl NodeRuntime {
         let apps = Box::new(apps.shares(quotas));
         self.apply(|done| LocalInput::ReloadApps(apps.clone(), done))
             .await;
+
         let update = Command::UpdateMetadata(Box::new(move |meta| meta.config_hash = config_hash));
         let _ = self.commands.send(update).await;
     }

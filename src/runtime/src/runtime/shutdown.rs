@@ -29,6 +29,7 @@ pub(crate) async fn shut_down(runtime: &NodeRuntime) {
     if std::mem::replace(&mut *stopping, true) {
         return;
     }
+
     if timeout(SHUTDOWN_TIMEOUT, steps(runtime)).await.is_err() {
         log::warn!("shutdown timed out; aborting the remaining work");
     }
@@ -40,6 +41,7 @@ async fn steps(runtime: &NodeRuntime) {
     if let Some(streams) = runtime.streams.get() {
         streams.close();
     }
+
     let (done, left) = oneshot::channel();
     if runtime.commands.send(Command::Leave(done)).await.is_ok() {
         let _ = timeout(LEAVE_TIMEOUT, left).await;
@@ -47,18 +49,22 @@ async fn steps(runtime: &NodeRuntime) {
     if runtime.fabric.is_some() {
         tokio::time::sleep(LEAVE_FLUSH).await;
     }
+
     for port in runtime.ports.iter() {
         let _ = timeout(SHARD_TIMEOUT, port.local.send(LocalInput::Stop)).await;
     }
+
     // Each shard writes its last changes to the store first.
     for port in runtime.ports.iter() {
         if timeout(SHARD_TIMEOUT, port.local.closed()).await.is_err() {
             log::error!("a shard did not stop in time; shutting down without it");
         }
     }
+
     if let Some(fabric) = &runtime.fabric {
         fabric.close().await;
     }
+
     let threads = std::mem::take(&mut *locked(&runtime.threads));
     for thread in threads {
         let joined = spawn_blocking(move || thread.join());

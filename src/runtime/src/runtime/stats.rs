@@ -15,7 +15,7 @@ impl Counter {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    pub(crate) fn one(&self) {
+    pub(crate) fn increment(&self) {
         self.add(1);
     }
 
@@ -49,7 +49,7 @@ macro_rules! counters {
         }
 
         impl $live {
-            pub(crate) fn show(&self) -> $shown {
+            pub(crate) fn snapshot(&self) -> $shown {
                 $shown { $($field: self.$field.get(),)+ }
             }
         }

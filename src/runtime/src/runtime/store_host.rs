@@ -33,7 +33,7 @@ impl StoreHost for StorePorts {
     }
 
     fn count_failure(&self) {
-        self.counters.store_failures.one();
+        self.counters.store_failures.increment();
     }
 
     async fn send(&self, shard: u16, input: StoreInput) {

@@ -63,11 +63,16 @@ impl TaskLeases {
         }
 
         while let Some((run, sender)) = self.runs.get(self.checked) {
-            let right = (!sender.is_closed()).then(|| right_of(run));
+            let right = if sender.is_closed() {
+                None
+            } else {
+                Some(right_of(run))
+            };
             let next = (right == Some(TaskRight::Granted)).then(|| clock.wake_at(now + LEASE_TIME));
             // Extending a valid lease does not wake the run.
             sender.send_if_modified(|expiry| {
-                is_valid(std::mem::replace(expiry, next)) != next.is_some()
+                let was_valid = is_valid(std::mem::replace(expiry, next));
+                was_valid != next.is_some()
             });
 
             match right {
@@ -107,8 +112,10 @@ impl TaskLease {
         limit: Duration,
         work: impl Future<Output = T>,
     ) -> Result<T, Interruption> {
-        let (mut work, mut deadline) = (pin!(work), Instant::now() + limit);
+        let mut work = pin!(work);
+        let mut deadline = Instant::now() + limit;
         let current = self.0.clone();
+
         loop {
             let leased = poll_fn(|cx| {
                 let expiry = *current.borrow();

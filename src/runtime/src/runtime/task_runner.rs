@@ -35,6 +35,7 @@ async fn check_port(run: TaskRun, port: ShardPort) {
         Ok(address) if !is_tcp && is_port_closed(address, b"\r\n\r\n").await => {}
         _ => payload.clear(),
     }
+
     let input = Input::TaskDone {
         key: run.key,
         number: run.number,
@@ -66,26 +67,34 @@ impl TaskRunner {
 
     /// Starts a run. Its outcome is sent to `port`.
     pub(super) fn begin(&self, run: TaskRun, lease: TaskLease, port: &ShardPort) {
-        if [PORT_CHECK_TASK, TCP_PORT_CHECK_TASK].contains(&&*run.task.name) && run.key.nonce == 0 {
+        let is_port_check = [PORT_CHECK_TASK, TCP_PORT_CHECK_TASK].contains(&&*run.task.name);
+        if is_port_check && run.key.nonce == 0 {
             self.runtime.spawn_boxed(check_port(run, port.clone()));
             return;
         }
-        self.counters.tasks.one();
+
+        self.counters.tasks.increment();
         let permit = Arc::clone(&self.permits).try_acquire_owned();
-        let (runner, local) = (self.clone(), port.local.clone());
+        let runner = self.clone();
+        let local = port.local.clone();
         self.runtime.spawn_boxed(async move {
-            let (key, number, epoch) = (run.key, run.number, run.epoch);
-            let (name, service) = (run.task.name.clone(), runner.tasks.service(&run));
+            let TaskRun {
+                key, number, epoch, ..
+            } = run;
+            let name = run.task.name.clone();
+            let service = runner.tasks.service(&run);
             let began = Instant::now();
             let Some(outcome) = runner.outcome(run, lease, permit).await.transpose() else {
                 log::debug!(?key, name, "task stopped: another run has replaced it");
                 return;
             };
+
             if let Err(error) = &outcome {
-                runner.counters.tasks_failed.one();
+                runner.counters.tasks_failed.increment();
                 log::debug!(?key, name, %error, "task failed");
             }
-            runner.report((key, &name), service, began, &outcome);
+            runner.report(key, &name, service, began, &outcome);
+
             let input = Input::TaskDone {
                 key,
                 number,
@@ -105,7 +114,8 @@ impl TaskRunner {
     /// Reports the outcome of a run of the function `name`, which started at `began`.
     fn report(
         &self,
-        (key, name): (CallId, &str),
+        key: CallId,
+        name: &str,
         service: Option<Service>,
         began: Instant,
         outcome: &TaskOutcome,
@@ -141,12 +151,12 @@ impl TaskRunner {
         permit: Result<OwnedSemaphorePermit, TryAcquireError>,
     ) -> Result<Option<Bytes>, TaskError> {
         let _permit = permit.map_err(|_| TaskError::Busy)?;
-        let span = run.task.timeout;
+        let limit = run.task.timeout;
         while lease.acquire().await {
             let future = catch_panic(self.tasks.begin(run.clone()).ok_or(TaskError::Unknown)?);
             let ended = match self.tasks.is_fenced(&run) {
-                true => lease.run(span, future).await,
-                false => timeout(span, future).await.or(Err(Interruption::TimedOut)),
+                true => lease.run(limit, future).await,
+                false => timeout(limit, future).await.or(Err(Interruption::TimedOut)),
             };
 
             match ended {
@@ -278,7 +288,7 @@ mod tests {
             .expect("the state is restored");
         check("echo", Err(TaskError::Busy)).await;
         drop(full);
-        let stats = counters.show();
+        let stats = counters.snapshot();
         assert_eq!((stats.tasks, stats.tasks_failed), (6, 5));
         #[cfg(feature = "server")]
         assert!(runner.errors().totals().contains(&("task", 5)));

@@ -47,6 +47,7 @@ impl<M: ShardMachine + 'static> ShardThread<M> {
             .on_thread_park(coalescing::before_park)
             .build()?;
         let handle = runtime.handle().clone();
+
         let (work, waiting) = oneshot::channel::<ShardJob<M>>();
         let name = format!("callring-{shard}");
         let thread = std::thread::Builder::new().name(name).spawn(move || {
@@ -59,6 +60,7 @@ impl<M: ShardMachine + 'static> ShardThread<M> {
                 }
             });
         })?;
+
         Ok(Self {
             runtime: handle,
             work,
@@ -110,10 +112,10 @@ impl<M: ShardMachine> ShardJob<M> {
                 }
                 Err(error) => Some(error.to_string()),
             }
-        });
-        let outcome = outcome
-            .await
-            .unwrap_or_else(|| Some("the shard panicked".into()));
+        })
+        .await
+        .unwrap_or_else(|| Some("the shard panicked".into()));
+
         if let Some(reason) = &outcome {
             log::error!(
                 shard,
@@ -121,6 +123,7 @@ impl<M: ShardMachine> ShardJob<M> {
                 "a shard failed; this node stops, and other members take over its calls"
             );
         }
+
         on_end(outcome);
         if let Some(fabric) = colocated {
             fabric.ended().await;

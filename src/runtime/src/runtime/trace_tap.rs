@@ -49,6 +49,13 @@ pub enum TraceEventKind {
     End(Box<CallEnd>),
 }
 
+/// Whether a traced message was received or sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Received,
+    Sent,
+}
+
 /// A shard's sink for trace events. It drops and counts events if the channel is full.
 #[derive(Clone, Debug)]
 pub(crate) struct TraceTap {
@@ -62,24 +69,22 @@ pub(crate) struct TraceTap {
 
 impl TraceTap {
     pub(super) fn send(&self, key: CallId, kind: TraceEventKind) {
-        let at = SystemTime::now();
-        if self
-            .to
-            .try_send(TraceEvent {
-                at,
-                key,
-                seen: kind,
-            })
-            .is_err()
-        {
-            self.counters.traces_dropped.one();
+        let event = TraceEvent {
+            at: SystemTime::now(),
+            key,
+            seen: kind,
+        };
+        if self.to.try_send(event).is_err() {
+            self.counters.traces_dropped.increment();
         }
     }
 
     pub(super) fn send_message(
         &self,
-        (key, sent): (CallId, bool),
-        (flow, bytes): (&Flow, &Bytes),
+        key: CallId,
+        direction: Direction,
+        flow: &Flow,
+        bytes: &Bytes,
         locals: &LocalAddresses,
     ) {
         let listener = usize::from(locals.listener(flow.listener));
@@ -87,8 +92,9 @@ impl TraceTap {
             return;
         };
         local.set_ip(locals.address(flow.listener).unwrap_or(local.ip()));
+
         let kind = TraceEventKind::Message {
-            sent,
+            sent: direction == Direction::Sent,
             transport: flow.transport(),
             local,
             remote: flow.remote,

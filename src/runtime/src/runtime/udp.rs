@@ -47,6 +47,7 @@ pub(super) fn bind(
     };
     let exclusive = exclusive?;
     let address = exclusive.local_addr()?;
+
     let sockets = if shared {
         drop(exclusive);
         let bind = BindOptions {
@@ -59,6 +60,7 @@ pub(super) fn bind(
     } else {
         vec![exclusive]
     };
+
     if address.ip().is_unspecified() {
         for socket in &sockets {
             pktinfo::enable(socket, address.is_ipv6())?;
@@ -66,7 +68,7 @@ pub(super) fn bind(
     } else if !address.ip().is_loopback() {
         let allowed = sockets
             .iter()
-            .try_for_each(|one| allow_nonlocal_source(one, address));
+            .try_for_each(|socket| allow_nonlocal_source(socket, address));
         if allowed.is_err() && !is_assigned {
             log::warn!(
                 %address,
@@ -75,6 +77,7 @@ pub(super) fn bind(
             );
         }
     }
+
     Ok((address, sockets))
 }
 
@@ -124,6 +127,7 @@ pub fn open(address: SocketAddr, bind: BindOptions) -> io::Result<std::net::UdpS
     } else if bind.freebind {
         socket.set_freebind_v4(true)?;
     }
+
     let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
     let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
     socket.set_nonblocking(true)?;
@@ -138,6 +142,14 @@ pub(crate) struct Datagram {
     pub(crate) bytes: Bytes,
     /// The source address. With `None`, it is the bound address or the kernel's choice.
     pub(crate) local: Option<IpAddr>,
+}
+
+/// A datagram that has been read into a buffer.
+pub(crate) struct Received {
+    pub(crate) remote: SocketAddr,
+    pub(crate) length: usize,
+    /// The number of its local address, as in `Flow::listener`.
+    pub(crate) listener: u16,
 }
 
 /// The extra state of a socket that is bound to a wildcard address.
@@ -204,23 +216,22 @@ impl SipSocket {
         }
     }
 
-    /// Receives one datagram into `scratch`, if available. Returns its source, its length and the
-    /// number of its local address.
+    /// Receives one datagram into `scratch`, if available.
     pub(crate) fn receive(
         &mut self,
         scratch: &mut [u8],
         counters: &NodeCounters,
-    ) -> Option<(SocketAddr, usize, u16)> {
+    ) -> Option<Received> {
         // An ICMP error from an earlier send is reported here once. A few of them must not end the
         // burst.
         for _ in 0..4 {
             match self.try_receive(scratch) {
-                Ok((length, remote, number)) => {
-                    counters.datagrams_in.one();
-                    return Some((remote, length, number));
+                Ok(received) => {
+                    counters.datagrams_in.increment();
+                    return Some(received);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
-                Err(_) => counters.receive_errors.one(),
+                Err(_) => counters.receive_errors.increment(),
             }
         }
         None
@@ -231,28 +242,43 @@ impl SipSocket {
         // Bypass tokio, which learns of readiness only at its next poll.
         let socket = SockRef::from(&self.socket);
         let mut start = [MaybeUninit::uninit()];
-        let received = (0..DISCARD_MAX).map(|_| socket.recv(&mut start));
-        let waiting = |received: &io::Result<usize>| match received {
-            Ok(_) => true,
-            Err(error) => error.kind() != io::ErrorKind::WouldBlock,
-        };
-        received.take_while(waiting).filter(Result::is_ok).count()
+
+        let mut discarded = 0;
+        for _ in 0..DISCARD_MAX {
+            match socket.recv(&mut start) {
+                Ok(_) => discarded += 1,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(_) => {}
+            }
+        }
+        discarded
     }
 
-    fn try_receive(&mut self, scratch: &mut [u8]) -> io::Result<(usize, SocketAddr, u16)> {
+    fn try_receive(&mut self, scratch: &mut [u8]) -> io::Result<Received> {
         let Some(wildcard) = &mut self.wildcard else {
             let (length, remote) = self.socket.try_recv_from(scratch)?;
-            return Ok((length, remote, self.listener));
+            return Ok(Received {
+                remote,
+                length,
+                listener: self.listener,
+            });
         };
-        let (socket, control) = (&self.socket, &mut wildcard.control);
+
+        let socket = &self.socket;
+        let control = &mut wildcard.control;
         let (length, remote, local) = socket.try_io(Interest::READABLE, || {
             pktinfo::receive(socket, scratch, control)
         })?;
-        let number = match local {
+
+        let listener = match local {
             None => self.listener,
             Some(local) => wildcard.number(self.listener, local),
         };
-        Ok((length, remote, number))
+        Ok(Received {
+            remote,
+            length,
+            listener,
+        })
     }
 
     /// Sends a datagram, or queues it if the socket buffer is full.
@@ -261,7 +287,7 @@ impl SipSocket {
             return;
         }
         if self.unsent.len() >= UNSENT_MAX {
-            counters.datagrams_unsent.one();
+            counters.datagrams_unsent.increment();
             return;
         }
         self.unsent.push_back(datagram);
@@ -280,13 +306,14 @@ impl SipSocket {
     /// Returns false if the socket buffer is full.
     fn try_send(&self, datagram: &Datagram, counters: &NodeCounters) -> bool {
         match self.send_from(datagram) {
-            Ok(()) => counters.datagrams_out.one(),
+            Ok(()) => counters.datagrams_out.increment(),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
             Err(error) => {
                 // Treat it as packet loss: too large, no route, or port closed.
-                let (remote, bytes) = (datagram.remote, datagram.bytes.len());
+                let remote = datagram.remote;
+                let bytes = datagram.bytes.len();
                 log::debug!(%remote, %error, bytes, "datagram not sent");
-                counters.datagrams_unsent.one();
+                counters.datagrams_unsent.increment();
             }
         }
         true
@@ -298,8 +325,11 @@ impl SipSocket {
             bytes,
             local,
         } = datagram;
-        let same_family = |local: &IpAddr| local.is_ipv4() == remote.is_ipv4();
-        if let (Some(local), true) = (local.filter(same_family), self.wildcard.is_some()) {
+
+        if let Some(local) = *local
+            && local.is_ipv4() == remote.is_ipv4()
+            && self.wildcard.is_some()
+        {
             let sent = self.socket.try_io(Interest::WRITABLE, || {
                 pktinfo::send(&self.socket, bytes, *remote, local)
             });
@@ -355,6 +385,6 @@ mod tests {
         client.send_to(b"fresh", address).unwrap();
         readable(&socket).await;
         let received = socket.receive(&mut scratch, &counters);
-        assert_eq!(received.map(|(_, length, _)| length), Some(5));
+        assert_eq!(received.map(|received| received.length), Some(5));
     }
 }

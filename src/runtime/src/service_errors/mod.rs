@@ -59,10 +59,19 @@ struct State {
     failing: BTreeMap<Service, Outage>,
     /// Oldest first.
     of_calls: VecDeque<(CallId, CallError)>,
-    /// The latest responses, oldest first: the task's key, the service and the start of the body.
-    responses: VecDeque<(CallId, Service, Box<[u8]>)>,
+    /// The latest responses, oldest first.
+    responses: VecDeque<KeptResponse>,
     /// The purpose of each configured URL that calls post to.
     webhook_kinds: BTreeMap<String, ServiceKind>,
+}
+
+/// A response that the core may still find invalid.
+#[derive(Debug)]
+struct KeptResponse {
+    /// The key of the task.
+    key: CallId,
+    service: Service,
+    body_start: Box<[u8]>,
 }
 
 /// The consecutive errors of one service.
@@ -71,8 +80,9 @@ struct Outage {
     errors: u64,
     last_at: Instant,
     last_error: String,
-    /// The start of the current log window, and the errors that were logged in it.
-    logged: (Instant, Vec<String>),
+    log_window_start: Instant,
+    /// The errors that were logged in the current log window.
+    logged: Vec<String>,
 }
 
 /// An error of a service that a call used, as `GET /v1/why` returns it.
@@ -110,12 +120,16 @@ pub struct FailingService {
 impl Outage {
     /// Returns whether `error` is to be logged, and if so counts it against the limit.
     fn admits_log_line(&mut self, error: &str, now: Instant) -> bool {
-        if now - self.logged.0 >= LOG_WINDOW {
-            self.logged = (now, Vec::new());
+        if now - self.log_window_start >= LOG_WINDOW {
+            self.log_window_start = now;
+            self.logged = Vec::new();
         }
-        let lines = &mut self.logged.1;
-        let admits = lines.len() < LOG_LINES_MAX && !lines.iter().any(|line| line == error);
-        lines.extend(admits.then(|| error.to_owned()));
+
+        let admits =
+            self.logged.len() < LOG_LINES_MAX && !self.logged.iter().any(|line| line == error);
+        if admits {
+            self.logged.push(error.to_owned());
+        }
         admits
     }
 }
@@ -123,27 +137,34 @@ impl Outage {
 impl State {
     fn outage(&mut self, service: &Service, now: Instant) -> &mut Outage {
         self.failing
-            .retain(|_, one| now - one.last_at < FAILING_FOR);
+            .retain(|_, outage| now - outage.last_at < FAILING_FOR);
         if self.failing.len() >= FAILING_MAX && !self.failing.contains_key(service) {
-            let oldest = self.failing.iter().min_by_key(|(_, one)| one.last_at);
+            let oldest = self.failing.iter().min_by_key(|(_, outage)| outage.last_at);
             if let Some(oldest) = oldest.map(|(service, _)| service.clone()) {
                 self.failing.remove(&oldest);
             }
         }
+
         self.failing.entry(service.clone()).or_insert(Outage {
             errors: 0,
             last_at: now,
             last_error: String::new(),
-            logged: (now, Vec::new()),
+            log_window_start: now,
+            logged: Vec::new(),
         })
     }
 
     fn add_to_call(&mut self, call: CallId, service: &Service, text: String) {
-        let mut known = self.of_calls.iter_mut().rev();
-        if let Some((_, same)) = known.find(|(key, one)| *key == call && one.text == text) {
+        let same = self
+            .of_calls
+            .iter_mut()
+            .rev()
+            .find(|(key, error)| *key == call && error.text == text);
+        if let Some((_, same)) = same {
             same.count = same.count.saturating_add(1);
             return;
         }
+
         if self.of_calls.len() >= CALL_ERRORS_MAX {
             self.of_calls.pop_front();
         }
@@ -164,21 +185,27 @@ impl ServiceErrors {
     /// truncated here, but must contain no secret.
     pub fn report(&self, service: &Service, call: Option<CallId>, error: &dyn Display) {
         let error = printable(&error.to_string(), ERROR_CHARS_MAX);
-        let (mut state, now) = (locked(&self.0.state), Instant::now());
+
+        let mut state = locked(&self.0.state);
+        let now = Instant::now();
         *state.totals.entry(service.kind).or_default() += 1;
         if let Some(call) = call {
             state.add_to_call(call, service, service.describe(&error));
         }
+
         let outage = state.outage(service, now);
         outage.errors += 1;
         outage.last_at = now;
         outage.last_error.clone_from(&error);
-        let (errors, is_logged) = (outage.errors, outage.admits_log_line(&error, now));
+        let errors = outage.errors;
+        let is_logged = outage.admits_log_line(&error, now);
         self.0.is_any_failing.store(true, Ordering::Relaxed);
         drop(state);
+
         if is_logged {
             let key = call.map(tracing::field::display);
-            let (text, service) = (service.describe(&error), service.kind.name());
+            let text = service.describe(&error);
+            let service = service.kind.name();
             log::warn!(service, key, errors, why = %text, "service error");
         }
     }
@@ -189,43 +216,56 @@ impl ServiceErrors {
         if !self.0.is_any_failing.load(Ordering::Relaxed) {
             return;
         }
+
         let mut state = locked(&self.0.state);
-        let outage = state.failing.get(service);
-        let Some(errors) = outage
-            .filter(|one| one.last_at <= began)
-            .map(|one| one.errors)
-        else {
-            return;
+        let errors = match state.failing.get(service) {
+            Some(outage) if outage.last_at <= began => outage.errors,
+            _ => return,
         };
+
         state.failing.remove(service);
         let is_any_failing = !state.failing.is_empty();
         self.0
             .is_any_failing
             .store(is_any_failing, Ordering::Relaxed);
         drop(state);
-        let (target, service) = (&*service.target, service.kind.name());
+
+        let target = &*service.target;
+        let service = service.kind.name();
         log::info!(service, target, errors, "service works again");
     }
 
     /// Keeps the source and the start of a 2xx response to a task of `key`, in case the core finds
     /// it invalid. Pass an empty `body` if it may contain a secret.
     pub fn keep_response(&self, service: &Service, key: CallId, body: &[u8]) {
-        let start = body[..body.len().min(RESPONSE_BYTES)].into();
+        let body_start = body[..body.len().min(RESPONSE_BYTES)].into();
         let responses = &mut locked(&self.0.state).responses;
         if responses.len() >= RESPONSES_MAX {
             responses.pop_front();
         }
-        responses.push_back((key, service.clone(), start));
+        responses.push_back(KeptResponse {
+            key,
+            service: service.clone(),
+            body_start,
+        });
     }
 
     /// Reports that the latest response to a task of `key` is invalid.
     pub(crate) fn report_invalid_response(&self, key: CallId, error: &str) {
         let state = locked(&self.0.state);
-        let kept = state.responses.iter().rev().find(|one| one.0 == key);
+        let kept = state
+            .responses
+            .iter()
+            .rev()
+            .find(|response| response.key == key);
         let (service, body) = match kept {
-            Some((_, service, body)) => (service.clone(), String::from_utf8_lossy(body)),
+            Some(response) => (
+                response.service.clone(),
+                String::from_utf8_lossy(&response.body_start),
+            ),
             None => (Service::new(ServiceKind::Task, &"a webhook"), "".into()),
         };
+
         let error = match Vec::from_iter(body.split_whitespace()).join(" ") {
             body if body.is_empty() => error.to_owned(),
             body => format!("{error}; the body begins: {body}"),
@@ -268,16 +308,21 @@ impl ServiceErrors {
 
     /// Returns the failing services, those with the most errors first.
     pub fn failing(&self) -> Vec<FailingService> {
-        let (state, now) = (locked(&self.0.state), Instant::now());
-        let all = state.failing.iter();
-        let recent = all.filter(|(_, one)| now - one.last_at < FAILING_FOR);
-        let mut failing = Vec::from_iter(recent.map(|(service, one)| FailingService {
-            service: service.kind.name().to_owned(),
-            text: service.describe(&one.last_error),
-            errors: one.errors,
-            ago_s: (now - one.last_at).as_secs(),
-        }));
-        failing.dyn_sort_by_key(|one| std::cmp::Reverse(one.errors));
+        let state = locked(&self.0.state);
+        let now = Instant::now();
+
+        let mut failing: Vec<_> = state
+            .failing
+            .iter()
+            .filter(|(_, outage)| now - outage.last_at < FAILING_FOR)
+            .map(|(service, outage)| FailingService {
+                service: service.kind.name().to_owned(),
+                text: service.describe(&outage.last_error),
+                errors: outage.errors,
+                ago_s: (now - outage.last_at).as_secs(),
+            })
+            .collect();
+        failing.dyn_sort_by_key(|service| std::cmp::Reverse(service.errors));
         failing
     }
 
@@ -285,8 +330,11 @@ impl ServiceErrors {
     /// `member` is empty.
     pub fn of_calls(&self, positions: &[u64]) -> Vec<(u64, CallError)> {
         let state = locked(&self.0.state);
-        let all = state.of_calls.iter();
-        let wanted = all.filter(|(key, _)| positions.contains(&key.position));
-        Vec::from_iter(wanted.map(|(key, one)| (key.position, one.clone())))
+        state
+            .of_calls
+            .iter()
+            .filter(|(key, _)| positions.contains(&key.position))
+            .map(|(key, error)| (key.position, error.clone()))
+            .collect()
     }
 }

@@ -89,6 +89,7 @@ impl Service {
             let host_at = authority.rfind('@').map_or(0, |at| at + 1);
             target = format!("{scheme}://{}", &rest[host_at..]);
         }
+
         Self {
             kind,
             target: printable(&target, TARGET_CHARS_MAX).into(),
@@ -104,15 +105,17 @@ impl Service {
 
     /// Returns a sentence, without its full stop, that names the target once.
     pub(super) fn describe(&self, error: &str) -> String {
-        let ((_, what), target) = (self.kind.name_and_description(), &*self.target);
+        let (_, description) = self.kind.name_and_description();
+        let target = &*self.target;
+
         if self.is_invalid_response && self.kind == ServiceKind::Stream {
             format!("a message from {target} was ignored: {error}")
         } else if self.is_invalid_response {
-            format!("{what} failed: {target} returned an invalid response: {error}")
+            format!("{description} failed: {target} returned an invalid response: {error}")
         } else if error.contains(target) {
-            format!("{what} failed: {error}")
+            format!("{description} failed: {error}")
         } else {
-            format!("{what} failed: {target}: {error}")
+            format!("{description} failed: {target}: {error}")
         }
     }
 }
@@ -120,13 +123,15 @@ impl Service {
 /// Truncates `text` and escapes the characters that are not printable. Quotes and backslashes stay,
 /// so that text that is already escaped does not change.
 pub(super) fn printable(text: &str, chars_max: usize) -> String {
-    let (mut shown, mut rest) = (String::new(), text.chars());
+    let mut shown = String::new();
+    let mut rest = text.chars();
     for character in rest.by_ref().take(chars_max) {
         match character {
             '"' | '\'' | '\\' => shown.push(character),
             _ => shown.extend(character.escape_debug()),
         }
     }
+
     if rest.next().is_some() {
         shown.push_str("..");
     }

@@ -51,31 +51,43 @@ impl RedisConfig {
         for url in &self.sentinels {
             redis = redis.sentinel(url)?;
         }
-        let redis = self.password_file.iter().fold(redis, Redis::password_file);
-        Ok(self.ca.iter().fold(redis, Redis::ca_file))
+        if let Some(path) = &self.password_file {
+            redis = redis.password_file(path);
+        }
+        if let Some(path) = &self.ca {
+            redis = redis.ca_file(path);
+        }
+        Ok(redis)
     }
 }
 
+/// Returns a setting unless it is unset or empty.
+fn non_empty(setting: Option<&Sourced<String>>) -> Option<&Sourced<String>> {
+    setting.filter(|setting| !setting.value.is_empty())
+}
+
 #[cfg(feature = "redis")]
-fn redis(draft: &RawStore, url: &Sourced<String>, check: &mut Validator) -> Option<StoreLocation> {
-    for url in [url].into_iter().chain(&draft.redis_sentinels) {
+fn redis(raw: &RawStore, url: &Sourced<String>, check: &mut Validator) -> Option<StoreLocation> {
+    for url in [url].into_iter().chain(&raw.redis_sentinels) {
         if let Err(reason) = Redis::new(&url.value, "") {
             check.error(url, reason);
         }
     }
-    let [password_file, ca] = [&draft.redis_password_file, &draft.redis_ca]
-        .map(|given| given.as_ref().filter(|one| !one.value.is_empty()));
+
+    let password_file = non_empty(raw.redis_password_file.as_ref());
+    let ca = non_empty(raw.redis_ca.as_ref());
     let is_tls = |url: &str| url.starts_with("rediss://");
-    let sentinels = Sourced::values(&draft.redis_sentinels);
-    let has_tls = is_tls(&url.value) || sentinels.iter().any(|one| is_tls(one));
-    if let Some(ca) = ca.filter(|_| !has_tls) {
+    let sentinels = Sourced::values(&raw.redis_sentinels);
+    let has_tls = is_tls(&url.value) || sentinels.iter().any(|sentinel| is_tls(sentinel));
+    if !has_tls && let Some(ca) = ca {
         check.error(ca, "this setting needs a URL that begins with rediss://");
     }
+
     Some(StoreLocation::Redis(RedisConfig {
         url: url.value.clone(),
         sentinels,
-        password_file: password_file.map(|one| one.value.clone()),
-        ca: ca.map(|one| one.value.clone()),
+        password_file: password_file.map(|path| path.value.clone()),
+        ca: ca.map(|path| path.value.clone()),
     }))
 }
 
@@ -116,17 +128,22 @@ impl RawStore {
         ack: Option<&Sourced<String>>,
         has_pki: bool,
     ) -> Option<StoreConfig> {
-        let waits = ack.filter(|ack| ack.value == "disk");
-        let named = [&self.disk, &self.redis].map(Option::as_ref);
-        let [disk, url] = named.map(|given| given.filter(|one| !one.value.is_empty()));
+        let disk_ack = ack.filter(|ack| ack.value == "disk");
+        let disk = non_empty(self.disk.as_ref());
+        let url = non_empty(self.redis.as_ref());
+
         if url.is_none() {
-            let files = self.redis_password_file.iter().chain(&self.redis_ca);
-            let given = files.chain(&self.redis_sentinels);
-            for unused in given.filter(|one| !one.value.is_empty()) {
+            let redis_settings = self
+                .redis_password_file
+                .iter()
+                .chain(&self.redis_ca)
+                .chain(&self.redis_sentinels);
+            for unused in redis_settings.filter(|setting| !setting.value.is_empty()) {
                 check.error(unused, "this setting has no effect without `redis`");
             }
         }
-        let (given, place) = match (disk, url) {
+
+        let (given, location) = match (disk, url) {
             (Some(dir), None) => (dir, StoreLocation::Disk(dir.value.clone().into())),
             (None, Some(url)) => (url, redis(self, url, check)?),
             (Some(_), Some(url)) => {
@@ -135,24 +152,28 @@ impl RawStore {
                 return None;
             }
             (None, None) => {
-                check.error(waits?, "\"disk\" needs a store; set `disk` or `redis`");
+                check.error(disk_ack?, "\"disk\" needs a store; set `disk` or `redis`");
                 return None;
             }
         };
+
         if !has_pki {
             let reason = "a store needs cluster.pki; without it the node generates a new cluster \
                           key at each start and cannot restore its calls";
             check.error(given, reason);
         }
+
         let seconds = self.store_wait_s.as_ref();
         if let Some(wrong) = seconds.filter(|seconds| seconds.value > WAIT_S_MAX) {
             check.error(wrong, format!("expected 0 to {WAIT_S_MAX}"));
         }
+
         Some(StoreConfig {
-            location: place,
-            synchronous: waits.is_some(),
-            recovery_timeout: seconds
-                .map_or(StoreOptions::PATIENCE, |one| Duration::from_secs(one.value)),
+            location,
+            synchronous: disk_ack.is_some(),
+            recovery_timeout: seconds.map_or(StoreOptions::PATIENCE, |seconds| {
+                Duration::from_secs(seconds.value)
+            }),
         })
     }
 }
@@ -175,10 +196,11 @@ impl StoreConfig {
         match &self.location {
             StoreLocation::Disk(_) => Ok(()),
             #[cfg(feature = "redis")]
-            StoreLocation::Redis(redis) => {
-                let read = redis.open("")?.read_files().map(drop);
-                read.map_err(|error| format!("{error}; the node cannot connect to Redis"))
-            }
+            StoreLocation::Redis(redis) => redis
+                .open("")?
+                .read_files()
+                .map(drop)
+                .map_err(|error| format!("{error}; the node cannot connect to Redis")),
         }
     }
 
@@ -198,7 +220,9 @@ impl StoreConfig {
                 .map(StoreOptions::new)
                 .map_err(|error| format!("{}: cannot open the store: {error}", dir.display()))?,
         };
-        (options.waits, options.patience) = (self.synchronous, self.recovery_timeout);
+
+        options.waits = self.synchronous;
+        options.patience = self.recovery_timeout;
         Ok(options)
     }
 }

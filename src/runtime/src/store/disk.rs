@@ -49,11 +49,19 @@ struct Log {
 #[derive(Debug)]
 struct Index {
     secret: [u8; 16],
-    /// The offset and length of each record's entry.
-    locations: BTreeMap<Key, (u64, usize)>,
+    /// The entry with each record's newest value.
+    locations: BTreeMap<Key, Location>,
     /// The bytes of those entries.
     live: u64,
+    /// The offset at which the next entry is written.
     end: u64,
+}
+
+/// The position of an entry in the file.
+#[derive(Debug)]
+struct Location {
+    offset: u64,
+    length: usize,
 }
 
 /// The contents of a `records` file.
@@ -80,7 +88,10 @@ impl DiskContents {
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let secret = bytes.strip_prefix(FORMAT)?.first_chunk()?;
-        let (mut index, mut damaged, mut torn) = (Index::empty(*secret), 0, 0);
+        let mut index = Index::empty(*secret);
+        let mut damaged = 0;
+        let mut torn = 0;
+
         while let Some(rest) = bytes
             .get(index.end as usize..)
             .filter(|rest| !rest.is_empty())
@@ -90,15 +101,24 @@ impl DiskContents {
                     index.append(key, record.len());
                     torn = 0;
                 }
-                None => (index.end, damaged, torn) = (index.end + 1, damaged + 1, torn + 1),
+                None => {
+                    index.end += 1;
+                    damaged += 1;
+                    torn += 1;
+                }
             }
         }
-        let value = |(key, (at, length)): (&Key, &(u64, usize))| {
-            let entry = &bytes[*at as usize..][..*length];
-            (*key, entry[ENTRY_HEAD + key.len()..].to_vec())
-        };
+
+        let entries = index
+            .locations
+            .iter()
+            .map(|(key, location)| {
+                let entry = &bytes[location.offset as usize..][..location.length];
+                (*key, entry[ENTRY_HEAD + key.len()..].to_vec())
+            })
+            .collect();
         Some(Self {
-            entries: index.locations.iter().map(value).collect(),
+            entries,
             damaged,
             torn,
             index,
@@ -106,10 +126,20 @@ impl DiskContents {
     }
 }
 
-fn open(path: &Path, truncate: bool) -> io::Result<File> {
+fn file_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).mode(0o600);
-    options.truncate(truncate).open(path)
+    options
+}
+
+/// Opens or creates a file, and keeps its contents.
+fn open(path: &Path) -> io::Result<File> {
+    file_options().truncate(false).open(path)
+}
+
+/// Opens or creates a file, and discards its contents.
+fn open_truncated(path: &Path) -> io::Result<File> {
+    file_options().truncate(true).open(path)
 }
 
 /// The key and the value of the entry at the start of `bytes`, if it is intact.
@@ -117,7 +147,11 @@ fn entry<'a>(secret: &[u8; 16], bytes: &'a [u8]) -> Option<(Key, &'a [u8])> {
     let (length, rest) = bytes.strip_prefix(&MARK)?.split_first_chunk()?;
     let (sum, rest) = rest.split_first_chunk()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
-    let body = rest.get(..length).filter(|_| length <= ENTRY_MAX)?;
+    if length > ENTRY_MAX {
+        return None;
+    }
+
+    let body = rest.get(..length)?;
     let (key, record) = body.split_first_chunk()?;
     let is_intact = SipHasher13::new_with_key(secret).hash(body) == u64::from_le_bytes(*sum);
     is_intact.then_some((*key, record))
@@ -134,15 +168,22 @@ impl Index {
     }
 
     /// Records an entry at the end of the file, with a value of this length.
-    fn append(&mut self, key: Key, value: usize) {
-        let length = ENTRY_HEAD + key.len() + value;
-        let before = if value == 0 {
+    fn append(&mut self, key: Key, value_length: usize) {
+        let length = ENTRY_HEAD + key.len() + value_length;
+        let replaced = if value_length == 0 {
             self.locations.remove(&key)
         } else {
             self.live += length as u64;
-            self.locations.insert(key, (self.end, length))
+            self.locations.insert(
+                key,
+                Location {
+                    offset: self.end,
+                    length,
+                },
+            )
         };
-        self.live -= before.map_or(0, |(_, length)| length as u64);
+
+        self.live -= replaced.map_or(0, |location| location.length as u64);
         self.end += length as u64;
     }
 }
@@ -152,18 +193,21 @@ fn write_compacted(path: &Path, old: Option<&Log>) -> io::Result<Log> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret).map_err(|error| io::Error::other(error.to_string()))?;
     let mut index = Index::empty(old.map_or(secret, |old| old.index.secret));
-    let file = open(path, true)?;
+
+    let file = open_truncated(path)?;
     let mut out = BufWriter::with_capacity(1 << 20, file.try_clone()?);
     out.write_all(&[FORMAT, &index.secret].concat())?;
+
     let mut bytes = Vec::new();
     if let Some(old) = old {
-        for (key, (at, length)) in &old.index.locations {
-            bytes.resize(*length, 0);
-            old.file.read_exact_at(&mut bytes, *at)?;
+        for (key, location) in &old.index.locations {
+            bytes.resize(location.length, 0);
+            old.file.read_exact_at(&mut bytes, location.offset)?;
             out.write_all(&bytes)?;
-            index.append(*key, length - ENTRY_HEAD - key.len());
+            index.append(*key, location.length - ENTRY_HEAD - key.len());
         }
     }
+
     out.flush()?;
     file.sync_data()?;
     Ok(Log {
@@ -181,7 +225,9 @@ impl Disk {
     pub fn open(directory: &Path) -> io::Result<Self> {
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700).create(directory)?;
-        let (dir, path) = (File::open(directory)?, directory.join("records"));
+        let dir = File::open(directory)?;
+        let path = directory.join("records");
+
         dir.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::new(
                 ErrorKind::WouldBlock,
@@ -189,10 +235,13 @@ impl Disk {
             ),
             TryLockError::Error(error) => error,
         })?;
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("records: {error}"));
-        open(&path, false).map_err(named)?;
-        let log = None;
-        Ok(Self { path, dir, log })
+
+        open(&path).map_err(|error| io::Error::new(error.kind(), format!("records: {error}")))?;
+        Ok(Self {
+            path,
+            dir,
+            log: None,
+        })
     }
 
     fn archive_path(&self, kind: Archive, number: u8) -> PathBuf {
@@ -203,9 +252,15 @@ impl Disk {
     /// Replaces the file by one with only the live entries. The old file stays until the new one is
     /// durable, and is then kept as an archive of `kind`, if one is given.
     fn compact(&mut self, kind: Option<Archive>) -> io::Result<()> {
-        let new = self.path.with_extension("new");
-        let log = write_compacted(&new, self.log.as_ref());
-        let log = log.inspect_err(|_| drop(fs::remove_file(&new)))?;
+        let new_path = self.path.with_extension("new");
+        let log = match write_compacted(&new_path, self.log.as_ref()) {
+            Ok(log) => log,
+            Err(error) => {
+                let _ = fs::remove_file(&new_path);
+                return Err(error);
+            }
+        };
+
         if let Some(kind) = kind {
             for number in (1..ARCHIVES).rev() {
                 let older = self.archive_path(kind, number + 1);
@@ -221,15 +276,24 @@ impl Disk {
                 File::open(&archive)?.sync_data()?;
             }
         }
-        fs::rename(&new, &self.path)?;
+
+        fs::rename(&new_path, &self.path)?;
         self.log = Some(log);
-        self.dir.sync_all().inspect_err(|_| self.log = None)
+        if let Err(error) = self.dir.sync_all() {
+            self.log = None;
+            return Err(error);
+        }
+        Ok(())
     }
 
     fn append(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
-        let log = self.log.take();
-        let mut log = log.ok_or_else(|| io::Error::other("the file has not been read"))?;
-        let (at, mut bytes) = (log.index.end, Vec::new());
+        let mut log = self
+            .log
+            .take()
+            .ok_or_else(|| io::Error::other("the file has not been read"))?;
+        let offset = log.index.end;
+
+        let mut bytes = Vec::new();
         for (key, record) in changes {
             let body = [key, record.as_deref().unwrap_or_default()].concat();
             bytes.extend(MARK);
@@ -240,10 +304,17 @@ impl Disk {
             bytes.extend(&body);
             log.index.append(*key, body.len() - key.len());
         }
-        let written = log.file.write_all_at(&bytes, at);
-        // After a failed flush the page cache may hold entries that the disk lacks.
-        let durable = written.and_then(|()| log.file.sync_data());
-        durable.inspect_err(|_| drop(log.file.set_len(at)))?;
+
+        let durable = log
+            .file
+            .write_all_at(&bytes, offset)
+            .and_then(|()| log.file.sync_data());
+        if let Err(error) = durable {
+            // After a failed flush the page cache may hold entries that the disk lacks.
+            let _ = log.file.set_len(offset);
+            return Err(error);
+        }
+
         self.log = Some(log);
         Ok(())
     }
@@ -263,14 +334,18 @@ impl Disk {
     }
 
     fn read(&mut self) -> io::Result<Vec<(Key, Vec<u8>)>> {
-        let (mut file, mut bytes) = (open(&self.path, false)?, Vec::new());
+        let mut file = open(&self.path)?;
+        let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
+
         let archive = self.archive_path(Archive::Unreadable, 1);
         let archive = archive.display();
         let Some(contents) = DiskContents::parse(&bytes) else {
             self.log = None;
-            self.compact((!bytes.is_empty()).then_some(Archive::Unreadable))?;
-            if !bytes.is_empty() {
+            if bytes.is_empty() {
+                self.compact(None)?;
+            } else {
+                self.compact(Some(Archive::Unreadable))?;
                 log::warn!(
                     %archive,
                     "the store's file is damaged or has another format, and was archived"
@@ -278,12 +353,14 @@ impl Disk {
             }
             return Ok(Vec::new());
         };
+
         let is_damaged = contents.is_damaged();
         self.log = Some(Log {
             file,
             index: contents.index,
             compact_at: 0,
         });
+
         if is_damaged {
             let bytes = contents.damaged;
             match self.compact(Some(Archive::Unreadable)) {
@@ -308,6 +385,7 @@ impl Store for Disk {
         if changes.is_empty() {
             return Ok(());
         }
+
         if let Err(error) = self.append(changes) {
             if matches!(
                 error.kind(),
@@ -317,9 +395,10 @@ impl Store for Disk {
             }
             return Err(self.with_path(&error));
         }
-        let is_due =
-            |log: &&mut Log| log.index.end > log.compact_at.max(2 * log.index.live + SLACK);
-        if let Some(log) = self.log.as_mut().filter(is_due) {
+
+        if let Some(log) = &mut self.log
+            && log.index.end > log.compact_at.max(2 * log.index.live + SLACK)
+        {
             log.compact_at = log.index.end + SLACK;
             if let Err(error) = self.compact(None) {
                 log::warn!(error = %self.with_path(&error), "the store's file cannot be compacted");
@@ -331,7 +410,7 @@ impl Store for Disk {
     fn clear(&mut self) -> io::Result<()> {
         // Truncate first, because a full disk has no space for a second file.
         self.log = None;
-        open(&self.path, true)?;
+        open_truncated(&self.path)?;
         self.compact(None)
     }
 
@@ -343,6 +422,7 @@ impl Store for Disk {
         if self.log.is_none() {
             self.list()?;
         }
+
         self.compact(Some(kind))
             .map_err(|error| self.with_path(&error))?;
         Ok(Some(self.archive_path(kind, 1).display().to_string()))

@@ -9,7 +9,7 @@ use crate::util::locked;
 /// Outputs wait for a write for at most this long.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// No lock here is held during IO.
+/// The state of a store. No lock here is held during IO.
 #[derive(Debug, Default)]
 pub struct Health {
     tracking: AtomicBool,
@@ -42,8 +42,8 @@ impl Health {
     }
 
     /// Replaces one shard's part of the pending records.
-    pub(crate) fn replace_pending(&self, before: usize, now: usize) {
-        self.pending.fetch_add(now, Ordering::SeqCst);
+    pub(crate) fn replace_pending(&self, before: usize, after: usize) {
+        self.pending.fetch_add(after, Ordering::SeqCst);
         self.pending.fetch_sub(before, Ordering::SeqCst);
     }
 
@@ -63,10 +63,10 @@ impl Health {
 
     /// Why the store does not hold the node's records, as a clause that begins with its subject.
     pub fn problem(&self) -> Option<String> {
-        let writing = locked(&self.writing_since).map(|since| since.elapsed());
-        let stalled = writing.filter(|span| *span > WRITE_TIMEOUT);
-        let stalled =
-            stalled.map(|span| format!("a write has not finished in {} s", span.as_secs()));
+        let write_duration = locked(&self.writing_since).map(|since| since.elapsed());
+        let stalled = write_duration
+            .filter(|duration| *duration > WRITE_TIMEOUT)
+            .map(|duration| format!("a write has not finished in {} s", duration.as_secs()));
         locked(&self.problem).clone().or(stalled)
     }
 }

@@ -26,6 +26,7 @@ pub async fn check(store: StoreConfig, sealer: Option<&Sealer>) -> Finding {
         #[cfg(feature = "redis")]
         StoreLocation::Redis(redis) => check_redis(&redis),
     });
+
     match checked.await {
         Ok(Ok(text)) => Finding::ok("store", text),
         Ok(Err((level, text))) => Finding::new(level, "store", text),
@@ -35,20 +36,26 @@ pub async fn check(store: StoreConfig, sealer: Option<&Sealer>) -> Finding {
 
 #[cfg(feature = "redis")]
 fn check_redis(config: &super::config::RedisConfig) -> Outcome {
-    let redis = config.open("callring:preflight");
-    let checked = redis.map_err(|why| (Level::Fail, why.to_owned()))?.check();
-    let unusable = |error| format!("{error}; calls would not survive a power cut");
-    let at = checked.map_err(|error| (Level::Warn, unusable(error)))?;
-    Ok(format!("Redis at {at} responds"))
+    let mut redis = config
+        .open("callring:preflight")
+        .map_err(|reason| (Level::Fail, reason.to_owned()))?;
+    let address = redis.check().map_err(|error| {
+        let text = format!("{error}; calls would not survive a power cut");
+        (Level::Warn, text)
+    })?;
+    Ok(format!("Redis at {address} responds"))
 }
 
 /// Checks that a store can be opened in `dir`. Returns `dir`, or its nearest existing ancestor.
 pub(super) fn check_writable(dir: &Path) -> Result<&Path, String> {
-    let existing = dir.ancestors().find(|one| one.exists());
-    let existing = existing.unwrap_or(Path::new("."));
+    let existing = dir
+        .ancestors()
+        .find(|ancestor| ancestor.exists())
+        .unwrap_or(Path::new("."));
     if !existing.is_dir() {
         return Err(format!("{} is not a directory", existing.display()));
     }
+
     let file = dir.join("records");
     for path in [existing, &file].into_iter().filter(|path| path.exists()) {
         let denied = |error| format!("{} is not writable: {error}", path.display());
@@ -58,29 +65,35 @@ pub(super) fn check_writable(dir: &Path) -> Result<&Path, String> {
 }
 
 fn check_disk(dir: &Path, cluster: Option<u64>) -> Outcome {
-    let (shown, file) = (dir.display(), dir.join("records"));
+    let shown = dir.display();
+    let file = dir.join("records");
     let existing = check_writable(dir).map_err(|text| (Level::Fail, text))?;
-    let free = statvfs(existing).map(|one| one.f_bavail.saturating_mul(one.f_frsize));
+
+    let free = statvfs(existing).map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
     if let Some(free) = free.ok().filter(|free| *free < FREE_BYTES_MIN) {
         return Err((
             Level::Warn,
             format!("{shown} has only {} MiB free", free >> 20),
         ));
     }
+
     let bytes = match std::fs::read(&file) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err((Level::Fail, format!("{}: {error}", file.display())));
         }
         bytes => bytes.unwrap_or_default(),
     };
+
     let is_locked = |dir: File| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock));
     if File::open(dir).is_ok_and(is_locked) {
         let reason = "is in use by a running node; each node needs its own directory";
         return Err((Level::Warn, format!("{shown} {reason}")));
     }
+
     let is_foreign = |contents: &DiskContents| {
-        let heads = Contents::parse(&contents.entries).head.zip(cluster);
-        heads.is_some_and(|(head, cluster)| head.cluster != cluster)
+        let head = Contents::parse(&contents.entries).head;
+        head.zip(cluster)
+            .is_some_and(|(head, cluster)| head.cluster != cluster)
     };
     match DiskContents::parse(&bytes) {
         Some(contents) if is_foreign(&contents) => {

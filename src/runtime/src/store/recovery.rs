@@ -46,6 +46,11 @@ struct Loaded {
     is_foreign: bool,
 }
 
+/// Returns the recovery state that a member advertises.
+fn cold_start_state(member: &MemberInfo) -> &ColdStartState {
+    &member.meta.night
+}
+
 async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
     let store = options.store.clone();
     let listed = spawn_blocking(move || {
@@ -57,12 +62,14 @@ async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
         keys,
         ..Loaded::default()
     };
+
     let head = contents.head.as_ref();
     if head.is_some_and(|head| head.cluster != cluster) {
         log::warn!("the store was written by another cluster, so its records are not restored");
         loaded.is_foreign = true;
         return Ok(loaded);
     }
+
     if contents.undecodable > 0 {
         let entries = contents.undecodable;
         log::warn!(
@@ -71,7 +78,9 @@ async fn read(options: &StoreOptions, cluster: u64) -> io::Result<Loaded> {
         );
         loaded.is_damaged = true;
     }
-    (loaded.head, loaded.records) = (contents.head.unwrap_or_default(), contents.records);
+
+    loaded.head = contents.head.unwrap_or_default();
+    loaded.records = contents.records;
     Ok(loaded)
 }
 
@@ -110,12 +119,15 @@ impl Recovery {
         sealer: &Sealer,
         on_failure: &(dyn Fn() + Sync),
     ) -> Self {
-        let (cluster, until) = (cluster_hash(sealer), Instant::now() + options.patience);
+        let cluster = cluster_hash(sealer);
+        let deadline = Instant::now() + options.patience;
+
         let mut loaded = try_read(&options, cluster, on_failure).await;
-        while loaded.is_none() && Instant::now() < until {
+        while loaded.is_none() && Instant::now() < deadline {
             sleep(READ_RETRY).await;
             loaded = try_read(&options, cluster, on_failure).await;
         }
+
         Self {
             options,
             cluster,
@@ -153,8 +165,9 @@ impl Recovery {
         mut views: watch::Receiver<Arc<View>>,
         clock: Clock,
     ) -> io::Result<()> {
-        // fails only if the node is stopping
+        // This fails only if the node is stopping.
         let _ = views.wait_for(|view| view.member(view.me).is_some()).await;
+
         let head = Arc::new(Mutex::new(Head {
             cluster: self.cluster,
             ..Head::default()
@@ -167,19 +180,23 @@ impl Recovery {
             views: views.clone(),
             host,
         };
-        let (health, waits) = (&node.options.health, node.options.waits);
+
+        let health = &node.options.health;
         for shard in 0..node.host.shards() {
-            let link = StoreLink::new(node.writer.clone(), health.clone(), waits);
+            let link = StoreLink::new(node.writer.clone(), health.clone(), node.options.waits);
             node.host.send(shard, StoreInput::Attach(link)).await;
         }
-        let served = self.loaded.as_ref().map(|loaded| &loaded.head.served);
-        served.inspect(|served| locked(&node.activity).extend(served));
+
+        if let Some(loaded) = &self.loaded {
+            locked(&node.activity).extend(&loaded.head.served);
+        }
         let activity = node.activity.clone();
         node.host
             .set_reporter(Box::new(move || locked(&activity).report(wall())));
         spawn(node.clone().update_head(clock));
+
         if let Some(loaded) = self.loaded {
-            node.recover(loaded, true).await;
+            node.recover(loaded, ReadTime::AtStart).await;
         } else {
             log::warn!(
                 "the node serves without its store, and restores its records once it can be read"
@@ -187,11 +204,22 @@ impl Recovery {
             node.host.publish(ColdStartState::store_unread()).await;
             spawn(node.recover_later(self.cluster));
         }
-        let all_serve = |view: &Arc<View>| !view.live().any(|one| one.meta.night.waits());
+
+        let all_serve =
+            |view: &Arc<View>| !view.live().any(|member| cold_start_state(member).waits());
         // After a timeout, the shards go on waiting.
         let _ = timeout(PROGRESS_TIMEOUT, views.wait_for(all_serve)).await;
         Ok(())
     }
+}
+
+/// When the store could first be read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadTime {
+    /// Before the node began to serve. It then waits for the members that it knew.
+    AtStart,
+    /// While the node was already serving.
+    Later,
 }
 
 /// The parts of a running node that recovery uses. They do not keep the node alive.
@@ -217,17 +245,20 @@ impl RecoveryContext {
             {
                 log::info!("the store can be read now");
                 locked(&self.activity).extend(&loaded.head.served);
-                return self.recover(loaded, false).await;
+                return self.recover(loaded, ReadTime::Later).await;
             }
             sleep(READ_RETRY).await;
         }
     }
 
-    async fn recover(&self, loaded: Loaded, is_starting: bool) {
-        let (last, until) = (&loaded.head.members, Instant::now() + self.options.patience);
-        if is_starting {
-            self.wait_for_members(last, until).await;
+    /// Passes the stored records to the shards, and starts the writer.
+    async fn recover(&self, loaded: Loaded, read_time: ReadTime) {
+        let last = &loaded.head.members;
+        let deadline = Instant::now() + self.options.patience;
+        if read_time == ReadTime::AtStart {
+            self.wait_for_members(last, deadline).await;
         }
+
         let mut changes = Vec::new();
         if loaded.is_foreign {
             changes.extend(loaded.keys.iter().map(|key| (key.to_bytes(), None)));
@@ -235,7 +266,9 @@ impl RecoveryContext {
         if !loaded.records.is_empty() {
             let evidence = self.collect_evidence(last).await;
             locked(&self.activity).merge(&evidence);
-            let (view, mut outdated) = (self.view(), 0);
+
+            let view = self.view();
+            let mut outdated = 0;
             for chunk in loaded.records.chunks(LOAD_BATCH) {
                 let mut records = Vec::new();
                 for stored in chunk {
@@ -245,9 +278,11 @@ impl RecoveryContext {
                         records.push(assessed);
                     }
                 }
-                self.load(records, until).await;
+                self.load(records, deadline).await;
             }
-            let (records, obsolete) = (changes.len(), loaded.records.len() - changes.len());
+
+            let records = changes.len();
+            let obsolete = loaded.records.len() - changes.len();
             log::info!(
                 records,
                 outdated,
@@ -255,42 +290,50 @@ impl RecoveryContext {
                 "records were loaded from the store"
             );
         }
-        let archive = match loaded.is_foreign || loaded.is_damaged {
-            true => Some(Archive::Unreadable),
-            false => (!loaded.keys.is_empty()).then_some(Archive::Previous),
+
+        let archive = if loaded.is_foreign || loaded.is_damaged {
+            Some(Archive::Unreadable)
+        } else if loaded.keys.is_empty() {
+            None
+        } else {
+            Some(Archive::Previous)
         };
         let (done, attempted) = oneshot::channel();
-        let (writer, start) = (
-            self.writer.clone(),
-            Job::Start(Start {
-                archive,
-                changes,
-                current_at: loaded.head.current_at,
-                keys: Some(loaded.keys),
-                done: Some(done),
-            }),
-        );
+        let writer = self.writer.clone();
+        let start = Job::Start(Start {
+            archive,
+            changes,
+            current_at: loaded.head.current_at,
+            keys: Some(loaded.keys),
+            done: Some(done),
+        });
         drop(spawn_blocking(move || writer.send(start).is_ok()));
         let _ = timeout(PROGRESS_TIMEOUT, attempted).await; // The writer reports its own failures.
+
         let view = self.view();
         let me = view.member(view.me);
-        if me.is_some_and(|me| me.meta.night != ColdStartState::Over) {
+        if me.is_some_and(|me| *cold_start_state(me) != ColdStartState::Over) {
             self.host
                 .publish(ColdStartState::Woke(last.lives.as_slice().into()))
                 .await;
         }
     }
 
-    async fn wait_for_members(&self, last: &LastMembership, until: Instant) {
-        let (mut views, mut logged) = (self.views.clone(), 0);
-        let (of, limit_s) = (last.lives.len(), self.options.patience.as_secs());
+    async fn wait_for_members(&self, last: &LastMembership, deadline: Instant) {
+        let mut views = self.views.clone();
+        let mut logged_missing = 0;
+        let of = last.lives.len();
+        let limit_s = self.options.patience.as_secs();
+
         loop {
             let view = views.borrow_and_update().clone();
             let missing = missing_nodes(last, &view).len();
             if missing == 0 || others_serve(last, &view) {
                 break;
             }
-            if std::mem::replace(&mut logged, missing) != missing {
+
+            if missing != logged_missing {
+                logged_missing = missing;
                 log::info!(
                     missing,
                     of,
@@ -302,7 +345,8 @@ impl RecoveryContext {
                 );
                 self.options.health.set_problem(Some(problem));
             }
-            if !matches!(timeout_at(until, views.changed()).await, Ok(Ok(()))) {
+
+            if !matches!(timeout_at(deadline, views.changed()).await, Ok(Ok(()))) {
                 log::warn!(
                     missing,
                     of,
@@ -311,25 +355,31 @@ impl RecoveryContext {
                 break;
             }
         }
+
         self.options.health.set_problem(None);
     }
 
     async fn collect_evidence(&self, last: &LastMembership) -> Evidence {
-        let (mut evidence, until) = (Evidence::default(), Instant::now() + REPORTS_TIMEOUT);
+        let mut evidence = Evidence::default();
+        let deadline = Instant::now() + REPORTS_TIMEOUT;
         evidence.add_own(self.view().me.node, locked(&self.activity).report(wall()));
+
         while self.host.is_running() {
-            let (view, mut requests) = (self.view(), JoinSet::new());
-            let is_missing = |one: &&MemberInfo| one.known && !evidence.has(one.id.node);
+            let view = self.view();
+            let mut requests = JoinSet::new();
+            let is_missing = |member: &&MemberInfo| member.known && !evidence.has(member.id.node);
             for member in view.live().filter(is_missing) {
-                let (host, member) = (self.host.clone(), member.clone());
+                let host = self.host.clone();
+                let member = member.clone();
                 requests.spawn_boxed(async move {
-                    let report = match member.meta.night {
+                    let report = match cold_start_state(&member) {
                         ColdStartState::None => Ok(None),
                         _ => host.request_report(member.id.node).await,
                     };
                     (member, report, wall())
                 });
             }
+
             while let Some(Ok((member, report, at))) = requests.join_next().await {
                 match report {
                     Ok(Some(report)) => evidence.add(member.id.node, report, at),
@@ -337,16 +387,21 @@ impl RecoveryContext {
                     Err(error) => log::debug!(member = %member.name, %error, "no store report"),
                 }
             }
+
             let view = self.view();
-            let silent = Vec::from_iter(view.live().filter(|one| !evidence.has(one.id.node)));
-            if silent.is_empty() || Instant::now() >= until {
-                silent
-                    .into_iter()
-                    .for_each(|one| evidence.add_silent(one, last, wall()));
+            let silent: Vec<_> = view
+                .live()
+                .filter(|member| !evidence.has(member.id.node))
+                .collect();
+            if silent.is_empty() || Instant::now() >= deadline {
+                for member in silent {
+                    evidence.add_silent(member, last, wall());
+                }
                 break;
             }
             sleep(REQUEST_RETRY).await;
         }
+
         for (node, ahead_s) in evidence.clock_offsets() {
             self.warn_of_clock(node, ahead_s);
         }
@@ -354,19 +409,21 @@ impl RecoveryContext {
     }
 
     fn warn_of_clock(&self, node: NodeId, ahead_s: f64) {
-        let (member, ahead_s) = (self.view().name(node), ahead_s.round());
+        let member = self.view().name(node);
+        let ahead_s = ahead_s.round();
         log::warn!(%member, ahead_s, "a member's clock differs from this node's; check NTP on both");
     }
 
-    async fn load(&self, records: Vec<AssessedRecord>, until: Instant) {
+    async fn load(&self, records: Vec<AssessedRecord>, deadline: Instant) {
         let shards = self.host.shards();
         let mut by_shard = vec![Vec::new(); shards.into()];
-        for one in records {
-            by_shard[usize::from(one.record.key.shard(shards))].push(one);
+        for assessed in records {
+            by_shard[usize::from(assessed.record.key.shard(shards))].push(assessed);
         }
+
         for (shard, records) in (0..).zip(by_shard) {
             let (done, loaded) = oneshot::channel();
-            let input = StoreInput::Load(records, until - Instant::now(), done);
+            let input = StoreInput::Load(records, deadline - Instant::now(), done);
             self.host.send(shard, input).await;
             let _ = loaded.await;
         }
@@ -382,21 +439,27 @@ impl RecoveryContext {
                 activity.observe(&view, clock.now(), wall());
                 activity.report(wall()).served
             };
+
             let have_members_changed = {
                 let mut head = locked(&self.head);
                 let members = head.members.next(&view);
                 head.served = served;
-                std::mem::replace(&mut head.members, members) != head.members
+                let has_changed = members != head.members;
+                head.members = members;
+                has_changed
             };
+
             if have_members_changed {
                 // This only wakes the writer. If its queue is full, it is awake.
                 let _ = self.writer.try_send(Job::Write(Batch::default()));
             }
-            if let Some(ColdStartState::Woke(_)) = view.member(view.me).map(|me| &me.meta.night)
+
+            if let Some(ColdStartState::Woke(_)) = view.member(view.me).map(cold_start_state)
                 && serving_since.get_or_insert_with(Instant::now).elapsed() >= LATE_JOIN
             {
                 self.host.publish(ColdStartState::Over).await;
             }
+
             tokio::select! {
                 changed = self.views.changed() => if changed.is_err() { return },
                 () = sleep_until(Instant::now() + Duration::from_secs(1)) => {}

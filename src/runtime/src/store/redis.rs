@@ -54,23 +54,30 @@ impl Server {
             "rediss" => true,
             _ => return None,
         };
+
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let (user, password) = login.split_once(':').unwrap_or(("", login));
         let decode = |text| Some(percent_decode_str(text).decode_utf8().ok()?.into_owned());
         let decoded = decode(user).zip(decode(password));
         let written = (user.to_owned(), password.to_owned());
-        let mut logins = Vec::from_iter(decoded.into_iter().chain([written]));
+        let mut logins: Vec<Login> = decoded.into_iter().chain([written]).collect();
         logins.dedup();
+
         let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
         let (host, port) = match address.rsplit_once(':') {
             Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
             _ => (address, default_port),
         };
+
         let database = match database {
             "" => 0,
             number => number.parse().ok()?,
         };
-        (!host.is_empty()).then_some(Self {
+        if host.is_empty() {
+            return None;
+        }
+
+        Some(Self {
             tls,
             host: host.trim_matches(['[', ']']).to_owned(),
             port,
@@ -94,7 +101,8 @@ impl Server {
 
     fn connect_as(&self, login: &Login, ca: Option<&[u8]>) -> Result<Connection, RedisError> {
         let (user, password) = login;
-        let (host, port) = (self.host.clone(), self.port);
+        let host = self.host.clone();
+        let port = self.port;
         let address = if self.tls {
             // The client uses the process's default provider. An error means that there is one.
             let _ = rustls::crypto::ring::default_provider().install_default();
@@ -107,6 +115,7 @@ impl Server {
         } else {
             ConnectionAddr::Tcp(host, port)
         };
+
         let mut settings = RedisConnectionInfo::default().set_skip_set_lib_name();
         settings = settings.set_db(self.database.into());
         if !user.is_empty() {
@@ -115,42 +124,48 @@ impl Server {
         if !password.is_empty() {
             settings = settings.set_password(password);
         }
+
         let info = address.into_connection_info()?.set_redis_settings(settings);
         let info = info.set_tcp_settings(redis::io::tcp::TcpSettings::default().set_nodelay(true));
-        let client = match ca.filter(|_| self.tls) {
-            Some(ca) => {
+        let client = match ca {
+            Some(ca) if self.tls => {
                 let certificates = TlsCertificates {
                     client_tls: None,
                     root_cert: Some(ca.to_vec()),
                 };
                 Client::build_with_tls(info, certificates)?
             }
-            None => Client::open(info)?,
+            _ => Client::open(info)?,
         };
+
         let connection = client.get_connection_with_timeout(WRITE_TIMEOUT)?;
         connection.set_read_timeout(Some(WRITE_TIMEOUT))?;
         connection.set_write_timeout(Some(WRITE_TIMEOUT))?;
         Ok(connection)
     }
 
-    fn error(&self, what: &str, error: &RedisError) -> io::Error {
-        let why = match error.is_timeout() {
+    /// Describes an error of this server, with a hint at its usual cause. `kind` is "Redis" or
+    /// "Sentinel".
+    fn error(&self, kind: &str, error: &RedisError) -> io::Error {
+        let reason = match error.is_timeout() {
             true => format!("no response within {} s", WRITE_TIMEOUT.as_secs()),
             false => error.to_string(),
         };
-        let hint = if why.contains("NOAUTH") {
+
+        let hint = if reason.contains("NOAUTH") {
             "; give the password in the URL or in `redis_password_file`"
-        } else if why.contains("certificate") {
+        } else if reason.contains("certificate") {
             "; `redis_ca` must hold the CA of a certificate that names this host"
-        } else if self.tls && (error.is_timeout() || why.contains("corrupt message")) {
+        } else if self.tls && (error.is_timeout() || reason.contains("corrupt message")) {
             "; if the server does not use TLS, the URL must begin with redis://"
         } else if !self.tls && error.is_connection_dropped() && !error.is_connection_refusal() {
             "; if the server uses TLS, the URL must begin with rediss://"
         } else {
             ""
         };
-        let (host, port) = (&self.host, self.port);
-        io::Error::other(format!("{what} at {host}:{port}: {why}{hint}"))
+
+        let Self { host, port, .. } = self;
+        io::Error::other(format!("{kind} at {host}:{port}: {reason}{hint}"))
     }
 }
 
@@ -222,13 +237,16 @@ impl Redis {
         let scratch = format!("{}:check", self.name);
         let name = std::mem::replace(&mut self.name, scratch);
         let latest_writes = std::mem::take(&mut self.latest_writes);
+
         let checked = self.list().and_then(|_| {
             self.write(&[])?;
             self.write(&[])?; // Only a second write deletes a field.
             self.clear()
         });
-        (self.name, self.latest_writes) = (name, latest_writes);
+        self.name = name;
+        self.latest_writes = latest_writes;
         checked?;
+
         let server = self
             .connection
             .as_ref()
@@ -242,9 +260,10 @@ impl Redis {
             let content = read_bytes(path, PEM_MAX)?;
             let strict = pem::certificates(&content).and_then(|_| pem::strict(&content));
             let wrong =
-                |why| PkiError::new(path, format!("{why}; a certificate in PEM is expected"));
+                |reason| PkiError::new(path, format!("{reason}; a certificate in PEM is expected"));
             strict.map(String::into_bytes).map_err(wrong)
         });
+
         let password = self.password_file.as_deref().map(|path| {
             let text = pki::secret(path)?;
             let line = text
@@ -260,6 +279,7 @@ impl Redis {
     fn connect(&self) -> io::Result<(Server, Connection)> {
         let (ca, password) = self.read_files().map_err(io::Error::other)?;
         let mut server = self.server.clone();
+
         if let Some(password) = password {
             if server.is_one_word {
                 // The default user is tried last, because the word may be an outdated password.
@@ -268,18 +288,19 @@ impl Redis {
                     .logins
                     .splice(..0, self.server.logins.iter().map(as_user));
             }
-            for login in &mut server.logins {
-                login.1.clone_from(&password);
+            for (_, login_password) in &mut server.logins {
+                login_password.clone_from(&password);
             }
             server.logins.dedup();
         }
+
         if self.sentinels.is_empty() {
-            let connection = server.connect(ca.as_deref());
-            return Ok((
-                server.clone(),
-                connection.map_err(|error| server.error("Redis", &error))?,
-            ));
+            let connection = server
+                .connect(ca.as_deref())
+                .map_err(|error| server.error("Redis", &error))?;
+            return Ok((server, connection));
         }
+
         let mut errors = Vec::new();
         for sentinel in &self.sentinels {
             match connect_to_master(sentinel, server.clone(), ca.as_deref()) {
@@ -295,12 +316,16 @@ impl Redis {
         if let Some(known) = self.may_archive {
             return Ok(known);
         }
+
         // Neither command changes anything: the key does not exist, and the payload is invalid.
-        let (mut commands, key) = (redis::pipe(), format!("{}:check", self.name));
+        let key = format!("{}:check", self.name);
+        let mut commands = redis::pipe();
         commands.cmd("DUMP").arg(&key);
         commands.cmd("RESTORE").arg(&key).arg(1).arg("");
+
         let replies: Vec<Value> = self.query(commands.ignore_errors())?;
-        let is_denied = |one: &Value| matches!(one, Value::ServerError(e) if e.code() == "NOPERM");
+        let is_denied =
+            |reply: &Value| matches!(reply, Value::ServerError(error) if error.code() == "NOPERM");
         let may_archive = !replies.iter().any(is_denied);
         if !may_archive {
             log::warn!(
@@ -308,14 +333,21 @@ impl Redis {
                  its previous or unreadable contents; allow both commands to get one"
             );
         }
-        Ok(*self.may_archive.insert(may_archive))
+
+        self.may_archive = Some(may_archive);
+        Ok(may_archive)
     }
 
     /// Sends the commands. A connection is not used again after an error.
     fn query<T: redis::FromRedisValue>(&mut self, commands: &Pipeline) -> io::Result<T> {
-        let (server, mut connection) = self.connection.take().map_or_else(|| self.connect(), Ok)?;
-        let reply = commands.query(&mut connection);
-        let reply = reply.map_err(|error| server.error("Redis", &error))?;
+        let (server, mut connection) = match self.connection.take() {
+            Some(connected) => connected,
+            None => self.connect()?,
+        };
+        let reply = commands
+            .query(&mut connection)
+            .map_err(|error| server.error("Redis", &error))?;
+
         self.connection = Some((server, connection));
         Ok(reply)
     }
@@ -330,21 +362,26 @@ fn connect_to_master(
 ) -> io::Result<(Server, Connection)> {
     let mut lookup = redis::cmd("SENTINEL");
     lookup.arg("get-master-addr-by-name").arg(&server.host);
-    let address = sentinel
+
+    let address: Option<(String, u16)> = sentinel
         .connect(ca)
-        .and_then(|mut one| lookup.query(&mut one));
-    let address: Option<(String, u16)> =
-        address.map_err(|error| sentinel.error("Sentinel", &error))?;
-    let (name, host, port) = (&server.host, &sentinel.host, sentinel.port);
+        .and_then(|mut connection| lookup.query(&mut connection))
+        .map_err(|error| sentinel.error("Sentinel", &error))?;
+
+    let Server { host, port, .. } = sentinel;
+    let name = &server.host;
     let unknown = || io::Error::other(format!("Sentinel at {host}:{port} has no master {name}"));
+
     (server.host, server.port) = address.ok_or_else(unknown)?;
+
     let connected = server.connect(ca).and_then(|mut connection| {
         let role: Vec<Value> = redis::cmd("ROLE").query(&mut connection)?;
         Ok((role, connection))
     });
     let (role, connection) = connected.map_err(|error| server.error("Redis", &error))?;
+
     if role.first() != Some(&Value::BulkString(b"master".to_vec())) {
-        let (host, port) = (server.host, server.port);
+        let Server { host, port, .. } = server;
         return Err(io::Error::other(format!(
             "Redis at {host}:{port} is not the master"
         )));
@@ -354,9 +391,11 @@ fn connect_to_master(
 
 impl Store for Redis {
     fn list(&mut self) -> io::Result<Vec<(Key, Vec<u8>)>> {
-        let (mut cursor, mut entries) = (0_u64, BTreeMap::new());
+        let mut cursor = 0_u64;
+        let mut entries = BTreeMap::new();
         self.may_archive()?;
         self.latest_writes.clear();
+
         loop {
             let mut scan = redis::pipe();
             scan.cmd("HSCAN")
@@ -373,6 +412,7 @@ impl Store for Redis {
                     entries.insert(key, value);
                 }
             }
+
             if next == 0 {
                 return Ok(entries.into_iter().collect());
             }
@@ -381,9 +421,11 @@ impl Store for Redis {
     }
 
     fn write(&mut self, changes: &[(Key, Option<Vec<u8>>)]) -> io::Result<()> {
+        // Without changes there is still one pipeline, which renews the expiry and detects loss.
         let mut chunks = changes.chunks(PIPELINE_MAX);
         for chunk in std::iter::once(chunks.next().unwrap_or_default()).chain(chunks) {
-            let (mut commands, name) = (redis::pipe(), &self.name);
+            let name = &self.name;
+            let mut commands = redis::pipe();
             for (key, value) in chunk {
                 match value {
                     Some(value) => commands.cmd("HSET").arg(name).arg(&key[..]).arg(value),
@@ -391,6 +433,7 @@ impl Store for Redis {
                 }
                 .ignore();
             }
+
             let next = self
                 .latest_writes
                 .last()
@@ -406,6 +449,7 @@ impl Store for Redis {
                 .arg(name)
                 .arg(EXPIRY.as_secs())
                 .ignore();
+
             let deleted: Vec<u8> = self.query(&commands)?;
             self.latest_writes = BTreeSet::from([next]);
             if deleted.contains(&0) {
@@ -428,10 +472,13 @@ impl Store for Redis {
         if !self.may_archive()? {
             return Ok(None);
         }
+
         // COPY would need Redis 6.2.
         let (dump,): (Option<Vec<u8>>,) = self.query(redis::pipe().cmd("DUMP").arg(&self.name))?;
         let Some(dump) = dump else { return Ok(None) };
-        let (mut restore, key) = (redis::pipe(), format!("{}:{}", self.name, kind.name()));
+
+        let key = format!("{}:{}", self.name, kind.name());
+        let mut restore = redis::pipe();
         restore
             .cmd("RESTORE")
             .arg(&key)

@@ -15,7 +15,7 @@ use callring_proto::wire::Record;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::writer::{Batch, Job};
+use super::writer::{Batch, Job, ResyncCompletion};
 use super::{Health, WRITE_TIMEOUT};
 use crate::log;
 use crate::util::wall;
@@ -55,6 +55,7 @@ pub(crate) struct StoreLink {
     resync: Option<u64>,
     /// The number of pending records that was last reported to `health`.
     pending: usize,
+    /// When changes that nothing waits for are sent next.
     next: Instant,
 }
 
@@ -80,7 +81,8 @@ impl StoreInput {
             Self::Resync(number, keys) => {
                 shard.resync_store(&keys);
                 if let Some(link) = link {
-                    (link.unsent, link.resync) = (None, Some(number));
+                    link.unsent = None;
+                    link.resync = Some(number);
                 }
             }
         }
@@ -110,31 +112,41 @@ impl StoreLink {
         next.into_iter().chain(timeout).min()
     }
 
-    /// Is ready once the awaited write has ended.
+    /// Returns `Ready` once the awaited write has ended.
     pub(crate) fn poll_written(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(write) = &mut self.awaited else {
             return Poll::Pending;
         };
-        let has_ended = |written: &mut oneshot::Receiver<()>| Pin::new(written).poll(cx).is_ready();
-        write.written.take_if(has_ended);
-        write
-            .written
-            .as_ref()
-            .map_or(Poll::Ready(()), |_| Poll::Pending)
+
+        if let Some(written) = &mut write.written
+            && Pin::new(written).poll(cx).is_pending()
+        {
+            return Poll::Pending;
+        }
+        write.written = None;
+        Poll::Ready(())
     }
 
-    /// Tells the shard the outcome of the awaited write, and whether it is to wait for further
-    /// ones.
+    /// Passes the outcome of the awaited write to the shard, and sets whether it waits for further
+    /// writes.
     pub(crate) fn update(&mut self, shard: &mut Shard, now: Instant) {
-        if self.awaited.take_if(|one| one.written.is_none()).is_some() {
+        if self
+            .awaited
+            .take_if(|write| write.written.is_none())
+            .is_some()
+        {
             shard.end_durable_write(now);
-        } else if self.awaited.as_ref().is_some_and(|one| one.deadline <= now)
+        } else if self
+            .awaited
+            .as_ref()
+            .is_some_and(|write| write.deadline <= now)
             && self.health.set_responsive(false)
         {
             let problem = format!("a write took more than {} s", WRITE_TIMEOUT.as_secs());
             log::warn!("{problem}; outputs no longer wait for the store");
             self.health.set_problem(Some(problem));
         }
+
         let waits = self.waits && self.health.is_responsive();
         if !waits && self.awaited.take().is_some() {
             self.is_behind = true;
@@ -144,12 +156,13 @@ impl StoreLink {
 
     /// Sends the changes that are due, without waiting. Returns whether the shard may have new
     /// outputs, because the store already had what they waited for.
-    pub(crate) fn write(&mut self, (number, shard): (u16, &mut Shard), now: Instant) -> bool {
+    pub(crate) fn write(&mut self, number: u16, shard: &mut Shard, now: Instant) -> bool {
         let pending = shard.recovery_counts().pending;
         if pending != self.pending {
             self.health.replace_pending(self.pending, pending);
             self.pending = pending;
         }
+
         if let Some(changes) = shard.begin_durable_write(now) {
             if changes.is_empty() && !self.is_behind {
                 shard.end_durable_write(now);
@@ -161,6 +174,7 @@ impl StoreLink {
             });
             self.send_unsent(now);
         }
+
         if now >= self.next {
             self.send_some(number, shard, now);
         }
@@ -168,18 +182,21 @@ impl StoreLink {
     }
 
     /// Writes the last changes before the shard ends.
-    pub(crate) async fn close(&mut self, (number, shard): (u16, &mut Shard), now: Instant) {
-        self.queue_unstored((number, shard), usize::MAX, now);
+    pub(crate) async fn close(&mut self, number: u16, shard: &mut Shard, now: Instant) {
+        self.queue_unstored(number, shard, usize::MAX, now);
         let is_needed = self.is_behind || self.awaited.is_some();
         let written = self.queue_durable(&[], now);
         let is_tracking = self.health.is_tracking();
+
         let write = async {
             while !self.send_unsent(now) {
                 sleep(PAUSE).await;
             }
             written.await
         };
-        if !is_tracking || is_needed && !matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(()))) {
+
+        if !is_tracking || (is_needed && !matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Ok(()))))
+        {
             log::warn!("the node stops, and its latest changes could not be stored");
         }
     }
@@ -207,12 +224,22 @@ impl StoreLink {
     }
 
     /// Adds the changes of up to `max` calls to the unsent batch.
-    fn queue_unstored(&mut self, (number, shard): (u16, &mut Shard), max: usize, now: Instant) {
+    fn queue_unstored(&mut self, number: u16, shard: &mut Shard, max: usize, now: Instant) {
         let changes = shard.take_unstored(max, now);
-        let completes = self.resync.take_if(|_| !shard.has_unstored());
-        if !changes.is_empty() || completes.is_some() {
+        let completed = if self.resync.is_some() && !shard.has_unstored() {
+            self.resync.take()
+        } else {
+            None
+        };
+
+        if !changes.is_empty() || completed.is_some() {
             let batch = self.queue(&changes, now);
-            batch.completes = completes.map(|resync| (number, resync)).or(batch.completes);
+            if let Some(resync) = completed {
+                batch.completes = Some(ResyncCompletion {
+                    shard: number,
+                    resync,
+                });
+            }
             self.is_behind = true;
         }
     }
@@ -223,8 +250,13 @@ impl StoreLink {
             && let Err(TrySendError::Full(Job::Write(batch))) =
                 self.writer.try_send(Job::Write(batch))
         {
-            let pause = batch.durable.as_ref().map_or(BATCH_DELAY, |_| PAUSE);
-            (self.unsent, self.next) = (Some((batch, since)), now + pause);
+            let pause = if batch.durable.is_some() {
+                PAUSE
+            } else {
+                BATCH_DELAY
+            };
+            self.unsent = Some((batch, since));
+            self.next = now + pause;
             if now.since(since) > BACKLOG_MAX {
                 self.health.set_tracking(false);
             }
@@ -236,17 +268,19 @@ impl StoreLink {
     fn send_some(&mut self, number: u16, shard: &mut Shard, now: Instant) {
         if !self.health.is_tracking() {
             shard.take_unstored(SCAN_BATCH, now);
-            (self.unsent, self.resync) = (None, None);
+            self.unsent = None;
+            self.resync = None;
         } else if self.unsent.is_none() {
-            self.queue_unstored((number, shard), SCAN_BATCH, now);
+            self.queue_unstored(number, shard, SCAN_BATCH, now);
         }
+
         if self.send_unsent(now) {
-            self.next = now
-                + if shard.has_unstored() {
-                    PAUSE
-                } else {
-                    BATCH_DELAY
-                };
+            let pause = if shard.has_unstored() {
+                PAUSE
+            } else {
+                BATCH_DELAY
+            };
+            self.next = now + pause;
         }
     }
 }

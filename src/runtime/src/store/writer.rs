@@ -52,10 +52,34 @@ pub(crate) struct Start {
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(super) changes: Vec<Change>,
-    /// With this batch, the shard has completed the resynchronisation of this number.
-    pub(super) completes: Option<(u16, u64)>,
+    /// Set if this is the shard's last batch of a resynchronisation.
+    pub(super) completes: Option<ResyncCompletion>,
     /// Receives a value once the changes are durable. Otherwise it is dropped.
     pub(super) durable: Option<oneshot::Sender<()>>,
+}
+
+/// A shard has sent all changes of a resynchronisation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ResyncCompletion {
+    pub(super) shard: u16,
+    /// The number of the resynchronisation.
+    pub(super) resync: u64,
+}
+
+/// Both clocks, read at the same moment.
+#[derive(Clone, Copy)]
+struct ClockReading {
+    monotonic: Instant,
+    wall: Duration,
+}
+
+impl ClockReading {
+    fn now() -> Self {
+        Self {
+            monotonic: Instant::now(),
+            wall: wall(),
+        }
+    }
 }
 
 struct StoreWriter {
@@ -66,12 +90,13 @@ struct StoreWriter {
     written_head: Option<(Instant, Head)>,
     /// `None` until the store has been read.
     start: Option<Start>,
+    /// The number of the latest resynchronisation.
     resync: u64,
     /// The shards that have not completed it.
     incomplete: BTreeSet<u16>,
     /// After a failure, when the next attempt is due.
     retry_at: Option<Instant>,
-    clocks: (Instant, Duration),
+    clocks: ClockReading,
 }
 
 /// Starts the thread. It ends when all senders are dropped.
@@ -90,10 +115,13 @@ pub(super) fn spawn(
         resync: 0,
         incomplete: BTreeSet::new(),
         retry_at: None,
-        clocks: (Instant::now(), wall()),
+        clocks: ClockReading::now(),
     };
-    let thread = std::thread::Builder::new().name("store".into());
-    thread.spawn(move || writer.run(&jobs)).map(|_| sender)
+
+    std::thread::Builder::new()
+        .name("store".into())
+        .spawn(move || writer.run(&jobs))?;
+    Ok(sender)
 }
 
 impl StoreWriter {
@@ -103,6 +131,7 @@ impl StoreWriter {
                 Err(RecvTimeoutError::Disconnected) => return,
                 first => first.ok(),
             };
+
             let mut batches = Vec::new();
             let more = jobs.try_iter().take(2 * usize::from(self.host.shards()));
             for job in first.into_iter().chain(more) {
@@ -111,7 +140,9 @@ impl StoreWriter {
                     Job::Write(batch) => batches.push(batch),
                 }
             }
-            let (health, began) = (self.options.health.clone(), Instant::now());
+
+            let health = self.options.health.clone();
+            let began = Instant::now();
             health.set_writing(true);
             let outcome = if health.is_tracking() && !self.has_clock_stepped() {
                 self.write(batches)
@@ -120,6 +151,7 @@ impl StoreWriter {
                 self.resynchronise()
             };
             health.set_writing(false);
+
             if let Err(error) = outcome {
                 self.on_failure(&error, began);
             }
@@ -130,9 +162,9 @@ impl StoreWriter {
     }
 
     fn has_clock_stepped(&mut self) -> bool {
-        let (then, wall_then) = std::mem::replace(&mut self.clocks, (Instant::now(), wall()));
-        let expected = wall_then + self.clocks.0.duration_since(then);
-        expected.abs_diff(self.clocks.1) > CLOCK_STEP
+        let previous = std::mem::replace(&mut self.clocks, ClockReading::now());
+        let expected = previous.wall + self.clocks.monotonic.duration_since(previous.monotonic);
+        expected.abs_diff(self.clocks.wall) > CLOCK_STEP
     }
 
     fn on_failure(&mut self, error: &io::Error, began: Instant) {
@@ -140,9 +172,11 @@ impl StoreWriter {
         health.set_tracking(false);
         health.set_responsive(false);
         self.host.count_failure();
+
         // An attempt reads the whole store, which must not keep a core busy.
         let pause = (began.elapsed() * 2).clamp(TICK, 3 * TICK);
         self.retry_at = Some(Instant::now() + pause);
+
         let problem = format!("records can't be stored: {error}");
         if health.set_problem(Some(problem)).is_none() {
             log::warn!(%error, "records can't be stored; calls go on, but would not survive a power cut");
@@ -150,25 +184,32 @@ impl StoreWriter {
     }
 
     fn write(&mut self, batches: Vec<Batch>) -> io::Result<()> {
-        let (mut changes, mut waiting) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut waiting = Vec::new();
         for batch in batches {
             changes.extend(batch.changes);
             waiting.extend(batch.durable);
-            if let Some((shard, _)) = batch.completes.filter(|(_, number)| *number == self.resync) {
-                self.incomplete.remove(&shard);
+            if let Some(completion) = batch.completes
+                && completion.resync == self.resync
+            {
+                self.incomplete.remove(&completion.shard);
                 self.written_head = None;
             }
         }
+
         let is_complete = self.incomplete.is_empty();
-        if let Some(start) = self.start.as_mut().filter(|_| is_complete) {
+        if is_complete && let Some(start) = &mut self.start {
             start.current_at = wall();
         }
         changes.extend(self.due_head());
-        let (health, began) = (&self.options.health, Instant::now());
+
+        let health = &self.options.health;
+        let began = Instant::now();
         locked(&self.options.store).write(&changes)?;
         for shard in waiting {
             let _ = shard.send(()); // The shard may have stopped waiting.
         }
+
         if is_complete && !changes.is_empty() && began.elapsed() < WRITE_TIMEOUT / 2 {
             health.set_responsive(true);
         }
@@ -184,12 +225,13 @@ impl StoreWriter {
     /// The head, if the members have changed or the last one is old.
     fn due_head(&mut self) -> Option<Change> {
         let latest = locked(&self.head);
-        let is_fresh = |(at, written): &(Instant, Head)| {
-            at.elapsed() < HEAD_INTERVAL && written.members == latest.members
-        };
-        if self.written_head.as_ref().is_some_and(is_fresh) {
+        if let Some((written_at, written)) = &self.written_head
+            && written_at.elapsed() < HEAD_INTERVAL
+            && written.members == latest.members
+        {
             return None;
         }
+
         let head = Head {
             current_at: self.start.as_ref()?.current_at,
             ..latest.clone()
@@ -202,11 +244,17 @@ impl StoreWriter {
     fn resynchronise(&mut self) -> io::Result<()> {
         let has_failed = self.retry_at.is_some();
         let is_due = self.retry_at.is_none_or(|at| at <= Instant::now());
-        let Some(start) = self.start.as_mut().filter(|_| is_due) else {
+        if !is_due {
+            return Ok(());
+        }
+        let Some(start) = &mut self.start else {
             return Ok(());
         };
-        let (options, known_keys) = (self.options.clone(), start.keys.take());
+
+        let options = self.options.clone();
+        let known_keys = start.keys.take();
         let mut store = locked(&options.store);
+
         if let Some(kind) = start.archive {
             match store.archive(kind) {
                 Ok(None) => {}
@@ -216,10 +264,14 @@ impl StoreWriter {
             }
             start.archive = None;
         }
+
         if has_failed {
             store.repair()?;
         }
-        let keys = known_keys.map_or_else(|| store.list().map(|all| Contents::keys(&all)), Ok)?;
+        let keys = match known_keys {
+            Some(keys) => keys,
+            None => Contents::keys(&store.list()?),
+        };
         store.write(&start.changes)?;
         start.changes = Vec::new();
         self.written_head = None;
@@ -230,6 +282,7 @@ impl StoreWriter {
         options.health.set_tracking(true);
         // After a failure, outputs are not held while all records are written again.
         options.health.set_responsive(!has_failed);
+
         let shards = self.host.shards();
         self.incomplete = (0..shards).collect();
         for shard in 0..shards {

@@ -48,7 +48,9 @@ impl Tasks {
     #[must_use]
     pub fn builtin() -> Self {
         let tasks = Self::new();
-        let (client, errors) = (tasks.http_client(), tasks.errors.clone());
+        let client = tasks.http_client();
+        let errors = tasks.errors.clone();
+
         tasks
             .with(post::NAME, move |run| post::run(client.clone(), run))
             .with_service(post::NAME, move |run| Some(post::service(run, &errors)))
@@ -82,13 +84,15 @@ impl Tasks {
         E: Into<BoxError>,
     {
         let function: Arc<Function> = Arc::new(move |run| {
-            let done = function(run);
+            let future = function(run);
             Box::pin(async move {
-                let done = done.await;
-                done.map(Into::into)
-                    .map_err(|reason| reason.into().to_string())
+                future
+                    .await
+                    .map(Into::into)
+                    .map_err(|error| error.into().to_string())
             })
         });
+
         self.functions.insert(name.to_owned(), function);
         self
     }

@@ -27,6 +27,7 @@ pub(crate) fn service(run: &TaskRun, errors: &ServiceErrors) -> Service {
     let Some(Post { url, .. }) = Post::read(&run.task.payload) else {
         return Service::new(ServiceKind::Task, &NAME);
     };
+
     let kind = match run.key.kind() {
         Some(TASK) => ServiceKind::PeriodicTask,
         // The core's lookups in the users directory belong to no record.
@@ -41,9 +42,13 @@ pub(crate) async fn run(client: Client, run: TaskRun) -> TaskResult {
     let Post { url, body } =
         Post::read(&run.task.payload).ok_or("the payload is not an HTTP POST task")?;
     let url: Url = url.parse()?;
+
     let json = [("content-type", "application/json")];
-    let sent = client.send((Method::POST, &url), &json, body.into(), TASK_BYTES_MAX);
-    let response = sent.await.map_err(|reason| reason.to_string())?;
+    let response = client
+        .send((Method::POST, &url), &json, body.into(), TASK_BYTES_MAX)
+        .await
+        .map_err(|error| error.to_string())?;
+
     if response.status().is_success() {
         return Ok(response.into_body());
     }

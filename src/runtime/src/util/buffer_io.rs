@@ -16,6 +16,7 @@ impl Read for BufferIo {
         if self.incoming.is_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
+
         let length = buffer.len().min(self.incoming.len());
         self.incoming.copy_to_slice(&mut buffer[..length]);
         Ok(length)

@@ -55,6 +55,7 @@ impl FromStr for Dscp {
             }
             _ => text.parse().ok(),
         };
+
         number.and_then(Self::new).ok_or_else(|| match number {
             Some(tos) if tos.is_multiple_of(4) => format!(
                 "{tos} is out of range: 0 to 63; if it is a TOS octet, its DSCP is {}",

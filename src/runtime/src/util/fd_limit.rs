@@ -14,12 +14,13 @@ pub fn hard_limit() -> Option<u64> {
 /// Raises the soft limit to the hard limit. Returns how many of the `wanted` connections fit.
 pub fn raise_limit(wanted: usize) -> usize {
     let max = hard_limit();
-    let limit = Rlimit {
+    let at_hard_limit = Rlimit {
         current: max,
         maximum: max,
     };
-    let raised = setrlimit(Resource::Nofile, limit).is_ok();
-    let limit = if raised {
+    let is_raised = setrlimit(Resource::Nofile, at_hard_limit).is_ok();
+
+    let limit = if is_raised {
         max
     } else {
         getrlimit(Resource::Nofile).current
@@ -33,6 +34,7 @@ pub fn connection_capacity(limit: Option<u64>, wanted: usize) -> usize {
     let Some(limit) = limit else {
         return wanted;
     };
+
     let capacity = limit.saturating_sub(RESERVED_FDS).max(limit / 2);
     usize::try_from(capacity).map_or(wanted, |capacity| capacity.min(wanted))
 }

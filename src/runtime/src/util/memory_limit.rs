@@ -39,6 +39,7 @@ impl MemoryMonitor {
             return None;
         }
         self.next_sample = now + SAMPLE_INTERVAL;
+
         let mut text = [0; 4_096];
         let length = self.status.as_ref()?.read_at(&mut text, 0).ok()?;
         let resident = bytes_of(&String::from_utf8_lossy(text.get(..length)?), "VmRSS:")?;
@@ -46,6 +47,7 @@ impl MemoryMonitor {
     }
 }
 
+/// Returns the value of the field `name` in a file of `/proc`, converted from KiB to bytes.
 fn bytes_of(text: &str, name: &str) -> Option<u64> {
     let (_, rest) = text.split_once(name)?;
     rest.split_whitespace()
@@ -64,14 +66,17 @@ pub fn default_budget() -> u64 {
 fn installed() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = bytes_of(&read("/proc/meminfo".as_ref()), "MemTotal:");
+
     let groups = read("/proc/self/cgroup".as_ref());
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::/"));
+    let own_group = groups.lines().find_map(|line| line.strip_prefix("0::/"));
     let root = Path::new("/sys/fs/cgroup");
-    let files = Path::new(own.unwrap_or_default()).ancestors();
-    let files = files.map(|group| root.join(group).join("memory.max"));
-    let files = files.chain([root.join("memory/memory.limit_in_bytes")]);
-    let limits = files.filter_map(|file| read(&file).trim().parse().ok());
-    limits.chain(machine).min().unwrap_or(u64::MAX)
+    let group_limits = Path::new(own_group.unwrap_or_default())
+        .ancestors()
+        .map(|group| root.join(group).join("memory.max"))
+        .chain([root.join("memory/memory.limit_in_bytes")])
+        .filter_map(|file| read(&file).trim().parse().ok());
+
+    group_limits.chain(machine).min().unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

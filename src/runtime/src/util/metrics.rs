@@ -53,11 +53,18 @@ impl MetricsWriter {
         if !self.text.contains(&format!("# TYPE callring_{name} ")) {
             return;
         }
-        let (name, mut samples) = (format!("callring_{name}"), String::new());
-        let rests = self.text.lines().filter_map(|one| one.strip_prefix(&name));
-        for rest in rests.filter(|rest| rest.starts_with([' ', '{'])) {
+
+        let name = format!("callring_{name}");
+        let mut samples = String::new();
+        let rests = self
+            .text
+            .lines()
+            .filter_map(|line| line.strip_prefix(&name))
+            .filter(|rest| rest.starts_with([' ', '{']));
+        for rest in rests {
             samples.extend(["callring_", former, rest, "\n"]);
         }
+
         self.metric(former, &format!("The former name of {name}."));
         self.text += &samples;
     }
@@ -69,6 +76,7 @@ impl MetricsWriter {
 
     fn line(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
         self.text.extend(["callring_", self.name, suffix]);
+
         for (index, (label, content)) in labels.iter().enumerate() {
             self.text.push(if index == 0 { '{' } else { ',' });
             self.text.push_str(label);
@@ -86,6 +94,7 @@ impl MetricsWriter {
         if !labels.is_empty() {
             self.text.push('}');
         }
+
         writeln!(self.text, " {value}").expect("writing to a String");
     }
 
@@ -97,14 +106,17 @@ impl MetricsWriter {
         unit: impl Fn(u64) -> String,
     ) {
         self.head(name, help, "histogram");
+
         let mut count = 0;
         for (bound, within) in histogram.bounds.iter().zip(&histogram.counts) {
             count += within;
             self.line("_bucket", &[("le", &unit(*bound))], count);
         }
+
         let beyond = histogram.counts.get(histogram.bounds.len()).unwrap_or(&0);
         count += beyond;
         self.line("_bucket", &[("le", "+Inf")], count);
+
         self.line("_sum", &[], unit(histogram.sum));
         self.line("_count", &[], count);
     }

@@ -31,8 +31,12 @@ struct Block<'a> {
 impl Block<'_> {
     /// Returns the block in the strict form that rustls reads.
     fn strict(&self) -> Option<String> {
-        let (label, lines) = (self.label, self.body?.split_whitespace());
-        let body: String = lines.flat_map(|line| [line, "\n"]).collect();
+        let label = self.label;
+        let body: String = self
+            .body?
+            .split_whitespace()
+            .flat_map(|line| [line, "\n"])
+            .collect();
         Some(format!(
             "{BEGIN}{label}{DASHES}\n{body}{END}{label}{DASHES}\n"
         ))
@@ -45,12 +49,14 @@ fn blocks(text: &str) -> Vec<Block<'_>> {
         let before = text[..*start].trim_end_matches([' ', '\t', '\u{a0}', '\u{feff}']);
         before.is_empty() || before.ends_with(['\n', '-'])
     });
+
     let block = |(start, _)| {
         let rest = text[start + BEGIN.len()..].split(BEGIN).next()?;
         let (label, rest) = rest.split_once(DASHES)?;
         let body = rest.split_once(END).map(|(body, _)| body);
         Some(Block { start, label, body })
     };
+
     starts.filter_map(block).collect()
 }
 
@@ -62,11 +68,15 @@ fn decode(pem: &[u8]) -> Result<String, String> {
         }
         text => text,
     };
+
     // DER begins with a SEQUENCE tag and a length of one or two bytes.
     let is_der = matches!(pem, [0x30, 0x81 | 0x82, ..]);
-    text.ok().filter(|_| !is_der).ok_or_else(|| {
-        "is a binary file, perhaps DER or PKCS#12; convert it to PEM with openssl".to_owned()
-    })
+    match text {
+        Ok(text) if !is_der => Ok(text),
+        _ => Err(
+            "is a binary file, perhaps DER or PKCS#12; convert it to PEM with openssl".to_owned(),
+        ),
+    }
 }
 
 /// Describes the content of a file that lacks the expected block.
@@ -90,6 +100,7 @@ pub(crate) fn strict(pem: &[u8]) -> Result<String, String> {
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = decode(pem)?;
     let blocks = blocks(&text);
+
     let parse = |block: &Block<'_>| {
         let der = block
             .strict()
@@ -99,20 +110,25 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
             format!("the certificate that begins on line {line} is damaged or incomplete")
         })
     };
-    let all = blocks.iter().filter(|block| block.label == CERTIFICATE);
-    let all: Vec<_> = all.map(parse).collect::<Result<_, _>>()?;
-    if all.is_empty() {
+    let certificates: Vec<_> = blocks
+        .iter()
+        .filter(|block| block.label == CERTIFICATE)
+        .map(parse)
+        .collect::<Result<_, _>>()?;
+
+    if certificates.is_empty() {
         return Err(format!("is not a PEM certificate: {}", content(&blocks)));
     }
-    Ok(all)
+    Ok(certificates)
 }
 
 /// Returns the certificates as trust anchors.
 pub fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for (number, certificate) in (1..).zip(certificates(pem)?) {
-        let added = roots.add(certificate);
-        added.map_err(|error| format!("certificate {number} cannot be used as a CA: {error}"))?;
+        roots
+            .add(certificate)
+            .map_err(|error| format!("certificate {number} cannot be used as a CA: {error}"))?;
     }
     Ok(roots)
 }
@@ -121,16 +137,22 @@ pub fn roots(pem: &[u8]) -> Result<RootCertStore, String> {
 pub fn private_key(pem: &[u8]) -> Result<Arc<dyn SigningKey>, String> {
     let text = decode(pem)?;
     let blocks = blocks(&text);
-    let mut keys = blocks.iter();
-    let Some(block) = keys.find(|block| block.label.ends_with("PRIVATE KEY")) else {
+    let Some(block) = blocks
+        .iter()
+        .find(|block| block.label.ends_with("PRIVATE KEY"))
+    else {
         return Err(format!("is not a PEM private key: {}", content(&blocks)));
     };
+
     // PKCS#8 has a label of its own, and the older formats have a header (RFC 1421 4.6.1.1).
-    if block.label.starts_with("ENCRYPTED") || block.body.is_some_and(|b| b.contains("ENCRYPTED")) {
+    if block.label.starts_with("ENCRYPTED")
+        || block.body.is_some_and(|body| body.contains("ENCRYPTED"))
+    {
         let text = "is encrypted with a passphrase; decrypt it with `openssl pkey -in FILE -out \
                     NEW_FILE`";
         return Err(text.to_owned());
     }
+
     let key = block
         .strict()
         .and_then(|pem| PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok());
@@ -148,17 +170,19 @@ pub fn certified_key(
     mut chain: Vec<CertificateDer<'static>>,
     key: Arc<dyn SigningKey>,
 ) -> Result<CertifiedKey, String> {
-    let matches = |one: &CertificateDer<'static>| {
-        CertifiedKey::new(vec![one.clone()], key.clone())
+    let matches = |certificate: &CertificateDer<'static>| {
+        CertifiedKey::new(vec![certificate.clone()], key.clone())
             .keys_match()
             .is_ok()
     };
+
     let Some(leaf) = chain.iter().position(matches) else {
         return Err(match chain.first().map(EndEntityCert::try_from) {
             Some(Err(error)) => format!("is not a valid X.509 version 3 certificate: {error}"),
             _ => "the private key does not match any certificate in this file".to_owned(),
         });
     };
+
     chain[..=leaf].rotate_right(1);
     for next in 1..chain.len() {
         let Some(issuer) = issuer_among(&chain[next - 1], &chain[next..]) else {
@@ -166,14 +190,19 @@ pub fn certified_key(
         };
         chain[next..=next + issuer].rotate_right(1);
     }
+
     Ok(CertifiedKey::new(chain, key))
 }
 
 /// Returns the index of the first candidate whose subject is the certificate's issuer.
-fn issuer_among(certificate: &CertificateDer<'_>, all: &[CertificateDer<'_>]) -> Option<usize> {
+fn issuer_among(
+    certificate: &CertificateDer<'_>,
+    candidates: &[CertificateDer<'_>],
+) -> Option<usize> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
-    all.iter().position(|one| {
-        EndEntityCert::try_from(one).is_ok_and(|one| one.subject() == certificate.issuer())
+    candidates.iter().position(|candidate| {
+        EndEntityCert::try_from(candidate)
+            .is_ok_and(|parsed| parsed.subject() == certificate.issuer())
     })
 }
 

@@ -63,7 +63,8 @@ fn spawn_erased(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOu
 pub async fn blocking<T: Send + 'static, E: ToString + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, String> {
-    let done = spawn_blocking(work).await;
-    let done = done.map_err(|error| error.to_string())?;
-    done.map_err(|error| error.to_string())
+    let result = spawn_blocking(work)
+        .await
+        .map_err(|error| error.to_string())?;
+    result.map_err(|error| error.to_string())
 }

@@ -70,7 +70,8 @@ impl TextFileError {
 
 impl fmt::Display for TextFileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (path, cause) = (self.path.display(), &self.cause);
+        let path = self.path.display();
+        let cause = &self.cause;
         match self.line() {
             Some(line) => write!(f, "{path}:{line}: this line {cause}"),
             None => write!(f, "{path}: {cause}"),
@@ -91,8 +92,8 @@ impl From<TextFileError> for String {
 /// # Errors
 /// If the file cannot be read, is too large, or is neither UTF-8 nor UTF-16.
 pub fn read(path: &Path, limit: u64) -> Result<String, TextFileError> {
-    let text = read_bytes(path, limit)?;
-    decode(text).map_err(named(path))
+    let bytes = read_bytes(path, limit)?;
+    decode(bytes).map_err(with_path(path))
 }
 
 /// Like [`read`], for a stream such as stdin. `name` appears in errors.
@@ -100,13 +101,14 @@ pub fn read(path: &Path, limit: u64) -> Result<String, TextFileError> {
 /// # Errors
 /// As [`read`].
 pub fn read_from(name: &str, source: impl Read, limit: u64) -> Result<String, TextFileError> {
-    let text = read_at_most(source, limit).and_then(decode);
-    text.map_err(named(Path::new(name)))
+    read_at_most(source, limit)
+        .and_then(decode)
+        .map_err(with_path(Path::new(name)))
 }
 
 /// Reads the bytes of a file, up to `limit`.
 pub fn read_bytes(path: &Path, limit: u64) -> Result<Vec<u8>, TextFileError> {
-    let bytes = File::open(path)
+    File::open(path)
         .map_err(TextFileCause::Io)
         .and_then(|file| {
             if file.metadata().is_ok_and(|meta| meta.len() > limit) {
@@ -114,11 +116,11 @@ pub fn read_bytes(path: &Path, limit: u64) -> Result<Vec<u8>, TextFileError> {
             }
             // A pipe or a device has no length.
             read_at_most(file, limit)
-        });
-    bytes.map_err(named(path))
+        })
+        .map_err(with_path(path))
 }
 
-fn named(path: &Path) -> impl FnOnce(TextFileCause) -> TextFileError {
+fn with_path(path: &Path) -> impl FnOnce(TextFileCause) -> TextFileError {
     |cause| TextFileError {
         path: path.to_owned(),
         cause,
@@ -127,8 +129,11 @@ fn named(path: &Path) -> impl FnOnce(TextFileCause) -> TextFileError {
 
 fn read_at_most(source: impl Read, limit: u64) -> Result<Vec<u8>, TextFileCause> {
     let mut bytes = Vec::new();
-    let read = source.take(limit.saturating_add(1)).read_to_end(&mut bytes);
-    if read.map_err(TextFileCause::Io)? as u64 > limit {
+    let length = source
+        .take(limit.saturating_add(1))
+        .read_to_end(&mut bytes)
+        .map_err(TextFileCause::Io)?;
+    if length as u64 > limit {
         return Err(TextFileCause::TooLarge(limit));
     }
     Ok(bytes)
@@ -146,6 +151,7 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, TextFileCause> {
             TextFileCause::NotUtf8(last_line(&String::from_utf8_lossy(valid)))
         })?,
     };
+
     if text.contains('\0') {
         return Err(TextFileCause::Binary);
     }
@@ -161,6 +167,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextFileCause
             Err(_) => return Err(TextFileCause::NotUtf16(last_line(&text))),
         }
     }
+
     match odd {
         [] => Ok(text),
         _ => Err(TextFileCause::NotUtf16(last_line(&text))),
@@ -174,9 +181,11 @@ fn normalise(mut text: String) -> String {
     if !text.contains(BOM) {
         return text;
     }
+
     // `cat` leaves the BOM of each file at the start of a line.
-    let lines = text.split_inclusive('\n');
-    lines.map(|line| line.trim_start_matches(BOM)).collect()
+    text.split_inclusive('\n')
+        .map(|line| line.trim_start_matches(BOM))
+        .collect()
 }
 
 /// Returns the number of the line in which `text` ends.

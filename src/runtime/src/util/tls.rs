@@ -22,13 +22,15 @@ pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
 }
 
 pub(crate) fn tls13_client() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-    builder.expect("ring supports TLS 1.3")
+    ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])
+        .expect("ring supports TLS 1.3")
 }
 
 pub(crate) fn tls13_server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
-    let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-    builder.expect("ring supports TLS 1.3")
+    ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])
+        .expect("ring supports TLS 1.3")
 }
 
 /// The rule by which a [`Verifier`] trusts a certificate. `name` is the server name that was

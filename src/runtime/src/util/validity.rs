@@ -35,6 +35,7 @@ fn verification_error(chain: &[CertificateDer<'_>], at: Duration) -> Option<webp
     let at = UnixTime::since_unix_epoch(at);
     let algorithms = ring::default_provider().signature_verification_algorithms;
     let usage = KeyUsage::server_auth();
-    let result = leaf.verify_for_usage(algorithms.all, &[], &[], at, usage, None, None);
-    result.err()
+
+    leaf.verify_for_usage(algorithms.all, &[], &[], at, usage, None, None)
+        .err()
 }

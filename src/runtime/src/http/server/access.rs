@@ -44,10 +44,12 @@ impl Access {
     pub fn with_tls(mut self, cert_pem: &[u8], key_pem: &[u8]) -> Result<Self, String> {
         let key = pem::certified_key(pem::certificates(cert_pem)?, pem::private_key(key_pem)?)?;
         let leaf = key.cert[0].clone();
+
         let mut config = tls13_server()
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
+
         self.tls = Some((Arc::new(Mutex::new(Arc::new(config))), leaf));
         Ok(self)
     }
@@ -58,9 +60,9 @@ impl Access {
     pub fn with_tls12(mut self) -> Self {
         if let Some((shared, _)) = &mut self.tls {
             let strict = locked(shared).clone();
-            let builder = ServerConfig::builder_with_provider(provider());
-            let builder = builder.with_safe_default_protocol_versions();
-            let mut config = (builder.expect("ring supports both versions"))
+            let mut config = ServerConfig::builder_with_provider(provider())
+                .with_safe_default_protocol_versions()
+                .expect("ring supports both versions")
                 .with_no_client_auth()
                 .with_cert_resolver(strict.cert_resolver.clone());
             config.alpn_protocols.clone_from(&strict.alpn_protocols);
@@ -95,7 +97,7 @@ impl Access {
     /// # Errors
     /// If `listen` is not a loopback address, and TLS or tokens are missing.
     pub fn suffices(&self, listen: SocketAddr) -> Result<(), String> {
-        if listen.ip().is_loopback() || self.is_tls() && !self.tokens.is_empty() {
+        if listen.ip().is_loopback() || (self.is_tls() && !self.tokens.is_empty()) {
             return Ok(());
         }
         Err(format!(
@@ -113,6 +115,7 @@ impl Access {
         if host.is_empty() {
             return false;
         }
+
         let certified = || {
             let (_, certificate) = self.tls.as_ref()?;
             let certificate = EndEntityCert::try_from(certificate).ok()?;

@@ -70,6 +70,7 @@ impl ConnectionPermit {
 }
 
 impl ConnectionSlots {
+    /// Returns a permit for a new connection, or `None` if its source has reached a limit.
     pub fn acquire(&mut self, remote: IpAddr, is_member: bool) -> Option<Arc<ConnectionPermit>> {
         let is_local = remote.to_canonical().is_loopback();
         let is_external = !is_member && !is_local;
@@ -78,34 +79,37 @@ impl ConnectionSlots {
             (false, true) => Source::Member(remote),
             (false, false) => Source::External(Net::source(remote)),
         };
+
         self.0.retain(|permit| permit.strong_count() > 0);
-        let taken = self.0.iter().filter_map(Weak::upgrade);
-        let is_full = taken
+        let permits = self.0.iter().filter_map(Weak::upgrade);
+        let authenticated = permits
             .clone()
             .filter(|permit| permit.is_authenticated())
-            .count()
-            > AUTHENTICATED_MAX;
-        let taken = taken.filter(|permit| is_full || !permit.is_authenticated());
-        let own: Vec<_> = taken
+            .count();
+        let is_exemption_exhausted = authenticated > AUTHENTICATED_MAX;
+        let counted = permits.filter(|permit| is_exemption_exhausted || !permit.is_authenticated());
+        let own: Vec<_> = counted
             .clone()
             .filter(|permit| permit.source == source)
             .collect();
+
         if !is_local {
-            let crowded = taken
+            let external = counted
                 .filter(|permit| matches!(permit.source, Source::External(_)))
-                .count()
-                >= EXTERNAL_MAX;
-            if own.len() >= SOURCE_MAX || is_external && crowded {
+                .count();
+            if own.len() >= SOURCE_MAX || (is_external && external >= EXTERNAL_MAX) {
                 return None;
             }
         } else if own.len() >= LOCAL_MAX {
-            let idlest = own
+            // This is the oldest idle connection, or the oldest if all are busy.
+            let victim = own
                 .iter()
                 .min_by_key(|permit| permit.busy.load(Ordering::Relaxed))?;
-            idlest.evicted.notify_one();
+            victim.evicted.notify_one();
             self.0
-                .retain(|permit| permit.as_ptr() != Arc::as_ptr(idlest));
+                .retain(|permit| permit.as_ptr() != Arc::as_ptr(victim));
         }
+
         let permit = Arc::new(ConnectionPermit {
             source,
             busy: AtomicBool::new(false),

@@ -23,8 +23,9 @@ pub struct ErrorReason(pub String);
 
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        let reason = ErrorReason(self.1.clone());
-        let mut response = (self.0, Json(ErrorResponse { error: self.1 })).into_response();
+        let Self(status, error) = self;
+        let reason = ErrorReason(error.clone());
+        let mut response = (status, Json(ErrorResponse { error })).into_response();
         response.extensions_mut().insert(reason);
         response
     }

@@ -50,6 +50,7 @@ pub fn check_origin(access: &Access, headers: &HeaderMap) -> Result<(), HttpErro
             );
         }
     };
+
     if !is_same_origin(headers, &host) {
         return reject("cross-origin requests are not allowed");
     }

@@ -48,37 +48,60 @@ pub fn has_member_at(view: &View, ip: IpAddr) -> bool {
     view.live().any(|member| member.cluster_addr.ip() == ip)
 }
 
-/// Serves `app` on the listener. `what` names the listener in logs.
+/// An accepted connection, before its first byte is read.
+struct Accepted {
+    stream: TcpStream,
+    remote: SocketAddr,
+    /// Set if the client has connected to the loopback address.
+    local: Option<LocalClient>,
+    tls: Option<TlsAcceptor>,
+}
+
+/// Serves `app` on the listener, which is given with its name for the log.
 pub async fn accept(
-    (what, listener): (&'static str, Listeners),
+    named_listener: (&'static str, Listeners),
     app: Router,
     is_member: &(dyn Fn(IpAddr) -> bool + Sync),
     tls: &(dyn Fn() -> Option<Arc<ServerConfig>> + Sync),
     mut stop: Pin<Box<dyn Future<Output = ()> + Send + '_>>,
 ) {
+    let (name, listener) = named_listener;
     let mut slots = ConnectionSlots::default();
     let (ending, ended) = watch::channel(());
     let mut connections = JoinSet::new();
+
     loop {
         let accepted = tokio::select! {
             () = &mut stop => break,
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
             accepted = listener.accept() => accepted,
         };
+
         match accepted {
             Ok((stream, remote, local)) => {
                 let ip = remote.ip().to_canonical();
                 let Some(permit) = slots.acquire(ip, is_member(ip)) else {
-                    log::warn!(%remote, "{what} connection refused: too many are open");
+                    log::warn!(%remote, "{name} connection refused: too many are open");
                     continue;
                 };
-                let app = app.clone().layer(Extension(ClientAddr(remote)));
-                let app = app.layer(from_fn_with_state(permit.clone(), mark_busy));
-                let (tls, ended) = (tls().map(TlsAcceptor::from), ended.clone());
+
+                let app = app
+                    .clone()
+                    .layer(Extension(ClientAddr(remote)))
+                    .layer(from_fn_with_state(permit.clone(), mark_busy));
+                let tls = tls().map(TlsAcceptor::from);
+                let ended = ended.clone();
                 let _ = stream.set_nodelay(true); // a failure only adds latency
+
+                let accepted = Accepted {
+                    stream,
+                    remote,
+                    local,
+                    tls,
+                };
                 connections.spawn_boxed(async move {
                     tokio::select! {
-                        () = connection((what, stream, remote), (tls, local), app, ended, &permit) => {}
+                        () = serve_connection(name, accepted, app, ended, &permit) => {}
                         () = permit.evicted() => {}
                     }
                 });
@@ -86,22 +109,30 @@ pub async fn accept(
                 tokio::task::yield_now().await;
             }
             Err(error) => {
-                log::warn!(%error, "cannot accept an {what} connection; retrying");
+                log::warn!(%error, "cannot accept an {name} connection; retrying");
                 sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
+
     drop((listener, ending));
     while connections.join_next().await.is_some() {}
 }
 
-async fn connection(
-    (what, stream, remote): (&str, TcpStream, SocketAddr),
-    (tls, local): (Option<TlsAcceptor>, Option<LocalClient>),
+/// Makes the TLS handshake if the client needs one, and then serves HTTP.
+async fn serve_connection(
+    name: &str,
+    accepted: Accepted,
     app: Router,
     ended: watch::Receiver<()>,
     permit: &ConnectionPermit,
 ) {
+    let Accepted {
+        stream,
+        remote,
+        local,
+        tls,
+    } = accepted;
     if let Some(client) = local {
         match timeout(HEAD_TIMEOUT, is_plain(&stream)).await {
             Ok(true) => {
@@ -112,6 +143,7 @@ async fn connection(
             Err(_) => return,
         }
     }
+
     let Some(tls) = tls else {
         return serve_http(Box::new(stream), app, ended, Some(permit)).await;
     };
@@ -120,7 +152,7 @@ async fn connection(
         Ok(Err(error)) => error.to_string(),
         Err(_) => "timed out".to_owned(),
     };
-    log::info!(%remote, why = reason, "{what} connection closed: TLS handshake failed");
+    log::info!(%remote, why = reason, "{name} connection closed: TLS handshake failed");
 }
 
 /// Serves HTTP/1.1 until the client disconnects, is too slow, or exceeds the connection lifetime.
@@ -136,6 +168,7 @@ pub async fn serve_http(
         .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app))
         .with_upgrades();
+
     let aged = async {
         sleep(MAX_LIFETIME).await;
         !permit.is_some_and(ConnectionPermit::is_authenticated)
@@ -158,6 +191,7 @@ pub async fn serve_http(
         // Completes only when the sender is dropped.
         _ = ended.changed() => {}
     }
+
     connection.as_mut().graceful_shutdown();
     let _ = timeout(SHUTDOWN_GRACE, connection).await;
 }

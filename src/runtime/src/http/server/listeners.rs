@@ -66,8 +66,10 @@ pub struct Listeners {
 
 impl From<TcpListener> for Listeners {
     fn from(main: TcpListener) -> Self {
-        let loopback = None;
-        Self { main, loopback }
+        Self {
+            main,
+            loopback: None,
+        }
     }
 }
 
@@ -77,6 +79,7 @@ impl Listeners {
         let address = loopback.address;
         let main = self.main.local_addr()?;
         let is_covered = main.ip().is_unspecified() && main.port() == address.port();
+
         let own = match TcpListener::bind(address).await {
             Err(error) if is_covered && error.kind() == io::ErrorKind::AddrInUse => None,
             bound => Some(bound?),
@@ -90,8 +93,9 @@ impl Listeners {
     }
 
     pub fn try_clone(&self) -> io::Result<Self> {
-        let duplicate =
-            |one: &TcpListener| TcpListener::from_std(one.as_fd().try_clone_to_owned()?.into());
+        let duplicate = |listener: &TcpListener| {
+            TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())
+        };
         let loopback = match &self.loopback {
             Some((loopback, own)) => {
                 Some((loopback.clone(), own.as_ref().map(duplicate).transpose()?))
@@ -111,6 +115,7 @@ impl Listeners {
             },
             _ => self.main.accept().await?,
         };
+
         let loopback = self.loopback.as_ref().filter(|(loopback, _)| {
             let is_target = |own: SocketAddr| {
                 SocketAddr::new(own.ip().to_canonical(), own.port()) == loopback.address

@@ -33,13 +33,14 @@ impl<S: Send + Sync> FromRequest<S> for Params {
     type Rejection = HttpError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
-        let query = Query::try_from_uri(request.uri());
-        let Query(query) = query.map_err(|why| bad_request(why.body_text()))?;
+        let Query(query) = Query::try_from_uri(request.uri())
+            .map_err(|rejection| bad_request(rejection.body_text()))?;
         let is_post = request.method() == Method::POST;
         let body = match is_post {
             true => Bytes::from_request(request, state).await.ok(),
             false => None,
         };
+
         Ok(Self {
             is_post,
             query,
@@ -79,8 +80,8 @@ fn resembles(given: &str, parameter: &str) -> bool {
     let is_prefix = given.starts_with(&parameter) || parameter.starts_with(&given);
 
     given == parameter
-        || shorter >= 4 && is_prefix
-        || shorter >= 3 && strsim::osa_distance(&given, &parameter) == 1
+        || (shorter >= 4 && is_prefix)
+        || (shorter >= 3 && strsim::osa_distance(&given, &parameter) == 1)
 }
 
 fn in_body(name: &str) -> HttpError {
@@ -91,8 +92,10 @@ fn in_body(name: &str) -> HttpError {
 
 impl Params {
     fn value(&self, name: &str) -> Option<&String> {
-        let field = self.query.iter().rfind(|(given, _)| given == name);
-        field.map(|(_, value)| value)
+        self.query
+            .iter()
+            .rfind(|(given, _)| given == name)
+            .map(|(_, value)| value)
     }
 
     fn names(&self) -> impl Iterator<Item = &str> {
@@ -128,14 +131,19 @@ impl Params {
         let Some(limit) = self.take("limit") else {
             return Ok(DEFAULT_LIMIT);
         };
-        let limit = limit.parse().ok().filter(|limit| (1..=max).contains(limit));
-        limit.ok_or_else(|| bad_request(format!("limit must be a number from 1 to {max}")))
+        limit
+            .parse()
+            .ok()
+            .filter(|limit| (1..=max).contains(limit))
+            .ok_or_else(|| bad_request(format!("limit must be a number from 1 to {max}")))
     }
 
     /// Takes `key`, a call key.
     pub fn key(&mut self) -> Result<Option<CallId>, HttpError> {
-        let key = self.take("key").map(|key| key.parse());
-        key.transpose().map_err(bad_request)
+        self.take("key")
+            .map(|key| key.parse())
+            .transpose()
+            .map_err(bad_request)
     }
 
     /// Checks the rest of the request, once the route has taken all its parameters.
@@ -148,8 +156,13 @@ impl Params {
 
     /// Rejects any query parameter that was not taken.
     pub fn forbid_unknown_in_query(&self) -> Result<(), HttpError> {
-        let names = self.query.iter().map(|(name, _)| &**name);
-        match names.filter(|name| !self.taken.contains(name)).min() {
+        let unknown = self
+            .query
+            .iter()
+            .map(|(name, _)| &**name)
+            .filter(|name| !self.taken.contains(name))
+            .min();
+        match unknown {
             Some(name) => Err(bad_request(format!(
                 "unknown parameter {}",
                 name.escape_debug()
@@ -161,16 +174,25 @@ impl Params {
     /// Rejects a POST in which another field seems to set the parameter `name`.
     fn check(&self, name: &str) -> Result<(), HttpError> {
         let used = self.value(name);
-        let differs = |(given, value): &(String, String)| given == name && Some(value) != used;
-        if self.query.iter().any(differs) {
+        let has_other_value = |fields: &Fields| {
+            fields
+                .iter()
+                .any(|(given, value)| given == name && Some(value) != used)
+        };
+        if has_other_value(&self.query) {
             return Err(bad_request(format!("the parameter {name} has two values")));
         }
-        if self.body.iter().any(differs) {
+        if has_other_value(&self.body) {
             return Err(in_body(name));
         }
 
-        let mut unknown = self.names().filter(|given| !self.taken.contains(given));
-        match unknown.find(|given| used.is_none() && resembles(given, name)) {
+        if used.is_some() {
+            return Ok(());
+        }
+        let mistyped = self
+            .names()
+            .find(|given| !self.taken.contains(given) && resembles(given, name));
+        match mistyped {
             Some(given) => Err(bad_request(format!(
                 "unknown parameter {}; did you mean {name}, in the query string?",
                 given.escape_debug()

@@ -55,11 +55,12 @@ impl Right {
 }
 
 impl Token {
-    fn new(name: &str, secret: &str, read_only: bool) -> Self {
+    /// Creates a token with all rights of the admin interface.
+    fn new(name: &str, secret: &str) -> Self {
         Self {
             name: name.to_owned(),
             secret: secret.to_owned(),
-            read_only,
+            read_only: false,
             app: String::new(),
             rights: Vec::new(),
         }
@@ -75,9 +76,12 @@ impl Tokens {
     pub fn parse(text: &str) -> Result<Self, String> {
         let shape = "`[NAME] TOKEN` or `NAME TOKEN read`";
         Self::parse_lines(text, shape, |words| match words {
-            [secret] => Some(Token::new(DEFAULT_NAME, secret, false)),
-            [name, secret] => Some(Token::new(name, secret, false)),
-            [name, secret, "read"] => Some(Token::new(name, secret, true)),
+            [secret] => Some(Token::new(DEFAULT_NAME, secret)),
+            [name, secret] => Some(Token::new(name, secret)),
+            [name, secret, "read"] => Some(Token {
+                read_only: true,
+                ..Token::new(name, secret)
+            }),
             _ => None,
         })
     }
@@ -92,7 +96,8 @@ impl Tokens {
             Some(Token {
                 app: app.to_owned(),
                 rights: rights.split(',').map(Right::parse).collect::<Option<_>>()?,
-                ..Token::new(name, secret, true)
+                read_only: true,
+                ..Token::new(name, secret)
             })
         })
     }
@@ -116,6 +121,7 @@ impl Tokens {
             }
             tokens.push(token);
         }
+
         match tokens.len() {
             0 => Err("contains no token".to_owned()),
             1..=TOKENS_MAX => Ok(Self(tokens)),
@@ -137,8 +143,8 @@ impl Tokens {
 
     /// Whether a token from before a reload still has `right`.
     pub fn still_grants(&self, token: &Token, right: Right) -> bool {
-        let now = self.find(token.secret.as_bytes());
-        now.is_some_and(|now| now.app == token.app && now.rights.contains(&right))
+        self.find(token.secret.as_bytes())
+            .is_some_and(|current| current.app == token.app && current.rights.contains(&right))
     }
 
     /// Looks a token up in constant time, which reveals at most the token's length.

@@ -12,14 +12,14 @@ fn token(dir: &Dir, uses: u32) -> Token {
 }
 
 /// Enrols node `name`, whose directory is `node_dir`, at a time `days` days from now.
-fn join(dir: &Dir, token: &Token, (node_dir, name): (&Dir, &str), days: u32) -> Result<(), String> {
+fn join(dir: &Dir, token: &Token, node_dir: &Dir, name: &str, days: u32) -> Result<(), String> {
     let request = token
         .join_request(&node_dir.0, name)
         .map_err(|error| error.text)?;
     let (authority, then) = (Authority::read(&dir.0), SystemTime::now() + DAY * days);
     let bundle = authority
         .unwrap()
-        .admit(&request, ([10, 0, 0, 2].into(), false), then)?;
+        .admit(&request, [10, 0, 0, 2].into(), false, then)?;
     bundle.unpack(&node_dir.0, name).map_err(|error| error.text)
 }
 
@@ -27,12 +27,12 @@ fn join(dir: &Dir, token: &Token, (node_dir, name): (&Dir, &str), days: u32) -> 
 fn token_enforces_its_use_count_and_expiry() {
     let (dir, new) = (Dir::with_cluster("token"), Dir::new("token-new"));
     let (one, other) = (token(&dir, 1), token(&dir, 9));
-    let rejection = |token, name, days| join(&dir, token, (&new, name), days).unwrap_err();
+    let rejection = |token, name, days| join(&dir, token, &new, name, days).unwrap_err();
     assert!(rejection(&one, "sip-2", 2).contains("expired"));
     assert!(rejection(&one, "sip-1", 0).contains("already"));
     assert!(rejection(&one, "../ca", 0).contains("not a valid node name"));
     for _ in 0..2 {
-        join(&dir, &one, (&new, "sip-2"), 0).unwrap();
+        join(&dir, &one, &new, "sip-2", 0).unwrap();
     }
     assert_eq!(
         new.load("sip-2").unwrap().secrets,

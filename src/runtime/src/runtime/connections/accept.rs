@@ -23,12 +23,14 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::admission::ConnectionPermit;
-use super::connection::{Halves, run_inbound};
+use super::connection::{FramedStream, run_inbound};
 use super::framing::Framing;
 use super::handshakes::HANDSHAKE_TIMEOUT;
 use super::tls::{self, SipCertificates};
 use super::websocket::{HEAD_BYTES_MAX, SipWebSocket, UpgradePolicy};
-use super::{BoundStreamListener, ConnectionContext, all_support_connections, proxy_protocol};
+use super::{
+    BoundStreamListener, ConnectionContext, Endpoints, all_support_connections, proxy_protocol,
+};
 use crate::log;
 use crate::runtime::config::StartError;
 use crate::runtime::listeners::BACKLOG;
@@ -66,24 +68,34 @@ impl StreamListener {
             socket,
             config,
         } = bound;
+
         let host = advertise
             .rsplit_once(':')
             .map_or(&*advertise, |(host, _)| host);
         let clients = config.clients_pem.as_deref();
-        let secure = config.transport.is_secure();
-        let tls = secure.then(|| tls::acceptor(certificates, host, clients, sealer));
-        let bound = Some(config.listen.ip()).filter(|address| !address.is_unspecified());
-        let advertised = host.trim_matches(['[', ']']).parse().ok();
-        let virtual_ip = bound.or(advertised).filter(|_| config.scope != Scope::Node);
+        let tls = if config.transport.is_secure() {
+            Some(tls::acceptor(certificates, host, clients, sealer)?)
+        } else {
+            None
+        };
+
+        let bound_ip = Some(config.listen.ip()).filter(|address| !address.is_unspecified());
+        let advertised_ip = host.trim_matches(['[', ']']).parse().ok();
+        let virtual_ip = if config.scope == Scope::Node {
+            None
+        } else {
+            bound_ip.or(advertised_ip)
+        };
+
         let listener = Self {
             virtual_ip,
-            disconnect_after_s: match virtual_ip.is_some() && bound == advertised {
+            disconnect_after_s: match virtual_ip.is_some() && bound_ip == advertised_ip {
                 true => DISCONNECT_SHARED_AFTER_S,
                 false => DISCONNECT_AFTER_S,
             },
             index,
             transport: config.transport,
-            tls: tls.transpose()?,
+            tls,
             websocket: config.transport.is_web().then_some(UpgradePolicy {
                 path: config.path,
                 origins: config.origins,
@@ -104,6 +116,7 @@ pub(super) async fn serve(
 ) {
     let transport = listener.transport.uri_name();
     let advertise = &*listener.advertise;
+
     if !all_support_connections(&views.borrow()) {
         log::warn!(
             transport,
@@ -120,6 +133,7 @@ pub(super) async fn serve(
             return;
         }
     }
+
     if let Err(error) = accept_while_ready(&context, &listener, socket).await {
         log::error!(transport, advertise, %error, "cannot open a SIP listener");
     }
@@ -162,12 +176,18 @@ async fn accept(
     listener: &Arc<StreamListener>,
     socket: &TcpListener,
 ) {
-    let (transport, advertise) = (listener.transport.uri_name(), &*listener.advertise);
+    let transport = listener.transport.uri_name();
+    let advertise = &*listener.advertise;
     while let Ok(arrival) = context.pending_accepts.clone().acquire_owned().await {
         match socket.accept().await {
             Ok((stream, remote)) => {
-                let (context, listener) = (context.clone(), listener.clone());
-                spawn(set_up(context, listener, stream, remote, arrival));
+                spawn(set_up(
+                    context.clone(),
+                    listener.clone(),
+                    stream,
+                    remote,
+                    arrival,
+                ));
             }
             Err(error) => {
                 log::warn!(
@@ -194,6 +214,7 @@ async fn set_up(
     let Ok(local) = configure_socket(&stream) else {
         return; // already closed
     };
+
     let proxied = listener.proxies.contains(&peer.ip().to_canonical());
     let mut remote = peer;
     if proxied {
@@ -210,10 +231,12 @@ async fn set_up(
             }
         }
     }
+
     let Some(permit) = context.admission.admit(remote.ip()).map(Box::new) else {
-        let why = "[limits] `connections` is reached";
-        return record_failure(&context, "full", remote, why);
+        let reason = "[limits] `connections` is reached";
+        return record_failure(&context, "full", remote, reason);
     };
+
     let mut arrival = Some(arrival);
     if !permit.try_serve() {
         arrival = None;
@@ -222,16 +245,19 @@ async fn set_up(
             _ = permit.close_signal.wait() => return context.counters.failed("full"),
         }
     }
+
     context.handshakes.queue().await;
     drop(arrival);
+
     let incoming = IncomingConnection {
         context: context.clone(),
         listener: listener.clone(),
         permit,
-        addresses: [local, remote],
+        endpoints: Endpoints { local, remote },
         proxied,
         started: context.clock.now(),
     };
+
     let Some(tls) = &listener.tls else {
         return incoming.establish(stream, TlsIdentity::default()).await;
     };
@@ -244,8 +270,7 @@ struct IncomingConnection {
     context: Arc<ConnectionContext>,
     listener: Arc<StreamListener>,
     permit: Box<ConnectionPermit>,
-    /// The local and remote addresses.
-    addresses: [SocketAddr; 2],
+    endpoints: Endpoints,
     proxied: bool,
     started: Instant,
 }
@@ -253,25 +278,30 @@ struct IncomingConnection {
 impl IncomingConnection {
     /// Performs the TLS handshake, then continues with `establish`.
     async fn accept_tls(self, tls: &TlsAcceptor, stream: TcpStream) {
-        let (context, [_, remote]) = (&self.context, self.addresses);
+        let context = &self.context;
+        let remote = self.endpoints.remote;
+
         // Move the socket to the handshake runtime and back. Otherwise each step would wake two
         // threads.
-        let (tls, stream) = (tls.clone(), stream.into_std());
+        let tls = tls.clone();
+        let stream = stream.into_std();
         let work = async move {
             let stream = TcpStream::from_std(stream?)?;
             stream.readable().await?;
             // Skip clients that have given up, or those after a flood would wait for useless
             // signatures.
             if is_half_closed(&stream) {
-                let why = "the client disconnected before the handshake started";
-                return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
+                let reason = "the client disconnected before the handshake started";
+                return Err(io::Error::new(io::ErrorKind::ConnectionAborted, reason));
             }
             tls.accept(stream).await
         };
+
         let result = tokio::select! {
             result = context.handshakes.run(Box::pin(work)) => result,
             _ = self.permit.close_signal.wait() => return context.counters.failed("full"),
         };
+
         match result {
             Some(Ok(mut stream)) => {
                 if let Err(error) = reregister(stream.get_mut().0) {
@@ -281,8 +311,8 @@ impl IncomingConnection {
                 self.establish(stream, TlsIdentity { tls_names }).await;
             }
             Some(Err(error)) => {
-                let why = format!("TLS handshake failed: {error}");
-                record_failure(context, "tls", remote, &why);
+                let reason = format!("TLS handshake failed: {error}");
+                record_failure(context, "tls", remote, &reason);
             }
             None => record_failure(context, "slow", remote, "TLS handshake timed out"),
         }
@@ -294,14 +324,16 @@ impl IncomingConnection {
         mut stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         proven: TlsIdentity,
     ) {
-        let (context, [_, remote]) = (&self.context, self.addresses);
+        let context = &self.context;
+        let remote = self.endpoints.remote;
+
         let upgraded = tokio::select! {
             upgraded = timeout(HANDSHAKE_TIMEOUT, self.upgrade(&mut stream)) => upgraded,
             _ = self.permit.close_signal.wait() => return context.counters.failed("full"),
         };
         let framing = match upgraded {
             Ok(Ok(framing)) => framing,
-            Ok(Err(why)) => return record_failure(context, "websocket", remote, &why),
+            Ok(Err(reason)) => return record_failure(context, "websocket", remote, &reason),
             Err(_) => {
                 return record_failure(
                     context,
@@ -311,18 +343,14 @@ impl IncomingConnection {
                 );
             }
         };
+
         let transport = self.listener.transport;
-        let flow = context.new_flow(&self.listener, self.addresses, self.proxied, proven);
+        let flow = context.new_flow(&self.listener, self.endpoints, self.proxied, proven);
         context
             .counters
             .opened(transport, context.clock.now().since(self.started));
-        let halves = tokio::io::split(stream);
-        spawn(run_connection(
-            self.context,
-            (halves, framing),
-            self.permit,
-            flow,
-        ));
+        let stream = FramedStream::new(stream, framing);
+        spawn(run_connection(self.context, stream, self.permit, flow));
     }
 
     /// Performs the upgrade on a WebSocket listener, and returns the connection's framing.
@@ -333,6 +361,7 @@ impl IncomingConnection {
         let Some(policy) = &self.listener.websocket else {
             return Ok(Framing::Plain(StreamFramer::new(self.context.clock.now())));
         };
+
         let mut received = BytesMut::new();
         let head = loop {
             let searched = received.len().saturating_sub(3);
@@ -343,18 +372,25 @@ impl IncomingConnection {
                 Ok(_) => {}
                 Err(error) => return Err(error.to_string()),
             }
-            let mut ends = received[searched..].windows(4);
-            if let Some(at) = ends.position(|four| four == b"\r\n\r\n") {
+
+            if let Some(at) = received[searched..]
+                .windows(4)
+                .position(|window| window == b"\r\n\r\n")
+            {
                 break received.split_to(searched + at + 4);
             }
             if received.len() > HEAD_BYTES_MAX {
                 return Err("the headers of the WebSocket upgrade request are too large".into());
             }
         };
+
         let (response, opened) = SipWebSocket::open(&head, policy);
-        let written = stream.write_all(&response).await;
-        written.map_err(|error| error.to_string())?;
+        stream
+            .write_all(&response)
+            .await
+            .map_err(|error| error.to_string())?;
         stream.flush().await.map_err(|error| error.to_string())?;
+
         let mut framing = Framing::websocket(opened?);
         if !received.is_empty() {
             framing.push(&received, self.context.clock.now());
@@ -366,15 +402,21 @@ impl IncomingConnection {
 /// Runs an established connection until it closes.
 async fn run_connection<S: AsyncRead + AsyncWrite + Send>(
     context: Arc<ConnectionContext>,
-    stream: (Halves<S>, Framing),
+    stream: FramedStream<S>,
     permit: Box<ConnectionPermit>,
     flow: Flow,
 ) {
-    let (transport, remote) = (flow.transport(), flow.remote);
-    let why = run_inbound(&context, stream, &permit, flow).await;
-    context.counters.ended(transport, permit.is_known(), why);
-    let (transport, why) = (transport.uri_name(), why.as_str());
-    log::debug!(%remote, transport, why, "incoming SIP connection closed");
+    let transport = flow.transport();
+    let remote = flow.remote;
+    let reason = run_inbound(&context, stream, &permit, flow).await;
+
+    context.counters.ended(transport, permit.is_known(), reason);
+    log::debug!(
+        %remote,
+        transport = transport.uri_name(),
+        why = reason.as_str(),
+        "incoming SIP connection closed"
+    );
 }
 
 /// Sets the socket options and returns the local address.
@@ -408,9 +450,8 @@ fn record_failure(
     context: &ConnectionContext,
     outcome: &'static str,
     remote: SocketAddr,
-    why: &str,
+    reason: &str,
 ) {
     context.counters.failed(outcome);
-    let why = Escaped(why);
-    log::info!(%remote, %why, "incoming SIP connection failed");
+    log::info!(%remote, why = %Escaped(reason), "incoming SIP connection failed");
 }

@@ -82,12 +82,14 @@ impl Admission {
             let (_, oldest) = state.unknown.pop_first()?;
             oldest.end(FlowEnd::Ours);
         }
+
         state.open += 1;
         let number = state.next;
         state.next += 1;
         let close_signal = Arc::<CloseSignal>::default();
         state.unknown.insert(number, close_signal.clone());
-        let new = || {
+
+        let new_source = || {
             Arc::new(SourceState {
                 served: Arc::new(Semaphore::new(limits.connections_per_source)),
                 waiting: AtomicUsize::new(0),
@@ -95,8 +97,13 @@ impl Admission {
                 open: AtomicUsize::new(0),
             })
         };
-        let source = state.sources.entry(address).or_insert_with(new).clone();
+        let source = state
+            .sources
+            .entry(address)
+            .or_insert_with(new_source)
+            .clone();
         source.open.fetch_add(1, Ordering::Relaxed);
+
         Some(ConnectionPermit {
             admission: self.clone(),
             address,
@@ -124,6 +131,7 @@ impl ConnectionPermit {
         self.source.waiting.fetch_add(1, Ordering::Relaxed);
         let _guard = WaiterGuard(&self.source.waiting);
         self.source.has_waiter.notify_one();
+
         let permit = self.source.served.clone().acquire_owned().await;
         self.serve(permit.ok());
         if self.source.waiting.load(Ordering::Relaxed) > 1 {
@@ -138,12 +146,12 @@ impl ConnectionPermit {
     /// Marks the connection as known, which releases its source's slot. Returns true the first
     /// time.
     pub(super) fn mark_known(&self) -> bool {
-        let new = !self.known.swap(true, Ordering::Relaxed);
-        if new {
+        let is_first = !self.known.swap(true, Ordering::Relaxed);
+        if is_first {
             locked(&self.admission.state).unknown.remove(&self.number);
             self.serve(None);
         }
-        new
+        is_first
     }
 
     pub(super) fn is_known(&self) -> bool {
@@ -156,8 +164,8 @@ impl ConnectionPermit {
         tokio::time::sleep(UNKNOWN_SERVE_TIME).await;
         while !self.is_known() {
             self.source.has_waiter.notified().await;
-            let waits = self.source.waiting.load(Ordering::Relaxed) > 0;
-            if waits && !self.is_known() {
+            let has_waiter = self.source.waiting.load(Ordering::Relaxed) > 0;
+            if has_waiter && !self.is_known() {
                 return;
             }
         }

@@ -41,18 +41,21 @@ const UNFINISHED_MAX: usize = 64 << 20;
 const PING_INTERVAL: Duration = Duration::from_secs(25);
 
 /// One connection's contribution to the total of incomplete bytes, released on drop.
-struct BufferUsage<'a>(&'a AtomicUsize, usize);
+struct BufferUsage<'a> {
+    total: &'a AtomicUsize,
+    own: usize,
+}
 
 impl BufferUsage<'_> {
     /// Sets this connection's bytes and returns the new total.
     fn set(&mut self, bytes: usize) -> usize {
-        let before = std::mem::replace(&mut self.1, bytes);
+        let before = std::mem::replace(&mut self.own, bytes);
         if bytes >= before {
             let more = bytes - before;
-            self.0.fetch_add(more, Ordering::Relaxed) + more
+            self.total.fetch_add(more, Ordering::Relaxed) + more
         } else {
             let less = before - bytes;
-            self.0.fetch_sub(less, Ordering::Relaxed) - less
+            self.total.fetch_sub(less, Ordering::Relaxed) - less
         }
     }
 }
@@ -63,29 +66,50 @@ impl Drop for BufferUsage<'_> {
     }
 }
 
-/// The two halves of a stream. It is split beforehand because an async function keeps space for
-/// each argument until it returns, and connections last for hours.
-pub(super) type Halves<S> = (ReadHalf<S>, WriteHalf<S>);
+/// The two halves of a stream, and its framing. It is split beforehand because an async function
+/// keeps space for each argument until it returns, and connections last for hours.
+pub(super) struct FramedStream<S> {
+    reading: ReadHalf<S>,
+    writing: WriteHalf<S>,
+    framing: Framing,
+}
+
+impl<S: AsyncRead + AsyncWrite> FramedStream<S> {
+    pub(super) fn new(stream: S, framing: Framing) -> Self {
+        let (reading, writing) = tokio::io::split(stream);
+        Self {
+            reading,
+            writing,
+            framing,
+        }
+    }
+}
 
 /// Runs an inbound connection until it closes, and returns the reason.
 pub(super) async fn run_inbound<S: AsyncRead + AsyncWrite + Send>(
     context: &ConnectionContext,
-    stream: (Halves<S>, Framing),
+    stream: FramedStream<S>,
     permit: &ConnectionPermit,
     flow: Flow,
 ) -> FlowEnd {
-    let queue = write_queue(permit.close_signal.clone());
-    run_with_queue(context, stream, permit, flow, queue).await
+    let (writer, commands) = write_queue(permit.close_signal.clone());
+    run_with_queue(context, stream, permit, flow, writer, commands).await
 }
 
 /// Runs a connection whose write queue already exists.
 pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     context: &ConnectionContext,
-    ((reading, writing), framing): (Halves<S>, Framing),
+    stream: FramedStream<S>,
     permit: &ConnectionPermit,
     flow: Flow,
-    (writer, commands): (ConnectionWriter, WriteReceiver),
+    writer: ConnectionWriter,
+    commands: WriteReceiver,
 ) -> FlowEnd {
+    let FramedStream {
+        reading,
+        writing,
+        framing,
+    } = stream;
     let Some(port) = context.port(&flow) else {
         return FlowEnd::Ours;
     };
@@ -96,40 +120,45 @@ pub(super) async fn run_with_queue<S: AsyncRead + AsyncWrite + Send>(
     if Box::pin(port.streams.send(opened)).await.is_err() {
         return FlowEnd::Ours;
     }
+
     let is_websocket = matches!(framing, Framing::WebSocket { .. });
-    let mut reader = pin!(read(context, reading, framing, (permit, &flow, &writer)));
+    let mut reader = pin!(read(context, reading, framing, permit, &flow, &writer));
     let now = context.clock.now();
-    let registration = context.standing.insert(&flow, permit, now);
+    let registration = context.registry.insert(&flow, permit, now);
     let mut write_task = pin!(write(writing, commands, is_websocket, || {
         registration.mark_known();
         if permit.mark_known() {
             context.counters.known(flow.transport());
         }
     }));
-    let why = tokio::select! {
-        (why, last) = &mut reader => {
-            // Still write any final response, and everything queued before it.
-            last.into_iter().for_each(|bytes| writer.send_raw(bytes));
-            writer.finish();
-            let _ = Box::pin(timeout(PROGRESS_TIMEOUT, &mut write_task)).await;
-            why
-        }
-        outcome = &mut write_task => match outcome {
-            WriteOutcome::Broken => FlowEnd::Broken,
-            WriteOutcome::Complete { quietly } => {
-                if quietly {
-                    let _ = Box::pin(timeout(LINGER, &mut reader)).await;
-                }
-                FlowEnd::Ours
+
+    let reason = tokio::select! {
+            (reason, last) = &mut reader => {
+                // Still write any final response, and everything queued before it.
+    if let Some(bytes) = last {
+    writer.send_raw(bytes);
+    }
+                writer.finish();
+                let _ = Box::pin(timeout(PROGRESS_TIMEOUT, &mut write_task)).await;
+                reason
             }
-        },
-        why = permit.close_signal.wait() => why,
-        () = permit.preempted() => FlowEnd::Ours,
-        () = port.streams.closed() => FlowEnd::Ours,
-    };
+            outcome = &mut write_task => match outcome {
+                WriteOutcome::Broken => FlowEnd::Broken,
+                WriteOutcome::Complete { quietly } => {
+                    if quietly {
+                        let _ = Box::pin(timeout(LINGER, &mut reader)).await;
+                    }
+                    FlowEnd::Ours
+                }
+            },
+            reason = permit.close_signal.wait() => reason,
+            () = permit.preempted() => FlowEnd::Ours,
+            () = port.streams.closed() => FlowEnd::Ours,
+        };
+
     let flow = flow.clone();
-    let _ = Box::pin(port.streams.send(StreamInput::Ended { flow, why })).await;
-    why
+    let _ = Box::pin(port.streams.send(StreamInput::Ended { flow, reason })).await;
+    reason
 }
 
 /// Reads until the connection must close. Returns the reason and any final bytes to send.
@@ -137,37 +166,50 @@ async fn read(
     context: &ConnectionContext,
     mut stream: impl AsyncRead + Unpin,
     mut framing: Framing,
-    (permit, flow, writer): (&ConnectionPermit, &Flow, &ConnectionWriter),
+    permit: &ConnectionPermit,
+    flow: &Flow,
+    writer: &ConnectionWriter,
 ) -> (FlowEnd, Option<Bytes>) {
-    let stalls = context.pulse.stalls();
+    let stalls = context.stall_detector.stalls();
     let waiting = Arc::new(Semaphore::new(WAITING_MAX));
-    let mut usage = BufferUsage(&context.unfinished, 0);
+    let mut usage = BufferUsage {
+        total: &context.unfinished,
+        own: 0,
+    };
     // Only inbound connections must send a first message promptly.
-    let mut first = (!flow.is_ours()).then(|| context.clock.now() + MESSAGE_TIMEOUT);
+    let mut first_message_deadline =
+        (!flow.is_ours()).then(|| context.clock.now() + MESSAGE_TIMEOUT);
     let remote = flow.remote;
+
     loop {
         // Process buffered data first, including any left over from the handshake.
         loop {
             let item = match framing.poll() {
                 Ok(Some(item)) => item,
                 Ok(None) => break,
-                Err(FramingError(why, last)) => {
-                    log::info!(%remote, why, "closing a SIP connection: invalid data received");
-                    return (FlowEnd::Misused, last);
+                Err(FramingError { reason, response }) => {
+                    log::info!(
+                        %remote,
+                        why = reason,
+                        "closing a SIP connection: invalid data received"
+                    );
+                    return (FlowEnd::Misused, response);
                 }
             };
-            if context.pulse.stalls() != stalls {
+
+            if context.stall_detector.stalls() != stalls {
                 return (FlowEnd::Ours, None); // buffered data is stale after a stall
             }
             match item {
                 FramedItem::Closed(last) => return (FlowEnd::Closed, last),
                 FramedItem::Ping(pong) => {
-                    first = None; // a keep-alive counts as activity (RFC 5626 4.4.1)
+                    // A keep-alive counts as activity (RFC 5626 4.4.1).
+                    first_message_deadline = None;
                     writer.send_raw(pong);
                 }
                 FramedItem::Message(bytes) => {
-                    first = None;
-                    if Box::pin(deliver(context, (flow, bytes), &waiting))
+                    first_message_deadline = None;
+                    if Box::pin(deliver(context, flow, bytes, &waiting))
                         .await
                         .is_none()
                     {
@@ -176,6 +218,7 @@ async fn read(
                 }
             }
         }
+
         let unfinished = framing.unfinished();
         if usage.set(unfinished) > buffer_limit(permit) && unfinished > 0 {
             log::warn!(
@@ -184,13 +227,18 @@ async fn read(
             );
             return (FlowEnd::Ours, None);
         }
-        let deadline = framing.deadline().into_iter().chain(first).min();
-        let some = read_some(&mut stream, |bytes| {
+
+        let deadline = framing
+            .deadline()
+            .into_iter()
+            .chain(first_message_deadline)
+            .min();
+        let next_read = read_some(&mut stream, |bytes| {
             framing.push(bytes, context.clock.now());
         });
         let result = match deadline {
-            Some(at) => Box::pin(timeout_at(context.clock.wake_at(at), some)).await,
-            None => Ok(some.await),
+            Some(at) => Box::pin(timeout_at(context.clock.wake_at(at), next_read)).await,
+            None => Ok(next_read.await),
         };
         match result {
             Ok(Ok(0)) => return (FlowEnd::Closed, None),
@@ -223,7 +271,8 @@ fn buffer_limit(permit: &ConnectionPermit) -> usize {
 /// Queues a message for the shard, waiting for capacity. Returns `None` if the shard has stopped.
 async fn deliver(
     context: &ConnectionContext,
-    (flow, bytes): (&Flow, Bytes),
+    flow: &Flow,
+    bytes: Bytes,
     waiting: &Arc<Semaphore>,
 ) -> Option<()> {
     let port = context.port(flow)?;
@@ -269,22 +318,25 @@ async fn write(
 ) -> WriteOutcome {
     let mut pings =
         is_websocket.then(|| Box::new(interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL)));
+
     loop {
         let mut buffer = BytesMut::new();
         let ping = poll_fn(|cx| {
             pings
                 .as_mut()
-                .map_or(Poll::Pending, |one| one.poll_tick(cx))
+                .map_or(Poll::Pending, |interval| interval.poll_tick(cx))
         });
-        let list = tokio::select! {
-            list = commands.take() => list,
+        let batch = tokio::select! {
+            batch = commands.take() => batch,
             _ = ping => {
                 buffer.extend_from_slice(websocket::PING);
                 Vec::new()
             }
         };
-        let (mut length, mut end) = (0, None);
-        for command in list {
+
+        let mut length = 0;
+        let mut outcome = None;
+        for command in batch {
             match command {
                 WriteCommand::Message(bytes) => {
                     length += bytes.len();
@@ -302,25 +354,26 @@ async fn write(
                 }
                 WriteCommand::MarkKnown => mark_known(),
                 WriteCommand::Finish => {
-                    end = Some(false);
+                    outcome = Some(WriteOutcome::Complete { quietly: false });
                     break;
                 }
                 WriteCommand::Close { quietly } => {
                     if is_websocket {
                         buffer.extend_from_slice(websocket::CLOSE_RESTART);
                     }
-                    end = Some(quietly);
+                    outcome = Some(WriteOutcome::Complete { quietly });
                     break;
                 }
             }
         }
+
         if Box::pin(write_all(&mut stream, &mut buffer)).await.is_err() {
             return WriteOutcome::Broken;
         }
         commands.wrote(length);
-        if let Some(quietly) = end {
+        if let Some(outcome) = outcome {
             let _ = Box::pin(timeout(PROGRESS_TIMEOUT, stream.shutdown())).await;
-            return WriteOutcome::Complete { quietly };
+            return outcome;
         }
     }
 }

@@ -14,14 +14,13 @@ use callring_proto::base::flow::Flow;
 use callring_proto::io::FlowEnd;
 use callring_proto::sip::framing::StreamFramer;
 use rustls::pki_types::ServerName;
-use tokio::io::split;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::accept::configure_socket;
-use super::connection::run_with_queue;
+use super::connection::{FramedStream, run_with_queue};
 use super::framing::Framing;
 use super::handshakes::HANDSHAKE_TIMEOUT;
 use super::tcp_tickle::TcpTickler;
@@ -34,6 +33,22 @@ use crate::util::{Dscp, HandleExt as _, Stream, locked};
 
 /// The TCP connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why an outbound connection could not be opened.
+struct DialError {
+    /// The label under which the failure is counted.
+    outcome: &'static str,
+    reason: String,
+}
+
+impl DialError {
+    fn new(outcome: &'static str, reason: impl ToString) -> Self {
+        Self {
+            outcome,
+            reason: reason.to_string(),
+        }
+    }
+}
 
 /// Opens outbound connections for a node's shards.
 #[derive(Clone)]
@@ -87,7 +102,9 @@ impl Dialer {
         let permit = self.context.admission.admit(flow.remote.ip());
         let close_signal = permit.as_ref().map(|permit| permit.close_signal.clone());
         let (writer, commands) = write_queue(close_signal.unwrap_or_default());
-        let (dialer, own) = (self.clone(), writer.clone());
+
+        let dialer = self.clone();
+        let task_writer = writer.clone();
         self.runtime.spawn_boxed(async move {
             let Some(permit) = permit else {
                 return dialer
@@ -95,7 +112,7 @@ impl Dialer {
                     .await;
             };
             permit.mark_known(); // outbound connections are always known
-            dialer.run(flow, &permit, (own, commands)).await;
+            dialer.run(flow, &permit, task_writer, commands).await;
         });
         writer
     }
@@ -104,56 +121,74 @@ impl Dialer {
         &self,
         flow: Flow,
         permit: &super::admission::ConnectionPermit,
-        queue: (ConnectionWriter, WriteReceiver),
+        writer: ConnectionWriter,
+        commands: WriteReceiver,
     ) {
         let context = &self.context;
         let started = context.clock.now();
         let stream = match self.connect(&flow).await {
             Ok(stream) => stream,
-            Err((outcome, why)) => return self.fail(flow, outcome, &why).await,
+            Err(error) => return self.fail(flow, error.outcome, &error.reason).await,
         };
+
         let transport = flow.transport();
         context
             .counters
             .opened(transport, context.clock.now().since(started));
         context.counters.known(transport);
+
         let framing = Framing::Plain(StreamFramer::new(context.clock.now()));
         let remote = flow.remote;
-        let why = run_with_queue(context, (split(stream), framing), permit, flow, queue).await;
-        context.counters.ended(transport, true, why);
-        let (transport, why) = (transport.uri_name(), why.as_str());
-        log::debug!(%remote, transport, why, "outgoing SIP connection closed");
+        let stream = FramedStream::new(stream, framing);
+        let reason = run_with_queue(context, stream, permit, flow, writer, commands).await;
+
+        context.counters.ended(transport, true, reason);
+        log::debug!(
+            %remote,
+            transport = transport.uri_name(),
+            why = reason.as_str(),
+            "outgoing SIP connection closed"
+        );
     }
 
-    async fn connect(&self, flow: &Flow) -> Result<Box<dyn Stream>, (&'static str, String)> {
-        let failed = |error: io::Error| ("refused", error.to_string());
-        let slow = |what: &str| ("slow", what.to_owned());
-        let stream = timeout(CONNECT_TIMEOUT, self.connect_tcp(flow)).await;
-        let stream = stream
-            .map_err(|_| slow("TCP connect timed out"))?
-            .map_err(failed)?;
-        configure_socket(&stream).map_err(failed)?;
+    async fn connect(&self, flow: &Flow) -> Result<Box<dyn Stream>, DialError> {
+        let refused = |error: io::Error| DialError::new("refused", error);
+        let stream = timeout(CONNECT_TIMEOUT, self.connect_tcp(flow))
+            .await
+            .map_err(|_| DialError::new("slow", "TCP connect timed out"))?
+            .map_err(refused)?;
+        configure_socket(&stream).map_err(refused)?;
         if !flow.transport().is_secure() {
             return Ok(Box::new(stream));
         }
-        let insecure = |why: String| ("tls", why);
-        let proven = flow.connection.as_ref().map(|one| &one.proven.tls_names);
-        let name = proven.and_then(|names| names.first()).cloned();
-        let name = name.unwrap_or_default();
-        let name = ServerName::try_from(name).map_err(|error| insecure(error.to_string()))?;
-        let connector = self.connector(&flow.advertise).map_err(insecure)?;
-        let secure = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await;
-        let secure = secure.map_err(|_| slow("TLS handshake timed out"))?;
-        let secure = secure.map_err(|error| insecure(format!("TLS handshake failed: {error}")))?;
-        Ok(Box::new(secure))
+
+        let name = flow
+            .connection
+            .as_ref()
+            .and_then(|connection| connection.proven.tls_names.first())
+            .cloned()
+            .unwrap_or_default();
+        let name = ServerName::try_from(name).map_err(|error| DialError::new("tls", error))?;
+        let connector = self
+            .connector(&flow.advertise)
+            .map_err(|reason| DialError::new("tls", reason))?;
+
+        let stream = timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream))
+            .await
+            .map_err(|_| DialError::new("slow", "TLS handshake timed out"))?
+            .map_err(|error| DialError::new("tls", format!("TLS handshake failed: {error}")))?;
+        Ok(Box::new(stream))
     }
 
     /// Connects from the listener's address, which the remote end may allow-list. Uses any source
     /// address if that one is not currently assigned to this host.
     async fn connect_tcp(&self, flow: &Flow) -> io::Result<TcpStream> {
-        let own = self.addresses.get(usize::from(flow.listener)).copied();
-        let own =
-            own.filter(|own| !own.ip().is_unspecified() && own.is_ipv4() == flow.remote.is_ipv4());
+        let own = self
+            .addresses
+            .get(usize::from(flow.listener))
+            .copied()
+            .filter(|own| !own.ip().is_unspecified() && own.is_ipv4() == flow.remote.is_ipv4());
+
         let socket = match flow.remote {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
@@ -170,27 +205,30 @@ impl Dialer {
 
     /// Returns the TLS connector for `advertise`. Connectors are cached because they hold sessions.
     fn connector(&self, advertise: &Arc<str>) -> Result<TlsConnector, String> {
-        let mut all = locked(&self.connectors);
-        if let Some(known) = all.get(advertise) {
+        let mut connectors = locked(&self.connectors);
+        if let Some(known) = connectors.get(advertise) {
             return Ok(known.clone());
         }
-        let host = advertise.rsplit_once(':');
-        let host = host.map_or(&**advertise, |(host, _)| host);
+
+        let host = advertise
+            .rsplit_once(':')
+            .map_or(&**advertise, |(host, _)| host);
         let connector = tls::connector(&self.certificates, host)?;
-        all.insert(advertise.clone(), connector.clone());
+        connectors.insert(advertise.clone(), connector.clone());
         Ok(connector)
     }
 
     /// Logs and counts a failed connection attempt, and notifies the shard.
-    async fn fail(&self, flow: Flow, outcome: &'static str, why: &str) {
-        let (remote, transport) = (flow.remote, flow.transport().uri_name());
-        let why = Escaped(why);
-        log::warn!(%remote, transport, %why, "outgoing SIP connection failed");
+    async fn fail(&self, flow: Flow, outcome: &'static str, reason: &str) {
+        let remote = flow.remote;
+        let transport = flow.transport().uri_name();
+        log::warn!(%remote, transport, why = %Escaped(reason), "outgoing SIP connection failed");
         self.context.counters.failed(outcome);
+
         if let Some(port) = self.context.port(&flow) {
-            let why = FlowEnd::Unreached;
+            let reason = FlowEnd::Unreached;
             // An error means that the node is stopping.
-            let _ = port.streams.send(StreamInput::Ended { flow, why }).await;
+            let _ = port.streams.send(StreamInput::Ended { flow, reason }).await;
         }
     }
 }

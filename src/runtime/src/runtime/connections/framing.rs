@@ -37,9 +37,13 @@ pub(super) enum FramedItem {
     Closed(Option<Bytes>),
 }
 
-/// A fatal framing error: its description, and any response to send before closing.
+/// A fatal framing error.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct FramingError(pub(super) String, pub(super) Option<Bytes>);
+pub(super) struct FramingError {
+    pub(super) reason: String,
+    /// The response to send before closing.
+    pub(super) response: Option<Bytes>,
+}
 
 impl Framing {
     pub(super) fn websocket(socket: SipWebSocket) -> Self {
@@ -52,7 +56,7 @@ impl Framing {
 
     pub(super) fn push(&mut self, bytes: &[u8], now: Instant) {
         match self {
-            Self::Plain(assembler) => assembler.push(bytes, now),
+            Self::Plain(framer) => framer.push(bytes, now),
             Self::WebSocket {
                 socket,
                 started,
@@ -67,20 +71,27 @@ impl Framing {
 
     pub(super) fn poll(&mut self) -> Result<Option<FramedItem>, FramingError> {
         match self {
-            Self::Plain(assembler) => match assembler.poll() {
+            Self::Plain(framer) => match framer.poll() {
                 Ok(Some(Framed::Message(bytes))) => Ok(Some(FramedItem::Message(bytes))),
                 // RFC 5626 3.5.1.
                 Ok(Some(Framed::Ping)) => Ok(Some(FramedItem::Ping(Bytes::from_static(b"\r\n")))),
                 Ok(None) => Ok(None),
-                Err(fault) => Err(FramingError(fault.to_string(), fault.answer())),
+                Err(fault) => Err(FramingError {
+                    reason: fault.to_string(),
+                    response: fault.answer(),
+                }),
             },
             Self::WebSocket {
                 socket,
                 started,
                 unfinished,
             } => loop {
-                let event = socket.poll().map_err(|why| FramingError(why, None))?;
+                let event = socket.poll().map_err(|reason| FramingError {
+                    reason,
+                    response: None,
+                })?;
                 let Some(event) = event else { return Ok(None) };
+
                 *unfinished = match event {
                     // A control frame may arrive between fragments of a message, which stays
                     // incomplete.
@@ -90,12 +101,14 @@ impl Framing {
                 if *unfinished == 0 {
                     *started = None;
                 }
+
                 return Ok(Some(match event {
                     WebSocketEvent::Control(_) => match socket.take_responses() {
                         Some(response) => FramedItem::Ping(response),
                         None => continue,
                     },
                     WebSocketEvent::Sip(bytes) if bytes.iter().all(u8::is_ascii_whitespace) => {
+                        // The response to a keep-alive is a text frame with CRLF.
                         FramedItem::Ping(Bytes::from_static(b"\x81\x02\r\n"))
                     }
                     WebSocketEvent::Sip(bytes) => FramedItem::Message(bytes),
@@ -108,7 +121,7 @@ impl Framing {
     /// When the incomplete message times out.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self {
-            Self::Plain(assembler) => assembler.next_deadline(),
+            Self::Plain(framer) => framer.next_deadline(),
             Self::WebSocket { started, .. } => started.map(|started| started + MESSAGE_TIMEOUT),
         }
     }
@@ -116,7 +129,7 @@ impl Framing {
     /// The size of the incomplete message.
     pub(super) fn unfinished(&self) -> usize {
         match self {
-            Self::Plain(assembler) => assembler.unfinished(),
+            Self::Plain(framer) => framer.unfinished(),
             Self::WebSocket { unfinished, .. } => *unfinished,
         }
     }

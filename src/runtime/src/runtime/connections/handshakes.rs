@@ -62,6 +62,7 @@ impl HandshakePool {
             Some(threads) => task.spawn_on(work, threads.handle()),
             None => task.spawn(work),
         };
+
         timeout(HANDSHAKE_MAX, task.join_next()).await.ok()??.ok()?
     }
 }
@@ -100,16 +101,18 @@ async fn poll_with_permits<F: Future + Unpin>(
         tokio::task::yield_now().await; // lets others see the permit taken and queue up
         let step = poll_fn(|cx| Poll::Ready(Pin::new(&mut work).poll(cx))).await;
         drop(permit);
+
         match step {
             Poll::Ready(done) => return Some(done),
             Poll::Pending if time_limit.is_zero() => return None,
             Poll::Pending => {}
         }
+
         // Wait until the handshake's IO wakes this task.
         let mut woken = Poll::Pending;
         let wakes = poll_fn(|_| std::mem::replace(&mut woken, Poll::Ready(())));
         let since = tokio::time::Instant::now();
-        // poll once more even on timeout: the delay may be ours
+        // Poll once more even after a timeout, because this node may have caused the delay.
         let _ = timeout(time_limit, wakes).await;
         time_limit = time_limit.saturating_sub(since.elapsed());
     }

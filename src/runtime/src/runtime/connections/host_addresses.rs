@@ -81,8 +81,10 @@ async fn listen(notify: &watch::Sender<()>) -> io::Result<()> {
     let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, routing)?;
     let groups = (RTMGRP_IPV4_IFADDR | RTMGRP_IPV6_IFADDR).cast_unsigned();
     bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+
     // tokio can treat it as an ordinary datagram socket.
     let socket = tokio::net::UdpSocket::from_std(socket.into())?;
+
     loop {
         socket.readable().await?;
         sleep(ROUTE_DELAY).await;

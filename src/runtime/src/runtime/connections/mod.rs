@@ -73,7 +73,14 @@ pub(crate) enum StreamInput {
         permit: OwnedSemaphorePermit,
     },
     /// The connection has closed.
-    Ended { flow: Flow, why: FlowEnd },
+    Ended { flow: Flow, reason: FlowEnd },
+}
+
+/// The two addresses of a connection.
+#[derive(Clone, Copy)]
+struct Endpoints {
+    local: SocketAddr,
+    remote: SocketAddr,
 }
 
 /// State shared by all SIP connections of a node.
@@ -84,10 +91,10 @@ pub(crate) struct ConnectionContext {
     admission: Arc<Admission>,
     handshakes: HandshakePool,
     pending_accepts: Arc<Semaphore>,
-    pulse: StallDetector,
+    stall_detector: StallDetector,
     addresses: AddressWatcher,
     counters: Arc<ConnectionCounters>,
-    standing: registry::ConnectionRegistry,
+    registry: registry::ConnectionRegistry,
     pub(crate) readiness: Readiness,
     /// How many connections are closed or reset per second to move UAs to other members.
     move_rate: u32,
@@ -106,10 +113,10 @@ impl ConnectionContext {
             admission: Arc::new(Admission::new(parts.limits)),
             handshakes: HandshakePool::new(),
             pending_accepts: Arc::new(Semaphore::new(PENDING_ACCEPTS)),
-            pulse: StallDetector::new(parts.clock),
+            stall_detector: StallDetector::new(parts.clock),
             addresses: AddressWatcher::default(),
             counters: parts.counters,
-            standing: registry::ConnectionRegistry::default(),
+            registry: registry::ConnectionRegistry::default(),
             readiness: Readiness::default(),
             move_rate: parts.limits.move_rate,
             count: AtomicU64::new(0),
@@ -124,7 +131,7 @@ impl ConnectionContext {
 
     /// Lists the established connections.
     pub(crate) fn list(&self) -> Vec<ConnectionInfo> {
-        self.standing.list(self.clock.now())
+        self.registry.list(self.clock.now())
     }
 
     /// The port of the shard that owns the flow's connection.
@@ -138,7 +145,7 @@ impl ConnectionContext {
     fn new_flow(
         &self,
         listener: &StreamListener,
-        addresses: [SocketAddr; 2],
+        endpoints: Endpoints,
         proxied: bool,
         proven: TlsIdentity,
     ) -> Flow {
@@ -147,7 +154,8 @@ impl ConnectionContext {
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let shards = u16::try_from(self.ports.len()).unwrap_or(u16::MAX).max(1);
         let shard = u16::try_from(count % u64::from(shards)).unwrap_or_default();
-        let [local, remote] = addresses;
+
+        let Endpoints { local, remote } = endpoints;
         let connection = Connection {
             transport: listener.transport,
             life: self.me.incarnation,
@@ -213,13 +221,16 @@ pub(crate) fn prepare(
     sealer: &watch::Receiver<Arc<Sealer>>,
 ) -> Result<PendingListeners, StartError> {
     let certificates = Arc::new(SipCertificates::read(&config.certificates)?);
-    let listeners = bound.into_iter().map(|one| {
-        let (listener, socket) = StreamListener::new(one, &certificates, sealer)?;
-        Ok(PendingListener { listener, socket })
-    });
-    let listeners: Result<_, StartError> = listeners.collect();
+    let listeners = bound
+        .into_iter()
+        .map(|bound| {
+            let (listener, socket) = StreamListener::new(bound, &certificates, sealer)?;
+            Ok(PendingListener { listener, socket })
+        })
+        .collect::<Result<_, StartError>>()?;
+
     Ok(PendingListeners {
-        listeners: listeners?,
+        listeners,
         certificates,
         dscp: config.dscp,
     })
@@ -240,25 +251,37 @@ impl ListenerTasks {
         if pending.listeners.is_empty() {
             return Self(Vec::new());
         }
-        let listeners = pending.listeners.iter().map(|pending| &pending.listener);
-        let delays = listeners
-            .map(|listener| (listener.index, listener.disconnect_after_s))
+
+        let delays = pending
+            .listeners
+            .iter()
+            .map(|PendingListener { listener, .. }| (listener.index, listener.disconnect_after_s))
             .collect();
         let shared = context.clone();
         let monitors = spawn(async move {
-            let watching = shared.standing.watch_addresses(&shared.readiness, delays);
-            tokio::join!(shared.pulse.run(), shared.addresses.listen(), watching)
+            let watching = shared.registry.watch_addresses(&shared.readiness, delays);
+            tokio::join!(
+                shared.stall_detector.run(),
+                shared.addresses.listen(),
+                watching
+            )
         });
+
         let mut tasks = vec![monitors.abort_handle()];
         for PendingListener { listener, socket } in pending.listeners {
             if let Some(address) = listener.virtual_ip {
                 let watching = registry::watch_arrival(context.clone(), listener.index, address);
                 tasks.push(spawn(watching).abort_handle());
             }
-            let (context, views) = (context.clone(), views.clone());
-            let serving = spawn(accept::serve(context, listener, socket, views));
+            let serving = spawn(accept::serve(
+                context.clone(),
+                listener,
+                socket,
+                views.clone(),
+            ));
             tasks.push(serving.abort_handle());
         }
+
         Self(tasks)
     }
 
@@ -279,6 +302,7 @@ impl Drop for ListenerTasks {
 /// Returns true if all other members support connection-oriented flows. Any of them may take over a
 /// call that uses one.
 fn all_support_connections(view: &View) -> bool {
-    let mut others = view.live().filter(|info| info.id != view.me);
-    others.all(|info| info.known && info.meta.wire >= NAMES_FLOWS)
+    view.live()
+        .filter(|member| member.id != view.me)
+        .all(|member| member.known && member.meta.wire >= NAMES_FLOWS)
 }

@@ -21,12 +21,14 @@ pub(super) async fn read_source(
     if signature != SIGNATURE || command >> 4 != 2 {
         return Err(invalid("expected a PROXY protocol version 2 header"));
     }
+
     let length = usize::from(u16::from_be_bytes([high, low]));
     if length > REST_BYTES_MAX {
         return Err(invalid("the PROXY header is too large"));
     }
     let mut rest = vec![0; length];
     stream.read_exact(&mut rest).await?;
+
     match (command & 0xf, family) {
         (0, _) => Ok(None),
         (1, 0x11) => parse_ipv4(&rest).map(Some),
@@ -58,8 +60,8 @@ fn truncated() -> io::Error {
     invalid("the PROXY header is truncated")
 }
 
-fn invalid(why: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid(reason: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 #[cfg(test)]

@@ -75,7 +75,10 @@ impl ConnectionRegistry {
         permit: &ConnectionPermit,
         now: Instant,
     ) -> RegistryGuard<'_> {
-        let number = flow.connection.as_ref().map_or(0, |one| one.number);
+        let number = flow
+            .connection
+            .as_ref()
+            .map_or(0, |connection| connection.number);
         let entry = Arc::new(Entry {
             flow: flow.clone(),
             known: permit.is_known().into(),
@@ -83,6 +86,7 @@ impl ConnectionRegistry {
             since: now,
         });
         locked(&self.0).insert(number, entry.clone());
+
         RegistryGuard {
             registry: self,
             number,
@@ -108,19 +112,20 @@ impl ConnectionRegistry {
 
             // If another node takes the address, it resets these connections.
             let may_return = checks_cut_off > 0 || checks_until_return > 0;
-            let mut gone = BTreeMap::new();
+            let mut unassigned = BTreeMap::new();
             for entry in locked(&self.0).values() {
-                let inbound = entry
-                    .flow
-                    .connection
-                    .as_ref()
-                    .filter(|_| !entry.flow.is_ours());
+                let inbound = if entry.flow.is_ours() {
+                    None
+                } else {
+                    entry.flow.connection.as_ref()
+                };
                 let has_moved = inbound.is_some_and(|connection| {
                     let address = connection.local.ip().to_canonical();
-                    *gone
+                    *unassigned
                         .entry(address)
                         .or_insert_with(|| is_unassigned(address))
                 });
+
                 let delay = inbound.and(delays.get(&entry.flow.listener).copied());
                 if has_moved && !may_return {
                     entry.close_signal.end(FlowEnd::Moved);
@@ -133,11 +138,13 @@ impl ConnectionRegistry {
 
     pub(super) fn list(&self, now: Instant) -> Vec<ConnectionInfo> {
         let entries = locked(&self.0);
-        let all = entries.values().map(|entry| {
-            let known = entry.known.load(Ordering::Relaxed);
-            ConnectionInfo::new(entry.flow.clone(), known, now.since(entry.since))
-        });
-        all.collect()
+        entries
+            .values()
+            .map(|entry| {
+                let known = entry.known.load(Ordering::Relaxed);
+                ConnectionInfo::new(entry.flow.clone(), known, now.since(entry.since))
+            })
+            .collect()
     }
 }
 
@@ -150,10 +157,11 @@ pub(super) async fn watch_arrival(context: Arc<ConnectionContext>, listener: u16
         if was_away && !is_away {
             for port in context.ports.iter() {
                 let arrived = LocalInput::Input(Input::Arrived(listener));
-                // fails if the shard has stopped
+                // This fails if the shard has stopped.
                 let _ = port.local.send(arrived).await;
             }
         }
+
         was_away = is_away;
         let max_wait = if is_away {
             ARRIVAL_INTERVAL

@@ -85,6 +85,7 @@ impl ConnectionCounters {
         let mut totals = locked(&self.0);
         *totals.handshakes.entry("ok").or_default() += 1;
         *totals.open.entry((transport, false)).or_default() += 1;
+
         let micros = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
         let times = &mut totals.handshake_us;
         let bucket = times.bounds.partition_point(|bound| *bound < micros);
@@ -100,10 +101,10 @@ impl ConnectionCounters {
     }
 
     /// Counts a closed connection.
-    pub(super) fn ended(&self, transport: Transport, proven: bool, why: FlowEnd) {
+    pub(super) fn ended(&self, transport: Transport, proven: bool, reason: FlowEnd) {
         let mut totals = locked(&self.0);
         decrement_open(&mut totals, (transport, proven));
-        *totals.lost.entry(why.as_str()).or_default() += 1;
+        *totals.lost.entry(reason.as_str()).or_default() += 1;
     }
 
     /// Counts a TCP tickle.

@@ -34,6 +34,7 @@ const QUARTERS: [u32; 4] = [0, 1 << 30, 2 << 30, 3 << 30];
 /// The length of a TCP header without options.
 const HEADER: usize = 20;
 
+/// The local and the remote address of a connection.
 type AddressPair = (SocketAddr, SocketAddr);
 
 /// Sends TCP tickles at a limited rate.
@@ -73,17 +74,20 @@ impl TcpTickler {
         let Some(connection) = flow.connection.as_ref() else {
             return;
         };
+
         let canonical = |end: SocketAddr| SocketAddr::new(end.ip().to_canonical(), end.port());
-        let ends = (canonical(connection.local), canonical(flow.remote));
-        let mut all = locked(&self.pending);
-        if all.len() >= PENDING_MAX || !all.insert(ends) {
+        let local = canonical(connection.local);
+        let remote = canonical(flow.remote);
+        let mut pending = locked(&self.pending);
+        if pending.len() >= PENDING_MAX || !pending.insert((local, remote)) {
             return;
         }
-        drop(all);
+        drop(pending);
+
         let tickler = self.clone();
         self.runtime.spawn_boxed(async move {
-            tickler.tickle_when_assigned(ends).await;
-            locked(&tickler.pending).remove(&ends);
+            tickler.tickle_when_assigned(local, remote).await;
+            locked(&tickler.pending).remove(&(local, remote));
         });
     }
 
@@ -96,10 +100,11 @@ impl TcpTickler {
         slot
     }
 
-    async fn tickle_when_assigned(&self, (local, remote): AddressPair) {
+    async fn tickle_when_assigned(&self, local: SocketAddr, remote: SocketAddr) {
         if !wait_for_address(self.addresses.changes(), || !is_unassigned(local.ip())).await {
             return;
         }
+
         sleep_until(self.reserve_slot()).await;
         match send_tickle(local, remote) {
             Ok(()) => {
@@ -128,7 +133,8 @@ impl TcpTickler {
 /// Waits for an address to arrive, checking on each address change and periodically. Returns false
 /// on timeout.
 async fn wait_for_address(mut changes: AddressChanges, is_here: impl Fn() -> bool) -> bool {
-    let (mut pauses, mut due) = (POLL_INTERVALS_S.into_iter(), Instant::now());
+    let mut pauses = POLL_INTERVALS_S.into_iter();
+    let mut due = Instant::now();
     while !is_here() {
         let now = Instant::now();
         if due <= now {
@@ -153,10 +159,11 @@ fn send_tickle(local: SocketAddr, remote: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(remote), Type::RAW, Some(Protocol::TCP))?;
     // This fails if the address is not assigned to this host.
     socket.bind(&SocketAddr::new(local.ip(), 0).into())?;
+
     let to = SocketAddr::new(remote.ip(), 0).into();
     for sequence in QUARTERS {
         for acknowledged in QUARTERS {
-            let segment = segment(local, remote, [sequence, acknowledged]);
+            let segment = segment(local, remote, sequence, acknowledged);
             socket.send_to(&segment, &to)?;
         }
     }
@@ -164,9 +171,10 @@ fn send_tickle(local: SocketAddr, remote: SocketAddr) -> io::Result<()> {
 }
 
 /// A bare ACK (RFC 9293 3.1).
-fn segment(local: SocketAddr, remote: SocketAddr, [sequence, acknowledged]: [u32; 2]) -> Vec<u8> {
+fn segment(local: SocketAddr, remote: SocketAddr, sequence: u32, acknowledged: u32) -> Vec<u8> {
     const ACK: u8 = 0x10;
     const DATA_OFFSET: u8 = 5 << 4;
+
     let write = |checksum: u16| {
         let mut header = Vec::with_capacity(HEADER);
         header.extend(local.port().to_be_bytes());
@@ -224,7 +232,7 @@ mod tests {
             ("[2001:db8::1]:5061", "[2001:db8::2]:40001"),
         ] {
             let (local, remote): AddressPair = (local.parse().unwrap(), remote.parse().unwrap());
-            let segment = segment(local, remote, [1 << 30, 7]);
+            let segment = segment(local, remote, 1 << 30, 7);
             assert_eq!(segment.len(), HEADER);
             assert_eq!(checksum(local.ip(), remote.ip(), &segment), 0);
         }

@@ -60,8 +60,8 @@ impl SessionTickets {
         let plain = self.sealer.borrow().open_secret(&self.context, ticket)?;
         let (issued, session) = plain.split_first_chunk::<8>()?;
         let issued = Duration::from_secs(u64::from_be_bytes(*issued));
-        let good = now + SKEW >= issued && now < issued + LIFETIME;
-        good.then(|| session.to_vec())
+        let is_valid = now + SKEW >= issued && now < issued + LIFETIME;
+        is_valid.then(|| session.to_vec())
     }
 }
 
@@ -89,8 +89,10 @@ impl ProducesTickets for SessionTickets {
     }
 
     fn encrypt(&self, session: &[u8]) -> Option<Vec<u8>> {
-        let fresh = version(session) == Some(ProtocolVersion::TLSv1_3);
-        fresh.then(|| self.seal(session, wall())).flatten()
+        if version(session) != Some(ProtocolVersion::TLSv1_3) {
+            return None;
+        }
+        self.seal(session, wall())
     }
 
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {

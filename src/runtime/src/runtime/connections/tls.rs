@@ -40,28 +40,31 @@ struct LoadedCertificate {
 pub(crate) struct SipCertificates(RwLock<Arc<[LoadedCertificate]>>);
 
 impl SipCertificates {
-    pub(super) fn read(all: &[SipCertificate]) -> Result<Self, StartError> {
-        let all = read(all)?;
-        for one in all.iter() {
-            if let Some(why) = out_of_date(&one.key.cert) {
-                let name = &one.name;
+    pub(super) fn read(certificates: &[SipCertificate]) -> Result<Self, StartError> {
+        let loaded = read(certificates)?;
+        for certificate in loaded.iter() {
+            if let Some(reason) = out_of_date(&certificate.key.cert) {
+                let name = &certificate.name;
                 log::warn!(
                     name,
-                    why,
+                    why = reason,
                     "the SIP certificate is outside its validity period; endpoints that verify it \
                      will not connect"
                 );
             }
         }
-        Ok(Self(RwLock::new(all)))
+        Ok(Self(RwLock::new(loaded)))
     }
 
     /// Replaces all certificates. If any is unusable, nothing changes.
-    pub(crate) fn reload(&self, all: &[SipCertificate]) -> Result<(), StartError> {
-        let renewed = read(all)?;
-        for one in renewed.iter() {
-            if let Some(why) = out_of_date(&one.key.cert) {
-                return Err(StartError::Certificate(format!("{}: {why}", one.name)));
+    pub(crate) fn reload(&self, certificates: &[SipCertificate]) -> Result<(), StartError> {
+        let renewed = read(certificates)?;
+        for certificate in renewed.iter() {
+            if let Some(reason) = out_of_date(&certificate.key.cert) {
+                return Err(StartError::Certificate(format!(
+                    "{}: {reason}",
+                    certificate.name
+                )));
             }
         }
         *write_locked(&self.0) = renewed;
@@ -69,20 +72,22 @@ impl SipCertificates {
     }
 
     fn all(&self) -> Arc<[LoadedCertificate]> {
-        let all = read_locked(&self.0);
-        Arc::clone(&all)
+        Arc::clone(&read_locked(&self.0))
     }
 
     /// Returns each certificate's name and the seconds until it expires.
     pub(crate) fn expiries(&self) -> Vec<(String, i64)> {
-        let (all, now) = (self.all(), SystemTime::now());
+        let certificates = self.all();
+        let now = SystemTime::now();
         let seconds = |span: Duration| i64::try_from(span.as_secs()).unwrap_or(i64::MAX);
-        let left = |one: &LoadedCertificate| match one.expires.duration_since(now) {
-            Ok(left) => seconds(left),
-            Err(since) => -seconds(since.duration()),
+        let seconds_until = |at: SystemTime| match at.duration_since(now) {
+            Ok(remaining) => seconds(remaining),
+            Err(past) => -seconds(past.duration()),
         };
-        all.iter()
-            .map(|one| (one.name.clone(), left(one)))
+
+        certificates
+            .iter()
+            .map(|certificate| (certificate.name.clone(), seconds_until(certificate.expires)))
             .collect()
     }
 
@@ -91,89 +96,104 @@ impl SipCertificates {
     fn best(&self, names: &[&str]) -> Option<Arc<CertifiedKey>> {
         let all = self.all();
         let named = names.iter().find_map(|name| find_by_name(&all, name));
-        named.or_else(|| all.first()).map(|one| one.key.clone())
+        named
+            .or_else(|| all.first())
+            .map(|certificate| certificate.key.clone())
     }
 }
 
-fn read(all: &[SipCertificate]) -> Result<Arc<[LoadedCertificate]>, StartError> {
-    let read = all.iter().map(|one| {
-        let bad = |why: String| StartError::Certificate(format!("{}: {why}", one.name));
-        let certificate = certified(one).map_err(bad)?;
-        let expires = expiry(&certificate.cert)
-            .ok_or_else(|| bad("cannot read its validity dates".into()))?;
-        Ok(LoadedCertificate {
-            name: one.name.clone(),
-            key: Arc::new(certificate),
-            expires,
-        })
-    });
-    read.collect()
+fn read(certificates: &[SipCertificate]) -> Result<Arc<[LoadedCertificate]>, StartError> {
+    certificates.iter().map(load).collect()
 }
 
-fn find_by_name<'a>(all: &'a [LoadedCertificate], name: &str) -> Option<&'a LoadedCertificate> {
+fn load(certificate: &SipCertificate) -> Result<LoadedCertificate, StartError> {
+    let unusable =
+        |reason: String| StartError::Certificate(format!("{}: {reason}", certificate.name));
+    let key = certified(certificate).map_err(unusable)?;
+    let expires =
+        expiry(&key.cert).ok_or_else(|| unusable("cannot read its validity dates".into()))?;
+
+    Ok(LoadedCertificate {
+        name: certificate.name.clone(),
+        key: Arc::new(key),
+        expires,
+    })
+}
+
+fn find_by_name<'a>(
+    certificates: &'a [LoadedCertificate],
+    name: &str,
+) -> Option<&'a LoadedCertificate> {
     let name = ServerName::try_from(name).ok()?;
-    let is_good = |one: &&LoadedCertificate| {
-        let leaf = one.key.cert.first().map(webpki::EndEntityCert::try_from);
-        leaf.is_some_and(|leaf| {
-            leaf.is_ok_and(|leaf| leaf.verify_is_valid_for_subject_name(&name).is_ok())
-        })
-    };
-    all.iter().find(is_good)
+    certificates.iter().find(|certificate| {
+        match certificate
+            .key
+            .cert
+            .first()
+            .map(webpki::EndEntityCert::try_from)
+        {
+            Some(Ok(leaf)) => leaf.verify_is_valid_for_subject_name(&name).is_ok(),
+            _ => false,
+        }
+    })
 }
 
-fn certified(one: &SipCertificate) -> Result<CertifiedKey, String> {
-    let chain = pem::certificates(&one.chain_pem)?;
-    let key = pem::private_key(&one.key_pem).map_err(|text| format!("its key file {text}"))?;
+fn certified(certificate: &SipCertificate) -> Result<CertifiedKey, String> {
+    let chain = pem::certificates(&certificate.chain_pem)?;
+    let key =
+        pem::private_key(&certificate.key_pem).map_err(|text| format!("its key file {text}"))?;
     pem::certified_key(chain, key)
 }
 
 /// Selects the certificate for the SNI name, or else for `host`.
 #[derive(Debug)]
 struct CertificateResolver {
-    all: Arc<SipCertificates>,
+    certificates: Arc<SipCertificates>,
     host: String,
 }
 
 impl ResolvesClientCert for CertificateResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.all.best(&[&self.host])
+        self.certificates.best(&[&self.host])
     }
 
     fn has_certs(&self) -> bool {
-        !self.all.all().is_empty()
+        !self.certificates.all().is_empty()
     }
 }
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let sni = hello.server_name().unwrap_or_default();
-        self.all.best(&[sni, &self.host])
+        self.certificates.best(&[sni, &self.host])
     }
 }
 
 /// Builds the TLS acceptor for a listener advertised as `host`. It trusts client certificates
 /// signed by a CA in `clients`.
 pub(super) fn acceptor(
-    all: &Arc<SipCertificates>,
+    certificates: &Arc<SipCertificates>,
     host: &str,
     clients: Option<&[u8]>,
     sealer: &tokio::sync::watch::Receiver<Arc<Sealer>>,
 ) -> Result<TlsAcceptor, StartError> {
-    let bad = |why: String| StartError::Certificate(why);
-    if all.all().is_empty() {
-        return Err(bad("a TLS listener needs a certificate".into()));
+    let unusable = |reason: String| StartError::Certificate(reason);
+    if certificates.all().is_empty() {
+        return Err(unusable("a TLS listener needs a certificate".into()));
     }
+
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ClientCertVerifier> = match clients {
-        Some(ca_pem) => verifier(ca_pem, &provider).map_err(bad)?,
+        Some(ca_pem) => verifier(ca_pem, &provider).map_err(unusable)?,
         None => Arc::new(NoClientAuth),
     };
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13, &TLS12])
-        .map_err(|error| bad(error.to_string()))?
+        .map_err(|error| unusable(error.to_string()))?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(CertificateResolver {
-            all: all.clone(),
+            certificates: certificates.clone(),
             host: host.to_owned(),
         }));
     config.max_early_data_size = 0;
@@ -183,16 +203,21 @@ pub(super) fn acceptor(
 
 /// Builds the TLS connector for outbound connections from `host`. It trusts the system's root
 /// certificates, or those in `SSL_CERT_FILE`.
-pub(super) fn connector(all: &Arc<SipCertificates>, host: &str) -> Result<TlsConnector, String> {
+pub(super) fn connector(
+    certificates: &Arc<SipCertificates>,
+    host: &str,
+) -> Result<TlsConnector, String> {
     let roots = crate::http::system_roots()?;
     let provider = Arc::new(ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(|error| error.to_string())?
         .with_root_certificates(roots);
+
     let host = host.to_owned();
-    let all = all.clone();
-    let config = config.with_client_cert_resolver(Arc::new(CertificateResolver { all, host }));
+    let certificates = certificates.clone();
+    let config =
+        config.with_client_cert_resolver(Arc::new(CertificateResolver { certificates, host }));
     Ok(TlsConnector::from(Arc::new(config)))
 }
 

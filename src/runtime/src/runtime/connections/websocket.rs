@@ -61,39 +61,42 @@ impl SipWebSocket {
             incoming: head.into(),
             outgoing: Vec::new(),
         };
+
         #[expect(clippy::result_large_err, reason = "tungstenite's signature")]
         let callback = |request: &Request, mut response: Response| {
-            if let Err((status, why)) = check_upgrade(request, policy) {
-                let mut rejection = ErrorResponse::new(Some(why.to_owned()));
+            if let Err((status, reason)) = check_upgrade(request, policy) {
+                let mut rejection = ErrorResponse::new(Some(reason.to_owned()));
                 *rejection.status_mut() = status;
                 return Err(rejection);
             }
+
             let sip = HeaderValue::from_static("sip");
             let headers = response.headers_mut();
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, sip);
             Ok(response)
         };
+
         match accept_hdr_with_config(io, callback, Some(config)) {
             Ok(mut socket) => {
-                let answer = std::mem::take(&mut socket.get_mut().outgoing);
-                (answer, Ok(Self(socket)))
+                let response = std::mem::take(&mut socket.get_mut().outgoing);
+                (response, Ok(Self(socket)))
             }
             Err(error) => {
-                let (status, why) = match &error {
+                let (status, reason) = match &error {
                     tungstenite::HandshakeError::Failure(Error::Http(rejection)) => {
-                        let why = rejection.body().clone().unwrap_or_default();
+                        let reason = rejection.body().clone().unwrap_or_default();
                         (
                             rejection.status(),
-                            String::from_utf8_lossy(&why).into_owned(),
+                            String::from_utf8_lossy(&reason).into_owned(),
                         )
                     }
                     other => (StatusCode::BAD_REQUEST, other.to_string()),
                 };
-                let answer = format!(
+                let response = format!(
                     "HTTP/1.1 {status}\r\nSec-WebSocket-Version: 13\r\nConnection: close\r\n\
                      Content-Length: 0\r\n\r\n"
                 );
-                (answer.into_bytes(), Err(why))
+                (response.into_bytes(), Err(reason))
             }
         }
     }
@@ -144,27 +147,34 @@ fn check_upgrade(
     if path.is_some_and(|path| path != request.uri().path()) {
         return Err((StatusCode::NOT_FOUND, "wrong WebSocket path"));
     }
+
     let headers = request.headers();
-    let origin = headers.get(header::ORIGIN);
-    let is_one = |origin: &HeaderValue| {
-        let mut origins = policy.origins.iter();
-        origins.any(|one| one.as_bytes().eq_ignore_ascii_case(origin.as_bytes()))
+    let is_permitted = |origin: &HeaderValue| {
+        policy
+            .origins
+            .iter()
+            .any(|permitted| permitted.as_bytes().eq_ignore_ascii_case(origin.as_bytes()))
     };
-    if !policy.origins.is_empty() && origin.is_some_and(|origin| !is_one(origin)) {
+    if !policy.origins.is_empty()
+        && headers
+            .get(header::ORIGIN)
+            .is_some_and(|origin| !is_permitted(origin))
+    {
         return Err((
             StatusCode::FORBIDDEN,
             "the Origin header is not in `origins`",
         ));
     }
-    let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
-    let mut offered = offered.filter_map(|value| value.to_str().ok());
-    let is_sip = |list: &str| {
-        let mut names = list.split(',');
-        names.any(|one| one.trim().eq_ignore_ascii_case("sip"))
-    };
-    if !offered.any(is_sip) {
-        let why = "the client does not offer the WebSocket subprotocol `sip`";
-        return Err((StatusCode::BAD_REQUEST, why));
+
+    let offers_sip = headers
+        .get_all(header::SEC_WEBSOCKET_PROTOCOL)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|list| list.split(','))
+        .any(|protocol| protocol.trim().eq_ignore_ascii_case("sip"));
+    if !offers_sip {
+        let reason = "the client does not offer the WebSocket subprotocol `sip`";
+        return Err((StatusCode::BAD_REQUEST, reason));
     }
     Ok(())
 }
@@ -172,8 +182,8 @@ fn check_upgrade(
 /// Appends a SIP message as a WebSocket frame: text if it is valid UTF-8, otherwise binary (RFC
 /// 7118 5).
 pub(super) fn encode_frame(message: &Bytes, out: &mut Vec<u8>) {
-    let text = std::str::from_utf8(message).is_ok();
-    let kind = if text { Data::Text } else { Data::Binary };
+    let is_text = std::str::from_utf8(message).is_ok();
+    let kind = if is_text { Data::Text } else { Data::Binary };
     let frame = Frame::message(message.clone(), OpCode::Data(kind), true);
     // Writing to a `Vec` cannot fail.
     let _ = frame.format(out);

@@ -35,22 +35,22 @@ pub(super) enum WriteCommand {
 /// A signal to close a connection immediately, with the reason.
 #[derive(Debug, Default)]
 pub(super) struct CloseSignal {
-    why: OnceLock<FlowEnd>,
+    reason: OnceLock<FlowEnd>,
     notify: Notify,
 }
 
 impl CloseSignal {
     /// Requests the close. The first reason wins.
-    pub(super) fn end(&self, why: FlowEnd) {
-        let _ = self.why.set(why);
+    pub(super) fn end(&self, reason: FlowEnd) {
+        let _ = self.reason.set(reason);
         self.notify.notify_one();
     }
 
     /// Waits for the signal. Only one task may wait.
     pub(super) async fn wait(&self) -> FlowEnd {
         loop {
-            if let Some(why) = self.why.get() {
-                return *why;
+            if let Some(reason) = self.reason.get() {
+                return *reason;
             }
             self.notify.notified().await;
         }
@@ -120,10 +120,13 @@ impl ConnectionWriter {
         if queue.has_ended {
             return false;
         }
+
         queue.commands.push(command);
         let reader = queue.reader.take();
         drop(queue);
-        reader.into_iter().for_each(Waker::wake);
+        if let Some(reader) = reader {
+            reader.wake();
+        }
         true
     }
 
@@ -169,7 +172,9 @@ impl WriteReceiver {
 impl Drop for WriteReceiver {
     fn drop(&mut self) {
         let mut queue = locked(&self.0);
-        (queue.has_ended, queue.commands, queue.reader) = (true, Vec::new(), None);
+        queue.has_ended = true;
+        queue.commands = Vec::new();
+        queue.reader = None;
     }
 }
 

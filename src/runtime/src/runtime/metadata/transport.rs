@@ -41,6 +41,7 @@ impl Transport for FabricTransport {
         // Accept datagrams only from the codec socket.
         near.connect(codec.local_addr()?).await?;
         let near_address = near.local_addr()?;
+
         let clock = Clock::start();
         Ok(Box::new(FabricSocket {
             codec,
@@ -58,33 +59,34 @@ impl Transport for FabricTransport {
 
 /// A token bucket of bytes that holds at most one second's worth.
 struct ByteBudget {
-    left: u64,
-    filled: Instant,
+    available: u64,
+    refilled_at: Instant,
 }
 
 impl ByteBudget {
     fn full(now: Instant) -> Self {
         Self {
-            left: BYTES_PER_SECOND,
-            filled: now,
+            available: BYTES_PER_SECOND,
+            refilled_at: now,
         }
     }
 
     /// Returns true if a message of `size` bytes may be sent. One that exceeds the bucket's
     /// capacity may be sent when the bucket is full.
     fn take(&mut self, size: usize, now: Instant) -> bool {
-        let millis = u64::try_from(now.since(self.filled).as_millis()).unwrap_or(u64::MAX);
-        let fresh = millis.saturating_mul(BYTES_PER_SECOND) / 1_000;
-        if fresh > 0 {
-            self.left = self.left.saturating_add(fresh).min(BYTES_PER_SECOND);
-            self.filled = now;
+        let millis = u64::try_from(now.since(self.refilled_at).as_millis()).unwrap_or(u64::MAX);
+        let refill = millis.saturating_mul(BYTES_PER_SECOND) / 1_000;
+        if refill > 0 {
+            self.available = self.available.saturating_add(refill).min(BYTES_PER_SECOND);
+            self.refilled_at = now;
         }
+
         let size = u64::try_from(size)
             .unwrap_or(u64::MAX)
             .min(BYTES_PER_SECOND);
-        let granted = self.left >= size;
+        let granted = self.available >= size;
         if granted {
-            self.left -= size;
+            self.available -= size;
         }
         granted
     }
@@ -114,18 +116,21 @@ impl Socket for FabricSocket {
         to: SocketAddr,
         envelope: ChitchatEnvelope,
     ) -> anyhow::Result<SendOutcome> {
+        // Discard what an earlier send has left behind.
         while self.near.try_recv(&mut self.scratch).is_ok() {}
+
         let outcome = self.codec.send(self.near_address, envelope).await?;
-        let received = timeout(PAIR_TIMEOUT, self.near.recv(&mut self.scratch)).await;
-        if let Ok(length) = received {
-            let length = length.context("private socket")?;
-            if !self.budget.take(length, self.clock.now()) {
-                log::debug!(%to, length, "metadata not sent: rate limit exceeded");
-                return Ok(outcome);
-            }
-            let message = Bytes::copy_from_slice(self.scratch.get(..length).unwrap_or_default());
-            self.fabric.send_metadata(to, message).await;
+        let Ok(received) = timeout(PAIR_TIMEOUT, self.near.recv(&mut self.scratch)).await else {
+            return Ok(outcome);
+        };
+        let length = received.context("private socket")?;
+
+        if !self.budget.take(length, self.clock.now()) {
+            log::debug!(%to, length, "metadata not sent: rate limit exceeded");
+            return Ok(outcome);
         }
+        let message = Bytes::copy_from_slice(self.scratch.get(..length).unwrap_or_default());
+        self.fabric.send_metadata(to, message).await;
         Ok(outcome)
     }
 
@@ -145,6 +150,7 @@ impl Socket for FabricSocket {
                     from
                 }
             };
+
             let decoded = timeout(PAIR_TIMEOUT, self.codec.recv()).await;
             self.decoding = None;
             match decoded {

@@ -29,13 +29,13 @@ pub(super) fn proof(signer: &Signer, incarnation: Incarnation, serial: u64, keys
 }
 
 fn statement(incarnation: Incarnation, serial: u64, keys: &Keys) -> Vec<u8> {
-    let all = ("callring metadata", generation(incarnation), serial, keys);
-    postcard::to_stdvec(&all).unwrap_or_default()
+    let statement = ("callring metadata", generation(incarnation), serial, keys);
+    postcard::to_stdvec(&statement).unwrap_or_default()
 }
 
 /// One member's accepted keys and values.
 struct MemberKeys {
-    life: Incarnation,
+    incarnation: Incarnation,
     signed: bool,
     serial: u64,
     keys: Keys,
@@ -54,13 +54,11 @@ pub(super) struct VerifiedMetadata {
 impl VerifiedMetadata {
     pub(super) fn on_link_up(&mut self, remote: &RemoteMember) {
         let MemberId { node, incarnation } = remote.member;
-        if let Some(certificate) = remote
-            .certificate
-            .clone()
-            .filter(|_| remote.wire >= SIGNS_FROM)
+        if remote.wire >= SIGNS_FROM
+            && let Some(certificate) = &remote.certificate
         {
             self.certificates
-                .insert(node, (incarnation.boot, certificate));
+                .insert(node, (incarnation.boot, certificate.clone()));
             self.checked.retain(|id, _| member(id).node != node);
         }
     }
@@ -70,11 +68,13 @@ impl VerifiedMetadata {
     pub(super) fn refresh(&mut self, states: &BTreeMap<ChitchatId, NodeState>, view: &View) {
         self.checked.retain(|id, _| states.contains_key(id));
         self.accepted.retain(|node, _| view.node(*node).is_some());
+
         for (id, state) in states {
-            let (owner, versions) = (member(id), state.monotonic_property());
+            let owner = member(id);
+            let versions = state.monotonic_property();
             let known = view
                 .node(owner.node)
-                .is_some_and(|one| one.id.incarnation >= owner.incarnation);
+                .is_some_and(|info| info.id.incarnation >= owner.incarnation);
             if known
                 && owner.node != view.me.node
                 && self.checked.insert(id.clone(), versions) != Some(versions)
@@ -85,13 +85,16 @@ impl VerifiedMetadata {
     }
 
     fn verify(&mut self, owner: MemberId, state: &NodeState) {
-        let keys = state.key_values().filter(|(key, _)| *key != PROOF);
-        let keys: Keys = keys
+        let keys: Keys = state
+            .key_values()
+            .filter(|(key, _)| *key != PROOF)
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect();
         let proof = state.get(PROOF).and_then(|proof| proof.split_once(' '));
         let (serial, signature) = proof.unwrap_or_default();
-        let (incarnation, serial) = (owner.incarnation, serial.parse().unwrap_or_default());
+        let serial = serial.parse().unwrap_or_default();
+        let incarnation = owner.incarnation;
+
         let certificate = self
             .certificates
             .get(&owner.node)
@@ -102,13 +105,14 @@ impl VerifiedMetadata {
         }) {
             return;
         }
+
         let entry = MemberKeys {
-            life: incarnation,
+            incarnation,
             signed: certificate.is_some(),
             serial,
             keys,
         };
-        let rank = |entry: &MemberKeys| (entry.life, entry.signed, entry.serial);
+        let rank = |entry: &MemberKeys| (entry.incarnation, entry.signed, entry.serial);
         if self
             .accepted
             .get(&owner.node)
@@ -123,7 +127,7 @@ impl VerifiedMetadata {
             (
                 MemberId {
                     node,
-                    incarnation: entry.life,
+                    incarnation: entry.incarnation,
                 },
                 &entry.keys,
             )

@@ -34,6 +34,7 @@ pub(super) async fn run(fabric: Arc<Fabric>) {
             }
             continue;
         };
+
         let fabric = fabric.clone();
         spawn(async move {
             let pending = tokio::select! {
@@ -67,6 +68,7 @@ async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<PendingLi
         log_rejection(fabric, remote, "its certificate is revoked");
         return None;
     }
+
     match respond_to_hello(fabric, &connection).await {
         Ok(Some(pending)) => return Some(pending),
         Ok(None) => {
@@ -75,7 +77,7 @@ async fn receive(fabric: &Fabric, incoming: quinn::Incoming) -> Option<PendingLi
         Err(error) => {
             fabric.check_close_reason(&connection);
             log::debug!(%remote, %error, "hello rejected");
-            fabric.counters.hellos_refused.one();
+            fabric.counters.hellos_refused.increment();
             link::close(&connection, CloseCode::Refused, "refused");
         }
     }
@@ -88,6 +90,7 @@ async fn handshake(fabric: &Fabric, incoming: quinn::Incoming) -> Option<quinn::
         Ok(connecting) => timeout(HELLO_TIMEOUT, connecting).await.ok()?,
         Err(error) => Err(error),
     };
+
     match accepted {
         Ok(connection) => Some(connection),
         Err(error) => {
@@ -102,7 +105,7 @@ async fn handshake(fabric: &Fabric, incoming: quinn::Incoming) -> Option<quinn::
 }
 
 fn log_rejection(fabric: &Fabric, remote: SocketAddr, reason: &str) {
-    fabric.counters.handshakes_refused.one();
+    fabric.counters.handshakes_refused.increment();
     let now = fabric.clock.now();
     if let Some(suppressed) = fabric.table().permit_warning(now) {
         log::warn!(
@@ -125,6 +128,7 @@ async fn respond_to_hello(
     let (mut send, mut receive) = timeout(HELLO_TIMEOUT, connection.accept_bi())
         .await
         .map_err(|_| HelloError::Timeout)??;
+
     match hello::read_from(&name, &mut receive).await? {
         Greeting::WhoAmI => {
             let response = {
@@ -143,30 +147,23 @@ async fn respond_to_hello(
         Greeting::Hello(remote_hello) => {
             if let Some(by) = superseded_by(fabric, &remote_hello) {
                 let _ = fabric.events.send(FabricEvent::Superseded(by)).await;
-                let refusal = HelloRefusal::NotYet;
-                hello::write(&mut send, &Greeting::Refused(refusal)).await?;
-                let _ = send.finish();
+                refuse(&mut send, HelloRefusal::NotYet).await?;
                 return Ok(None);
             }
-            let response = accept_hello(fabric, &name, &remote_hello);
-            let (greeting, incarnation) = match response {
-                Ok(welcome) => {
-                    let incarnation = welcome.incarnation;
-                    (Greeting::Welcome(welcome), incarnation)
-                }
+
+            let welcome = match accept_hello(fabric, &name, &remote_hello) {
+                Ok(welcome) => welcome,
                 Err(refusal) => {
                     log::debug!(peer = name, ?refusal, "link rejected");
-                    hello::write(&mut send, &Greeting::Refused(refusal)).await?;
-                    let _ = send.finish();
-                    fabric.counters.hellos_refused.one();
+                    refuse(&mut send, refusal).await?;
+                    fabric.counters.hellos_refused.increment();
                     return Ok(None);
                 }
             };
-            let Greeting::Welcome(welcome) = &greeting else {
-                return Err(HelloError::Unexpected);
-            };
+
+            let incarnation = welcome.incarnation;
             let session = welcome.session;
-            hello::write(&mut send, &greeting).await?;
+            hello::write(&mut send, &Greeting::Welcome(welcome)).await?;
             Ok(Some(PendingLink {
                 connection: connection.clone(),
                 remote: remote_member(connection, &name, &remote_hello),
@@ -180,18 +177,26 @@ async fn respond_to_hello(
     }
 }
 
+/// Sends a refusal as the stream's last message.
+async fn refuse(send: &mut quinn::SendStream, refusal: HelloRefusal) -> Result<(), HelloError> {
+    hello::write(send, &Greeting::Refused(refusal)).await?;
+    let _ = send.finish();
+    Ok(())
+}
+
 /// Returns a later incarnation of this node that the remote end knows, if any. This happens when
 /// the node reached no seed at startup.
 fn superseded_by(fabric: &Fabric, remote_hello: &Hello) -> Option<Incarnation> {
     let own = fabric.table().incarnation?;
-    let (number, boot) = (remote_hello.known, 0);
-    (number > own.number).then_some(Incarnation { number, boot })
+    let number = remote_hello.known;
+    (number > own.number).then_some(Incarnation { number, boot: 0 })
 }
 
 fn accept_hello(fabric: &Fabric, name: &str, remote_hello: &Hello) -> Result<Hello, HelloRefusal> {
     let node = NodeId::of(name);
     let mut table = fabric.table();
     hello::check(remote_hello, name, fabric.node, table.latest(node))?;
+
     let incarnation = table.incarnation.ok_or(HelloRefusal::NotYet)?;
     let session = table.next_session(fabric.node, node, remote_hello.session);
     let known = table.used_number(node);

@@ -67,7 +67,8 @@ impl Controller for MinWindow {
         app_limited: bool,
         largest_packet_num_acked: Option<u64>,
     ) {
-        (self.unacknowledged_since, self.in_flight) = (None, in_flight);
+        self.unacknowledged_since = None;
+        self.in_flight = in_flight;
         self.inner
             .on_end_acks(now, in_flight, app_limited, largest_packet_num_acked);
     }
@@ -89,13 +90,13 @@ impl Controller for MinWindow {
 
     fn window(&self) -> u64 {
         let window = self.inner.window().max(FLOOR_BYTES);
-        let outage = self.unacknowledged_since.map(|since| since.elapsed());
-        outage
-            .filter(|span| *span >= OUTAGE_AFTER)
-            .map_or(window, |span| {
-                let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+        match self.unacknowledged_since.map(|since| since.elapsed()) {
+            Some(outage) if outage >= OUTAGE_AFTER => {
+                let millis = u64::try_from(outage.as_millis()).unwrap_or(u64::MAX);
                 window.max(self.in_flight) + millis.saturating_mul(OUTAGE_BYTES_PER_SECOND) / 1_000
-            })
+            }
+            _ => window,
+        }
     }
 
     fn metrics(&self) -> ControllerMetrics {

@@ -25,11 +25,12 @@ pub(super) async fn run(fabric: Arc<Fabric>, address: SocketAddr) {
     fabric
         .table()
         .end_dial(address, result.is_ok(), now, jitter());
+
     match result {
-        Ok(result) => fabric.establish(result).await,
+        Ok(pending) => fabric.establish(pending).await,
         Err(HelloError::AlreadyLinked) => {}
         Err(error) => {
-            fabric.counters.dials_failed.one();
+            fabric.counters.dials_failed.increment();
             log::debug!(%address, %error, "cannot connect to a member");
             match error {
                 HelloError::Rejected(HelloRefusal::Superseded { by }) => {
@@ -63,6 +64,7 @@ async fn connect(fabric: &Fabric, address: SocketAddr) -> Result<quinn::Connecti
     let connection = timeout(HELLO_TIMEOUT, connecting)
         .await
         .map_err(|_| HelloError::Timeout)??;
+
     if fabric.close_if_revoked(&connection) {
         return Err(HelloError::TlsAuth("its certificate is revoked".into()));
     }
@@ -85,8 +87,8 @@ async fn open_link(fabric: &Fabric, address: SocketAddr) -> Result<PendingLink, 
 /// appears as a failed hello.
 pub(super) fn explain(connection: &quinn::Connection, error: HelloError) -> HelloError {
     let reason = connection.close_reason();
-    let distrust = reason.as_ref().and_then(tls::auth_failure);
-    distrust.map_or(error, HelloError::TlsAuth)
+    let failure = reason.as_ref().and_then(tls::auth_failure);
+    failure.map_or(error, HelloError::TlsAuth)
 }
 
 async fn exchange_hellos(
@@ -96,6 +98,7 @@ async fn exchange_hellos(
 ) -> Result<PendingLink, HelloError> {
     let name = tls::peer_name(connection).ok_or(HelloError::NoNodeName)?;
     let node = NodeId::of(&name);
+
     let (incarnation, own) = {
         let mut table = fabric.table();
         table.record_address(address, node);
@@ -105,6 +108,7 @@ async fn exchange_hellos(
         if table.links.contains_key(&node) {
             return Err(HelloError::AlreadyLinked);
         }
+
         let incarnation = table
             .incarnation
             .ok_or(HelloError::Rejected(HelloRefusal::NotYet))?;
@@ -114,6 +118,7 @@ async fn exchange_hellos(
             own_hello(fabric, incarnation, table.floor(node), known),
         )
     };
+
     let (mut send, mut receive) = connection.open_bi().await?;
     hello::write(&mut send, &Greeting::Hello(own)).await?;
     let remote_hello = match hello::read_from(&name, &mut receive).await? {
@@ -121,6 +126,7 @@ async fn exchange_hellos(
         Greeting::Refused(refusal) => return Err(HelloError::Rejected(refusal)),
         _ => return Err(HelloError::Unexpected),
     };
+
     let mut table = fabric.table();
     match hello::check(&remote_hello, &name, fabric.node, table.latest(node)) {
         // The next dial reports this to the node, which then takes a higher incarnation.
@@ -133,6 +139,7 @@ async fn exchange_hellos(
     if !table.raise_floor(node, remote_hello.session) {
         return Err(HelloError::AlreadyLinked);
     }
+
     Ok(PendingLink {
         connection: connection.clone(),
         remote: remote_member(connection, &name, &remote_hello),
@@ -154,6 +161,7 @@ pub(super) async fn query_incarnation(
         if NodeId::of(&name) == fabric.node {
             return Err(HelloError::Rejected(HelloRefusal::Yourself));
         }
+
         let (mut send, mut receive) = connection.open_bi().await?;
         hello::write(&mut send, &Greeting::WhoAmI).await?;
         match hello::read_from(&name, &mut receive).await? {
@@ -164,8 +172,9 @@ pub(super) async fn query_incarnation(
             _ => Err(HelloError::Unexpected),
         }
     };
-    let known = exchange.await.map_err(|error| explain(&connection, error));
+
+    let response = exchange.await.map_err(|error| explain(&connection, error));
     fabric.check_close_reason(&connection);
     link::close(&connection, CloseCode::Refused, "thanks");
-    known
+    response
 }

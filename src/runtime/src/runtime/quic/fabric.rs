@@ -118,6 +118,7 @@ impl Fabric {
             source,
         };
         let socket = udp::open(config.listen, udp::BindOptions::default()).map_err(failed)?;
+
         let background = Handle::current();
         let entered = config.link_runtime.enter();
         let (socket, closed_ports) = FabricSocket::new(socket).map_err(failed)?;
@@ -129,6 +130,7 @@ impl Fabric {
         )
         .map_err(failed)?;
         drop(entered);
+
         let bound = endpoint.local_addr().map_err(failed)?;
         let address = match config.advertise {
             Some(address) if address.port() == 0 => SocketAddr::new(address.ip(), bound.port()),
@@ -141,6 +143,7 @@ impl Fabric {
             }
             None => bound,
         };
+
         let fabric = Arc::new(Self {
             endpoint,
             tls: Mutex::new(tls),
@@ -163,6 +166,7 @@ impl Fabric {
             reporter: std::sync::OnceLock::new(),
             table: Mutex::default(),
         });
+
         fabric.link_runtime.spawn_boxed(accept::run(fabric.clone()));
         let reports = port_check::watch_links(Arc::downgrade(&fabric), closed_ports);
         fabric.link_runtime.spawn_boxed(reports);
@@ -184,6 +188,7 @@ impl Fabric {
         if table.incarnation == Some(incarnation) {
             return;
         }
+
         table.incarnation = Some(incarnation);
         for entry in table.links.values() {
             link::close(&entry.connection, CloseCode::Replaced, "new incarnation");
@@ -197,6 +202,7 @@ impl Fabric {
         for member in view.members() {
             table.learn(member.id.node, member.id.incarnation);
         }
+
         table.member_addresses = view
             .members()
             .iter()
@@ -205,6 +211,7 @@ impl Fabric {
         table
             .displaced
             .retain(|member| view.member(*member).is_some());
+
         let wanted: BTreeMap<_, _> = view
             .live()
             .filter(|member| member.id.node != self.node)
@@ -226,13 +233,14 @@ impl Fabric {
         let table = self.table();
         let Some(entry) = table.link_at(to) else {
             drop(table);
-            self.counters.datagrams_dropped.one();
+            self.counters.datagrams_dropped.increment();
             self.dial(to);
             return;
         };
+
         match entry.connection.send_datagram(bytes) {
-            Ok(()) => self.counters.datagrams_out.one(),
-            Err(_) => self.counters.datagrams_dropped.one(),
+            Ok(()) => self.counters.datagrams_out.increment(),
+            Err(_) => self.counters.datagrams_dropped.increment(),
         }
     }
 
@@ -242,6 +250,7 @@ impl Fabric {
         if address == self.address || !table.may_dial(address, self.clock.now()) {
             return;
         }
+
         table.begin_dial(address);
         drop(table);
         self.link_runtime
@@ -264,7 +273,10 @@ impl Fabric {
 
     /// Returns the members from which packets have arrived since the last call.
     pub(crate) fn active_members(&self) -> Vec<MemberId> {
-        let (mut active, mut table, now) = (Vec::new(), self.table(), self.clock.now());
+        let mut table = self.table();
+        let now = self.clock.now();
+
+        let mut active = Vec::new();
         for entry in table.links.values_mut() {
             let packets = entry.connection.stats().udp_rx.datagrams;
             if packets != entry.packets_seen {
@@ -285,12 +297,14 @@ impl Fabric {
     /// Returns the members that were active within `span`.
     #[cfg(feature = "server")]
     pub(crate) fn recently_active(&self, span: Duration) -> Vec<MemberId> {
-        let (table, now) = (self.table(), self.clock.now());
-        let recent = table
+        let table = self.table();
+        let now = self.clock.now();
+        table
             .last_packets
             .iter()
-            .filter(|(_, at)| now.since(**at) < span);
-        recent.map(|(member, _)| *member).collect()
+            .filter(|(_, at)| now.since(**at) < span)
+            .map(|(member, _)| *member)
+            .collect()
     }
 
     /// Samples the packet loss of each link. Called periodically.
@@ -368,21 +382,22 @@ impl Fabric {
         let links = self.table().links.values().map(link_stats).collect();
         FabricStats {
             links,
-            totals: self.counters.show(),
+            totals: self.counters.snapshot(),
         }
     }
 
     /// Closes every link and the endpoint.
     pub(crate) async fn close(&self) {
         self.closing.send_replace(true);
-        let ended: Vec<_> = {
+        let entries: Vec<_> = {
             let mut table = self.table();
             table.incarnation = None;
             std::mem::take(&mut table.links).into_values().collect()
         };
+
         let code = quinn::VarInt::from_u32(CloseCode::Stopping as u32);
         self.endpoint.close(code, b"stopping");
-        for entry in ended {
+        for entry in entries {
             let _ = timeout(CLOSE_TIMEOUT, entry.ended).await;
         }
         let _ = timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
@@ -424,8 +439,9 @@ impl Fabric {
             incarnation,
             session,
             dialled,
-            streams,
+            streams: (replication_out, replication_in),
         } = pending;
+
         let node = remote.member.node;
         let (end, ended) = oneshot::channel();
         let predecessor = {
@@ -436,6 +452,7 @@ impl Fabric {
                 link::close(&connection, CloseCode::Replaced, "duplicate link");
                 return;
             }
+
             let entry = LinkEntry {
                 remote: remote.clone(),
                 session,
@@ -452,6 +469,7 @@ impl Fabric {
             }
             table.links.insert(node, entry)
         };
+
         if let Some(old) = predecessor {
             link::close(
                 &old.connection,
@@ -460,15 +478,17 @@ impl Fabric {
             );
             let _ = old.ended.await;
         }
+
         let link = Link {
             fabric: self.clone(),
             connection,
             remote: remote.clone(),
             session,
-            replication_out: streams.0,
-            replication_in: streams.1,
+            replication_out,
+            replication_in,
         };
         link.run().await;
+
         let mut table = self.table();
         if table
             .links

@@ -64,34 +64,45 @@ impl HandshakeSlots {
                 self.count(source) < SOURCE_MAX && self.evict_if_full(source, now)
             }
         };
-        available.then(|| {
-            let (held, place) = oneshot::channel();
-            self.0.push(OccupiedSlot {
-                source,
-                since: now,
-                held,
-            });
-            place
-        })
+        if !available {
+            return None;
+        }
+
+        let (held, slot) = oneshot::channel();
+        self.0.push(OccupiedSlot {
+            source,
+            since: now,
+            held,
+        });
+        Some(slot)
     }
 
     fn count(&self, source: HandshakeSource) -> usize {
         self.0.iter().filter(|slot| slot.source == source).count()
     }
 
+    /// Returns whether there is room for another non-member, after evicting one if necessary.
     fn evict_if_full(&mut self, newcomer: HandshakeSource, now: Instant) -> bool {
-        let others = self.0.iter().enumerate();
-        let others = others.filter(|(_, slot)| matches!(slot.source, HandshakeSource::Other(..)));
+        let others = self
+            .0
+            .iter()
+            .enumerate()
+            .filter(|(_, slot)| matches!(slot.source, HandshakeSource::Other(..)));
         if others.clone().count() < OTHERS_MAX {
             return true;
         }
-        let heaviest = others.rev().max_by_key(|(_, slot)| self.count(slot.source));
-        let evicted = heaviest.filter(|(_, slot)| {
-            let young = now.since(slot.since) < EVICTION_GRACE;
-            self.count(slot.source) > self.count(newcomer) + usize::from(young)
-        });
-        let at = evicted.map(|(at, _)| at);
-        at.map(|at| self.0.remove(at)).is_some()
+
+        let Some((index, heaviest)) = others.rev().max_by_key(|(_, slot)| self.count(slot.source))
+        else {
+            return false;
+        };
+        let is_young = now.since(heaviest.since) < EVICTION_GRACE;
+        if self.count(heaviest.source) <= self.count(newcomer) + usize::from(is_young) {
+            return false;
+        }
+
+        self.0.remove(index);
+        true
     }
 }
 

@@ -61,13 +61,15 @@ pub(super) async fn write(
 
 pub(super) async fn read(stream: &mut quinn::RecvStream) -> Result<Greeting, HelloError> {
     let stream_error = |error: quinn::ReadExactError| HelloError::Stream(error.to_string());
-    let bad = |error: callring_proto::wire::DecodeError| HelloError::Stream(error.to_string());
+    let decode_error =
+        |error: callring_proto::wire::DecodeError| HelloError::Stream(error.to_string());
+
     timeout(HELLO_TIMEOUT, async {
         let mut head = [0; HELLO_HEAD_BYTES];
         stream.read_exact(&mut head).await.map_err(stream_error)?;
-        let mut body = vec![0; Greeting::body_length(&head).map_err(bad)?];
+        let mut body = vec![0; Greeting::body_length(&head).map_err(decode_error)?];
         stream.read_exact(&mut body).await.map_err(stream_error)?;
-        Greeting::decode_body(&body).map_err(bad)
+        Greeting::decode_body(&body).map_err(decode_error)
     })
     .await
     .map_err(|_| HelloError::Timeout)?
@@ -89,6 +91,7 @@ pub(super) async fn read_from(
         Greeting::Refused(HelloRefusal::Superseded { by }) => by.number.into(),
         Greeting::WhoAmI | Greeting::Refused(_) => 0,
     };
+
     if number > ceiling().into() {
         log::warn!(
             by,
@@ -121,6 +124,7 @@ pub(super) fn check(
             max: VERSION,
         });
     }
+
     match latest {
         Some(by) if by > hello.incarnation => Err(HelloRefusal::Superseded { by }),
         _ => Ok(()),

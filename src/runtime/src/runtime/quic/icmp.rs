@@ -26,7 +26,8 @@ pub(super) fn enable(socket: &impl AsFd, address: SocketAddr) -> nix::Result<()>
 /// A firewall on this host or on the path sends the same error from another address, although the
 /// destination's process may be running.
 pub(super) fn read_closed_ports(socket: &impl AsRawFd) -> Vec<SocketAddr> {
-    let (fd, flags) = (socket.as_raw_fd(), MsgFlags::MSG_ERRQUEUE);
+    let fd = socket.as_raw_fd();
+    let flags = MsgFlags::MSG_ERRQUEUE;
     let mut control = vec![0; 512];
     let mut closed = Vec::new();
     for _ in 0..ERRORS_MAX {
@@ -34,10 +35,16 @@ pub(super) fn read_closed_ports(socket: &impl AsRawFd) -> Vec<SocketAddr> {
             break;
         };
 
-        let mut errors = message.cmsgs().into_iter().flatten();
-        let reporter = errors.find_map(|error| reporter_of_closed_port(&error));
-        let destination = message.address.as_ref().and_then(socket_addr);
-        closed.extend(destination.filter(|address| Some(address.ip().to_canonical()) == reporter));
+        let reporter = message
+            .cmsgs()
+            .into_iter()
+            .flatten()
+            .find_map(|error| reporter_of_closed_port(&error));
+        if let Some(destination) = message.address.as_ref().and_then(socket_addr)
+            && reporter == Some(destination.ip().to_canonical())
+        {
+            closed.push(destination);
+        }
     }
     closed
 }
@@ -54,5 +61,6 @@ fn reporter_of_closed_port(message: &ControlMessageOwned) -> Option<IpAddr> {
         }
         _ => return None,
     };
+
     (error.ee_errno == ECONNREFUSED.unsigned_abs()).then(|| source.to_canonical())
 }

@@ -66,8 +66,8 @@ pub(super) enum CloseCode {
     Revoked = 7,
 }
 
-pub(super) fn close(connection: &quinn::Connection, code: CloseCode, why: &str) {
-    connection.close(quinn::VarInt::from_u32(code as u32), why.as_bytes());
+pub(super) fn close(connection: &quinn::Connection, code: CloseCode, reason: &str) {
+    connection.close(quinn::VarInt::from_u32(code as u32), reason.as_bytes());
 }
 
 /// A shard's handle for sending on a link. It never blocks.
@@ -88,12 +88,12 @@ impl std::fmt::Debug for LinkSender {
 impl LinkSender {
     /// Queues a frame on the replication stream. Closes the link if the queue is full.
     pub(crate) fn send_replication(&self, frame: Bytes) {
-        let full = matches!(
+        let is_full = matches!(
             self.replication.try_send(frame),
             Err(mpsc::error::TrySendError::Full(_))
         );
-        if full && self.connection.close_reason().is_none() {
-            self.counters.lane_overflows.one();
+        if is_full && self.connection.close_reason().is_none() {
+            self.counters.lane_overflows.increment();
             close(&self.connection, CloseCode::Overflow, "send queue overflow");
         }
     }
@@ -101,7 +101,7 @@ impl LinkSender {
     /// Queues a short frame, or drops it if the queue is full.
     pub(crate) fn send_short(&self, frame: Bytes) {
         if let Err(mpsc::error::TrySendError::Full(_)) = self.short.try_send(frame) {
-            self.counters.short_frames_dropped.one();
+            self.counters.short_frames_dropped.increment();
         }
     }
 }
@@ -156,6 +156,7 @@ impl Link {
             replication_out,
             replication_in,
         } = self;
+
         let member = remote.member;
         let counters = fabric.counters.clone();
         let (replication, replication_queue) = mpsc::channel(REPLICATION_QUEUE);
@@ -166,7 +167,8 @@ impl Link {
             connection: connection.clone(),
             counters: counters.clone(),
         };
-        counters.links_up.one();
+
+        counters.links_up.increment();
         log::info!(peer = %remote.name, ?member, session, "link up");
         announce(&fabric, &remote, session, sender).await;
 
@@ -193,17 +195,23 @@ impl Link {
         tasks.spawn_boxed(requests);
         tasks.spawn_boxed(read_datagrams(fabric.clone(), connection.clone(), member));
         tasks.spawn_boxed(revoke::watch(fabric.clone(), connection.clone()));
-        let LinkEnd(code, why) = LinkEnd::from_joined(tasks.join_next().await);
+
+        let end = LinkEnd::from_joined(tasks.join_next().await);
         fabric.check_close_reason(&connection);
-        if code == CloseCode::Malformed && connection.close_reason().is_none() {
-            counters.garbage.one();
-            log::warn!(peer = %remote.name, why, "link closed: received malformed data");
+        if end.code == CloseCode::Malformed && connection.close_reason().is_none() {
+            counters.garbage.increment();
+            log::warn!(
+                peer = %remote.name,
+                why = end.reason,
+                "link closed: received malformed data"
+            );
         }
-        close(&connection, code, &why);
+        close(&connection, end.code, &end.reason);
         tasks.shutdown().await;
+
         let reason = connection.close_reason().map(|reason| reason.to_string());
         log::info!(peer = %remote.name, ?member, session, reason, "link down");
-        counters.links_down.one();
+        counters.links_down.increment();
         for port in fabric.ports.iter() {
             let _ = port
                 .fabric
@@ -233,9 +241,23 @@ async fn announce(fabric: &Fabric, remote: &RemoteMember, session: u64, sender: 
 }
 
 /// Why a link's task ended. The first task to end closes the link.
-pub(super) struct LinkEnd(pub(super) CloseCode, pub(super) String);
+pub(super) struct LinkEnd {
+    code: CloseCode,
+    reason: String,
+}
 
 impl LinkEnd {
+    pub(super) fn new(code: CloseCode, reason: impl std::fmt::Display) -> Self {
+        Self {
+            code,
+            reason: reason.to_string(),
+        }
+    }
+
+    fn stopping() -> Self {
+        Self::new(CloseCode::Stopping, "stopping")
+    }
+
     /// Converts the result of joining the first task that ended.
     fn from_joined(joined: Option<Result<Self, JoinError>>) -> Self {
         match joined {
@@ -252,11 +274,11 @@ impl LinkEnd {
     }
 
     pub(super) fn stream(error: impl std::fmt::Display) -> Self {
-        Self(CloseCode::Stream, error.to_string())
+        Self::new(CloseCode::Stream, error)
     }
 
     pub(super) fn malformed(error: impl std::fmt::Display) -> Self {
-        Self(CloseCode::Malformed, error.to_string())
+        Self::new(CloseCode::Malformed, error)
     }
 }
 
@@ -264,7 +286,7 @@ impl LinkEnd {
 /// unacknowledged chunks, so thousands of small ones slow a link down the further it falls behind.
 fn concat_frames(frames: &[Bytes]) -> Bytes {
     match frames {
-        [one] => one.clone(),
+        [frame] => frame.clone(),
         _ => frames.concat().into(),
     }
 }
@@ -283,7 +305,7 @@ async fn write_replication(
         frames.clear();
     }
     // Every shard has dropped its sender, so the node is stopping.
-    LinkEnd(CloseCode::Stopping, "stopping".into())
+    LinkEnd::stopping()
 }
 
 async fn write_short(
@@ -295,12 +317,13 @@ async fn write_short(
         Ok(stream) => stream,
         Err(error) => return LinkEnd::stream(error),
     };
+
     let mut frames = Vec::with_capacity(FRAMES_PER_WRITE + 1);
     frames.push(Bytes::from_static(&[STREAM_FRAMES]));
     loop {
         let count = queue.recv_many(&mut frames, FRAMES_PER_WRITE).await;
         if count == 0 {
-            return LinkEnd(CloseCode::Stopping, "stopping".into());
+            return LinkEnd::stopping();
         }
         if let Err(error) = stream.write_chunk(concat_frames(&frames)).await {
             return LinkEnd::stream(error);
@@ -315,11 +338,23 @@ pub(super) async fn write_metadata(
     connection: &quinn::Connection,
     message: Bytes,
 ) -> Result<(), String> {
-    let mut stream = connection.open_uni().await.map_err(|e| e.to_string())?;
+    let mut stream = connection
+        .open_uni()
+        .await
+        .map_err(|error| error.to_string())?;
     let mut chunks = [Bytes::from_static(&[STREAM_METADATA]), message];
-    let all = stream.write_all_chunks(&mut chunks).await;
-    all.map_err(|error| error.to_string())?;
+    stream
+        .write_all_chunks(&mut chunks)
+        .await
+        .map_err(|error| error.to_string())?;
     stream.finish().map_err(|error| error.to_string())
+}
+
+/// The stream on which frames have arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamKind {
+    Replication,
+    Short,
 }
 
 /// Dispatches a link's incoming frames to the shards.
@@ -334,25 +369,27 @@ struct FrameDispatcher {
 impl FrameDispatcher {
     /// Delivers every complete frame in `buffer`, waiting if a shard's queue is full. Returns the
     /// number of frames.
-    async fn deliver(&self, buffer: &mut BytesMut, is_replication: bool) -> Result<u64, LinkEnd> {
+    async fn deliver(&self, buffer: &mut BytesMut, stream: StreamKind) -> Result<u64, LinkEnd> {
         let mut count = 0;
         while let Some((header, bytes)) = wire::split(buffer).map_err(LinkEnd::malformed)? {
-            if header.is_lane() != is_replication {
+            if header.is_lane() != (stream == StreamKind::Replication) {
                 return Err(LinkEnd::malformed("a frame on the wrong kind of stream"));
             }
+
             let shard = usize::from(header.address.to_shard);
             let Some(port) = self.fabric.ports.get(shard) else {
                 return Err(LinkEnd::malformed(format!(
                     "a frame for unknown shard {shard}"
                 )));
             };
+
             let frame = FabricInput::Frame {
                 from: self.member,
                 session: self.session,
                 bytes,
             };
             if port.fabric.send(frame).await.is_err() {
-                return Err(LinkEnd(CloseCode::Stopping, "stopping".into()));
+                return Err(LinkEnd::stopping());
             }
             count += 1;
         }
@@ -368,7 +405,10 @@ async fn read_replication(mut stream: quinn::RecvStream, dispatcher: FrameDispat
             Ok(None) => return LinkEnd::stream("the replication stream ended"),
             Err(error) => return LinkEnd::stream(error),
         }
-        match dispatcher.deliver(&mut buffer, true).await {
+        match dispatcher
+            .deliver(&mut buffer, StreamKind::Replication)
+            .await
+        {
             Ok(count) => dispatcher.fabric.counters.lane_frames_in.add(count),
             Err(end) => return end,
         }
@@ -401,11 +441,14 @@ async fn read_short(
     if stream.read_exact(&mut kind).await.is_err() {
         return Ok(());
     }
+
     match kind {
         [STREAM_FRAMES] => {}
         [STREAM_METADATA] => {
-            let message = stream.read_to_end(METADATA_BYTES_MAX).await;
-            let message = message.map_err(LinkEnd::malformed)?;
+            let message = stream
+                .read_to_end(METADATA_BYTES_MAX)
+                .await
+                .map_err(LinkEnd::malformed)?;
             dispatcher
                 .fabric
                 .on_metadata(dispatcher.address, message.into());
@@ -417,6 +460,7 @@ async fn read_short(
             )));
         }
     }
+
     let mut buffer = BytesMut::new();
     loop {
         match stream.read_chunk(READ_BYTES, true).await {
@@ -426,7 +470,7 @@ async fn read_short(
             // The connection has closed. The link's other tasks report why.
             Err(_) => return Ok(()),
         }
-        let count = dispatcher.deliver(&mut buffer, false).await?;
+        let count = dispatcher.deliver(&mut buffer, StreamKind::Short).await?;
         dispatcher.fabric.counters.short_frames_in.add(count);
     }
 }
@@ -439,10 +483,10 @@ async fn read_datagrams(
     loop {
         match connection.read_datagram().await {
             Ok(bytes) => {
-                fabric.counters.datagrams_in.one();
+                fabric.counters.datagrams_in.increment();
                 let event = FabricEvent::Gossip(member.node, bytes);
                 if fabric.events.try_send(event).is_err() {
-                    fabric.counters.datagrams_dropped.one();
+                    fabric.counters.datagrams_dropped.increment();
                 }
             }
             Err(error) => return LinkEnd::stream(error),

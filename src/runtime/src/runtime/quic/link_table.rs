@@ -152,14 +152,13 @@ impl LinkTable {
             .and_then(|node| self.links.get(node));
         known.or_else(|| {
             // Any node can advertise this address, so prefer one whose packets come from it.
-            let advertising = self
-                .links
+            self.links
                 .values()
-                .filter(|entry| entry.remote.address == address);
-            advertising.min_by_key(|entry| {
-                let remote = entry.connection.remote_address();
-                (remote.ip().to_canonical(), remote.port()) != (address.ip(), address.port())
-            })
+                .filter(|entry| entry.remote.address == address)
+                .min_by_key(|entry| {
+                    let remote = entry.connection.remote_address();
+                    (remote.ip().to_canonical(), remote.port()) != (address.ip(), address.port())
+                })
         })
     }
 
@@ -191,6 +190,7 @@ impl LinkTable {
         if source != remote.address {
             return Vec::new();
         }
+
         let mut displaced = Vec::new();
         for (member, address) in &self.member_addresses {
             if *address == source && member.node != node && self.displaced.insert(*member) {
@@ -226,11 +226,9 @@ impl LinkTable {
 
     /// Addresses to dial now.
     pub(super) fn due(&self, now: Instant) -> Vec<SocketAddr> {
-        let unlinked = self
-            .wanted
+        self.wanted
             .iter()
-            .filter(|(member, _)| !self.links.contains_key(&member.node));
-        unlinked
+            .filter(|(member, _)| !self.links.contains_key(&member.node))
             .map(|(_, address)| *address)
             .filter(|address| self.may_dial(*address, now))
             .collect()
@@ -244,9 +242,10 @@ impl LinkTable {
         {
             return Vec::new();
         }
+
         self.last_port_check = Some(now);
-        let wanted = self.wanted.iter();
-        wanted
+        self.wanted
+            .iter()
             .map(|(member, address)| (*address, *member))
             .collect()
     }
@@ -285,13 +284,15 @@ impl LinkTable {
             dial.failures = 0;
             return;
         }
+
         let max = if is_cut_off {
             BACKOFF_ISOLATED
         } else {
             BACKOFF_MAX
         };
-        let backoff = BACKOFF_MIN.saturating_mul(1 << dial.failures.min(16));
-        let backoff = backoff.min(max);
+        let backoff = BACKOFF_MIN
+            .saturating_mul(1 << dial.failures.min(16))
+            .min(max);
         dial.failures = dial.failures.saturating_add(1);
         dial.not_before = Some(now + with_jitter(backoff, random));
     }
@@ -304,7 +305,8 @@ impl LinkTable {
     /// Resets all dial back-offs. A new link suggests that the network has recovered.
     pub(super) fn reset_backoff(&mut self) {
         for dial in self.dials.values_mut().filter(|dial| dial.failures > 0) {
-            (dial.failures, dial.not_before) = (0, None);
+            dial.failures = 0;
+            dial.not_before = None;
         }
     }
 
@@ -330,11 +332,12 @@ impl LinkTable {
     /// since the last.
     pub(super) fn permit_warning(&mut self, now: Instant) -> Option<u64> {
         let warnings = &mut self.warnings;
-        let over = |since| now.since(since) > WARNINGS_WINDOW;
-        if warnings.since.is_none_or(over) {
+        let has_passed = |since| now.since(since) > WARNINGS_WINDOW;
+        if warnings.since.is_none_or(has_passed) {
             warnings.since = Some(now);
             warnings.written = 0;
         }
+
         if warnings.written >= WARNINGS_MAX {
             warnings.suppressed += 1;
             return None;

@@ -51,13 +51,17 @@ impl LossWindow {
             sent: sent.saturating_sub(before.sent),
             lost: lost.saturating_sub(before.lost),
         });
+
         // QUIC declares all packets of an outage lost at its end. One outage is not a lossy link,
         // so the worst sample is left out.
         let samples = || self.samples.iter();
-        let worst = samples().max_by_key(|one| one.lost).copied();
-        let worst = worst.unwrap_or_default();
-        let sent = samples().map(|one| one.sent).sum::<u64>() - worst.sent;
-        let lost = samples().map(|one| one.lost).sum::<u64>() - worst.lost;
+        let worst = samples()
+            .max_by_key(|sample| sample.lost)
+            .copied()
+            .unwrap_or_default();
+        let sent = samples().map(|sample| sample.sent).sum::<u64>() - worst.sent;
+        let lost = samples().map(|sample| sample.lost).sum::<u64>() - worst.lost;
+
         self.ppm = lost.min(sent).saturating_mul(1_000_000) / sent.max(1);
         self.is_heavy = match self.is_heavy {
             true => self.ppm >= LIGHT_PPM,

@@ -41,6 +41,7 @@ pub(super) async fn watch_links(fabric: Weak<Fabric>, mut closed: mpsc::Receiver
             }
         }
         addresses.clear();
+
         // The task must not keep a stopped node's socket open.
         let ports = fabric.ports.clone();
         drop(fabric);
@@ -100,9 +101,10 @@ async fn refused_socket(address: SocketAddr, datagram: &[u8]) -> Option<UdpSocke
         socket.send(datagram).await?;
         socket.recv(&mut [0]).await
     };
-    let result = timeout(ICMP_TIMEOUT, probe).await;
-    matches!(result, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
-        .then_some(socket)
+    match timeout(ICMP_TIMEOUT, probe).await {
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Some(socket),
+        _ => None,
+    }
 }
 
 /// Returns whether the host refuses a TCP connection. The kernel accepts one for a stalled process.

@@ -49,11 +49,13 @@ pub async fn probe(
     let mut transport = tls::transport();
     transport.pad_to_mtu(true);
     client.transport_config(Arc::new(transport));
+
     let any = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     };
     let endpoint = quinn::Endpoint::client(any).map_err(|error| local_error(error.to_string()))?;
+
     let attempt = async {
         let connecting = endpoint
             .connect_with(client, address, ANY_NAME)
@@ -61,11 +63,13 @@ pub async fn probe(
         let connection = timeout(HELLO_TIMEOUT, connecting)
             .await
             .map_err(|_| HelloError::Timeout)??;
-        let result = query(&connection).await;
-        let result = result.map_err(|error| explain(&connection, error));
+        let result = query(&connection)
+            .await
+            .map_err(|error| explain(&connection, error));
         link::close(&connection, CloseCode::Refused, "thanks");
         result
     };
+
     let outcome = attempt.await.map_err(|error| match error {
         HelloError::TlsAuth(reason) => ProbeError::TlsAuth(reason),
         error => ProbeError::NoResponse(error.to_string()),

@@ -21,17 +21,19 @@ const TURNS_MAX: u32 = 120;
 impl Fabric {
     /// See [`crate::node::Node::reload_identity`].
     pub(crate) fn reload(self: &Arc<Self>, pki: &Pki) -> Result<(), StartError> {
-        if (&pki.cluster_id, &pki.key_pem) != (&self.pki.cluster_id, &self.pki.key_pem) {
-            let why =
+        if pki.cluster_id != self.pki.cluster_id || pki.key_pem != self.pki.key_pem {
+            let reason =
                 "the cluster ID or the node's private key has changed, which requires a restart";
-            return Err(StartError::Pki(why.to_owned()));
+            return Err(StartError::Pki(reason.to_owned()));
         }
+
         let tls = FabricTls::new(pki, &self.name)?;
         self.endpoint.set_server_config(Some(tls.server.clone()));
         *locked(&self.tls) = tls;
+
         // A former CA's revocations apply only to certificates that it issued.
         self.revoked
-            .send_if_modified(|all| all.remove_unsigned(&pki.ca_pem));
+            .send_if_modified(|revoked| revoked.remove_unsigned(&pki.ca_pem));
         self.background
             .spawn_boxed(self.clone().close_untrusted_links());
         Ok(())
@@ -45,16 +47,22 @@ impl Fabric {
         };
         let turns = u32::try_from(turns).unwrap_or(u32::MAX);
         tokio::time::sleep(CLOSE_INTERVAL * turns.min(TURNS_MAX)).await;
+
         loop {
             // This also lets the response that confirms the reload go out first.
             tokio::time::sleep(CLOSE_INTERVAL).await;
             let table = self.table();
-            let all = table.links.values().map(|entry| entry.connection.clone());
-            let all: Vec<_> = all.filter(|one| one.close_reason().is_none()).collect();
+            let open: Vec<_> = table
+                .links
+                .values()
+                .map(|entry| entry.connection.clone())
+                .filter(|connection| connection.close_reason().is_none())
+                .collect();
             drop(table);
+
             let tls = locked(&self.tls).clone();
-            match all.iter().find(|one| !tls.trusts(one)) {
-                Some(one) => link::close(one, CloseCode::Replaced, "CA changed"),
+            match open.iter().find(|connection| !tls.trusts(connection)) {
+                Some(connection) => link::close(connection, CloseCode::Replaced, "CA changed"),
                 None => return,
             }
         }

@@ -66,17 +66,20 @@ impl Fabric {
         line: &str,
         view: &View,
     ) -> Result<RevocationReport, RevokeError> {
-        let mut one = Revocations::default();
-        one.add(line, &locked(&self.tls).ca_pem)
+        let mut revocation = Revocations::default();
+        revocation
+            .add(line, &locked(&self.tls).ca_pem)
             .ok_or(RevokeError::Unsigned)?;
-        if self.is_revoked_in(&one) {
+        if self.is_revoked_in(&revocation) {
             return Err(RevokeError::Own);
         }
-        let line: String = one.lines().collect();
+
+        let line: String = revocation.lines().collect();
         let mut responses = vec![(
             self.name.clone(),
             Ok(self.on_revoked(line.as_bytes()).await),
         )];
+
         let mut requests = JoinSet::new();
         // A member marked down may only be partitioned, so it is reported as unreachable.
         let others = view
@@ -84,14 +87,18 @@ impl Fabric {
             .iter()
             .filter(|member| member.state != MemberState::Left);
         for member in others.filter(|member| member.id.node != self.node) {
-            let (fabric, node, name) = (self.clone(), member.id.node, member.name.clone());
+            let fabric = self.clone();
+            let node = member.id.node;
+            let name = member.name.clone();
             let request = [REQUEST, line.as_bytes()].concat();
             if line.split(' ').next() != Some(&*name) {
                 requests.spawn(async move { (name, fabric.request(node, &request).await) });
             }
         }
+
         responses.extend(requests.join_all().await);
-        responses.dyn_sort_by(|one, other| one.0.cmp(&other.0));
+        responses.dyn_sort_by(|(name, _), (other, _)| name.cmp(other));
+
         let mut report = RevocationReport::default();
         for (name, response) in responses {
             match response.as_deref() {
@@ -109,7 +116,7 @@ impl Fabric {
         let _ = self
             .revoked
             .subscribe()
-            .wait_for(|all| self.is_revoked_in(all))
+            .wait_for(|revoked| self.is_revoked_in(revoked))
             .await;
         // Without this, a restarted node would serve alone until it met a member.
         self.save_revocations().await;
@@ -124,25 +131,25 @@ impl Fabric {
     /// Handles a revocation request and returns the response.
     pub(super) async fn on_revoked(&self, lines: &[u8]) -> Bytes {
         self.add_revocations(lines);
-        Bytes::from_static(if self.save_revocations().await {
-            SAVED
-        } else {
-            NOT_SAVED
-        })
+        let is_saved = self.save_revocations().await;
+        Bytes::from_static(if is_saved { SAVED } else { NOT_SAVED })
     }
 
     /// Adds revocation lines, stopping at the first that is forged or out of order, because each
     /// costs a signature check.
     fn add_revocations(&self, lines: &[u8]) {
-        let (mut before, ca_pem) = ("", locked(&self.tls).ca_pem.clone());
+        let ca_pem = locked(&self.tls).ca_pem.clone();
+        let mut previous_node = "";
         for line in str::from_utf8(lines).unwrap_or_default().lines() {
             let node = line.split_whitespace().next().unwrap_or_default();
-            if node <= std::mem::replace(&mut before, node) {
+            if node <= previous_node {
                 return;
             }
+            previous_node = node;
+
             let mut is_new = None;
-            self.revoked.send_if_modified(|all| {
-                is_new = all.add(line, &ca_pem);
+            self.revoked.send_if_modified(|revoked| {
+                is_new = revoked.add(line, &ca_pem);
                 is_new == Some(true)
             });
             match is_new {
@@ -157,8 +164,9 @@ impl Fabric {
 
     async fn save_revocations(&self) -> bool {
         let _guard = self.save_lock.lock().await;
-        let all = self.revoked.borrow().clone();
-        let saved = self.background.spawn_blocking(move || all.save()).await;
+        let revoked = self.revoked.borrow().clone();
+        let saved = self.background.spawn_blocking(move || revoked.save()).await;
+
         if let Ok(Err(error)) = &saved {
             log::warn!(
                 %error,
@@ -171,11 +179,15 @@ impl Fabric {
 
     /// Closes the connection if its certificate is revoked. Returns true if it is.
     pub(super) fn close_if_revoked(&self, connection: &quinn::Connection) -> bool {
-        let all = self.revoked.borrow();
-        let line =
-            tls::peer_certificate(connection).and_then(|certificate| all.line_for(&certificate));
-        line.inspect(|line| link::close(connection, CloseCode::Revoked, line))
-            .is_some()
+        let revoked = self.revoked.borrow();
+        let Some(line) = tls::peer_certificate(connection)
+            .and_then(|certificate| revoked.line_for(&certificate))
+        else {
+            return false;
+        };
+
+        link::close(connection, CloseCode::Revoked, line);
+        true
     }
 
     /// If the remote end closed the connection with a revocation line, adds that revocation.
@@ -199,8 +211,9 @@ pub(super) async fn watch(fabric: Arc<Fabric>, connection: quinn::Connection) ->
             .collect::<Vec<_>>()
             .join("\n");
         if fabric.close_if_revoked(&connection) {
-            return LinkEnd(CloseCode::Revoked, "revoked".into());
+            return LinkEnd::new(CloseCode::Revoked, "revoked");
         }
+
         let send = async {
             let request = [REQUEST, lines.as_bytes()].concat();
             while !lines.is_empty() && rpc::request(&connection, &request).await.is_err() {

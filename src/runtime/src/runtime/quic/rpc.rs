@@ -26,7 +26,7 @@ const RESPONSE: &[u8] = &[1];
 const NO_SERVICE: &[u8] = &[0];
 
 /// A handler for the requests that other members send with
-/// [`Node::query_member`](crate::node::Node::ask_member).
+/// [`Node::query_member`](crate::node::Node::query_member).
 pub type AdminService =
     Arc<dyn Fn(NodeId, Bytes) -> Pin<Box<dyn Future<Output = Bytes> + Send>> + Send + Sync>;
 
@@ -71,15 +71,20 @@ pub(super) async fn request(
 ) -> Result<Bytes, FabricError> {
     let exchange = async {
         let link = |error: &dyn std::fmt::Display| FabricError::Link(error.to_string());
-        let (send, mut receive) = connection.open_bi().await.map_err(|e| link(&e))?;
+        let (send, mut receive) = connection.open_bi().await.map_err(|error| link(&error))?;
         let mut send = RequestStream(send);
-        send.0.write_all(request).await.map_err(|e| link(&e))?;
-        send.0.finish().map_err(|e| link(&e))?;
+        send.0
+            .write_all(request)
+            .await
+            .map_err(|error| link(&error))?;
+        send.0.finish().map_err(|error| link(&error))?;
+
         let response = receive.read_to_end(RESPONSE_BYTES_MAX).await;
         let mut response = Bytes::from(response.map_err(|error| match error {
             quinn::ReadToEndError::TooLong => FabricError::TooLarge(RESPONSE_BYTES_MAX),
             quinn::ReadToEndError::Read(error) => link(&error),
         })?);
+
         let kind = response.split_to(response.len().min(1));
         match &*kind {
             RESPONSE => Ok(response),
@@ -87,6 +92,7 @@ pub(super) async fn request(
             _ => Err(FabricError::Link("malformed response".into())),
         }
     };
+
     if request.len() > REQUEST_BYTES_MAX {
         return Err(FabricError::TooLarge(REQUEST_BYTES_MAX));
     }
@@ -137,6 +143,7 @@ async fn serve(
     let Ok(request) = receive.read_to_end(REQUEST_BYTES_MAX).await else {
         return;
     };
+
     let mut chunks = match (
         request.strip_prefix(revoke::REQUEST),
         fabric.admin_service(),
@@ -151,8 +158,9 @@ async fn serve(
             service(from, request.into()).await,
         ],
     };
+
     // The requester may have gone away.
     if send.write_all_chunks(&mut chunks).await.is_ok() && send.finish().is_ok() {
-        fabric.counters.requests_served.one();
+        fabric.counters.requests_served.increment();
     }
 }

@@ -38,6 +38,7 @@ impl FabricSocket {
         if let Err(error) = icmp::enable(&socket, socket.local_addr()?) {
             log::warn!(%error, "cannot receive ICMP errors, so a failover takes longer");
         }
+
         let (closed_ports, receiver) = mpsc::channel(ERRORS_MAX);
         let socket = Self {
             state: UdpSocketState::new((&socket).into())?,
@@ -75,13 +76,16 @@ impl AsyncUdpSocket for FabricSocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         self.io.try_io(Interest::WRITABLE, || {
-            let send = |_| self.check(self.state.try_send((&self.io).into(), transmit));
-            (1..SEND_TRIES).find_map(send).unwrap_or_else(|| {
-                // This variant logs the error, and treats the datagram as lost.
-                let result = self.state.send((&self.io).into(), transmit);
-                self.read_errors();
-                result
-            })
+            for _ in 1..SEND_TRIES {
+                if let Some(result) = self.check(self.state.try_send((&self.io).into(), transmit)) {
+                    return result;
+                }
+            }
+
+            // This variant logs the error, and treats the datagram as lost.
+            let result = self.state.send((&self.io).into(), transmit);
+            self.read_errors();
+            result
         })
     }
 
@@ -136,6 +140,7 @@ impl UdpPoller for WritablePoller {
         if waiting.is_none() && socket.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
             return Poll::Ready(Ok(()));
         }
+
         let socket = socket.clone();
         let writable = async move { socket.io.writable().await };
         let future = waiting.get_or_insert_with(|| Box::pin(writable));

@@ -23,7 +23,7 @@ impl Fabric {
         response.unwrap_or_default().into()
     }
 
-    /// Asks a member. Returns `None` if it runs a release without reports.
+    /// Requests a member's report. Returns `None` if it runs a release without reports.
     pub(crate) async fn store_report(
         &self,
         node: NodeId,
@@ -35,6 +35,7 @@ impl Fabric {
         let Some(report) = response.strip_prefix(REQUEST) else {
             return Ok(None);
         };
+
         let report: Option<ActivityReport> = postcard::from_bytes(report).ok().flatten();
         report.map(Some).ok_or(FabricError::NoService)
     }

@@ -57,6 +57,7 @@ impl FabricTls {
         let chain = certificates(&pki.cert_pem, "certificate")?;
         let key = PrivateKeyDer::from_pem_slice(&pki.key_pem)
             .map_err(|error| pki_error(format!("private key: {error}")))?;
+
         let leaf = chain.first().ok_or_else(|| pki_error("no certificate"))?;
         let found = name_of(leaf).ok_or_else(|| pki_error("the certificate has no node name"))?;
         if found != name {
@@ -64,11 +65,13 @@ impl FabricTls {
                 "the certificate is for node {found:?}, but this node is {name:?}"
             )));
         }
+
         let verifier = Arc::new(Verifier(MemberCheck(roots.clone())));
         if let Err(error) = verifier.0.check(leaf, &chain[1..], None, UnixTime::now()) {
             let text = format!("the certificate is not valid under this CA: {error}");
             return Err(pki_error(text));
         }
+
         let alpn = vec![format!("callring/1/{}", pki.cluster_id).into_bytes()];
         let transport = Arc::new(transport());
         Ok(Self {
@@ -82,10 +85,12 @@ impl FabricTls {
     /// Returns true if the connection's certificate is valid under the current CAs.
     pub(super) fn trusts(&self, connection: &quinn::Connection) -> bool {
         let chain = peer_chain(connection).unwrap_or_default();
-        let check = |(leaf, rest)| self.verifier.0.check(leaf, rest, None, UnixTime::now());
-        chain
-            .split_first()
-            .is_some_and(|presented| check(presented).is_ok())
+        chain.split_first().is_some_and(|(leaf, rest)| {
+            self.verifier
+                .0
+                .check(leaf, rest, None, UnixTime::now())
+                .is_ok()
+        })
     }
 }
 
@@ -105,6 +110,7 @@ fn client(
     config.enable_sni = false;
     // Every connection must present its certificate.
     config.resumption = Resumption::disabled();
+
     let quic = QuicClientConfig::try_from(config).map_err(|error| pki_error(error.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(quic));
     config.transport_config(transport.clone());
@@ -121,6 +127,7 @@ fn server(
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .build()
         .map_err(|error| pki_error(format!("CA: {error}")))?;
+
     let mut config = tls13_server()
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
@@ -129,6 +136,7 @@ fn server(
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
+
     let quic = QuicServerConfig::try_from(config).map_err(|error| pki_error(error.to_string()))?;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(quic));
     config.transport_config(transport);
@@ -213,18 +221,18 @@ fn roots(pem: &[u8]) -> Result<RootCertStore, StartError> {
     Ok(roots)
 }
 
-fn certificates(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, StartError> {
+fn certificates(pem: &[u8], label: &str) -> Result<Vec<CertificateDer<'static>>, StartError> {
     let list: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| pki_error(format!("{what}: {error}")))?;
+        .map_err(|error| pki_error(format!("{label}: {error}")))?;
     if list.is_empty() {
-        return Err(pki_error(format!("{what}: no PEM certificate found")));
+        return Err(pki_error(format!("{label}: no PEM certificate found")));
     }
     Ok(list)
 }
 
-fn pki_error(why: impl Into<String>) -> StartError {
-    StartError::Pki(why.into())
+fn pki_error(reason: impl Into<String>) -> StartError {
+    StartError::Pki(reason.into())
 }
 
 /// Accepts any certificate issued by the cluster's CA. The caller then identifies the node with
@@ -240,8 +248,8 @@ impl ChainCheck for MemberCheck {
         _: Option<&ServerName<'_>>,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let (parsed, algorithms) = (ParsedCertificate::try_from(leaf)?, algorithms().all);
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.0, chain, now, algorithms)
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.0, chain, now, algorithms().all)
     }
 }
 

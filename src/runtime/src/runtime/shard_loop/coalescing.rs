@@ -42,11 +42,13 @@ impl Coalescer {
         let elapsed = now - self.window_start;
         if elapsed >= WINDOW {
             self.is_busy = self.messages >= BUSY_MESSAGES && elapsed < WINDOW * 2;
-            (self.window_start, self.messages) = (now, 0);
+            self.window_start = now;
+            self.messages = 0;
         }
         if !self.is_busy {
             return Duration::ZERO;
         }
+
         self.woken_at = (self.woken_at + INTERVAL).max(now);
         self.woken_at - now
     }

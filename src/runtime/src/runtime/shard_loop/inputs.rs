@@ -13,9 +13,11 @@ use super::outputs::trace;
 use super::overload::OverloadLevel;
 use super::{
     DATAGRAMS_PER_TURN, DATAGRAMS_TO_BACKLOG, DROPPED_PER_TURN, FabricInput, LocalInput,
-    REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket, StreamInput,
+    MemberLink, REQUESTS_MAX, STREAMS_PER_TURN, ShardLoop, ShardMachine, SipSocket, StreamInput,
 };
 use crate::log;
+use crate::runtime::trace_tap::Direction;
+use crate::runtime::udp::Received;
 use crate::util::memory_limit::MemoryMonitor;
 
 impl<M: ShardMachine> ShardLoop<M> {
@@ -24,7 +26,10 @@ impl<M: ShardMachine> ShardLoop<M> {
     pub(super) fn discard_stale_input(&mut self, late: Duration) {
         let forgotten: usize = self.sockets.iter_mut().map(SipSocket::discard).sum();
         // Nothing is retransmitted over a connection, so the UA must see it close.
-        self.streams.drain().for_each(|(_, writer)| writer.end());
+        for (_, writer) in self.streams.drain() {
+            writer.end();
+        }
+
         log::warn!(
             ?late,
             forgotten,
@@ -49,6 +54,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if self.pending_requests.len() >= REQUESTS_MAX {
                         self.pending_requests.retain(|_, reply| !reply.is_closed());
                     }
+
                     self.next_request += 1;
                     let id = self.next_request;
                     self.pending_requests.insert(id, reply);
@@ -57,7 +63,8 @@ impl<M: ShardMachine> ShardLoop<M> {
                     self.machine.handle(now, input);
                 }
                 LocalInput::ReloadApps(apps, done) => {
-                    self.memory = MemoryMonitor::new(apps.granted().and_then(|one| one.memory_mb));
+                    self.memory =
+                        MemoryMonitor::new(apps.granted().and_then(|quotas| quotas.memory_mb));
                     if let Some(shard) = self.machine.shard() {
                         shard.renew(*apps, now);
                     }
@@ -67,14 +74,14 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if let Some(shard) = self.machine.shard() {
                         shard.rekey(sealer);
                     }
-                    let _ = done.send(()); // as above
+                    let _ = done.send(()); // the requester may have gone
                 }
                 LocalInput::Trace(rules, tap) => {
-                    self.machine.tell_ends();
+                    self.machine.report_call_ends();
                     self.machine.handle(now, Input::Trace(rules));
                     self.tap = Some(tap);
                 }
-                LocalInput::Record(head) => self.recorder.begin(head),
+                LocalInput::Record(sink) => self.recorder.begin(sink),
                 LocalInput::Store(input) => {
                     if let Some(shard) = self.machine.shard() {
                         input.apply(shard, &mut self.store, now);
@@ -97,10 +104,15 @@ impl<M: ShardMachine> ShardLoop<M> {
                     bytes,
                 } => {
                     // A reader that was being shut down may have delivered one more frame.
-                    if self.links.get(&from).is_none_or(|link| link.0 != session) {
+                    if self
+                        .links
+                        .get(&from)
+                        .is_none_or(|link| link.session != session)
+                    {
                         continue;
                     }
-                    submits += usize::from(wire::peek(&bytes).is_ok_and(|one| one.is_submit()));
+                    submits +=
+                        usize::from(wire::peek(&bytes).is_ok_and(|header| header.is_submit()));
                     Input::Frame {
                         from,
                         session,
@@ -114,7 +126,7 @@ impl<M: ShardMachine> ShardLoop<M> {
                     wire,
                     sender,
                 } => {
-                    self.links.insert(member, (session, sender));
+                    self.links.insert(member, MemberLink { session, sender });
                     Input::LinkUp {
                         member,
                         session,
@@ -127,16 +139,18 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if self
                         .links
                         .get(&member)
-                        .is_some_and(|link| link.0 == session)
+                        .is_some_and(|link| link.session == session)
                     {
                         self.links.remove(&member);
                     }
                     Input::LinkDown { member, session }
                 }
             };
+
             self.recorder.record_input(&input);
             self.machine.handle(now, input);
         }
+
         submits >= DATAGRAMS_PER_TURN / 2
     }
 
@@ -166,17 +180,25 @@ impl<M: ShardMachine> ShardLoop<M> {
                     if !self.machine.admits(now, &flow, &bytes) {
                         continue;
                     }
-                    let tap = (self.tap.as_ref(), &*self.locals);
-                    trace(&mut self.machine, tap, false, (&flow, &bytes));
+
+                    trace(
+                        &mut self.machine,
+                        self.tap.as_ref(),
+                        &self.locals,
+                        Direction::Received,
+                        &flow,
+                        &bytes,
+                    );
                     Input::Sip { flow, bytes }
                 }
-                StreamInput::Ended { flow, why } => {
+                StreamInput::Ended { flow, reason } => {
                     if let Some(connection) = &flow.connection {
                         self.streams.remove(&connection.number);
                     }
-                    Input::Ended { flow, why }
+                    Input::Ended { flow, why: reason }
                 }
             };
+
             self.recorder.record_input(&input);
             self.machine.handle(now, input);
         }
@@ -192,20 +214,26 @@ impl<M: ShardMachine> ShardLoop<M> {
             DATAGRAMS_PER_TURN
         };
         let mut stalled_for = None;
+
         for socket in &mut self.sockets {
-            let (mut taken, mut dropped) = (0, 0);
+            let mut taken = 0;
+            let mut dropped = 0;
             while taken < max && dropped < DROPPED_PER_TURN {
-                let Some((remote, length, listener)) =
-                    socket.receive(&mut self.scratch, &self.counters)
+                let Some(Received {
+                    remote,
+                    length,
+                    listener,
+                }) = socket.receive(&mut self.scratch, &self.counters)
                 else {
                     break;
                 };
                 // The process may stall right here and then read datagrams that have become stale.
-                let read = self.clock.now();
-                if has_stalled(now, read) {
-                    stalled_for = Some(read.since(now));
+                let read_at = self.clock.now();
+                if has_stalled(now, read_at) {
+                    stalled_for = Some(read_at.since(now));
                     break;
                 }
+
                 let flow = Flow {
                     connection: None,
                     ingress: self.node,
@@ -218,17 +246,26 @@ impl<M: ShardMachine> ShardLoop<M> {
                     dropped += 1;
                     continue;
                 }
+
                 taken += 1;
                 let bytes = Bytes::copy_from_slice(bytes);
-                let tap = (self.tap.as_ref(), &*self.locals);
-                trace(&mut self.machine, tap, false, (&flow, &bytes));
+                trace(
+                    &mut self.machine,
+                    self.tap.as_ref(),
+                    &self.locals,
+                    Direction::Received,
+                    &flow,
+                    &bytes,
+                );
                 let input = Input::Sip { flow, bytes };
                 self.recorder.record_input(&input);
                 self.machine.handle(now, input);
             }
+
             count_messages(taken);
             behind |= taken == max || dropped == DROPPED_PER_TURN;
         }
+
         if let Some(late) = stalled_for {
             self.discard_stale_input(late);
         }
@@ -237,10 +274,12 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     /// Notifies the shard when an overload begins or ends.
     fn update_overload(&mut self, behind: bool, now: Instant) {
-        let (is_throttling, before) = (self.machine.is_shedding(), self.overload.level);
+        let is_throttling = self.machine.is_shedding();
+        let before = self.overload.level;
         let Some(level) = self.overload.update(behind, is_throttling, now) else {
             return;
         };
+
         if let Some(shard) = self.machine.shard() {
             shard.set_behind(level >= OverloadLevel::RejectCalls);
         }

@@ -8,25 +8,27 @@ use callring_proto::io::{Input, Output, Step};
 use callring_proto::shard::{Shard, TaskRight};
 use callring_proto::wire;
 
-use super::{EXISTING_CALL_RESERVE, LocalInput, ShardLoop, ShardMachine};
+use super::{EXISTING_CALL_RESERVE, LocalInput, MemberLink, ShardLoop, ShardMachine};
 use crate::log;
 use crate::runtime::connections::ConnectionWriter;
 use crate::runtime::local_addresses::LocalAddresses;
-use crate::runtime::trace_tap::{TraceEventKind, TraceTap};
+use crate::runtime::trace_tap::{Direction, TraceEventKind, TraceTap};
 use crate::runtime::udp::Datagram;
 use crate::store::StoreLink;
 
-/// Traces a received or `sent` message if it matches the shard's trace rules.
+/// Traces a message if it matches the shard's trace rules.
 pub(super) fn trace(
     machine: &mut impl ShardMachine,
-    (tap, locals): (Option<&TraceTap>, &LocalAddresses),
-    sent: bool,
-    (flow, bytes): (&Flow, &Bytes),
+    tap: Option<&TraceTap>,
+    locals: &LocalAddresses,
+    direction: Direction,
+    flow: &Flow,
+    bytes: &Bytes,
 ) {
     if let Some(tap) = tap.filter(|tap| tap.messages)
         && let Some(key) = machine.shard().and_then(|shard| shard.traced(flow, bytes))
     {
-        tap.send_message((key, sent), (flow, bytes), locals);
+        tap.send_message(key, direction, flow, bytes, locals);
     }
 }
 
@@ -34,8 +36,14 @@ impl<M: ShardMachine> ShardLoop<M> {
     fn execute(&mut self, output: Output) {
         match output {
             Output::Sip { flow, bytes } => {
-                let tap = (self.tap.as_ref(), &*self.locals);
-                trace(&mut self.machine, tap, true, (&flow, &bytes));
+                trace(
+                    &mut self.machine,
+                    self.tap.as_ref(),
+                    &self.locals,
+                    Direction::Sent,
+                    &flow,
+                    &bytes,
+                );
                 self.recorder.record_sent(&flow, &bytes);
                 match &flow.connection {
                     None => self.send_datagram(&flow, bytes),
@@ -58,13 +66,16 @@ impl<M: ShardMachine> ShardLoop<M> {
                     port.is_some() && shard != self.shard,
                     "a shard of this node"
                 );
+
                 // Messages that may start a call leave capacity for those of existing calls.
                 let reserve = if fresh { EXISTING_CALL_RESERVE } else { 0 };
-                let port = port.filter(|port| port.local.capacity() > reserve);
-                if port.is_some_and(|port| port.local.try_send(LocalInput::Input(input)).is_ok()) {
-                    self.counters.forwarded.one();
+                if let Some(port) = port
+                    && port.local.capacity() > reserve
+                    && port.local.try_send(LocalInput::Input(input)).is_ok()
+                {
+                    self.counters.forwarded.increment();
                 } else {
-                    self.counters.forwards_dropped.one();
+                    self.counters.forwards_dropped.increment();
                 }
             }
             Output::Task(run) => {
@@ -112,12 +123,14 @@ impl<M: ShardMachine> ShardLoop<M> {
             while let Some(output) = self.machine.poll_output(now) {
                 self.execute(output);
             }
+
             let number = self.shard;
             let store = self.store();
-            if !store.is_some_and(|(link, shard)| link.write((number, shard), now)) {
+            if !store.is_some_and(|(link, shard)| link.write(number, shard, now)) {
                 break;
             }
         }
+
         for socket in &mut self.sockets {
             socket.flush(&self.counters);
         }
@@ -141,13 +154,25 @@ impl<M: ShardMachine> ShardLoop<M> {
             let opened = self.dialer.dial(flow.clone());
             writer = Some(self.streams.entry(number).or_insert(opened));
         }
-        match writer.filter(|writer| writer.send(bytes)) {
-            None => self.counters.stream_writes_lost.one(),
-            Some(writer) if writer.is_congested() && self.congested.insert(number) => {
-                let (choked, now) = (true, self.clock.now());
-                self.machine.handle(now, Input::Choked { number, choked });
-            }
-            Some(_) => {}
+
+        let Some(writer) = writer else {
+            self.counters.stream_writes_lost.increment();
+            return;
+        };
+        if !writer.send(bytes) {
+            self.counters.stream_writes_lost.increment();
+            return;
+        }
+
+        if writer.is_congested() && self.congested.insert(number) {
+            let now = self.clock.now();
+            self.machine.handle(
+                now,
+                Input::Choked {
+                    number,
+                    choked: true,
+                },
+            );
         }
     }
 
@@ -175,28 +200,34 @@ impl<M: ShardMachine> ShardLoop<M> {
 
     fn send_datagram(&mut self, flow: &Flow, bytes: Bytes) {
         let listener = self.locals.listener(flow.listener);
-        let named = self.sockets.iter().position(|one| one.belongs_to(listener));
+        let named = self
+            .sockets
+            .iter()
+            .position(|socket| socket.belongs_to(listener));
         debug_assert!(named.is_some(), "a datagram leaves by a listener over UDP");
+
         // If a listener advertises a host name, the shard does not know its address family.
         let fits = |index: &usize| self.sockets[*index].reaches(flow.remote);
         let index = named.into_iter().chain(0..self.sockets.len()).find(fits);
         let Some(socket) = index.or(named).map(|index| &mut self.sockets[index]) else {
             return;
         };
+
         let local = self.locals.address(flow.listener);
         let datagram = Datagram {
             remote: flow.remote,
             bytes,
-            local: local.filter(|_| index == named),
+            local: if index == named { local } else { None },
         };
         socket.send(datagram, &self.counters);
     }
 
     fn send_frame(&mut self, to: MemberId, bytes: Bytes) {
-        let Some((_, sender)) = self.links.get(&to) else {
-            self.counters.frames_unrouted.one();
+        let Some(MemberLink { sender, .. }) = self.links.get(&to) else {
+            self.counters.frames_unrouted.increment();
             return;
         };
+
         match wire::peek(&bytes) {
             Ok(header) if header.is_lane() => sender.send_replication(bytes),
             Ok(_) => sender.send_short(bytes),

@@ -42,20 +42,26 @@ impl OverloadDetector {
     ) -> Option<OverloadLevel> {
         self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
         let delay = now.since(self.behind_since.unwrap_or(now));
+
         let is_recent = |at| now.since(at) < RECOVERY_TIME;
         let level = if delay < TARGET_DELAY {
             OverloadLevel::None
-        } else if delay >= THROTTLE_DELAY || is_throttling && delay >= FIRST_DELAY / 2 {
+        } else if delay >= THROTTLE_DELAY || (is_throttling && delay >= FIRST_DELAY / 2) {
             OverloadLevel::ThrottleSources
         } else if delay >= FIRST_DELAY || self.last_overload.is_some_and(is_recent) {
             OverloadLevel::RejectCalls
         } else {
             OverloadLevel::None
         };
+
         if level != OverloadLevel::None {
             self.last_overload = Some(now);
         }
-        (std::mem::replace(&mut self.level, level) != level).then_some(level)
+        if level == self.level {
+            return None;
+        }
+        self.level = level;
+        Some(level)
     }
 }
 
