@@ -21,8 +21,9 @@ const NO_PROXY: &[&str] = &["no_proxy", "NO_PROXY"];
 
 /// Returns whether an environment variable configures proxies.
 pub fn is_proxy_variable(name: &str) -> bool {
-    let all = [HTTP_PROXY, HTTPS_PROXY, NO_PROXY];
-    all.iter().any(|names| names.contains(&name))
+    [HTTP_PROXY, HTTPS_PROXY, NO_PROXY]
+        .iter()
+        .any(|names| names.contains(&name))
 }
 
 /// The settings of outgoing HTTP requests, validated. Their files have not been read.
@@ -70,8 +71,10 @@ impl RawHttp {
             });
             return None;
         };
+
         let url = Url::of_websocket(&given.value).unwrap_or_else(|| given.value.parse());
         let url = url.map_err(|reason| check.error(given, reason)).ok()?;
+
         let is_same =
             |other: &UrlConfig| url.starts_with(&other.url) && other.url.starts_with(&url);
         if given.value.contains(['?', '#']) {
@@ -84,13 +87,17 @@ impl RawHttp {
         } else if self.authorization_file.is_none() && self.ca.is_none() {
             check.warn(given, "has no effect without `authorization_file` or `ca`");
         }
-        if let Some(ca) = self.ca.as_ref().filter(|_| !url.is_secure()) {
+
+        if let Some(ca) = &self.ca
+            && !url.is_secure()
+        {
             check.error(ca, "applies only to an https:// URL");
         }
         if self.authorization_file.is_some() && !url.is_secure() && url.allowed(false).is_err() {
             let text = "the Authorization header is sent unencrypted; use https://";
             check.warn(given, text);
         }
+
         let path = |given: &Option<Sourced<String>>| Some(PathBuf::from(&given.as_ref()?.value));
         Some(UrlConfig {
             url,
@@ -115,12 +122,14 @@ impl HttpConfig {
             let table = table.validate(check, &config.tables);
             config.tables.extend(table);
         }
+
         // The variable may be meant for other programs, so the node still starts.
         for rule in [HTTP_PROXY, HTTPS_PROXY].map(|names| config.proxy_rule(names)) {
             let error = rule.as_ref().and_then(ProxyRule::error);
             let warning = error.map(|error| format!("{error}; requests that need it will fail"));
             check.warnings.extend(warning);
         }
+
         config
     }
 
@@ -137,8 +146,9 @@ impl HttpConfig {
 
     /// Returns the files that [`HttpConfig::load`] reads.
     pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        let tables = self.tables.iter();
-        tables.flat_map(|table| table.authorization_file.iter().chain(&table.ca))
+        self.tables
+            .iter()
+            .flat_map(|table| table.authorization_file.iter().chain(&table.ca))
     }
 
     /// Reads the files. Fails at the first that is missing, malformed or, if it is a secret,
@@ -156,6 +166,7 @@ impl HttpConfig {
                 tls: table.ca.as_deref().map(read_ca).transpose()?,
             })
         };
+
         Ok(HttpSettings {
             http_proxy: self.proxy_rule(HTTP_PROXY),
             https_proxy: self.proxy_rule(HTTPS_PROXY),
@@ -183,6 +194,7 @@ fn parse_authorization(text: &str) -> Result<&str, String> {
         Some((name, value)) if name.trim().eq_ignore_ascii_case("authorization") => value.trim(),
         _ => text.trim(),
     };
+
     let reason = if value.is_empty() {
         "is empty".to_owned()
     } else if value.contains('\n') {
@@ -194,6 +206,7 @@ fn parse_authorization(text: &str) -> Result<&str, String> {
     } else {
         return Ok(value);
     };
+
     Err(format!(
         "{reason}; expected the value of an Authorization header, such as `Bearer TOKEN`"
     ))

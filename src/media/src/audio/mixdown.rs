@@ -50,6 +50,7 @@ impl Mixdown {
         let count: usize = blocks()
             .map(|block| block.map(|samples| samples.len()))
             .sum::<io::Result<_>>()?;
+
         Ok(Self {
             channels,
             bytes: 2 * count.min(SAMPLES_MAX * usize::from(channels)) as u64,
@@ -68,6 +69,7 @@ impl Mixdown {
             let length = ms.saturating_mul(u64::from(RATE) / 1_000);
             length.min(SAMPLES_MAX as u64) as usize * usize::from(channels)
         });
+
         let blocks = move || -> Blocks {
             let opened = files.clone().into_iter().map(|(mut file, selection)| {
                 file.rewind()?;
@@ -153,6 +155,7 @@ impl<R: Read> PcapMixer<R> {
             {
                 return Ok(Some(packet));
             }
+
             let Some((file, selection)) = self.files.next().transpose()? else {
                 self.current = None;
                 return Ok(None);
@@ -164,25 +167,30 @@ impl<R: Read> PcapMixer<R> {
     /// Returns the position of a packet, unless that is outside of the recording.
     fn position(&mut self, packet: &AudioPacket) -> Option<usize> {
         let timestamp = i64::from(packet.timestamp);
-        let now = packet.time - *self.first.get_or_insert(packet.time) - timestamp;
-        let shift = self.shifts.entry(packet.source).or_insert(now);
+        let arrival = packet.time - *self.first.get_or_insert(packet.time);
+        let current_shift = arrival - timestamp;
+        let shift = self.shifts.entry(packet.source).or_insert(current_shift);
+
         let drift_max = match packet.kind {
             PacketKind::Prompt => PROMPT_DRIFT_MAX,
             PacketKind::FromSource | PacketKind::ToLine => DRIFT_MAX,
         };
-        if shift.abs_diff(now) > drift_max {
-            *shift = now;
+        if shift.abs_diff(current_shift) > drift_max {
+            *shift = current_shift;
         }
+
         usize::try_from(timestamp + *shift)
             .ok()
             .filter(|at| *at < SAMPLES_MAX)
     }
 
+    /// Adds a packet at this position to the window.
     fn add(&mut self, start: usize, packet: AudioPacket) {
         // The engine's clock has been set back.
         let Some(start) = start.checked_sub(self.returned) else {
             return;
         };
+
         let channel = usize::from(packet.kind != PacketKind::FromSource) % self.channels;
         let length = (start + packet.samples.len()) * self.channels;
         self.window.resize(self.window.len().max(length), 0);
@@ -196,13 +204,17 @@ impl<R: Read> PcapMixer<R> {
     fn next_block(&mut self) -> io::Result<Option<Vec<i16>>> {
         let length = BLOCK * self.channels;
         loop {
-            let is_early = |(at, _): &mut (usize, _)| *at < self.returned + BLOCK + REORDERING_MAX;
+            let is_early = |waiting: &mut (usize, _)| {
+                let (start, _) = waiting;
+                *start < self.returned + BLOCK + REORDERING_MAX
+            };
             if let Some((start, packet)) = self.waiting.take_if(is_early) {
                 self.add(start, packet);
             } else if self.waiting.is_some() {
                 self.window.resize(self.window.len().max(length), 0);
                 break;
             }
+
             let Some(packet) = self.next_packet()? else {
                 break;
             };

@@ -94,6 +94,7 @@ impl<R: Read> PcapReader<R> {
     pub(crate) fn new(mut file: R) -> io::Result<Self> {
         let mut header = [0; FILE_HEADER];
         fill(&mut file, &mut header)?;
+
         Ok(Self {
             file,
             link: if word(&header, 20) == 1 { 14 } else { 0 }, // --recording-format=eth
@@ -111,17 +112,19 @@ impl<R: Read> PcapReader<R> {
                 break;
             }
             self.offset += (RECORD_HEADER + self.record.len()) as u64;
+
             let packet = self.record.get(self.link..).and_then(decode_packet);
-            if let Some((addresses, timestamp, samples)) = packet
-                && let Some(kind) = selection.kind(addresses[0], addresses[1])
+            if let Some(packet) = packet
+                && let Some(kind) = selection.kind(packet.source, packet.destination)
             {
-                let (seconds, micros) = (word(&head, 0), word(&head, 4));
+                let seconds = word(&head, 0);
+                let micros = word(&head, 4);
                 return Ok(Some(AudioPacket {
-                    source: addresses[0],
+                    source: packet.source,
                     kind,
                     time: i64::from(seconds) * i64::from(RATE) + i64::from(micros / 125),
-                    timestamp,
-                    samples: samples.collect(),
+                    timestamp: packet.timestamp,
+                    samples: packet.payload.iter().copied().map(packet.decode).collect(),
                 }));
             }
         }
@@ -129,6 +132,7 @@ impl<R: Read> PcapReader<R> {
     }
 }
 
+/// Reads a little-endian field of a pcap header.
 fn word(bytes: &[u8], offset: usize) -> u32 {
     at(bytes, offset).map_or(0, u32::from_le_bytes)
 }
@@ -146,8 +150,17 @@ fn at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 
-/// Extracts the source and destination, RTP timestamp and samples from an IP packet with G.711.
-fn decode_packet(ip: &[u8]) -> Option<([SocketAddr; 2], u32, impl Iterator<Item = i16>)> {
+/// An RTP packet with G.711 whose samples are not decoded yet.
+struct RawPacket<'a> {
+    source: SocketAddr,
+    destination: SocketAddr,
+    timestamp: u32,
+    payload: &'a [u8],
+    decode: fn(u8) -> i16,
+}
+
+/// Parses an IP packet. Returns `None` unless it has RTP with G.711.
+fn decode_packet(ip: &[u8]) -> Option<RawPacket<'_>> {
     let (hosts, udp): ([IpAddr; 2], _) = match ip.first()? >> 4 {
         4 => (
             [at::<4>(ip, 12)?, at(ip, 16)?].map(From::from),
@@ -158,29 +171,44 @@ fn decode_packet(ip: &[u8]) -> Option<([SocketAddr; 2], u32, impl Iterator<Item 
             ip.get(40..)?,
         ),
     };
-    let (ports, rtp) = ([at(udp, 0)?, at(udp, 2)?], udp.get(8..)?);
-    let addresses = [0, 1].map(|end| (hosts[end], u16::from_be_bytes(ports[end])).into());
+
+    let ports = [at(udp, 0)?, at(udp, 2)?];
+    let rtp = udp.get(8..)?;
+    let [source, destination] =
+        [0, 1].map(|end| (hosts[end], u16::from_be_bytes(ports[end])).into());
+
     let [flags, kind] = at(rtp, 0)?;
-    let law = match kind & 0x7f {
+    let decode = match kind & 0x7f {
         0 => pcm::from_ulaw,
         8 => pcm::from_alaw,
         _ => return None,
     };
+
+    // The payload follows the CSRCs and the header extension (RFC 3550 5.1 and 5.3.1).
     let mut start = 12 + 4 * usize::from(flags & 15);
     if flags & 0x10 != 0 {
         start += 4 + 4 * usize::from(u16::from_be_bytes(at(rtp, start + 2)?));
     }
     let padding = if flags & 0x20 == 0 { 0 } else { *rtp.last()? };
-    let samples = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
-    let stamp = u32::from_be_bytes(at(rtp, 4)?);
-    Some((addresses, stamp, samples.iter().copied().map(law)))
+    let payload = rtp.get(start..rtp.len().checked_sub(padding.into())?)?;
+
+    Some(RawPacket {
+        source,
+        destination,
+        timestamp: u32::from_be_bytes(at(rtp, 4)?),
+        payload,
+        decode,
+    })
 }
 
 /// Returns a record with one sample, from this port of 0.0.0.0 to the next.
 #[cfg(test)]
 pub(crate) fn test_record(micros: u32, port: u8, timestamp: u32, kind: u8, sample: u8) -> Vec<u8> {
     let mut ip = [0; 41];
-    (ip[0], ip[21], ip[29], ip[40]) = (0x45, port, kind, sample);
+    ip[0] = 0x45;
+    ip[21] = port;
+    ip[29] = kind;
+    ip[40] = sample;
     ip[23] = port + 1;
     ip[32..36].copy_from_slice(&timestamp.to_be_bytes());
     [&[7, micros, 41, 41].map(u32::to_le_bytes).concat(), &ip[..]].concat()

@@ -81,8 +81,9 @@ async fn conferences<C: MediaCluster>(
     State(cluster): State<C>,
     mut params: Params,
 ) -> JsonResult<ConferencesResponse> {
-    let [app, name] = ["app", "name"].map(|one| params.take(one));
+    let [app, name] = ["app", "name"].map(|key| params.take(key));
     params.finish()?;
+
     Ok(Json(match cluster.streams() {
         Some(streams) => control::list(streams, &RoomQuery::new(app, name)).await,
         None => ConferencesResponse::default(),
@@ -99,11 +100,13 @@ async fn control_room<C: MediaCluster>(
         "mute, unmute, hold, unhold, remove, end, start_recording, pause_recording, \
          resume_recording or stop_recording",
     )?;
-    let [app, call, leg] = ["app", "call", "leg"].map(|one| params.take(one));
+    let [app, call, leg] = ["app", "call", "leg"].map(|key| params.take(key));
     params.finish()?;
+
     let streams = cluster
         .streams()
         .ok_or_else(|| not_found("this node has no rooms"))?;
+
     Control {
         action,
         call,
@@ -112,48 +115,74 @@ async fn control_room<C: MediaCluster>(
     }
     .apply(streams, app, name.clone())
     .await?;
+
     Ok(Json(serde_json::json!({"conference": name})))
 }
 
 /// Exchanges reports with the other members for as long as there are media servers.
 pub async fn gossip(cluster: impl MediaCluster) {
-    for round in (0..usize::MAX).take_while(|_| !cluster.merge(&[]).is_empty()) {
+    for round in 0..usize::MAX {
+        let has_engines = !cluster.merge(&[]).is_empty();
+        if !has_engines {
+            return;
+        }
+
         let view = cluster.view();
-        let others: Vec<_> = view.live().filter(|one| one.id != view.me).collect();
-        if let Some(other) = round.checked_rem(others.len()).map(|at| others[at].id.node)
+        let others: Vec<_> = view.live().filter(|member| member.id != view.me).collect();
+        if let Some(other) = round
+            .checked_rem(others.len())
+            .map(|index| others[index].id.node)
             && let Some(remote) = cluster.exchange(other, GOSSIP_INTERVAL).await
         {
             cluster.merge(&remote);
         }
+
         tokio::time::sleep(GOSSIP_INTERVAL).await;
     }
 }
 
 /// Returns the status of each media server, over all members.
 pub async fn list(cluster: &impl MediaCluster) -> MediaEnginesResponse {
-    let (replies, mut reports) = (cluster.exchange_all().await, Vec::new());
+    let replies = cluster.exchange_all().await;
+    let mut reports = Vec::new();
     for (node, remote) in replies.by_node {
         cluster.merge(&remote);
-        reports.extend(remote.into_iter().map(|one| (replies.view.name(node), one)));
+        reports.extend(
+            remote
+                .into_iter()
+                .map(|report| (replies.view.name(node), report)),
+        );
     }
+
     let to_row = |own: EngineReport| {
-        let all = || reports.iter().filter(|(_, one)| one.engine == own.engine);
-        let has = |capacity| all().any(|(_, one)| one.capacity == capacity);
-        let state = match all().any(|(_, one)| one.up) {
-            false => "dead",
-            true if own.drain.draining || has(Capacity::Zero) => "draining",
-            true if has(Capacity::Full) => "full",
-            true => "up",
+        let all = || {
+            reports
+                .iter()
+                .filter(|(_, report)| report.engine == own.engine)
         };
-        let failing = all().filter(|(_, one)| !(one.up && one.connected));
+        let has = |capacity| all().any(|(_, report)| report.capacity == capacity);
+        let state = if !all().any(|(_, report)| report.up) {
+            "dead"
+        } else if own.drain.draining || has(Capacity::Zero) {
+            "draining"
+        } else if has(Capacity::Full) {
+            "full"
+        } else {
+            "up"
+        };
+
+        let failing = all().filter(|(_, report)| !(report.up && report.connected));
         MediaEngine {
             engine: own.engine.clone(),
             state: state.to_owned(),
             draining: own.drain.draining,
-            calls: all().map(|(_, one)| one.calls).fold(0, u64::saturating_add),
+            calls: all()
+                .map(|(_, report)| report.calls)
+                .fold(0, u64::saturating_add),
             unheard_by: failing.map(|(name, _)| name.to_string()).collect(),
         }
     };
+
     MediaEnginesResponse {
         engines: cluster.merge(&[]).into_iter().map(to_row).collect(),
         unreachable: replies.unreachable,
@@ -167,11 +196,17 @@ async fn drain<C: MediaCluster, const DRAINS: bool>(
 ) -> JsonResult<MediaEnginesResponse> {
     let engine = params.take("engine").unwrap_or_default();
     params.finish()?;
-    list(&cluster).await; // catch up, so that the new number exceeds all earlier ones
-    let mut all = cluster.merge(&[]).into_iter();
-    let report = all.find(|one| one.engine.eq_ignore_ascii_case(&engine));
-    let unknown = "unknown media engine; expected the `ng` address of a [[media]] entry";
-    let mut report = report.ok_or_else(|| bad_request(unknown))?;
+
+    // Catch up with the other members, so that the new number exceeds all earlier ones.
+    list(&cluster).await;
+    let mut report = cluster
+        .merge(&[])
+        .into_iter()
+        .find(|report| report.engine.eq_ignore_ascii_case(&engine))
+        .ok_or_else(|| {
+            bad_request("unknown media engine; expected the `ng` address of a [[media]] entry")
+        })?;
+
     report.drain.number = report.drain.number.saturating_add(1);
     report.drain.draining = DRAINS;
     cluster.merge(&[report]);

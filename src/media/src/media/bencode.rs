@@ -21,10 +21,10 @@ fn encode(value: &Value) -> String {
         Value::Null => text(""),
         Value::Bool(yes) => text(if *yes { "yes" } else { "no" }),
         Value::Number(number) => format!("i{number}e"),
-        Value::String(one) => text(one),
-        Value::Array(all) => format!("l{}e", all.iter().map(encode).collect::<String>()),
-        Value::Object(all) => {
-            let pairs = all.iter().map(|(key, value)| text(key) + &encode(value));
+        Value::String(string) => text(string),
+        Value::Array(items) => format!("l{}e", items.iter().map(encode).collect::<String>()),
+        Value::Object(fields) => {
+            let pairs = fields.iter().map(|(key, value)| text(key) + &encode(value));
             format!("d{}e", pairs.collect::<String>())
         }
     }
@@ -38,11 +38,13 @@ pub(super) fn read(mut bytes: &[u8]) -> Option<(&str, Value, &[u8])> {
     Some((cookie, value, bytes))
 }
 
+/// Consumes the text up to and including the byte `end`, and returns it without that byte.
 fn until<'a>(rest: &mut &'a [u8], end: u8) -> Option<&'a str> {
     let at = rest.iter().position(|byte| *byte == end)?;
     std::str::from_utf8(rest.split_off(..=at)?.get(..at)?).ok()
 }
 
+/// Consumes the next byte if it equals `byte`, and returns whether it did.
 fn skip(rest: &mut &[u8], byte: u8) -> bool {
     rest.first() == Some(&byte) && rest.split_off_first().is_some()
 }
@@ -54,20 +56,21 @@ fn text(rest: &mut &[u8]) -> Option<String> {
 
 fn value(rest: &mut &[u8], depth: usize) -> Option<Value> {
     let depth = depth.checked_sub(1)?;
+
     if skip(rest, b'i') {
         Some(until(rest, b'e')?.parse::<i64>().ok()?.into())
     } else if skip(rest, b'l') {
-        let mut all = Vec::new();
+        let mut items = Vec::new();
         while !skip(rest, b'e') {
-            all.push(value(rest, depth)?);
+            items.push(value(rest, depth)?);
         }
-        Some(all.into())
+        Some(items.into())
     } else if skip(rest, b'd') {
-        let mut all = Map::new();
+        let mut fields = Map::new();
         while !skip(rest, b'e') {
-            all.insert(text(rest)?, value(rest, depth)?);
+            fields.insert(text(rest)?, value(rest, depth)?);
         }
-        Some(all.into())
+        Some(fields.into())
     } else {
         text(rest).map(Value::from)
     }

@@ -52,13 +52,15 @@ pub(super) fn mark_full(engine: &Engine, reason: &str) {
 /// Probes the engine whenever it is not known to be available.
 pub(super) async fn probe_loop(engine: Arc<Engine>) {
     let mut capacity = engine.capacity.subscribe();
-    let is_limited = |one: &Capacity| *one != Capacity::Available;
+    let is_limited = |capacity: &Capacity| *capacity != Capacity::Available;
+
     while capacity.wait_for(is_limited).await.is_ok() {
         let found = probe(&engine).await;
         engine.capacity.send_replace(found);
         if found == Capacity::Available {
             log::info!(address = %engine.config.name(), "media engine is no longer full");
         }
+
         sleep(PROBE_INTERVAL).await;
     }
 }
@@ -68,6 +70,7 @@ pub(super) async fn probe_loop(engine: Arc<Engine>) {
 async fn probe(engine: &Engine) -> Capacity {
     let mut session = EngineSession::for_test_call(engine);
     let offer = json!({"from-tag": "probe", "sdp": build_sdp(DISCARD_ADDR, "RTP/AVP", "0\r\n")});
+
     match session.ask("offer", offer).await {
         Err(MediaError::Full(reason)) if reason == SESSION_LIMIT && is_idle(engine).await => {
             Capacity::Zero
@@ -83,5 +86,5 @@ async fn probe(engine: &Engine) -> Capacity {
 async fn is_idle(engine: &Engine) -> bool {
     let list = json!({"command": "list", "limit": 1});
     let response = engine.request(&engine.ng.new_cookie(), &list).await;
-    response.is_ok_and(|one| one["calls"].as_array().is_some_and(Vec::is_empty))
+    response.is_ok_and(|response| response["calls"].as_array().is_some_and(Vec::is_empty))
 }

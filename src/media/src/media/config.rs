@@ -22,7 +22,7 @@ pub struct RawMedia {
 }
 
 pub fn read(mut media: Section<'_, '_>) -> RawMedia {
-    let draft = RawMedia {
+    let raw = RawMedia {
         place: media.place(),
         ng: media.string("ng"),
         ng_tcp: media.string("ng_tcp"),
@@ -33,43 +33,47 @@ pub fn read(mut media: Section<'_, '_>) -> RawMedia {
         dscp: media.parsed("dscp"),
     };
     media.finish();
-    draft
+    raw
 }
 
-pub fn validate(check: &mut Validator, drafts: &[RawMedia]) -> Vec<EngineConfig> {
+pub fn validate(check: &mut Validator, tables: &[RawMedia]) -> Vec<EngineConfig> {
     let mut engines: Vec<EngineConfig> = Vec::new();
-    for draft in drafts {
-        let (Some(given), Some(tcp)) = (&draft.ng, &draft.ng_tcp) else {
+    for raw in tables {
+        let (Some(given), Some(tcp)) = (&raw.ng, &raw.ng_tcp) else {
             check.problems.push(Problem {
-                place: draft.place.clone(),
+                place: raw.place.clone(),
                 text: "a media server needs `ng` and `ng_tcp`".to_owned(),
             });
             continue;
         };
+
         let (Some((ng, ng_host)), Some((ng_tcp, ng_tcp_host))) =
             (server_address(check, given), server_address(check, tcp))
         else {
             continue;
         };
-        if engines.iter().any(|other| {
+
+        let is_duplicate = engines.iter().any(|other| {
             (other.ng, &other.ng_host) == (ng, &ng_host)
                 || (other.ng_tcp, &other.ng_tcp_host) == (ng_tcp, &ng_tcp_host)
-        }) {
+        });
+        if is_duplicate {
             check.error(
                 given,
                 "another media server has the same `ng` or `ng_tcp` address",
             );
         }
+
         engines.push(EngineConfig {
             ng,
             ng_host,
             ng_tcp,
             ng_tcp_host,
-            dead: Duration::from_millis(check.number(draft.dead_ms.as_ref(), 150, 60_000, 600)),
-            sweep: Duration::from_secs(check.number(draft.sweep_s.as_ref(), 1, 3_600, 60)),
-            sounds_port: check.number(draft.sounds_port.as_ref(), 0, 65_535, 0),
-            recording_dir: draft.recording_dir.as_ref().map(|dir| (&dir.value).into()),
-            dscp: draft.dscp.as_ref().map(|dscp| dscp.value),
+            dead: Duration::from_millis(check.number(raw.dead_ms.as_ref(), 150, 60_000, 600)),
+            sweep: Duration::from_secs(check.number(raw.sweep_s.as_ref(), 1, 3_600, 60)),
+            sounds_port: check.number(raw.sounds_port.as_ref(), 0, 65_535, 0),
+            recording_dir: raw.recording_dir.as_ref().map(|dir| (&dir.value).into()),
+            dscp: raw.dscp.as_ref().map(|dscp| dscp.value),
         });
     }
     engines
@@ -81,13 +85,16 @@ fn server_address(
     given: &Sourced<String>,
 ) -> Option<(SocketAddr, Option<String>)> {
     match (given.value.parse::<SocketAddr>(), host_port(&given.value)) {
-        (Ok(at), _) if at.port() != 0 && !at.ip().is_unspecified() => return Some((at, None)),
+        (Ok(address), _) if address.port() != 0 && !address.ip().is_unspecified() => {
+            return Some((address, None));
+        }
         (Err(_), Some((host, Some(port)))) => {
             let name = host.to_ascii_lowercase();
             return Some(((Ipv4Addr::UNSPECIFIED, port).into(), Some(name)));
         }
         _ => {}
     }
+
     check.problems.push(given.problem(format!(
         "\"{}\" is not valid; expected a host name or a specific IP address, and a non-zero port, \
          e.g. 10.0.0.5:2223",

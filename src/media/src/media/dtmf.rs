@@ -37,6 +37,8 @@ const DIGITS_MAX: usize = 60;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The ping interval on the TCP connection.
 const PING: Duration = Duration::from_secs(1);
+/// The connection is closed after this many pings without a response.
+const UNANSWERED_PINGS_MAX: u32 = 10;
 /// Larger than any message on this connection.
 const MESSAGE_MAX: usize = 65_536;
 
@@ -75,8 +77,10 @@ impl DtmfBuffer {
         let event = usize::try_from(data["event"].as_u64()?).ok()?;
         let digit = "0123456789*#ABCD".chars().nth(event)?;
         self.received.fetch_add(1, Relaxed);
+
         let mut calls = locked(&self.calls);
         let CallDigits { events, forwarding } = calls.entry(call).or_default();
+
         // Events have no sequence numbers, only a timestamp in seconds, so equal ones within a
         // second are counted. A member that connected during that second counts too few, and so
         // creates no duplicate.
@@ -84,16 +88,17 @@ impl DtmfBuffer {
         while events.iter().any(|press| press.mark == mark) {
             mark = mark.wrapping_add(1);
         }
+
         if events.len() < DIGITS_MAX {
-            let (at, delivered) = (Instant::now(), false);
             events.push_back(DtmfEvent {
                 line,
                 digit,
                 mark,
-                at,
-                delivered,
+                at: Instant::now(),
+                delivered: false,
             });
         }
+
         Some(!std::mem::replace(forwarding, true))
     }
 
@@ -101,8 +106,9 @@ impl DtmfBuffer {
     pub(super) fn acknowledge(&self, call: CallId, mark: DigitMark) {
         if let Some(digits) = locked(&self.calls).get_mut(&call) {
             let latest_first = digits.events.iter_mut().rev();
-            let taken = latest_first.skip_while(|press| press.mark != mark);
-            taken.for_each(|press| press.delivered = true);
+            for press in latest_first.skip_while(|press| press.mark != mark) {
+                press.delivered = true;
+            }
         }
     }
 
@@ -132,6 +138,7 @@ async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
     if !has_record {
         sleep(RETRY_DELAY).await;
     }
+
     let mut checked_at = None;
     let mut receipt = None::<Receipt>;
     while let Some(press) = engine.dtmf.next_pending(call) {
@@ -139,6 +146,7 @@ async fn forward_digits(engine: Arc<Engine>, node: Node, call: CallId) {
             has_record = role_for(&node, call).await != CallRole::Absent;
             checked_at = Some(Instant::now());
         }
+
         if has_record || is_own() {
             receipt.take_if(|receipt| receipt.mark != press.mark);
             let receipt =
@@ -164,7 +172,7 @@ pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
         {
             let ended = tokio::select! {
                 ended = read_events(stream, &engine, &node) => ended,
-                _ = current.wait_for(|one| *one != address) => Ok(()),
+                _ = current.wait_for(|latest| *latest != address) => Ok(()),
             };
             engine.connected.store(false, Relaxed);
             log::debug!(
@@ -173,15 +181,19 @@ pub(super) async fn listen(engine: Arc<Engine>, node: Node) {
                 "the TCP connection to the media engine was closed"
             );
         }
+
         engine.dtmf.expire();
         sleep(RETRY_DELAY).await;
     }
 }
 
 async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -> io::Result<()> {
-    let (mut buffer, mut pings, mut unanswered) = (Vec::with_capacity(4_096), interval(PING), 0);
+    let mut buffer = Vec::with_capacity(4_096);
+    let mut pings = interval(PING);
+    let mut unanswered = 0;
     pings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while buffer.len() < MESSAGE_MAX && unanswered < 10 {
+
+    while buffer.len() < MESSAGE_MAX && unanswered < UNANSWERED_PINGS_MAX {
         tokio::select! {
             read = stream.read_buf(&mut buffer) => if read? == 0 { break },
             _ = pings.tick() => {
@@ -191,21 +203,26 @@ async fn read_events(mut stream: TcpStream, engine: &Arc<Engine>, node: &Node) -
                 engine.dtmf.expire();
             }
         }
+
         // The engine delays a digit until its previous segment is acknowledged.
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&stream).set_tcp_quickack(true)?;
+
         let mut rest = &buffer[..];
         while let Some((_, message, after)) = bencode::read(rest) {
-            (rest, unanswered) = (after, 0);
+            rest = after;
+            unanswered = 0;
             if !engine.connected.swap(true, Relaxed) {
                 engine.alarm.notify_one(); // It may have restarted between two pings.
             }
+
             if let Some(call) = engine.call_of(&message["data"]["callid"])
                 && engine.dtmf.record(call, &message["data"]) == Some(true)
             {
                 spawn(forward_digits(engine.clone(), node.clone(), call));
             }
         }
+
         buffer.drain(..buffer.len() - rest.len());
     }
     Ok(())

@@ -44,18 +44,18 @@ impl Receipt {
 
     /// Sends a command with the digit's cookie, and returns whether the response is a `pong`.
     fn exchange(&self, command: Value) -> impl Future<Output = bool> + use<> {
-        let (engine, cookie) = (
-            self.engine.clone(),
-            format!("{}-dtmf-{:x}", self.call, self.mark),
-        );
+        let engine = self.engine.clone();
+        let cookie = format!("{}-dtmf-{:x}", self.call, self.mark);
         async move {
             let response = timeout(RECEIPT_TIME, engine.ng.request(&cookie, &command)).await;
             response.is_ok_and(|response| response["result"] == "pong")
         }
     }
 
+    /// Leaves the receipt at the engine, unless this member has already done so.
     fn leave(&mut self) {
-        if !std::mem::replace(&mut self.is_own, true) {
+        if !self.is_own {
+            self.is_own = true;
             spawn(self.exchange(json!({"command": "ping"})));
         }
     }
@@ -70,6 +70,7 @@ impl Receipt {
     ) -> Result<(), SignalError> {
         let body = digit.signal_body();
         let mut signal = pin!(node.signal(self.call, [Signal::WITH_MAJORITY, &body].concat()));
+
         match timeout(REJECTION_TIME, &mut signal).await {
             Ok(Err(SignalError::NoOwner)) if age >= RECEIPT_TIME => {}
             Ok(Err(error @ (SignalError::NoOwner | SignalError::NoCall))) => return Err(error),
@@ -84,6 +85,7 @@ impl Receipt {
             }
         }
 
+        // The engine responds to this command with `pong` only if it replays a receipt.
         if !self.is_own && self.exchange(json!({"command": "list", "limit": 1})).await {
             return Ok(());
         }

@@ -55,32 +55,40 @@ impl DtmfSender {
         &self,
         mut stream: DigitStream<'_>,
         digit: char,
-        ms: u16,
+        duration_ms: u16,
     ) -> io::Result<()> {
         let code = DIGITS.find(digit).ok_or(io::ErrorKind::InvalidInput)? as u8;
-        let count = ms.min(TONE_MS_MAX).div_ceil(PACKET_MS);
-        let (start, first) = (Instant::now(), wall().as_millis() as u32);
-        let first = first.wrapping_mul(RATE / 1_000);
+        let count = duration_ms.min(TONE_MS_MAX).div_ceil(PACKET_MS);
+
+        let start = Instant::now();
+        let first = (wall().as_millis() as u32).wrapping_mul(RATE / 1_000);
         let timestamp = |packets: u16| first.wrapping_add(u32::from(packets * PACKET_SAMPLES));
         let due = |packets: u16| start + Duration::from_millis((packets * PACKET_MS).into());
+
         self.0.send(&stream.silence(first)).await?;
         for packet in 1..=count {
             sleep_until(due(packet)).await;
+
             let is_last = packet == count;
             let marker = if packet == 1 { FLAG } else { 0 };
             let [high, low] = (packet * PACKET_SAMPLES).to_be_bytes();
-            let event = [code, if is_last { FLAG } else { 0 } | VOLUME, high, low];
-            for _ in 0..if is_last { END_PACKETS } else { 1 } {
+            let end = if is_last { FLAG } else { 0 };
+            let event = [code, end | VOLUME, high, low];
+
+            let copies = if is_last { END_PACKETS } else { 1 };
+            for _ in 0..copies {
                 let kind = marker | stream.event_payload_type;
                 self.0
                     .send(&stream.packet(kind, timestamp(1), &event))
                     .await?;
             }
         }
+
         for packet in count + 1..=count + PAUSE_PACKETS {
             sleep_until(due(packet)).await;
             self.0.send(&stream.silence(timestamp(packet))).await?;
         }
+
         // The engine must read the last packets before it stops accepting them.
         sleep_until(due(count + PAUSE_PACKETS + 1)).await;
         Ok(())
@@ -88,9 +96,11 @@ impl DtmfSender {
 }
 
 impl DigitStream<'_> {
+    /// Builds the next RTP packet. `kind` has the marker bit and the payload type.
     fn packet(&mut self, kind: u8, timestamp: u32, payload: &[u8]) -> Vec<u8> {
         let [high, low] = self.sequence.to_be_bytes();
         *self.sequence = self.sequence.wrapping_add(1);
+
         let header = [
             [0x80, kind, high, low],
             timestamp.to_be_bytes(),

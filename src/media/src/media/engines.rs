@@ -143,6 +143,7 @@ impl Engine {
     pub(super) async fn open(config: &EngineConfig, cluster: &str) -> io::Result<Self> {
         let resolved = resolve::resolve(config).await;
         let current = resolved.as_ref().unwrap_or(config);
+
         Ok(Self {
             config: config.clone(),
             id: (hash(&[config.name().as_bytes()]) >> 32) as EngineId,
@@ -218,25 +219,29 @@ impl Engine {
         request: impl Future<Output = Value>,
     ) -> Result<Value, MediaError> {
         let mut up = self.up.subscribe();
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
             _ = up.wait_for(|up| !up) => return Err(MediaError::Lost),
-            answer = request => answer,
+            response = request => response,
         };
-        if answer["result"] == "ok" {
-            return Ok(answer);
+
+        if response["result"] == "ok" {
+            return Ok(response);
         }
-        let reason = answer["error-reason"]
+
+        let reason = response["error-reason"]
             .as_str()
-            .or(answer["message"].as_str());
-        let reason = reason.unwrap_or("no reason given");
+            .or(response["message"].as_str())
+            .unwrap_or("no reason given");
         if reason.eq_ignore_ascii_case("unknown call-id") {
             return Err(MediaError::Lost);
         }
-        if capacity::is_exhausted(&answer, reason) {
+
+        if capacity::is_exhausted(&response, reason) {
             capacity::mark_full(self, reason);
             return Err(MediaError::Full(reason.to_owned()));
         }
+
         self.rejected.fetch_add(1, Relaxed);
         Err(MediaError::Refused(format!(
             "the media engine returned an error: {reason}"
@@ -285,7 +290,7 @@ impl Engines {
     pub(super) fn recording_dir(&self) -> Option<PathBuf> {
         self.0
             .iter()
-            .find_map(|one| one.config.recording_dir.clone())
+            .find_map(|engine| engine.config.recording_dir.clone())
     }
 
     /// Rejects media addresses that are an engine's control port. A caller could otherwise make an
@@ -296,14 +301,18 @@ impl Engines {
     ) -> Result<(), MediaError> {
         let is_control_port = |to: SocketAddr| {
             let host = to.ip().to_canonical();
-            let mut all = self.0.iter().map(|engine| engine.ng.address());
-            all.any(|ng| ng.port() == to.port() && (ng.ip() == host || host.is_loopback()))
+            self.0
+                .iter()
+                .map(|engine| engine.ng.address())
+                .any(|ng| ng.port() == to.port() && (ng.ip() == host || host.is_loopback()))
         };
-        match targets.into_iter().any(is_control_port) {
-            true => Err(MediaError::Refused(
+
+        if targets.into_iter().any(is_control_port) {
+            Err(MediaError::Refused(
                 "the endpoint's SDP points at a media engine's control port".into(),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -324,14 +333,15 @@ impl Engines {
     pub fn watch(&self, node: &Node) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for engine in self.0.iter() {
-            let one = engine.clone();
-            tasks.spawn_boxed(async move { one.ng.listen().await });
+            let listener = engine.clone();
+            tasks.spawn_boxed(async move { listener.ng.listen().await });
             tasks.spawn_boxed(health::ping_loop(engine.clone()));
             tasks.spawn_boxed(capacity::probe_loop(engine.clone()));
             tasks.spawn_boxed(sender::probe_loop(engine.clone()));
             if engine.config.ng_host.is_some() || engine.config.ng_tcp_host.is_some() {
                 tasks.spawn_boxed(resolve::refresh_loop(engine.clone()));
             }
+
             tasks.spawn_boxed(super::inactivity::monitor(engine.clone(), node.clone()));
             tasks.spawn_boxed(health::monitor_calls(
                 self.clone(),
@@ -341,6 +351,7 @@ impl Engines {
             tasks.spawn_boxed(dtmf::listen(engine.clone(), node.clone()));
             tasks.spawn_boxed(orphan_cleanup::sweep(engine.clone(), node.clone()));
         }
+
         tasks
     }
 
@@ -363,26 +374,33 @@ impl Engines {
 
     /// Returns the engines that are up and not `excluded`, in the order in which a call tries them.
     pub(super) fn candidates(&self, key: CallId, excluded: &[EngineId]) -> Vec<&Engine> {
-        let all = self.0.iter().map(Arc::as_ref);
-        let mut up = Vec::from_iter(all.filter(|one| one.is_up() && !excluded.contains(&one.id)));
+        let mut up: Vec<_> = self
+            .0
+            .iter()
+            .map(Arc::as_ref)
+            .filter(|engine| engine.is_up() && !excluded.contains(&engine.id))
+            .collect();
+
         // The state may change during the sort, so each key is computed once.
-        up.sort_by_cached_key(|one| {
-            let score = hash(&[&key.to_bytes(), &one.id.to_be_bytes()]);
+        up.sort_by_cached_key(|engine| {
+            let score = hash(&[&key.to_bytes(), &engine.id.to_be_bytes()]);
             Reverse((
-                one.accepts_calls(),
-                one.has_capacity(),
-                one.is_connected(),
+                engine.accepts_calls(),
+                engine.has_capacity(),
+                engine.is_connected(),
                 score,
             ))
         });
+
         up
     }
 
     /// Returns whether a better engine is available for this one's calls.
     pub(super) fn should_evacuate(&self, engine: &Engine) -> bool {
         let rank = (engine.is_up(), engine.accepts_calls());
-        let mut all = self.0.iter();
-        all.any(|one| (one.is_up(), one.accepts_calls() && one.has_capacity()) > rank)
+        self.0
+            .iter()
+            .any(|other| (other.is_up(), other.accepts_calls() && other.has_capacity()) > rank)
     }
 
     /// Returns whether the call can stay on `engine`.
@@ -392,7 +410,7 @@ impl Engines {
 
     /// Stops tracking the call on every engine except this one.
     pub(super) fn track_only(&self, key: CallId, id: Option<EngineId>) {
-        for other in self.0.iter().filter(|one| Some(one.id()) != id) {
+        for other in self.0.iter().filter(|engine| Some(engine.id()) != id) {
             locked(&other.own_calls).remove(&key);
         }
     }
@@ -400,15 +418,15 @@ impl Engines {
     /// Returns a report on each engine.
     #[must_use]
     pub fn report(&self) -> Vec<EngineReport> {
-        self.0.iter().map(|one| one.report()).collect()
+        self.0.iter().map(|engine| engine.report()).collect()
     }
 
     /// Adopts newer drain settings from another member's reports.
     pub fn learn(&self, reports: &[EngineReport]) {
-        for one in self.0.iter() {
-            let name = one.config.name();
+        for engine in self.0.iter() {
+            let name = engine.config.name();
             if let Some(report) = reports.iter().find(|report| report.engine == name) {
-                let mut drain = locked(&one.drain);
+                let mut drain = locked(&engine.drain);
                 *drain = report.drain.max(*drain);
             }
         }

@@ -24,12 +24,15 @@ use crate::node::Node;
 use crate::util::JoinSetExt as _;
 
 const PING: Duration = Duration::from_millis(200);
+/// An engine is declared down after this many missed pings in a row.
+const MISSES_MAX: u8 = 3;
 /// How often the engine's call list is compared with ours.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of calls that are checked individually in each round.
 const CHECKED_MAX: usize = 50;
-/// The batch size and the pause between batches: a thousand signals per second.
-const PACE: (usize, Duration) = (10, Duration::from_millis(10));
+/// Calls are signalled in batches of this size, which makes a thousand signals per second.
+const BATCH_SIZE: usize = 10;
+const BATCH_PAUSE: Duration = Duration::from_millis(10);
 /// The maximum number of signals in flight.
 const SIGNALS_MAX: usize = 256;
 /// The time that live owners get to signal their calls before other members do.
@@ -40,9 +43,11 @@ pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
     if to.ip().is_unspecified() {
         return Err(ErrorKind::ConnectionRefused.into()); // The host name is not resolved yet.
     }
+
     let socket = ng::socket(to).await?;
     socket.connect(to).await?;
     let ping = bencode::write(cookie, &json!({"command": "ping"}));
+
     // Retransmit: if the engine dies after receiving a ping, that ping causes no ICMP error.
     loop {
         socket.send(&ping).await?;
@@ -53,8 +58,9 @@ pub(crate) async fn ping_once(to: SocketAddr, cookie: &str) -> io::Result<()> {
     }
 }
 
-/// Returns an error once the engine's TCP port is closed. It starts after a ping's time. A host
-/// limits its ICMP errors, and the RTP of audio streams can use them all up.
+/// Returns an error once the engine's TCP port is closed. The first attempt follows one ping
+/// interval. Pings alone do not suffice: a host limits its ICMP errors, and the RTP of audio
+/// streams can use them all up.
 async fn tcp_refusal(engine: &Engine) -> io::Error {
     loop {
         sleep(PING).await;
@@ -69,12 +75,16 @@ async fn tcp_refusal(engine: &Engine) -> io::Error {
 
 /// Pings the engine periodically and updates whether it is up.
 pub(super) async fn ping_loop(engine: Arc<Engine>) {
-    let (address, ping_timeout) = (engine.config.name(), engine.config.dead / 3);
-    let mut missed: u8 = if engine.is_up() { 0 } else { 3 };
+    let address = engine.config.name();
+    let ping_timeout = engine.config.dead / 3;
+    let mut missed: u8 = if engine.is_up() { 0 } else { MISSES_MAX };
     let mut had_tcp = false;
+
     loop {
-        let (began, responses) = (Instant::now(), engine.ng.responses.load(Relaxed));
-        let (to, cookie) = (engine.ng.address(), engine.ng.new_cookie());
+        let began = Instant::now();
+        let responses = engine.ng.responses.load(Relaxed);
+        let to = engine.ng.address();
+        let cookie = engine.ng.new_cookie();
         let has_tcp = engine.is_connected();
         let ping = async {
             tokio::select! {
@@ -83,18 +93,20 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
                 error = tcp_refusal(&engine), if had_tcp => Err(error),
             }
         };
+
         missed = match timeout(ping_timeout, ping).await {
             Ok(Ok(())) => {
                 had_tcp = has_tcp;
                 0
             }
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => 3,
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => MISSES_MAX,
             _ if engine.ng.responses.load(Relaxed) != responses => 0,
             // A stall of our own does not count as a miss.
             _ if began.elapsed() > ping_timeout * 3 / 2 => missed,
             _ => missed.saturating_add(1),
         };
-        let up = missed < 3;
+
+        let up = missed < MISSES_MAX;
         if up != engine.is_up() {
             engine.up.send_replace(up);
             engine.alarm.notify_one();
@@ -105,6 +117,7 @@ pub(super) async fn ping_loop(engine: Arc<Engine>) {
                 log::warn!(%address, "media engine is down; its calls move to other engines, if any");
             }
         }
+
         sleep_until(began + PING.min(ping_timeout)).await;
     }
 }
@@ -149,8 +162,10 @@ pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
             .await
             .is_ok();
         let own = locked(&engine.own_calls).clone();
+
         if engines.should_evacuate(&engine) || (alarmed && engine.is_up()) {
             signal_lost(&engine, &node, own.iter().copied().collect()).await;
+
             // Their owner may have failed together with the engine.
             let mut others = std::mem::take(&mut *locked(&engine.listed));
             others.retain(|key| !own.contains(key));
@@ -160,25 +175,26 @@ pub(super) async fn monitor_calls(engines: Engines, engine: Arc<Engine>, node: N
             }
             continue;
         }
+
         // A long response is fragmented, and some networks drop fragments, hence the timeout.
         let listed = timeout(CHECK_INTERVAL, list(&engine)).await.ok().flatten();
         let mut lost = Vec::new();
+
         offset = if offset + CHECKED_MAX < own.len() {
             offset + CHECKED_MAX
         } else {
             0
         };
         for key in own.into_iter().skip(offset).take(CHECKED_MAX) {
-            let is_listed = listed.as_ref().is_some_and(|all| all.contains(&key));
-            if matches!(
-                role_for(&node, key).await,
-                CallRole::Replica | CallRole::Absent
-            ) {
+            let is_listed = listed.as_ref().is_some_and(|listed| listed.contains(&key));
+            let role = role_for(&node, key).await;
+            if matches!(role, CallRole::Replica | CallRole::Absent) {
                 locked(&engine.own_calls).remove(&key);
             } else if !is_listed && engine.is_up() && !engine.has(key).await {
                 lost.push(key); // An engine drops long-idle calls.
             }
         }
+
         lost.retain(|key| locked(&engine.own_calls).contains(key));
         signal_lost(&engine, &node, lost).await;
         if let Some(listed) = listed {
@@ -195,15 +211,19 @@ pub(super) async fn list(engine: &Engine) -> Option<HashSet<CallId>> {
         .request(&engine.ng.new_cookie(), &command)
         .await
         .ok()?;
+
     let names = response["calls"].as_array()?.iter();
     Some(names.filter_map(|name| engine.call_of(name)).collect())
 }
 
+/// Signals the calls that their media is lost, and stops tracking those that this member no longer
+/// owns.
 async fn signal_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
     let mut signals = JoinSet::new();
-    for batch in calls.chunks(PACE.0) {
+    for batch in calls.chunks(BATCH_SIZE) {
         for &key in batch {
-            let (engine, node) = (engine.clone(), node.clone());
+            let engine = engine.clone();
+            let node = node.clone();
             signals.spawn_boxed(async move {
                 let role = role_for(&node, key).await;
                 if role == CallRole::Absent
@@ -214,10 +234,12 @@ async fn signal_lost(engine: &Arc<Engine>, node: &Node, calls: Vec<CallId>) {
                 }
             });
         }
-        sleep(PACE.1).await;
+
+        sleep(BATCH_PAUSE).await;
         while signals.len() > SIGNALS_MAX {
             signals.join_next().await;
         }
     }
+
     signals.detach_all(); // Each ends within seconds.
 }

@@ -23,8 +23,14 @@ use super::{EngineSession, MediaError};
 /// The first payload type that an engine assigns, and the only one that release 3bb3eee uses.
 pub(super) const DEFAULT_PAYLOAD_TYPE: u8 = 96;
 
-/// A copy of the audio that this line sends, for this address.
-pub(super) type Tap = (LineId, SocketAddr);
+/// A copy of the audio that one line sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tap {
+    pub(super) sender: LineId,
+    /// The address of the stream that gets the copy.
+    pub(super) target: SocketAddr,
+}
+
 /// Stands for the sender in a [`Tap`] of the audio that a line gets from its stream.
 pub(super) const STREAM_SIDE: LineId = 0;
 
@@ -56,10 +62,11 @@ impl Hop {
     }
 
     /// Returns the side that a tap subscribes to.
-    fn side_of(&self, (line, _): &Tap) -> usize {
-        usize::from(*line != self.plan.lines[0])
+    fn side_of(&self, tap: &Tap) -> usize {
+        usize::from(tap.sender != self.plan.lines[0])
     }
 
+    /// Creates the hop's tags on the engine, and records their addresses.
     async fn create(
         &mut self,
         session: &mut EngineSession<'_>,
@@ -70,6 +77,7 @@ impl Hop {
             payload_types,
             ..
         } = self.plan;
+
         let mut offer = json!({
             "from-tag": self.tag(0), "flags": INNER_FLAGS,
             "sdp": inner_sdp(targets[0], law, &payload_types[..1], "a=sendrecv"),
@@ -81,25 +89,30 @@ impl Hop {
             offer["codec"] = json!({"mask": ["all"], "transcode": [law.name(), "telephone-event"]});
         }
         session.ask("offer", offer).await?;
+
         let answer = json!({
             "from-tag": self.tag(0), "to-tag": self.tag(1), "flags": INNER_FLAGS,
             "sdp": inner_sdp(targets[1], law, &payload_types[1..], "a=sendrecv"),
         });
         session.ask("answer", answer).await?;
+
         for (tap, index) in self.plan.taps.iter().zip(2..) {
             let tags = json!({"from-tag": self.tag(self.side_of(tap)), "to-tag": self.tag(index)});
             let mut answer = tags.clone();
+
             // The answer accepts every payload type, so that nothing is transcoded.
             let offer = session.describe("subscribe request", tags).await?;
             let events = payload_types
                 .iter()
-                .filter(|one| offer.contains(&format!("a=rtpmap:{one} ")));
+                .filter(|number| offer.contains(&format!("a=rtpmap:{number} ")));
             let mut events = Vec::from_iter(events.copied());
             events.dedup();
-            answer["sdp"] = inner_sdp(tap.1, law, &events, "a=recvonly").into();
+
+            answer["sdp"] = inner_sdp(tap.target, law, &events, "a=recvonly").into();
             answer["flags"] = json!(INNER_FLAGS);
             session.ask("subscribe answer", answer).await?;
         }
+
         for index in 0..2 + self.plan.taps.len() {
             self.addresses
                 .push(session.local_address(&self.tag(index)).await?);
@@ -118,6 +131,7 @@ impl Hop {
                 )
                 .await?;
         }
+
         let tags = json!({"from-tag": self.tag(0), "to-tag": self.tag(1), "delete-delay": 0});
         session.ask("delete", tags).await.map(drop)
     }
@@ -132,8 +146,10 @@ pub(super) struct Hops {
 
 impl Hops {
     pub(super) fn payload_type(&self, line: LineId) -> u8 {
-        let chosen = self.payload_types.get(&line).copied();
-        chosen.unwrap_or(DEFAULT_PAYLOAD_TYPE)
+        self.payload_types
+            .get(&line)
+            .copied()
+            .unwrap_or(DEFAULT_PAYLOAD_TYPE)
     }
 
     pub(super) fn set_payload_type(&mut self, line: LineId, payload_type: u8) {
@@ -147,9 +163,9 @@ impl Hops {
     /// Returns the address to which the line's inner end must send, if it has a hop, and the
     /// address of the hop's other side.
     pub(super) fn addresses(&self, line: LineId) -> Option<[SocketAddr; 2]> {
-        self.hops.iter().find_map(|one| {
-            let side = one.plan.lines.iter().position(|other| *other == line)?;
-            Some([*one.addresses.get(side)?, *one.addresses.get(1 - side)?])
+        self.hops.iter().find_map(|hop| {
+            let side = hop.plan.lines.iter().position(|other| *other == line)?;
+            Some([*hop.addresses.get(side)?, *hop.addresses.get(1 - side)?])
         })
     }
 
@@ -162,6 +178,7 @@ impl Hops {
         let Some(hop) = self.hops.iter().find(|hop| hop.plan.lines.contains(&id)) else {
             return Ok(false);
         };
+
         match session.remote_address(&hop.tag(0)).await {
             Ok(actual) => Ok(actual != Some(hop.plan.targets[0])),
             Err(MediaError::Refused(_)) => Ok(true),
@@ -171,9 +188,9 @@ impl Hops {
 
     /// Returns the address from which a tap is sent.
     pub(super) fn tap_source(&self, tap: Tap) -> Option<SocketAddr> {
-        self.hops.iter().find_map(|one| {
-            let at = one.plan.taps.iter().position(|other| *other == tap)?;
-            one.addresses.get(2 + at).copied()
+        self.hops.iter().find_map(|hop| {
+            let at = hop.plan.taps.iter().position(|other| *other == tap)?;
+            hop.addresses.get(2 + at).copied()
         })
     }
 
@@ -186,16 +203,16 @@ impl Hops {
         lines: [LineId; 2],
         wanted: Option<HopPlan>,
     ) -> Result<bool, MediaError> {
-        let is_theirs = |one: &Hop| lines.iter().any(|line| one.plan.lines.contains(line));
-        if self
+        let is_theirs = |hop: &Hop| lines.iter().any(|line| hop.plan.lines.contains(line));
+        let current = self
             .hops
             .iter()
-            .filter(|one| is_theirs(one))
-            .map(|one| &one.plan)
-            .eq(&wanted)
-        {
+            .filter(|hop| is_theirs(hop))
+            .map(|hop| &hop.plan);
+        if current.eq(&wanted) {
             return Ok(false);
         }
+
         while let Some(at) = self.hops.iter().position(is_theirs) {
             match self.hops.remove(at).delete(session).await {
                 // A previous owner may have deleted it under other cookies.
@@ -203,12 +220,12 @@ impl Hops {
                 Err(error) => return Err(error),
             }
         }
+
         if let Some(plan) = wanted {
-            let (name, addresses) = (format!("hop{:x}", session.unique_number()), Vec::new());
             let mut hop = Hop {
-                name,
+                name: format!("hop{:x}", session.unique_number()),
                 plan,
-                addresses,
+                addresses: Vec::new(),
             };
             hop.create(session, law).await?;
             self.hops.push(hop);

@@ -21,24 +21,32 @@ const SILENCE_S: u64 = 2;
 
 /// Returns the time of the callee's last packet if the caller has continued without it.
 fn stopped_at(response: &Value) -> Option<u64> {
-    let last = |side: &str| {
-        let tags = response["tags"].as_object()?.iter();
-        let tags = tags.filter(|(tag, _)| tag.starts_with(side));
-        tags.filter_map(|(_, one)| one["medias"][0]["streams"][0]["last packet"].as_u64())
+    let last_packet_at = |side: &str| {
+        response["tags"]
+            .as_object()?
+            .iter()
+            .filter(|(tag, _)| tag.starts_with(side))
+            .filter_map(|(_, state)| state["medias"][0]["streams"][0]["last packet"].as_u64())
             .max()
     };
-    let callee = last("callee-")?;
-    (last("caller-")?.saturating_sub(callee) >= SILENCE_S).then_some(callee)
+
+    let callee = last_packet_at("callee-")?;
+    let caller = last_packet_at("caller-")?;
+    (caller.saturating_sub(callee) >= SILENCE_S).then_some(callee)
 }
 
 /// Queries the engine's monitored calls in turn. Each silence is signalled once, so a call on hold
 /// causes one probe.
 pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
-    let (mut after, mut signalled) = (Unbounded, BTreeMap::new());
+    let mut after = Unbounded;
+    let mut signalled = BTreeMap::new();
+
     loop {
         tokio::time::sleep(INTERVAL).await;
+
         let calls: Vec<CallId> = {
-            let (mut monitored, own) = (locked(&engine.monitored), locked(&engine.own_calls));
+            let mut monitored = locked(&engine.monitored);
+            let own = locked(&engine.own_calls);
             monitored.retain(|key| own.contains(key));
             signalled.retain(|key, _| monitored.contains(key));
             monitored
@@ -50,17 +58,20 @@ pub(super) async fn monitor(engine: Arc<Engine>, node: Node) {
         after = calls
             .get(CALLS_PER_ROUND - 1)
             .map_or(Unbounded, |key| Excluded(*key));
+
         for key in calls {
             let response = engine
                 .request_uncached(key, json!({"command": "query"}))
                 .await;
-            if let Some(at) = response.ok().as_ref().and_then(stopped_at)
-                && signalled.get(&key) != Some(&at)
-                && node
-                    .signal(key, [Signal::WITH_MAJORITY, Signal::MEDIA_STOPPED].concat())
-                    .await
-                    .is_ok()
-            {
+            let Some(at) = response.ok().as_ref().and_then(stopped_at) else {
+                continue;
+            };
+            if signalled.get(&key) == Some(&at) {
+                continue;
+            }
+
+            let signal = [Signal::WITH_MAJORITY, Signal::MEDIA_STOPPED].concat();
+            if node.signal(key, signal).await.is_ok() {
                 signalled.insert(key, at);
             }
         }

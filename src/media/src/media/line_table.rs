@@ -27,67 +27,66 @@ pub(super) struct AttachedStream {
     pub(super) attachment: Attachment,
 }
 
+/// One line on the engine. Its fields are stored in the memo in this order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LineState {
+    /// The address at which the engine receives from the line's inner end.
     pub(super) inner: SocketAddr,
-    pub(super) frame: SdpLayout,
+    pub(super) layout: SdpLayout,
     /// `None` until the UA has answered our first offer.
-    pub(super) manner: Option<StreamMode>,
+    pub(super) mode: Option<StreamMode>,
     /// Our `a=crypto` line for the next engine. It has the current tag and suite and, where that is
     /// safe, the current key, because some UAs never accept a second one.
     pub(super) key: Option<String>,
+    /// The line to which it is bridged.
     pub(super) partner: Option<LineId>,
-    pub(super) hides: bool,
-    /// For each of the three filters, whether it lets traffic through.
-    pub(super) open: [bool; 3],
+    /// Whether the UA's digits are kept from its partner and its streams.
+    pub(super) hides_digits: bool,
+    /// Whether each of the filters `silence media`, `block DTMF` and `block media` is open.
+    pub(super) open_filters: [bool; 3],
 }
 
 /// The lines that exist on the engine.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LineTable {
-    pub(super) ends: BTreeMap<LineId, LineState>,
+    pub(super) lines: BTreeMap<LineId, LineState>,
     /// Whether the inner ends use PCMA, following the first UA.
     pub(super) is_alaw: bool,
     /// Whether to use the alternative fingerprint hash. A browser repeats the DTLS handshake only
     /// for a new fingerprint, and an engine that has lost a call still has the same certificate.
     pub(super) has_other_digest: bool,
-    /// Release 3bb3eee lacks this field and the next three, so they are in the memo's extension.
-    #[serde(skip)]
     pub(super) hops: Hops,
-    #[serde(skip)]
     pub(super) streams: BTreeMap<LineId, StreamEnd>,
     /// How each stream is connected, unless it is the main stream of the line with its ID.
-    #[serde(skip)]
     pub(super) attachments: BTreeMap<LineId, Attachment>,
-    #[serde(skip)]
     pub(super) prompt_copies: BTreeMap<LineId, PromptCopy>,
-    #[serde(skip)]
     pub(super) is_recording: bool,
     /// The line to which this node is sending a digit, and the address from which it sends.
-    #[serde(skip)]
     pub(super) digit_source: Option<(LineId, SocketAddr)>,
     /// The destinations that another owner has replaced, each with its replacement.
-    #[serde(skip)]
     pub(super) replaced: BTreeMap<SocketAddr, SocketAddr>,
 }
 
 impl LineTable {
     pub(super) fn is_empty(&self) -> bool {
-        self.ends.is_empty()
+        self.lines.is_empty()
     }
 
     /// Returns the addresses that send audio in G.711: the inner ends and the two-way streams.
     pub(super) fn audio_sources(&self) -> impl Iterator<Item = SocketAddr> {
-        let streams = self.streams.values().filter(|one| one.listen.is_none());
-        self.ends
+        let streams = self
+            .streams
             .values()
-            .map(|end| end.inner)
-            .chain(streams.map(|one| one.address))
+            .filter(|stream| stream.listen.is_none());
+        self.lines
+            .values()
+            .map(|state| state.inner)
+            .chain(streams.map(|stream| stream.address))
     }
 
     /// Removes all lines, before they are rebuilt on the same engine or another.
     pub(super) fn clear(&mut self, is_same_engine: bool) {
-        self.ends.clear();
+        self.lines.clear();
         self.streams.clear();
         self.attachments.clear();
         self.prompt_copies.clear();
@@ -96,7 +95,7 @@ impl LineTable {
     }
 
     pub(super) fn key(&self, line: LineId) -> Option<String> {
-        self.ends.get(&line)?.key.clone()
+        self.lines.get(&line)?.key.clone()
     }
 
     pub(super) const fn law(&self) -> Law {
@@ -111,24 +110,32 @@ impl LineTable {
 
     /// Returns the address to which the line's inner end sends.
     pub(super) fn destination(&self, line: LineId) -> SocketAddr {
-        if let Some((_, source)) = self.digit_source.filter(|(to, _)| *to == line) {
+        if let Some((to, source)) = self.digit_source
+            && to == line
+        {
             return source;
         }
-        let end = self.ends.get(&line).filter(|end| end.manner.is_some());
-        let address = end.and_then(|end| match (self.hops.addresses(line), end.partner) {
-            (Some([own, _]), _) => Some(own),
-            (None, Some(partner)) => Some(self.ends.get(&partner)?.inner),
-            (None, None) => Some(
-                self.main_stream(line)
-                    .map_or(end.inner, |stream| stream.address),
-            ),
-        });
-        address.unwrap_or(DISCARD_ADDR)
+        let Some(state) = self.lines.get(&line).filter(|state| state.mode.is_some()) else {
+            return DISCARD_ADDR;
+        };
+
+        match (self.hops.addresses(line), state.partner) {
+            (Some([own, _]), _) => own,
+            (None, Some(partner)) => self
+                .lines
+                .get(&partner)
+                .map_or(DISCARD_ADDR, |partner| partner.inner),
+            (None, None) => self
+                .main_stream(line)
+                .map_or(state.inner, |stream| stream.address),
+        }
     }
 
     pub(super) fn attachment(&self, id: LineId) -> Attachment {
-        let known = self.attachments.get(&id).copied();
-        known.unwrap_or(Attachment::main(id))
+        self.attachments
+            .get(&id)
+            .copied()
+            .unwrap_or(Attachment::main(id))
     }
 
     /// Attaches or detaches the stream with this ID. Returns how it was attached before.
@@ -161,12 +168,13 @@ impl LineTable {
     }
 
     fn stream_in(&self, line: LineId, role: StreamRole) -> Option<(LineId, AttachedStream)> {
-        let mut streams = self.streams_of(line);
-        streams.find(|(_, stream)| stream.attachment.role == role)
+        self.streams_of(line)
+            .find(|(_, stream)| stream.attachment.role == role)
     }
 
     fn main_stream(&self, line: LineId) -> Option<StreamEnd> {
-        Some(self.stream_in(line, StreamRole::Main)?.1.end)
+        let (_, stream) = self.stream_in(line, StreamRole::Main)?;
+        Some(stream.end)
     }
 
     /// Returns how the line's bot or room is attached, if it has one.
@@ -181,9 +189,15 @@ impl LineTable {
         for (_, AttachedStream { end, attachment }) in self.streams_of(line) {
             // The main stream of an unbridged line is the hop's target.
             let is_target = attachment.role == StreamRole::Main && other == STREAM_SIDE;
-            if let Some(tracks) = end.listen.filter(|_| !is_target) {
-                let senders = [line, other].into_iter().zip(tracks.flags());
-                taps.extend(senders.filter_map(|(from, has)| has.then_some((from, end.address))));
+            if !is_target && let Some(tracks) = end.listen {
+                for (sender, has_track) in [line, other].into_iter().zip(tracks.flags()) {
+                    if has_track {
+                        taps.push(Tap {
+                            sender,
+                            target: end.address,
+                        });
+                    }
+                }
             }
         }
         taps
@@ -191,22 +205,27 @@ impl LineTable {
 
     /// Returns the hop that the line needs.
     pub(super) fn wanted_hop(&self, line: LineId) -> Option<HopPlan> {
-        let end = self.ends.get(&line)?;
-        let Some(partner) = end.partner else {
-            let (main, taps) = (self.main_stream(line), self.taps(line, STREAM_SIDE));
+        let state = self.lines.get(&line)?;
+        let Some(partner) = state.partner else {
+            let main = self.main_stream(line);
+            let taps = self.taps(line, STREAM_SIDE);
             let is_needed = !taps.is_empty() || main.is_some() && self.is_recording;
             return is_needed.then(|| HopPlan {
                 lines: [line; 2],
-                targets: [end.inner, main.map_or(DISCARD_ADDR, |main| main.address)],
+                targets: [state.inner, main.map_or(DISCARD_ADDR, |main| main.address)],
                 payload_types: [self.hops.payload_type(line); 2],
                 taps,
             });
         };
 
         let lines @ [lower, higher] = [line.min(partner), line.max(partner)];
-        let targets = [self.ends.get(&lower)?.inner, self.ends.get(&higher)?.inner];
+        let targets = [
+            self.lines.get(&lower)?.inner,
+            self.lines.get(&higher)?.inner,
+        ];
         let payload_types = lines.map(|line| self.hops.payload_type(line));
         let taps = [self.taps(lower, higher), self.taps(higher, lower)].concat();
+
         let is_needed = payload_types[0] != payload_types[1] || !taps.is_empty();
         is_needed.then_some(HopPlan {
             lines,
@@ -242,29 +261,40 @@ impl LineTable {
             is_paused,
             ..Route::default()
         };
-        let Some((end, stream)) = self.ends.get(&line).zip(self.streams.get(&id)) else {
+        let Some((state, stream)) = self.lines.get(&line).zip(self.streams.get(&id)) else {
             return route;
         };
 
         let bot_hop = self.bot_hop_addresses(line);
-        route.sources = match (role, end.partner) {
+        route.sources = match (role, state.partner) {
             (StreamRole::RoomBot, _) => {
                 route.sources[0] = bot_hop.map(|[towards_bot, _]| towards_bot);
                 return route;
             }
             (StreamRole::Main, None) => [
-                Some(self.hops.addresses(line).map_or(end.inner, |both| both[1])),
+                Some(
+                    self.hops
+                        .addresses(line)
+                        .map_or(state.inner, |both| both[1]),
+                ),
                 bot_hop.map(|[_, towards_seat]| towards_seat),
             ],
-            (_, partner) => [line, partner.unwrap_or(STREAM_SIDE)]
-                .map(|sender| self.hops.tap_source((sender, stream.address))),
+            (_, partner) => [line, partner.unwrap_or(STREAM_SIDE)].map(|sender| {
+                self.hops.tap_source(Tap {
+                    sender,
+                    target: stream.address,
+                })
+            }),
         };
 
-        let partner = end.partner.and_then(|partner| self.ends.get(&partner));
-        let receives_nothing = !end.manner.is_some_and(|mode| mode.listens);
+        let partner = state.partner.and_then(|partner| self.lines.get(&partner));
+        let receives_nothing = !state.mode.is_some_and(|mode| mode.listens);
         route.muted = match stream.listen {
-            Some(_) => [end.hides, partner.is_some_and(|partner| partner.hides)],
-            None => [end.hides, receives_nothing],
+            Some(_) => [
+                state.hides_digits,
+                partner.is_some_and(|partner| partner.hides_digits),
+            ],
+            None => [state.hides_digits, receives_nothing],
         };
         route
     }

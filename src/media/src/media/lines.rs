@@ -52,8 +52,10 @@ pub(super) struct Lines<'a> {
 
 impl Lines<'_> {
     fn line_mut(&mut self, line: LineId) -> Result<&mut LineState, MediaError> {
-        let end = self.table.ends.get_mut(&line);
-        end.ok_or_else(|| MediaError::Refused("the leg has no audio".into()))
+        self.table
+            .lines
+            .get_mut(&line)
+            .ok_or_else(|| MediaError::Refused("the leg has no audio".into()))
     }
 
     async fn inner_end(&self, line: LineId) -> Result<SocketAddr, MediaError> {
@@ -76,8 +78,8 @@ impl Lines<'_> {
     /// Returns whether the engine has these lines, rather than leftovers of a move whose owner
     /// failed.
     pub(super) async fn exist(&self) -> bool {
-        for (line, end) in &self.table.ends {
-            if self.inner_end(*line).await != Ok(end.inner) {
+        for (line, state) in &self.table.lines {
+            if self.inner_end(*line).await != Ok(state.inner) {
                 return false;
             }
         }
@@ -90,21 +92,24 @@ impl Lines<'_> {
         if !self.exist().await {
             return Err(MediaError::Lost);
         }
-        for (line, end) in self.table.ends.clone() {
+
+        for (line, state) in self.table.lines.clone() {
             let expected = self.table.destination(line);
-            let is_unconnected = |to: SocketAddr| to == end.inner || to == DISCARD_ADDR;
+            let is_unconnected = |to: SocketAddr| to == state.inner || to == DISCARD_ADDR;
             if is_unconnected(expected) {
                 continue;
             }
+
             let actual = self.session.remote_address(&inner_tag(line)).await?;
             // With streams, any other address may be that of a replacement (SIP.md S12).
-            let is_bridged = end.partner.is_some() && self.table.streams.is_empty();
+            let is_bridged = state.partner.is_some() && self.table.streams.is_empty();
             if actual != Some(expected) && (is_bridged || actual.is_some_and(is_unconnected)) {
                 self.connect_inner(line).await?;
                 // The state of its filters is unknown too, so each is set again.
-                self.line_mut(line)?.open = end.open.map(|is_open| !is_open);
+                self.line_mut(line)?.open_filters = state.open_filters.map(|is_open| !is_open);
             }
         }
+
         self.set_filters().await
     }
 
@@ -114,46 +119,67 @@ impl Lines<'_> {
         line: LineId,
         layout: SdpLayout,
     ) -> Result<&mut LineState, MediaError> {
-        if !self.table.ends.contains_key(&line) {
-            let end = LineState {
+        if !self.table.lines.contains_key(&line) {
+            let state = LineState {
                 inner: self.inner_end(line).await?,
-                frame: SdpLayout::default(),
-                manner: None,
+                layout: SdpLayout::default(),
+                mode: None,
                 key: None,
                 partner: None,
-                hides: false,
-                open: [true; 3],
+                hides_digits: false,
+                open_filters: [true; 3],
             };
-            self.table.ends.insert(line, end);
+            self.table.lines.insert(line, state);
         }
-        let end = self.line_mut(line)?;
-        end.frame = layout;
-        Ok(end)
+
+        let state = self.line_mut(line)?;
+        state.layout = layout;
+        Ok(state)
+    }
+
+    /// Returns whether each of the [`FILTERS`] of this line must be open.
+    fn wanted_filters(&self, line: LineId, state: &LineState) -> [bool; 3] {
+        let receives = state.mode.is_some_and(|mode| mode.listens);
+
+        if let Some(partner) = state
+            .partner
+            .and_then(|partner| self.table.lines.get(&partner))
+        {
+            // In-band tones cannot be removed in time, so the audio is silenced. It is never
+            // blocked: the digits would wait for the missing packets and be sent later.
+            let has_events = partner.mode.is_some_and(|mode| mode.has_events);
+            let is_silenced = partner.hides_digits && !has_events;
+            return [
+                !is_silenced,
+                receives && !partner.hides_digits,
+                receives || is_silenced,
+            ];
+        }
+
+        let is_sending_digit = self.table.digit_source.is_some_and(|(to, _)| to == line);
+        let source = if receives {
+            self.table.source(line)
+        } else {
+            None
+        };
+        let passes_digits = is_sending_digit || source.is_some_and(|source| source.sends_digits);
+        [true, passes_digits, is_sending_digit || source.is_some()]
     }
 
     /// Sets the filters so that each UA receives only what it should.
     async fn set_filters(&mut self) -> Result<(), MediaError> {
-        let ends = self.table.ends.clone();
-        for (line, end) in &ends {
-            let receives = end.manner.is_some_and(|mode| mode.listens);
-            let other = end.partner.and_then(|other| ends.get(&other));
-            let gets_digit = self.table.digit_source.is_some_and(|(to, _)| to == *line);
-            let source = self.table.source(*line).filter(|_| receives);
-            let gets_digits = gets_digit || source.is_some_and(|source| source.sends_digits);
-            let alone = [true, gets_digits, gets_digit || source.is_some()];
-            let open = other.map_or(alone, |other| {
-                // In-band tones cannot be removed in time, so the audio is silenced. It is never
-                // blocked: the digits would wait for the missing packets and be sent later.
-                let is_mute = other.hides && !other.manner.is_some_and(|one| one.has_events);
-                [!is_mute, receives && !other.hides, receives || is_mute]
-            });
-            for (at, filter) in FILTERS.into_iter().enumerate() {
-                if open[at] != end.open[at] {
-                    self.set_filter(filter, inner_tag(*line), open[at]).await?;
+        let lines = self.table.lines.clone();
+        for (line, state) in &lines {
+            let open = self.wanted_filters(*line, state);
+            for (index, filter) in FILTERS.into_iter().enumerate() {
+                if open[index] != state.open_filters[index] {
+                    self.set_filter(filter, inner_tag(*line), open[index])
+                        .await?;
                 }
             }
-            self.line_mut(*line)?.open = open;
+            self.line_mut(*line)?.open_filters = open;
         }
+
         Ok(())
     }
 
@@ -165,7 +191,8 @@ impl Lines<'_> {
         mode: StreamMode,
         events: u8,
     ) -> Result<Value, MediaError> {
-        let (to, law) = (self.table.destination(line), self.table.law());
+        let to = self.table.destination(line);
+        let law = self.table.law();
         let to = self.table.replaced.get(&to).copied().unwrap_or(to);
         let answer = json!({
             "from-tag": ua_tag(line), "to-tag": inner_tag(line),
@@ -177,9 +204,10 @@ impl Lines<'_> {
 
     /// Makes the inner end send to its current destination, unless the UA has yet to answer.
     async fn connect_inner(&mut self, line: LineId) -> Result<Value, MediaError> {
-        let Some(mode) = self.line_mut(line)?.manner else {
+        let Some(mode) = self.line_mut(line)?.mode else {
             return Ok(Value::Null);
         };
+
         let events = self.table.hops.payload_type(line);
         self.answer_from_inner(line, mode, events).await
     }
@@ -187,9 +215,16 @@ impl Lines<'_> {
     /// Submits the UA's offer, and returns the payload type that the engine offers to the inner end
     /// for events.
     async fn submit_offer(&mut self, line: LineId, sdp: &EndpointSdp) -> Result<u8, MediaError> {
-        let mask = Vec::from_iter((!uses_default_payload_type(sdp)).then_some("full"));
+        let mask = if uses_default_payload_type(sdp) {
+            Vec::new()
+        } else {
+            vec!["full"]
+        };
         let mut flags = vec![SAME_PORTS];
-        flags.extend((!sdp.params.has_ice).then_some(STRICT));
+        if !sdp.params.has_ice {
+            flags.push(STRICT);
+        }
+
         let offer = json!({
             "from-tag": ua_tag(line), "to-tag": inner_tag(line), "sdp": sdp.text, "flags": flags,
             "codec": {"mask": mask, "transcode": [self.table.law().name(), "telephone-event"]},
@@ -197,6 +232,7 @@ impl Lines<'_> {
             "ICE": "remove", "ICE-lite": "backward", "DTLS-reverse": "passive",
         });
         let offer = self.session.describe("offer", offer).await?;
+
         event_payload_type(&offer).ok_or_else(|| {
             let reason =
                 "the media engine did not add telephone-event; it needs transcoding support";
@@ -217,6 +253,7 @@ impl Lines<'_> {
             // rtpengine 12.5 alternates between two numbers, and a change needs a new hop.
             offered = self.submit_offer(line, sdp).await?;
         }
+
         let may_use_default = sdp.mode.has_events && uses_default_payload_type(sdp);
         if may_use_default && offered != DEFAULT_PAYLOAD_TYPE && current == DEFAULT_PAYLOAD_TYPE {
             // rtpengine 10.5 accepts the default even if it offered another number. Release 3bb3eee
@@ -228,6 +265,7 @@ impl Lines<'_> {
             }
             offered = self.submit_offer(line, sdp).await?;
         }
+
         Ok(offered)
     }
 
@@ -244,11 +282,10 @@ impl Lines<'_> {
         wanted: Option<HopPlan>,
     ) -> Result<bool, MediaError> {
         let law = self.table.law();
-        (self
-            .table
+        self.table
             .hops
-            .update(&mut self.session, law, lines, wanted))
-        .await
+            .update(&mut self.session, law, lines, wanted)
+            .await
     }
 
     pub(super) fn inner_address(&mut self, line: LineId) -> Result<SocketAddr, MediaError> {
@@ -259,11 +296,13 @@ impl Lines<'_> {
     /// partner.
     async fn replacement(&self, line: LineId) -> Result<Option<SocketAddr>, MediaError> {
         let expected = self.table.destination(line);
-        let partner = self.table.ends.get(&line).and_then(|end| end.partner);
+        let partner = self.table.lines.get(&line).and_then(|state| state.partner);
         let has_stream = |line| self.table.streams_of(line).next().is_some();
-        if !has_stream(line) && !partner.is_some_and(has_stream) || expected == DISCARD_ADDR {
+        let has_any_stream = has_stream(line) || partner.is_some_and(has_stream);
+        if !has_any_stream || expected == DISCARD_ADDR {
             return Ok(None);
         }
+
         let actual = self.session.remote_address(&inner_tag(line)).await?;
         Ok(actual.filter(|actual| *actual != expected))
     }
@@ -274,14 +313,19 @@ impl Lines<'_> {
             return Ok(true);
         }
         match self.table.wanted_bot_hop(line) {
-            Some(plan) => (self.table.hops.is_replaced(&self.session, plan.lines[0])).await,
+            Some(plan) => {
+                self.table
+                    .hops
+                    .is_replaced(&self.session, plan.lines[0])
+                    .await
+            }
             None => Ok(false),
         }
     }
 
     /// Keeps this step from attaching a replaced stream again (SIP.md S12).
     pub(super) async fn keep_replacements(&mut self) {
-        for line in Vec::from_iter(self.table.ends.keys().copied()) {
+        for line in Vec::from_iter(self.table.lines.keys().copied()) {
             // The step itself detects a failed engine.
             if let Ok(Some(actual)) = self.replacement(line).await {
                 self.table
@@ -336,6 +380,7 @@ impl Lines<'_> {
         self.connect_inner(line).await.map(drop)
     }
 
+    /// Submits the UA's offer, and returns the answer for it.
     pub(super) async fn answer(
         &mut self,
         line: LineId,
@@ -344,19 +389,23 @@ impl Lines<'_> {
         if self.table.is_empty() {
             self.table.is_alaw = sdp.payload_types.contains(&8);
         }
-        let is_reoffer = self.line_mut(line).is_ok_and(|end| end.manner.is_some());
+
+        let is_reoffer = self.line_mut(line).is_ok_and(|state| state.mode.is_some());
         let events = self.negotiate_events(line, &sdp, is_reoffer).await?;
         if self.line_mut(line).is_err() {
             // The engine knows the inner end's tag only after an answer.
             self.answer_from_inner(line, sdp.mode, events).await?;
         }
+
         let is_renumbered = !uses_default_payload_type(&sdp);
-        let end = self.record_line(line, sdp.params.layout).await?;
-        end.manner = Some(sdp.mode);
-        let (hides, partner) = (end.hides, end.partner);
+        let state = self.record_line(line, sdp.params.layout).await?;
+        state.mode = Some(sdp.mode);
+        let hides = state.hides_digits;
+        let partner = state.partner;
         if hides && !is_reoffer {
             self.set_filter("block DTMF", ua_tag(line), false).await?;
         }
+
         self.table.hops.set_payload_type(line, events);
         self.set_filters().await?;
         if self.update_hop(line).await?
@@ -364,17 +413,20 @@ impl Lines<'_> {
         {
             self.connect_inner(partner).await?;
         }
+
         let response = self.connect_inner(line).await?;
         let answer = response["sdp"].as_str().unwrap_or_default();
+
         // Another engine restarts the rollover counter, so it may reuse the key only with new SSRCs
         // (RFC 3711 9.1). rtpengine 10.5 picks them when it renumbers payload types.
         let key = match answer.lines().find(|line| line.starts_with("a=crypto:")) {
             Some(key) if is_renumbered && self.replaces_ssrcs(line).await? => Some(key.to_owned()),
             key => key.and_then(with_new_key),
         };
-        let end = self.line_mut(line)?;
-        end.key = key;
-        Ok(end.frame.answer(answer))
+
+        let state = self.line_mut(line)?;
+        state.key = key;
+        Ok(state.layout.answer(answer))
     }
 
     /// Returns whether the engine gives transcoded streams their own SSRCs, as 10.5 does and 12.5
@@ -384,16 +436,19 @@ impl Lines<'_> {
         Ok(stream.get("stats").is_some() && stream.get("stats_out").is_none())
     }
 
+    /// Returns an offer for the UA. For an existing line, it has the line's current parameters.
     pub(super) async fn offer(
         &mut self,
         line: LineId,
-        (media_profile, is_v6): (MediaProfile, bool),
+        media_profile: MediaProfile,
+        is_v6: bool,
     ) -> Result<String, MediaError> {
         if self.line_mut(line).is_ok()
             && let Some(current) = self.connect_inner(line).await?["sdp"].as_str()
         {
-            return Ok(self.line_mut(line)?.frame.offer(current));
+            return Ok(self.line_mut(line)?.layout.offer(current));
         }
+
         let profile = match media_profile {
             MediaProfile::Rtp => "RTP/AVP",
             MediaProfile::Srtp => "RTP/SAVP",
@@ -404,6 +459,7 @@ impl Lines<'_> {
             .await
     }
 
+    /// Makes an offer from the inner end, and returns the engine's SDP for the UA.
     pub(super) async fn first_offer(
         &mut self,
         line: LineId,
@@ -418,6 +474,7 @@ impl Lines<'_> {
             "rtcp-mux": [if params.is_muxed { "require" } else { "demux" }],
             "ICE": if params.has_ice { "force" } else { "remove" }, "ICE-lite": "forward",
         });
+
         // rtpengine 10.5 tags the UA at once. Later engines wait for its answer, and would start
         // another branch if a repeated offer had the unknown tag.
         if self.line_mut(line).is_err() {
@@ -432,6 +489,7 @@ impl Lines<'_> {
             )
             .into();
         }
+
         if params.has_dtls {
             let hash = ["sha-256", "sha-384"][usize::from(self.table.has_other_digest)];
             offer["DTLS-fingerprint"] = hash.into();
@@ -439,11 +497,17 @@ impl Lines<'_> {
         } else {
             offer["DTLS"] = "off".into();
         }
+
         let offer = self.session.describe("offer", offer).await?;
-        let is_other = |line: &str, key| line.starts_with("a=crypto:") && line.trim_end() != key;
-        let stays = |line: &&str| !params.key.as_deref().is_some_and(|key| is_other(line, key));
-        let offer: String = offer.split_inclusive('\n').filter(stays).collect();
+
+        // If a key must be kept, it is the only one that is offered.
+        let is_kept = |attribute: &&str| match &params.key {
+            Some(key) => !attribute.starts_with("a=crypto:") || attribute.trim_end() == key,
+            None => true,
+        };
+        let offer: String = offer.split_inclusive('\n').filter(is_kept).collect();
         let offer = params.layout.offer(&offer);
+
         self.record_line(line, params.layout).await?.key = params.key;
         self.set_filters().await?;
         Ok(offer)
@@ -456,44 +520,59 @@ impl Lines<'_> {
         line: LineId,
         sdp: EndpointSdp,
     ) -> Result<(), MediaError> {
-        if self.line_mut(line)?.manner.is_none() {
+        if self.line_mut(line)?.mode.is_none() {
             let answer = json!({
                 "from-tag": inner_tag(line), "to-tag": ua_tag(line), "sdp": sdp.text,
                 "flags": [SAME_PORTS],
             });
             self.session.ask("answer", answer).await?;
         }
+
         self.answer(line, sdp).await.map(drop)
     }
 
-    pub(super) async fn join(
-        &mut self,
-        [a, b]: [LineId; 2],
-        joins: bool,
-    ) -> Result<(), MediaError> {
-        self.line_mut(b)?;
-        self.line_mut(a)?.partner = joins.then_some(b);
-        self.line_mut(b)?.partner = joins.then_some(a);
-        if !joins {
-            // Close the filters before an inner end sends to itself.
-            self.set_filters().await?;
-        }
-        self.update_hop(a).await?;
-        self.update_hop(b).await?;
-        self.connect_inner(a).await?;
-        self.connect_inner(b).await?;
+    pub(super) async fn bridge(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
+        // Neither line changes unless both exist.
+        self.line_mut(other)?;
+        self.line_mut(one)?.partner = Some(other);
+        self.line_mut(other)?.partner = Some(one);
+
+        self.reconnect_pair(one, other).await
+    }
+
+    pub(super) async fn separate(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
+        // Neither line changes unless both exist.
+        self.line_mut(other)?;
+        self.line_mut(one)?.partner = None;
+        self.line_mut(other)?.partner = None;
+
+        // Close the filters before an inner end sends to itself.
+        self.set_filters().await?;
+        self.reconnect_pair(one, other).await
+    }
+
+    /// Connects two lines whose partners have changed to their new destinations.
+    async fn reconnect_pair(&mut self, one: LineId, other: LineId) -> Result<(), MediaError> {
+        self.update_hop(one).await?;
+        self.update_hop(other).await?;
+        self.connect_inner(one).await?;
+        self.connect_inner(other).await?;
+
         self.set_filters().await
     }
 
+    /// Sets whether the UA's digits are kept from its partner and its streams.
     pub(super) async fn hide(&mut self, line: LineId, hides: bool) -> Result<(), MediaError> {
-        let end = self.line_mut(line)?;
-        end.hides = hides;
-        let is_answered = end.manner.is_some();
+        let state = self.line_mut(line)?;
+        state.hides_digits = hides;
+        let is_answered = state.mode.is_some();
+
         match self.set_filter("block DTMF", ua_tag(line), !hides).await {
             // The engine may not know the tag yet. `answer` then blocks the digits.
             Err(MediaError::Refused(_)) if !is_answered => {}
             result => result?,
         }
+
         self.set_filters().await
     }
 
@@ -502,24 +581,28 @@ impl Lines<'_> {
     pub(super) async fn send_digit(
         &mut self,
         line: LineId,
-        (digit, ms): (char, u16),
+        digit: char,
+        duration_ms: u16,
         sequence: &mut u16,
     ) -> Result<(), MediaError> {
         let failed = |error| MediaError::Refused(format!("cannot send RTP to the engine: {error}"));
         let inner = self.line_mut(line)?.inner;
         let (sender, source) = DtmfSender::connect(inner).await.map_err(failed)?;
+
         // A successor that repeats the step has another address.
         self.session.vary_cookies(source);
         self.table.digit_source = Some((line, source));
         self.connect_inner(line).await?;
         self.set_filters().await?;
+
         let stream = DigitStream {
             ssrc: hash(&[self.session.key.to_string().as_bytes(), &line.to_be_bytes()]) as u32,
             sequence,
             law: self.table.law(),
             event_payload_type: self.table.hops.payload_type(line),
         };
-        let sent = sender.send(stream, digit, ms).await;
+        let sent = sender.send(stream, digit, duration_ms).await;
+
         self.table.digit_source = None;
         self.set_filters().await?;
         self.connect_inner(line).await?;
@@ -551,6 +634,7 @@ impl Lines<'_> {
             }
             None => return Ok(()),
         };
+
         if copy.is_playing && !is_copied {
             self.stop_tag(&prompt_copy::tag(line)).await?;
         }
@@ -568,12 +652,13 @@ impl Lines<'_> {
         for (id, _) in Vec::from_iter(self.table.streams_of(line)) {
             self.table.set_stream(id, None);
         }
+
         self.set_hop([line; 2], None).await?;
         if self.table.prompt_copies.remove(&line).is_some() {
             PromptCopy::delete(&mut self.session, line).await?;
         }
 
-        if self.table.ends.remove(&line).is_some() {
+        if self.table.lines.remove(&line).is_some() {
             self.table.hops.set_payload_type(line, DEFAULT_PAYLOAD_TYPE);
             // The engine may not know the tag of a UA that has not answered.
             let tag = json!({"from-tag": inner_tag(line), "delete-delay": 0});
@@ -586,18 +671,21 @@ impl Lines<'_> {
     pub(super) async fn record(&mut self) -> Result<String, MediaError> {
         self.session.ask("start recording", json!({})).await?;
         self.table.is_recording = true;
+
         for id in self.table.streams.clone().into_keys() {
             let line = self.table.attachment(id).line;
             if self.update_hop(line).await? {
                 self.connect_inner(line).await?;
             }
         }
+
         // Only the response to an SDP command includes the file name.
-        for line in self.table.ends.clone().into_keys() {
+        for line in self.table.lines.clone().into_keys() {
             if let Some(path) = self.connect_inner(line).await?["recordings"][0].as_str() {
                 return Ok(path.to_owned());
             }
         }
+
         self.session.ask("stop recording", json!({})).await?;
         let reason = "the media engine needs --recording-dir and --recording-method=pcap";
         Err(MediaError::Refused(reason.into()))

@@ -6,32 +6,52 @@ use crate::util::metrics::MetricsWriter;
 pub fn render(engines: &[EngineReport]) -> String {
     let mut text = MetricsWriter::default();
     let mut metric = |name, help, value: fn(&EngineReport) -> u64| {
-        let samples = Vec::from_iter(engines.iter().map(|one| (&one.engine, value(one))));
+        let samples = Vec::from_iter(engines.iter().map(|report| (&report.engine, value(report))));
         if !samples.is_empty() {
             text.labelled(name, help, "engine", &samples);
         }
     };
-    let help = "1 if the engine responds.";
-    metric("media_up", help, |one| one.up.into());
-    let help = "1 if DTMF events can arrive.";
-    metric("media_connected", help, |one| one.connected.into());
-    let help = "1 if the engine is draining.";
-    metric("media_draining", help, |one| {
-        (one.drain.draining || one.capacity == Capacity::Zero).into()
+
+    metric("media_up", "1 if the engine responds.", |report| {
+        report.up.into()
     });
-    let help = "1 if the engine rejects new sessions.";
-    metric("media_full", help, |one| {
-        (one.capacity != Capacity::Available).into()
+    metric(
+        "media_connected",
+        "1 if DTMF events can arrive.",
+        |report| report.connected.into(),
+    );
+    metric("media_draining", "1 if the engine is draining.", |report| {
+        (report.drain.draining || report.capacity == Capacity::Zero).into()
     });
-    let help = "This node's calls on the engine.";
-    metric("media_calls", help, |one| one.calls);
-    let help = "Engine failures detected.";
-    metric("media_deaths_total", help, |one| one.deaths);
-    let help = "Commands that it rejected.";
-    metric("media_refused_total", help, |one| one.refused);
-    let help = "DTMF digits received.";
-    metric("media_keys_total", help, |one| one.keys);
-    let help = "Orphaned sessions deleted.";
-    metric("media_swept_total", help, |one| one.swept);
+    metric(
+        "media_full",
+        "1 if the engine rejects new sessions.",
+        |report| (report.capacity != Capacity::Available).into(),
+    );
+    metric(
+        "media_calls",
+        "This node's calls on the engine.",
+        |report| report.calls,
+    );
+
+    metric(
+        "media_deaths_total",
+        "Engine failures detected.",
+        |report| report.deaths,
+    );
+    metric(
+        "media_refused_total",
+        "Commands that it rejected.",
+        |report| report.refused,
+    );
+    metric("media_keys_total", "DTMF digits received.", |report| {
+        report.keys
+    });
+    metric(
+        "media_swept_total",
+        "Orphaned sessions deleted.",
+        |report| report.swept,
+    );
+
     text.text
 }

@@ -14,6 +14,7 @@ mod hop;
 mod inactivity;
 mod line_table;
 mod lines;
+mod memo;
 pub mod metrics;
 mod ng;
 mod orphan_cleanup;
@@ -53,6 +54,7 @@ fn hash(parts: &[&[u8]]) -> u64 {
         hash.write(part);
         hash.write_u8(0);
     }
+
     hash.finish()
 }
 

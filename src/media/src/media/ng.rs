@@ -43,16 +43,20 @@ pub(super) struct NgClient {
 }
 
 /// Removes a cookie from the pending table when dropped.
-struct PendingGuard<'a>(&'a NgClient, &'a str, watch::Receiver<Option<Value>>);
+struct PendingGuard<'a> {
+    client: &'a NgClient,
+    cookie: &'a str,
+    response: watch::Receiver<Option<Value>>,
+}
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        let mut waiting = locked(&self.0.waiting);
+        let mut waiting = locked(&self.client.waiting);
         if waiting
-            .get(self.1)
-            .is_some_and(|all| all.receiver_count() == 1)
+            .get(self.cookie)
+            .is_some_and(|sender| sender.receiver_count() == 1)
         {
-            waiting.remove(self.1);
+            waiting.remove(self.cookie);
         }
     }
 }
@@ -98,7 +102,8 @@ impl NgClient {
             .await;
 
         if response["result"] == "ok" {
-            let (mut min, elapsed) = (locked(&self.min_round_trip), sent_at.elapsed());
+            let mut min = locked(&self.min_round_trip);
+            let elapsed = sent_at.elapsed();
             *min = Some(min.unwrap_or(elapsed).min(elapsed));
         }
         response
@@ -109,26 +114,35 @@ impl NgClient {
         if message.len() > DATAGRAM_MAX {
             return serde_json::json!({"result": "error", "error-reason": "command too large"});
         }
+
         let response = locked(&self.waiting)
             .entry(cookie.to_owned())
             .or_default()
             .subscribe();
-        let mut pending = PendingGuard(self, cookie, response);
-        let mut span = RETRANSMIT;
+        let mut pending = PendingGuard {
+            client: self,
+            cookie,
+            response,
+        };
+
+        let mut retransmit_after = RETRANSMIT;
         loop {
             // A send error is treated as packet loss.
             let (to, socket) = self.peer.borrow().clone();
             let _ = socket.send_to(message, to).await;
-            if let Ok(Ok(response)) = timeout(span, pending.2.wait_for(Option::is_some)).await {
+            if let Ok(Ok(response)) =
+                timeout(retransmit_after, pending.response.wait_for(Option::is_some)).await
+            {
                 return response.clone().unwrap_or_default();
             }
-            span = RETRANSMIT_MAX.min(span * 2);
+            retransmit_after = RETRANSMIT_MAX.min(retransmit_after * 2);
         }
     }
 
     /// Dispatches responses to pending requests, for as long as it is polled.
     pub(super) async fn listen(&self) {
-        let (mut buffer, mut peer) = (vec![0; DATAGRAM_MAX], self.peer.subscribe());
+        let mut buffer = vec![0; DATAGRAM_MAX];
+        let mut peer = self.peer.subscribe();
         loop {
             let (to, socket) = peer.borrow_and_update().clone();
             let received = tokio::select! {
@@ -139,6 +153,7 @@ impl NgClient {
                 sleep(RETRANSMIT).await;
                 continue;
             };
+
             if from == to
                 && let Some((cookie, response, _)) = bencode::read(&buffer[..length])
             {

@@ -19,12 +19,14 @@ use super::{Engine, locked};
 use crate::log;
 use crate::node::Node;
 
+/// Deletes the sessions that two consecutive scans have found orphaned.
 pub(super) async fn sweep(engine: Arc<Engine>, node: Node) {
-    let mut before = HashSet::new();
+    let mut previous = HashSet::new();
     loop {
         sleep(engine.config.sweep).await;
         let orphans = find_orphans(&engine, &node).await.unwrap_or_default();
-        for key in orphans.intersection(&before) {
+
+        for key in orphans.intersection(&previous) {
             let delete = json!({"command": "delete", "delete-delay": 0});
             if engine.request_uncached(*key, delete).await.is_ok() {
                 engine.swept.fetch_add(1, Relaxed);
@@ -34,7 +36,8 @@ pub(super) async fn sweep(engine: Arc<Engine>, node: Node) {
                 );
             }
         }
-        before = orphans;
+
+        previous = orphans;
     }
 }
 
@@ -49,6 +52,7 @@ async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
     if first.is_some_and(|first| first != view.me) || !reaches_all_members(node).await {
         return None;
     }
+
     let mut orphans = HashSet::new();
     for key in timeout(engine.config.sweep, list(engine)).await.ok()?? {
         let is_ours = locked(&engine.own_calls).contains(&key);
@@ -57,25 +61,33 @@ async fn find_orphans(engine: &Engine, node: &Node) -> Option<HashSet<CallId>> {
             orphans.insert(key);
         }
     }
+
     reaches_all_members(node).await.then_some(orphans)
 }
 
 /// Returns whether all members are reachable, so that no call can be on an unreachable one.
 async fn reaches_all_members(node: &Node) -> bool {
     let view = node.view();
-    let others = view.live().map(|one| one.id).filter(|id| *id != view.me);
+    let others = view
+        .live()
+        .map(|member| member.id)
+        .filter(|id| *id != view.me);
     let others: Vec<_> = others.collect();
     for other in &others {
-        if node
+        let response = node
             .query_member(other.node, Bytes::from_static(b"{}"))
-            .await
-            .is_err()
-        {
+            .await;
+        if response.is_err() {
             return false;
         }
     }
+
     let shards = node.query_shards(ControlRequest::Summary).await;
-    let in_majority = |one: &ControlResponse| matches!(one, ControlResponse::Summary(shard) if shard.in_minority == 0);
+    let in_majority = |response: &ControlResponse| match response {
+        ControlResponse::Summary(shard) => shard.in_minority == 0,
+        _ => false,
+    };
+
     // A member that started isolated regards itself as the whole cluster.
     let is_alone = others.is_empty() && node.cluster_addr().is_some();
     !is_alone && !shards.is_empty() && shards.iter().all(in_majority)

@@ -70,18 +70,21 @@ fn warning(text: &(impl ToString + ?Sized)) -> Problem {
 
 async fn check_engine(config: &EngineConfig, records: bool) -> Result<(), Problem> {
     let config = resolve(config).await.map_err(|error| warning(&error))?;
+
     let ping = ping_once(config.ng, "preflight");
     if !matches!(timeout(TIMEOUT, ping).await, Ok(Ok(()))) {
         return Err(warning(
             "no response; start rtpengine with --listen-ng on this address, and allow UDP to it",
         ));
     }
+
     let Ok(Ok(mut reports)) = timeout(TIMEOUT, TcpStream::connect(config.ng_tcp)).await else {
         return Err(warning(
             "cannot connect to ng_tcp, so no DTMF; start rtpengine with --listen-tcp-ng and \
              --dtmf-log-ng-tcp",
         ));
     };
+
     let engine = Engine::open(&config, "preflight").await;
     let engine = Arc::new(engine.map_err(|error| warning(&error))?);
     tokio::select! {
@@ -101,6 +104,7 @@ async fn test_call(
         session: EngineSession::for_test_call(engine),
         table: &mut LineTable::default(),
     };
+
     let call = async {
         set_up(engine, &mut lines).await?;
         if records {
@@ -108,10 +112,11 @@ async fn test_call(
         }
         check_dtmf(&lines.session, reports).await
     };
+
     let result = timeout(CALL_TIMEOUT, call).await;
     let _ = timeout(TIMEOUT, lines.session.free(0)).await;
-    let late = "it responds to pings, but not to the commands of a test call";
-    result.unwrap_or_else(|_| Err(Problem::Failure(late.into())))?;
+    let timed_out = "it responds to pings, but not to the commands of a test call";
+    result.unwrap_or_else(|_| Err(Problem::Failure(timed_out.into())))?;
 
     if sender::drops_fragments(engine).await {
         return Err(warning(sender::FRAGMENTS_DROPPED));
@@ -122,19 +127,22 @@ async fn test_call(
 /// Answers a caller, plays a prompt, dials a callee with the other G.711 law, and bridges the two.
 async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), MediaError> {
     let sdp = |law| EndpointSdp::parse(&inner_sdp(DISCARD_ADDR, law, &[EVENTS], "a=sendrecv"), &[]);
+
     let answer = lines.answer(1, sdp(Law::Pcmu)?).await?;
     if event_payload_type(&answer) != Some(EVENTS) {
         let reason = "the media engine's answer lacks the offered telephone-event";
         return Err(MediaError::Refused(reason.into()));
     }
+
     // From 12.5, the engine can crash if `stop media` arrives as it reads the end of a prompt. The
     // repetitions take 32 s, which exceeds `CALL_TIMEOUT`.
     let player = Player::new(engine.clone(), &mut lines.session, ua_tag(1), |_| {});
     player.start_loop(AudioFile::silence(100), 32_000).await?;
     lines.stop(1).await?;
-    lines.offer(2, (MediaProfile::Rtp, false)).await?;
+
+    lines.offer(2, MediaProfile::Rtp, false).await?;
     lines.accept(2, sdp(Law::Pcma)?).await?;
-    lines.join([1, 2], true).await?;
+    lines.bridge(1, 2).await?;
     lines.hide(1, true).await
 }
 
@@ -142,6 +150,7 @@ async fn set_up(engine: &Arc<Engine>, lines: &mut Lines<'_>) -> Result<(), Media
 async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
     let started = RecordingFile::start(lines).await;
     let file = started.map_err(|error| warning(&format!("calls cannot be recorded: {error}")))?;
+
     lines.session.ask("stop recording", json!({})).await?;
     let pcap = file.path(lines.session.engine).unwrap_or_default();
     recording::remove(&pcap).map_err(|error| {
@@ -156,10 +165,12 @@ async fn check_recording(lines: &mut Lines<'_>) -> Result<(), Problem> {
 async fn check_dtmf(session: &EngineSession<'_>, reports: &mut TcpStream) -> Result<(), Problem> {
     let to = session.local_address(&ua_tag(1)).await?;
     let socket = ng::socket(to).await.map_err(|error| warning(&error))?;
+
     let is_reported = tokio::select! {
         () = send_digits(&socket, to) => false,
         is_reported = read_report(session, reports) => is_reported,
     };
+
     let stream = session.query_stream(&ua_tag(1)).await?;
     if !is_reported && stream["stats"]["packets"].as_u64() <= Some(0) {
         return Err(warning(&format!(
@@ -183,9 +194,11 @@ async fn send_digits(socket: &UdpSocket, to: SocketAddr) {
             0 => (Law::Pcmu as u8, &[0xff; 160][..]),
             _ => (EVENTS, &[5, 0x8a, 3, 32][..]),
         };
+
         let header = [[0x80, payload_type], sequence.to_be_bytes()].concat();
         let timestamp = (u32::from(sequence) * 800 + 800).to_be_bytes();
         let packet = [&header, &timestamp[..], b"ssrc", payload].concat();
+
         let _ = socket.send_to(&packet, to).await; // A send error is treated as packet loss.
         sleep(Duration::from_millis(20)).await;
     }
@@ -193,9 +206,11 @@ async fn send_digits(socket: &UdpSocket, to: SocketAddr) {
 
 /// Returns true when the engine reports a digit of this call, and false if the connection ends.
 async fn read_report(session: &EngineSession<'_>, reports: &mut TcpStream) -> bool {
-    let (engine, mut buffer) = (session.engine, Vec::new());
+    let engine = session.engine;
+    let mut buffer = Vec::new();
     let ping = bencode::write(&engine.ng.new_cookie(), &json!({"command": "ping"}));
     let _ = reports.write_all(&ping).await; // The read fails too.
+
     while reports
         .read_buf(&mut buffer)
         .await

@@ -51,6 +51,7 @@ impl PromptCopy {
         let address = session.local_address(&tag(line)).await?;
         fields["sdp"] = sdp(address).into();
         session.ask("answer", fields).await?;
+
         Ok(Self {
             address,
             is_playing: false,

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::line_table::LineTable;
 use super::lines::Lines;
-use super::stream::conference::recording::RoomFiles;
+use super::stream::conference::recording::{RoomFile, RoomFiles};
 use super::{Engine, EngineId, EngineSession, Engines, MediaError};
 use crate::audio::mixdown::Mixdown;
 use crate::audio::pcap::Selection;
@@ -34,11 +34,12 @@ use crate::log;
 use crate::remote::{RemoteApp, RemoteApps};
 use crate::util::spawn_blocking;
 
-/// The MiB of WAV files that may be in memory at once, for webhook applications, whose requests are
-/// signed. A larger file is alone.
+/// The limit on the WAV files that are in memory at once, in MiB. A webhook application needs the
+/// whole file in memory, because its requests are signed. A larger file takes the whole limit.
 const MEMORY_MB: u32 = 256;
-/// What an upload counts for that is mixed or streamed.
+/// The share of that limit that an upload takes while it is mixed or streamed.
 const STREAMING_MB: u32 = 4;
+/// The limit on each of a recording's lists of addresses.
 const SOURCES_MAX: usize = 64;
 const RESPONSE_MAX: usize = 65_536;
 /// The time in which a room's host has written its last audio.
@@ -47,17 +48,15 @@ const FLUSH_TIME: Duration = Duration::from_secs(1);
 const LOOKUP_TIME: Duration = Duration::from_millis(200);
 
 /// The location of a recording, and the streams in it to mix.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub(super) struct RecordingFile {
     pub(super) engine: EngineId,
     /// Its path on the engine's host.
-    file: String,
+    pub(super) file: String,
     /// The addresses of the inner ends, which send their UAs' audio.
-    voices: Vec<SocketAddr>,
-    /// The inner end of each line when the file was started. The frozen layout lacks it.
-    #[serde(skip)]
+    pub(super) sources: Vec<SocketAddr>,
+    /// The inner end of each line when the file was started.
     pub(super) lines: BTreeMap<LineId, SocketAddr>,
-    #[serde(skip)]
     pub(super) side_streams: SideStreams,
 }
 
@@ -88,8 +87,10 @@ fn add_new<T: PartialEq>(list: &mut Vec<T>, items: impl Iterator<Item = T>) {
 /// The JSON of [`RecordingDelivery::place`].
 #[derive(Serialize, Deserialize)]
 struct Place {
-    #[serde(flatten)]
-    file: RecordingFile,
+    engine: EngineId,
+    file: String,
+    #[serde(rename = "voices")]
+    sources: Vec<SocketAddr>,
     #[serde(default)]
     lines: Vec<(LineId, SocketAddr)>,
     #[serde(default, skip_serializing_if = "SideStreams::is_empty")]
@@ -97,11 +98,14 @@ struct Place {
 }
 
 impl RecordingFile {
+    /// Encodes it for [`RecordingDelivery::place`].
     pub(super) fn into_place(self) -> String {
         let place = Place {
-            lines: self.lines.clone().into_iter().collect(),
-            side_streams: self.side_streams.clone(),
-            file: self,
+            engine: self.engine,
+            file: self.file,
+            sources: self.sources,
+            lines: self.lines.into_iter().collect(),
+            side_streams: self.side_streams,
         };
         json!(place).to_string()
     }
@@ -110,28 +114,32 @@ impl RecordingFile {
     pub(super) fn locate(engines: &Engines, place: &str) -> Result<(Self, PathBuf), BoxError> {
         let place: Place = serde_json::from_str(place)?;
         let file = Self {
+            engine: place.engine,
+            file: place.file,
+            sources: place.sources,
             lines: place.lines.into_iter().collect(),
             side_streams: place.side_streams,
-            ..place.file
         };
+
         let path = engines
             .by_id(file.engine)
-            .and_then(|engine| file.path(engine));
-        Ok((
-            file,
-            path.ok_or("the recording's engine is not in this node's [[media]]")?,
-        ))
+            .and_then(|engine| file.path(engine))
+            .ok_or("the recording's engine is not in this node's [[media]]")?;
+        Ok((file, path))
     }
 
     /// Selects the audio of one line, or of the whole call.
     pub(super) fn selection(&self, line: Option<LineId>, has_prompts: bool) -> Selection {
         let audio = match line.map(|line| self.lines.get(&line)) {
-            None => Selection::of_sources(self.voices.clone()),
+            None => Selection::of_sources(self.sources.clone()),
             Some(Some(inner)) => Selection::of_line(*inner),
             Some(None) => Selection::default(),
         };
-        let prompts = self.side_streams.prompts.iter();
-        let prompts = prompts.filter(|(to, _)| has_prompts && line.is_none_or(|line| line == *to));
+        let prompts = self
+            .side_streams
+            .prompts
+            .iter()
+            .filter(|(to, _)| has_prompts && line.is_none_or(|line| line == *to));
 
         Selection {
             prompts: prompts.map(|(_, source)| *source).collect(),
@@ -146,18 +154,23 @@ impl RecordingFile {
         let recording = Self {
             engine: engine.id(),
             file: lines.record().await?,
-            voices: Vec::new(),
-            lines: (lines.table.ends.iter())
-                .map(|(line, end)| (*line, end.inner))
+            sources: Vec::new(),
+            lines: lines
+                .table
+                .lines
+                .iter()
+                .map(|(line, state)| (*line, state.inner))
                 .collect(),
             side_streams: SideStreams::default(),
         };
+
         let pcap = recording.path(engine);
         let shown = pcap.clone().unwrap_or_else(|| (&recording.file).into());
         let opened = spawn_blocking(move || File::open(pcap.ok_or(ErrorKind::InvalidFilename)?));
         let Err(error) = opened.await.map_err(io::Error::other).flatten() else {
             return Ok(recording);
         };
+
         lines.session.ask("stop recording", json!({})).await?;
         Err(MediaError::Refused(format!(
             "cannot read {}: {error}; recording_dir in [[media]] must be the engine's \
@@ -170,6 +183,7 @@ impl RecordingFile {
     /// 12.5 writes all recordings of a call to one path. A successor may repeat the task.
     pub(super) async fn stop(self, mut session: EngineSession<'_>, task: u32) -> Self {
         let is_stopped = session.ask("stop recording", json!({})).await.is_ok();
+
         let renamed = Self {
             file: format!("{}-{task}.pcap", self.file.trim_end_matches(".pcap")),
             ..self.clone()
@@ -177,6 +191,7 @@ impl RecordingFile {
         let Some((from, to)) = self.path(session.engine).zip(renamed.path(session.engine)) else {
             return self;
         };
+
         let is_renamed = if is_stopped {
             let result = spawn_blocking(move || rename_once(&from, &to)).await;
             let result = result.map_err(io::Error::other).flatten();
@@ -188,31 +203,37 @@ impl RecordingFile {
             let found = timeout(LOOKUP_TIME, spawn_blocking(move || to.exists())).await;
             matches!(found, Ok(Ok(true)))
         };
+
         if is_renamed { renamed } else { self }
     }
 
     /// Notes the addresses that the call uses now.
     pub(super) fn add_sources(&mut self, table: &LineTable) {
-        add_new(&mut self.voices, table.audio_sources());
+        add_new(&mut self.sources, table.audio_sources());
 
-        let copies = table.prompt_copies.iter();
-        let prompts = copies.map(|(line, copy)| (*line, copy.address));
+        let prompts = table
+            .prompt_copies
+            .iter()
+            .map(|(line, copy)| (*line, copy.address));
         add_new(&mut self.side_streams.prompts, prompts);
 
-        let lines = table.ends.keys();
-        let bot_hops = lines.filter_map(|line| table.bot_hop_addresses(*line));
+        let bot_hops = table
+            .lines
+            .keys()
+            .filter_map(|line| table.bot_hop_addresses(*line));
         add_new(&mut self.side_streams.bot_hops, bot_hops.flatten());
     }
 
     /// Returns the pcap's path on this member. Returns `None` if the engine named any other kind of
     /// file.
     pub(super) fn path(&self, engine: &Engine) -> Option<PathBuf> {
-        let (theirs, name) = self.file.rsplit_once("/pcaps/")?;
+        let (engine_dir, name) = self.file.rsplit_once("/pcaps/")?;
         let dir = engine
             .config
             .recording_dir
             .as_deref()
-            .unwrap_or(Path::new(theirs));
+            .unwrap_or(Path::new(engine_dir));
+
         let is_ours = name.starts_with(&engine.prefix) && name.ends_with(".pcap");
         (is_ours && !name.contains('/')).then(|| dir.join("pcaps").join(name))
     }
@@ -221,8 +242,9 @@ impl RecordingFile {
 /// Returns the paths that a pcap's metadata can have. It stays in `tmp` if the engine has crashed.
 fn metadata(pcap: &Path) -> [PathBuf; 2] {
     let stem = pcap.file_stem().unwrap_or_default().display();
-    [("metadata", "txt"), ("tmp", "tmp")]
-        .map(|(dir, end)| pcap.with_file_name(format!("../{dir}/rtpengine-meta-{stem}.{end}")))
+    [("metadata", "txt"), ("tmp", "tmp")].map(|(dir, extension)| {
+        pcap.with_file_name(format!("../{dir}/rtpengine-meta-{stem}.{extension}"))
+    })
 }
 
 /// Renames a pcap and its metadata, unless a previous owner has done so.
@@ -230,10 +252,12 @@ fn rename_once(from: &Path, to: &Path) -> io::Result<()> {
     if to.try_exists()? {
         return Ok(());
     }
+
     fs::rename(from, to)?;
     for (from, to) in metadata(from).iter().zip(metadata(to)) {
         let _ = fs::rename(from, to);
     }
+
     Ok(())
 }
 
@@ -248,7 +272,7 @@ pub(super) fn remove(pcap: &Path) -> io::Result<()> {
 /// Runs the task [`DELIVER`](callring_apps::media_commands::DELIVER).
 pub(super) struct RecordingUploader {
     engines: Engines,
-    exchange: Arc<RemoteApps>,
+    apps: Arc<RemoteApps>,
     memory: Semaphore,
 }
 
@@ -274,10 +298,10 @@ impl<'a> Part<'a> {
 }
 
 impl RecordingUploader {
-    pub(super) const fn new(engines: Engines, exchange: Arc<RemoteApps>) -> Self {
+    pub(super) const fn new(engines: Engines, apps: Arc<RemoteApps>) -> Self {
         Self {
             engines,
-            exchange,
+            apps,
             memory: Semaphore::const_new(MEMORY_MB as usize),
         }
     }
@@ -289,64 +313,77 @@ impl RecordingUploader {
                 .await?;
             return Ok(postcard::to_stdvec(&0_u32)?);
         }
+
         let line = source.leg.map(|leg| leg.line);
         let channels = 1 + u8::from(source.leg.is_some_and(|leg| leg.is_stereo));
         let places = source.earlier.iter().chain([&delivery.place]);
         let app = self.app(&delivery)?;
-        let name = RecordingName::parse(&delivery.name).filter(|_| app.twiml.is_some());
+        let name = match app.twiml {
+            Some(_) => RecordingName::parse(&delivery.name),
+            None => None,
+        };
         let track = name.map_or(Track::Both, |name| name.track);
-        let (mut pcaps, mut files) = (Vec::new(), Vec::new());
+
+        let mut pcaps = Vec::new();
+        let mut files = Vec::new();
         for (index, place) in places.filter(|place| !place.is_empty()).enumerate() {
             let (recording, pcap) = RecordingFile::locate(&self.engines, place)?;
             let path = pcap.clone();
             let opened = spawn_blocking(move || open(&path)).await?;
-            let opened = opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()));
-            let Some(file) = opened? else {
+            let opened =
+                opened.map_err(|error| format!("cannot read {}: {error}", pcap.display()))?;
+            let Some(file) = opened else {
                 let file = pcap.display();
                 log::warn!(key = %run.key, %file, "the recording was already delivered or deleted");
                 return Ok(postcard::to_stdvec(&0_u32)?);
             };
-            if source.paused_files >> index & 1 == 0 {
+
+            let is_paused = source.paused_files >> index & 1 == 1;
+            if !is_paused {
                 let selection = recording.selection(line, source.has_prompts);
                 files.push((Arc::new(file), selection.of_track(track)));
             }
             pcaps.push(pcap);
         }
+
         let pauses_ms = [source.leading_pause_ms, source.trailing_pause_ms];
         let audio = self
             .mix(move || Mixdown::of_pcaps(files, channels, pauses_ms))
-            .await;
-        let audio = audio.map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
-        let ms = u32::try_from(pcm::duration_ms(WAV_HEADER + audio.bytes, channels))?;
+            .await
+            .map_err(|error| format!("cannot read {pcaps:?}: {error}"))?;
+        let duration_ms = u32::try_from(pcm::duration_ms(WAV_HEADER + audio.bytes, channels))?;
+
         let last = pcaps.last().map(PathBuf::as_path);
         let id = format!("{}-{}", run.key, delivery.number);
         if app.config.settings.recordings || !source.is_transcribed {
             self.post(&run, &delivery, Part::of_call(&id), &audio, last)
                 .await?;
         }
+
         let is_saved = source.is_transcribed && app.config.speech.has_recogniser();
-        if let Some(pcap) = last.filter(|_| is_saved) {
-            let (path, pcmu) = (
-                saved_audio_path(pcap, run.key, delivery.number),
-                audio.mono_pcmu(),
-            );
+        if is_saved && let Some(pcap) = last {
+            let path = saved_audio_path(pcap, run.key, delivery.number);
+            let pcmu = audio.mono_pcmu();
             let saved = spawn_blocking(move || save(&path, pcmu)).await?;
             saved
                 .map_err(|error| format!("cannot save audio beside {}: {error}", pcap.display()))?;
         }
+
         pcaps.truncate(pcaps.len().saturating_sub(source.kept));
-        let removed = spawn_blocking(move || pcaps.iter().try_for_each(|one| remove(one)));
+        let removed = spawn_blocking(move || pcaps.iter().try_for_each(|pcap| remove(pcap)));
         if let Err(error) = removed.await? {
             log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
         }
-        Ok(postcard::to_stdvec(&ms)?)
+
+        Ok(postcard::to_stdvec(&duration_ms)?)
     }
 
     fn app(&self, delivery: &RecordingDelivery) -> Result<&RemoteApp, BoxError> {
-        let app = self.exchange.app(&delivery.app);
+        let app = self.apps.app(&delivery.app);
         Ok(app.ok_or("no such application on this node")?)
     }
 
+    /// Runs `measure` on a blocking thread, within the memory limit.
     async fn mix(
         &self,
         measure: impl FnOnce() -> io::Result<Mixdown> + Send + 'static,
@@ -368,14 +405,16 @@ impl RecordingUploader {
             return Ok(()); // The host has reported that it cannot record.
         };
         tokio::time::sleep(FLUSH_TIME).await;
-        let (id, app) = (format!("{id:016x}"), delivery.app.clone());
+
+        let id = format!("{id:016x}");
+        let app = delivery.app.clone();
         let find = move || {
             RoomFiles::find(&dir, &app, &ids, finished)
                 .map_err(|error| format!("cannot read {}: {error}", dir.display()))
         };
 
         for (index, files) in spawn_blocking(find).await?? {
-            let Some((start, first)) = files.0.first().cloned() else {
+            let Some(RoomFile { start_ms, path }) = files.first().cloned() else {
                 continue;
             };
             let files = Arc::new(files);
@@ -383,18 +422,17 @@ impl RecordingUploader {
             let audio = self.mix(move || mixed.mix()).await?;
 
             let key = match index {
-                0 => format!("{id}-{start}"),
-                _ => format!("{id}-{start}-{index}"),
+                0 => format!("{id}-{start_ms}"),
+                _ => format!("{id}-{start_ms}-{index}"),
             };
             let part = Part {
                 key: &key,
                 conference: Some(&id),
                 index,
             };
-            self.post(run, delivery, part, &audio, Some(&first)).await?;
+            self.post(run, delivery, part, &audio, Some(&path)).await?;
 
-            let remove = move || (files.0.iter()).try_for_each(|(_, path)| fs::remove_file(path));
-            if let Err(error) = spawn_blocking(remove).await? {
+            if let Err(error) = spawn_blocking(move || files.remove()).await? {
                 log::warn!(key = %run.key, %error, "cannot delete a delivered recording");
             }
         }
@@ -410,13 +448,17 @@ impl RecordingUploader {
         audio: &Mixdown,
         pcap: Option<&Path>,
     ) -> Result<(), BoxError> {
-        let (app, apps) = (self.app(delivery)?, &*self.exchange);
-        let (id, conference) = (part.key, part.conference);
+        let app = self.app(delivery)?;
+        let id = part.key;
+        let conference = part.conference;
+
         if let Some(twiml) = &app.twiml {
-            let hasher = app.sid_hasher(apps).await;
+            let hasher = app.sid_hasher(&self.apps).await;
             return match conference {
                 Some(id) => {
-                    (twiml.put_room_recording(&hasher, &delivery.name, id, part.index, audio)).await
+                    twiml
+                        .put_room_recording(&hasher, &delivery.name, id, part.index, audio)
+                        .await
                 }
                 None => {
                     twiml
@@ -430,10 +472,12 @@ impl RecordingUploader {
         let mb = u32::try_from(audio.bytes >> 19).unwrap_or(MEMORY_MB);
         let _permit = self.memory.acquire_many(mb.clamp(1, MEMORY_MB)).await;
         let wav = audio.wav().await?;
+
         let url = app.config.recordings.as_ref();
         let url = url.ok_or("the application has no `recordings` URL")?;
         let name = percent_encode(&delivery.name.replace('%', "%25"), b"-_.");
-        let (call, is_last) = (run.key.to_string(), delivery.is_last.to_string());
+        let call = run.key.to_string();
+        let is_last = delivery.is_last.to_string();
         let mut headers = vec![
             ("content-type", "audio/wav"),
             ("callring-call", &call),
@@ -442,6 +486,7 @@ impl RecordingUploader {
             ("idempotency-key", id),
         ];
         headers.extend(conference.map(|id| ("callring-conference", id)));
+
         let response = app
             .outlet
             .post(url, &headers, wav.clone(), RESPONSE_MAX)
@@ -449,14 +494,19 @@ impl RecordingUploader {
         if response.status().is_success() {
             return Ok(());
         }
+
         let error = describe_response(url, &response);
-        let Some(pcap) = pcap.filter(|_| response.status() == StatusCode::PAYLOAD_TOO_LARGE) else {
-            return Err(error.into());
+        let pcap = match pcap {
+            Some(pcap) if response.status() == StatusCode::PAYLOAD_TOO_LARGE => pcap,
+            _ => return Err(error.into()),
         };
-        let (saved, size) = (pcap.with_file_name(format!("{id}.wav")), wav.len());
+
+        let saved = pcap.with_file_name(format!("{id}.wav"));
+        let size = wav.len();
         let file = saved.display().to_string();
         let written = spawn_blocking(move || save(&saved, [Ok(wav)].into_iter())).await?;
         written.map_err(|cause| format!("{error}; cannot save it as {file}: {cause}"))?;
+
         let error = format!(
             "the recording of {size} bytes is saved as {file} and is not sent again; raise the \
              server's size limit: {error}"
@@ -475,9 +525,11 @@ fn save(path: &Path, blocks: impl Iterator<Item = io::Result<impl AsRef<[u8]>>>)
     let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o640);
     let mut file = options.open(path)?;
+
     for block in blocks {
         file.write_all(block?.as_ref())?;
     }
+
     file.sync_all()
 }
 

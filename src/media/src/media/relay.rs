@@ -30,11 +30,11 @@ const SUITES: &str = "AEAD_AES_256_GCM AEAD_AES_128_GCM AES_256_CM_HMAC_SHA1_80 
 const DEFAULT_SUITE: &str = "AES_CM_128_HMAC_SHA1_80";
 
 /// Locates a relay session: a pair of tags in the call's entry on an engine.
-#[derive(Clone, Copy, Serialize)]
-struct Memo {
+#[derive(Clone, Copy)]
+struct RelayMemo {
     engine: EngineId,
     pair: u32,
-    /// Earlier releases omit and ignore it.
+    /// It is `None` for a session that release 3bb3eee has created. That release ignores it.
     branch: Option<Branch>,
 }
 
@@ -47,15 +47,17 @@ struct Branch {
     has_tag: bool,
 }
 
-impl Memo {
+impl RelayMemo {
     /// Returns `None` for the empty memo of a session that does not exist yet.
     fn decode(bytes: &[u8]) -> postcard::Result<Option<Self>> {
         if bytes.is_empty() {
             return Ok(None);
         }
+
         let ((engine, pair), mut suffix) = Suffix::split(bytes)?;
         let branch = suffix.section()?.flatten();
         suffix.finish()?;
+
         Ok(Some(Self {
             engine,
             pair,
@@ -63,15 +65,22 @@ impl Memo {
         }))
     }
 
+    /// Encodes the frozen layout, which is the engine and the pair, and then the branch.
+    fn encode(self) -> postcard::Result<Vec<u8>> {
+        postcard::to_stdvec(&(self.engine, self.pair, self.branch))
+    }
+
+    /// Starts a session. It shares the caller's tag with a `sibling` on the same engine.
     fn new(engine: EngineId, pair: u32, sibling: Option<Self>) -> Self {
-        let sibling = sibling.filter(|one| one.engine == engine);
         let caller = sibling
-            .and_then(|one| one.branch)
-            .map_or(pair, |one| one.caller);
+            .filter(|sibling| sibling.engine == engine)
+            .and_then(|sibling| sibling.branch)
+            .map_or(pair, |branch| branch.caller);
         let branch = Some(Branch {
             caller,
             has_tag: false,
         });
+
         Self {
             engine,
             pair,
@@ -80,7 +89,8 @@ impl Memo {
     }
 
     fn caller_tag(self) -> String {
-        format!("caller-{}", self.branch.map_or(self.pair, |one| one.caller))
+        let caller = self.branch.map_or(self.pair, |branch| branch.caller);
+        format!("caller-{caller}")
     }
 
     fn callee_tag(self) -> String {
@@ -88,16 +98,18 @@ impl Memo {
     }
 
     fn lacks_callee_tag(self) -> bool {
-        self.branch.is_some_and(|one| !one.has_tag)
+        self.branch.is_some_and(|branch| !branch.has_tag)
     }
 }
 
 /// Adds the task that executes a [`RelayRequest`].
 pub(super) fn add(tasks: Tasks, engines: &Engines, prompts: Arc<PromptCache>) -> Tasks {
-    let (engines, errors) = (engines.clone(), tasks.errors().clone());
+    let engines = engines.clone();
+    let errors = tasks.errors().clone();
     let hold = Arc::new(HoldPlayer { prompts, errors });
+
     let tasks = tasks.fenced(&[TASK]);
-    tasks.with(TASK, move |one| run(engines.clone(), hold.clone(), one))
+    tasks.with(TASK, move |task| run(engines.clone(), hold.clone(), task))
 }
 
 /// Plays a route's `hold` file during a redial.
@@ -119,7 +131,8 @@ impl HoldPlayer {
         tag: &str,
         path: &str,
     ) {
-        let (began, key) = (tokio::time::Instant::now(), session.key);
+        let began = tokio::time::Instant::now();
+        let key = session.key;
         if path.is_empty() {
             // This fails if nothing is playing.
             let _ = player::stop(&mut session, tag).await;
@@ -127,7 +140,8 @@ impl HoldPlayer {
         }
 
         let service = Service::new(ServiceKind::Prompt, &path);
-        let (errors, failing) = (self.errors.clone(), service.clone());
+        let errors = self.errors.clone();
+        let failing = service.clone();
         let report = move |error: &MediaError| errors.report(&failing, Some(key), error);
         let player = Player::new(engine, &mut session, tag.to_owned(), report);
 
@@ -151,8 +165,9 @@ fn decode_payload(payload: &[u8]) -> postcard::Result<(RelayRequest, RelayContex
 
 async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard::Result<Vec<u8>> {
     let (request, context) = decode_payload(&run.task.payload)?;
-    let sibling = Memo::decode(&context.sibling)?;
-    let (mut memo, result) = match Memo::decode(&request.memo)? {
+    let sibling = RelayMemo::decode(&context.sibling)?;
+
+    let (mut memo, result) = match RelayMemo::decode(&request.memo)? {
         Some(memo) => {
             let profile = context.profile.as_ref();
             (memo, execute(&engines, &run, &request, profile, memo).await)
@@ -167,26 +182,38 @@ async fn run(engines: Engines, hold: Arc<HoldPlayer>, run: TaskRun) -> postcard:
             }
         },
     };
-    if let Some(engine) = engines.shared(memo.engine).filter(|_| result.is_ok()) {
-        locked(&engine.monitored).extend(context.is_monitored.then_some(run.key));
-        if let Some(path) = context.hold.filter(|_| !request.memo.is_empty()) {
+
+    if result.is_ok()
+        && let Some(engine) = engines.shared(memo.engine)
+    {
+        if context.is_monitored {
+            locked(&engine.monitored).insert(run.key);
+        }
+
+        if let Some(path) = context.hold
+            && !request.memo.is_empty()
+        {
             let session = EngineSession::new(engine, &run, request.number);
             hold.play(engine.clone(), session, &memo.caller_tag(), &path)
                 .await;
         }
     }
+
     let result = match result {
         Ok(result) => result,
         Err(MediaError::Lost | MediaError::Full(_)) => StepResult::Lost,
         Err(MediaError::Refused(reason)) => StepResult::Refused(reason),
     };
-    if let (RelayOp::Offer(sdp) | RelayOp::Answer(sdp), StepResult::Described(_), Some(branch)) =
-        (&request.deed, &result, &mut memo.branch)
+
+    if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = &request.deed
+        && let StepResult::Described(_) = result
+        && let Some(branch) = &mut memo.branch
     {
         branch.has_tag |= sdp.by == CallSide::Callee;
     }
+
     postcard::to_stdvec(&MediaResponse {
-        memo: postcard::to_stdvec(&memo)?,
+        memo: memo.encode()?,
         done: result,
     })
 }
@@ -197,14 +224,17 @@ async fn create(
     run: &TaskRun,
     request: &RelayRequest,
     context: &RelayContext,
-    sibling_memo: Option<Memo>,
-) -> Option<(Memo, Result<StepResult, MediaError>)> {
-    let sibling = sibling_memo.map(|one| one.engine);
+    sibling_memo: Option<RelayMemo>,
+) -> Option<(RelayMemo, Result<StepResult, MediaError>)> {
+    let sibling = sibling_memo.map(|memo| memo.engine);
     let mut candidates = engines.candidates(run.key, &[]);
+
     // The caller keeps its port only if both sessions are on one engine.
-    candidates.sort_by_cached_key(|one| !(Some(one.id()) == sibling && one.accepts_calls()));
+    candidates
+        .sort_by_cached_key(|engine| !(Some(engine.id()) == sibling && engine.accepts_calls()));
+
     for engine in candidates {
-        let memo = Memo::new(engine.id(), request.number, sibling_memo);
+        let memo = RelayMemo::new(engine.id(), request.number, sibling_memo);
         match execute(engines, run, request, context.profile.as_ref(), memo).await {
             // The call stays tracked, so that it is signalled if the sibling was deleted too.
             Err(MediaError::Full(_)) if Some(engine.id()) == sibling => {}
@@ -212,6 +242,7 @@ async fn create(
             result => return Some((memo, result)),
         }
     }
+
     None
 }
 
@@ -220,17 +251,20 @@ async fn execute(
     run: &TaskRun,
     request: &RelayRequest,
     profile: Option<&LegProfile>,
-    memo: Memo,
+    memo: RelayMemo,
 ) -> Result<StepResult, MediaError> {
     let engine = engines.by_id(memo.engine).ok_or(MediaError::Lost)?;
-    if request.deed == RelayOp::Attend && request.memo.is_empty() {
+    let operation = &request.deed;
+
+    if *operation == RelayOp::Attend && request.memo.is_empty() {
         return Ok(StepResult::Nothing);
     }
-    if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = &request.deed {
+    if let RelayOp::Offer(sdp) | RelayOp::Answer(sdp) = operation {
         engines.may_send_to(targets(&sdp.description))?;
     }
+
     let mut session = EngineSession::new(engine, run, request.number);
-    let (command, fields) = match &request.deed {
+    let (command, fields) = match operation {
         RelayOp::Offer(sdp) => ("offer", offer(sdp, profile, memo)),
         RelayOp::Answer(sdp) => ("answer", answer(sdp, profile, memo)),
         RelayOp::Attend if engines.keeps(engine, run.key).await => return Ok(StepResult::Nothing),
@@ -240,6 +274,7 @@ async fn execute(
             return Ok(StepResult::Nothing);
         }
     };
+
     session
         .describe(command, fields)
         .await
@@ -249,18 +284,22 @@ async fn execute(
 /// Deletes the call on the engine, or only this session if one of the `others` continues there.
 async fn free(
     mut session: EngineSession<'_>,
-    memo: Memo,
+    memo: RelayMemo,
     others: &[Vec<u8>],
 ) -> Result<(), MediaError> {
     let others = others
         .iter()
-        .filter_map(|one| Memo::decode(one).transpose());
-    let others = others.collect::<Result<Vec<_>, _>>();
-    let others = others.map_err(|error| MediaError::Refused(format!("damaged memo: {error}")))?;
-    let here = Vec::from_iter(others.iter().filter(|one| one.engine == memo.engine));
-    if here.is_empty() {
+        .filter_map(|bytes| RelayMemo::decode(bytes).transpose())
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| MediaError::Refused(format!("damaged memo: {error}")))?;
+    let on_engine = Vec::from_iter(others.iter().filter(|other| other.engine == memo.engine));
+
+    if on_engine.is_empty() {
         session.free(0).await;
-    } else if here.iter().any(|one| one.caller_tag() == memo.caller_tag()) {
+    } else if on_engine
+        .iter()
+        .any(|other| other.caller_tag() == memo.caller_tag())
+    {
         // The branch's ports would otherwise still forward to the caller.
         let tag = memo.callee_tag();
         let branch = json!({"from-tag": tag, "via-branch": tag, "delete-delay": 0});
@@ -270,19 +309,24 @@ async fn free(
         let pair = json!({"from-tag": memo.caller_tag(), "delete-delay": 0});
         session.ask("delete", pair).await?;
     }
+
     Ok(())
 }
 
 /// Returns every combination of an address and a port in the SDP, since the engine decides how they
 /// pair.
 fn targets(description: &str) -> impl Iterator<Item = SocketAddr> {
-    let words = description.split([' ', '/', '\r', '\n']);
-    let hosts = words.filter_map(|word| word.parse::<IpAddr>().ok());
-    let lines = description.split(['\r', '\n']);
-    let lines = lines.filter(|line| line.starts_with("m=") || line.starts_with("a=rtcp:"));
-    let numbers = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_digit()));
-    let ports = numbers.filter_map(|number| number.parse::<u16>().ok());
-    let ports: Vec<u16> = ports.flat_map(|rtp| [rtp, rtp.saturating_add(1)]).collect();
+    let hosts = description
+        .split([' ', '/', '\r', '\n'])
+        .filter_map(|word| word.parse::<IpAddr>().ok());
+    let ports: Vec<u16> = description
+        .split(['\r', '\n'])
+        .filter(|line| line.starts_with("m=") || line.starts_with("a=rtcp:"))
+        .flat_map(|line| line.split(|c: char| !c.is_ascii_digit()))
+        .filter_map(|number| number.parse::<u16>().ok())
+        .flat_map(|rtp| [rtp, rtp.saturating_add(1)])
+        .collect();
+
     hosts.flat_map(move |host| {
         ports
             .clone()
@@ -291,15 +335,18 @@ fn targets(description: &str) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-fn fields(sdp: &RelayedSdp, memo: Memo, caller_offers: bool) -> Value {
-    let mut tags = [memo.caller_tag(), memo.callee_tag()];
-    if !caller_offers {
-        tags.reverse();
-    }
+/// Builds the fields that the `offer` and `answer` commands have in common.
+fn fields(sdp: &RelayedSdp, memo: RelayMemo, caller_offers: bool) -> Value {
+    let (from_tag, to_tag) = if caller_offers {
+        (memo.caller_tag(), memo.callee_tag())
+    } else {
+        (memo.callee_tag(), memo.caller_tag())
+    };
+
     let (description, to_ipv6) = sdp.for_engine();
     let mut fields = json!({
         "sdp": description,
-        "from-tag": tags[0],
+        "from-tag": from_tag,
         "replace": ["origin", "session-connection"],
         // Keep the ports, so that one UA's address change does not affect the other.
         "flags": ["port-latching"],
@@ -308,14 +355,16 @@ fn fields(sdp: &RelayedSdp, memo: Memo, caller_offers: bool) -> Value {
     if let Some(to_ipv6) = to_ipv6 {
         fields["address-family"] = if to_ipv6 { "IP6" } else { "IP4" }.into();
     }
+
     // As in SIP, an initial offer has a branch and no To tag, and its answer has both.
     let is_initial = caller_offers && memo.lacks_callee_tag();
     if is_initial {
         fields["via-branch"] = memo.callee_tag().into();
     }
     if !is_initial || sdp.by == CallSide::Callee {
-        fields["to-tag"] = tags[1].as_str().into();
+        fields["to-tag"] = to_tag.into();
     }
+
     fields
 }
 
@@ -325,7 +374,7 @@ fn is_opportunistic(profile: &LegProfile) -> bool {
 }
 
 /// Builds the fields of an `answer` command. The engine derives the protocol from the offer.
-fn answer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: Memo) -> Value {
+fn answer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
     let mut fields = fields(sdp, memo, sdp.by == CallSide::Callee);
     if profile.is_some_and(is_opportunistic) {
         fields["OSRTP"] = json!(["accept"]);
@@ -337,7 +386,8 @@ fn answer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: Memo) -> Value {
 /// agent. With full ICE, restarting one stream causes a role conflict that stops the others.
 fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'static str> {
     let backward = offer.is_browsers() && !offer.description.contains("\na=ice-lite");
-    let forward = offer.to_browser && !recipient.is_some_and(|one| one.is_ice_lite);
+    let forward = offer.to_browser && !recipient.is_some_and(|profile| profile.is_ice_lite);
+
     match (backward, forward) {
         (true, true) => Some("both"),
         (true, false) => Some("backward"),
@@ -347,23 +397,28 @@ fn ice_lite(offer: &RelayedSdp, recipient: Option<&LegProfile>) -> Option<&'stat
 }
 
 /// Builds the fields of an `offer` command for a recipient that must keep `profile`.
-fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: Memo) -> Value {
+fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: RelayMemo) -> Value {
     let mut fields = fields(sdp, memo, sdp.by == CallSide::Caller);
     let from_browser = sdp.is_browsers();
+
     if from_browser && memo.branch.is_some() {
         // A browser becomes the DTLS client of a stream that a later offer takes out of its BUNDLE
         // group, so the engine must not have started a handshake there.
         fields["DTLS-reverse"] = "passive".into();
     }
-    if let Some(direction) = memo.branch.and_then(|_| ice_lite(sdp, profile)) {
+    if memo.branch.is_some()
+        && let Some(direction) = ice_lite(sdp, profile)
+    {
         fields["ICE-lite"] = direction.into();
     }
+
     if sdp.to_browser {
         fields["transport-protocol"] = "UDP/TLS/RTP/SAVPF".into();
         fields["rtcp-mux"] = json!(["require"]);
         fields["SDES"] = json!(["off"]);
         return fields;
     }
+
     if from_browser {
         fields["transport-protocol"] = "RTP/AVP".into();
         fields["rtcp-mux"] = json!(["demux"]);
@@ -374,18 +429,23 @@ fn offer(sdp: &RelayedSdp, profile: Option<&LegProfile>, memo: Memo) -> Value {
             fields["OSRTP"] = json!(["offer"]);
         }
     }
-    let keys = profile.map(|one| one.keys);
+
+    let keys = profile.map(|profile| profile.keys);
     if keys == Some(KeyExchange::Dtls) {
         fields["SDES"] = json!(["off"]);
     } else if keys == Some(KeyExchange::Sdes) || !sdp.description.contains("\na=fingerprint:") {
         fields["DTLS"] = "off".into();
         let kept = profile
-            .and_then(|one| one.suite.as_deref())
+            .and_then(|profile| profile.suite.as_deref())
             .unwrap_or(DEFAULT_SUITE);
-        let all = SUITES.split(' ').chain([DEFAULT_SUITE]);
-        let added = all.filter(|suite| *suite != kept && !sdp.description.contains(suite));
-        fields["SDES"] = added.map(|suite| format!("no-{suite}")).collect();
+        fields["SDES"] = SUITES
+            .split(' ')
+            .chain([DEFAULT_SUITE])
+            .filter(|suite| *suite != kept && !sdp.description.contains(suite))
+            .map(|suite| format!("no-{suite}"))
+            .collect();
     }
+
     fields
 }
 
@@ -396,8 +456,8 @@ mod tests {
     #[test]
     fn released_memo_is_read_unless_it_is_damaged() {
         let golden = include_bytes!("../../../../proto/tests/golden/46a28dd8/relay-memo.bin");
-        assert_eq!(postcard::to_stdvec(&Memo::new(7, 2, None)).unwrap(), golden);
-        let caller = |bytes| Memo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
+        assert_eq!(RelayMemo::new(7, 2, None).encode().unwrap(), golden);
+        let caller = |bytes| RelayMemo::decode(bytes).map(|memo| Some(memo?.branch?.caller));
         assert_eq!(caller(&golden[..]), Ok(Some(2)));
         // Release 3bb3eee writes only the engine and the pair.
         assert_eq!(caller(&golden[..2]), Ok(None));
@@ -431,7 +491,7 @@ mod tests {
     fn every_stream_and_its_rtcp_is_a_target() {
         let is_target = |rest: &str| {
             let text = format!("c=IN IP4 192.0.2.9\r\nm=audio 4000 RTP/AVP 0\r\n{rest}\r\n");
-            targets(&text).any(|one| one == ([10, 0, 0, 5], 2223).into())
+            targets(&text).any(|target| target == ([10, 0, 0, 5], 2223).into())
         };
         assert!(is_target("m=video 2222 RTP/AVP 96\r\nc=IN IP4 10.0.0.5"));
         assert!(is_target("a=rtcp:2223 IN IP4 10.0.0.5"));

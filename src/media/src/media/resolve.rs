@@ -20,13 +20,17 @@ async fn lookup(host: Option<&str>, configured: SocketAddr) -> io::Result<Socket
     let Some(host) = host else {
         return Ok(configured);
     };
-    let found = async {
-        let all = timeout(TIMEOUT, lookup_host((host, configured.port()))).await??;
-        let lowest = all.filter(|one| !one.ip().is_unspecified()).min();
-        lowest.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "it has no address"))
+
+    let lowest = async {
+        timeout(TIMEOUT, lookup_host((host, configured.port())))
+            .await??
+            .filter(|address| !address.ip().is_unspecified())
+            .min()
+            .ok_or_else(|| io::Error::new(ErrorKind::NotFound, "it has no address"))
     };
-    let found = found.await;
-    found.map_err(|error| io::Error::other(format!("cannot resolve {host}: {error}")))
+    lowest
+        .await
+        .map_err(|error| io::Error::other(format!("cannot resolve {host}: {error}")))
 }
 
 /// Returns the configuration with the current addresses of its host names.
@@ -42,7 +46,9 @@ pub(super) async fn resolve(config: &EngineConfig) -> io::Result<EngineConfig> {
 
 /// Looks the names up again while the engine is down, since it may return at another address.
 pub(super) async fn refresh_loop(engine: Arc<Engine>) {
-    let (name, mut has_warned) = (engine.config.name(), false);
+    let name = engine.config.name();
+    let mut has_warned = false;
+
     loop {
         if !engine.is_up() || !engine.is_connected() {
             match refresh(&engine).await {
@@ -52,7 +58,8 @@ pub(super) async fn refresh_loop(engine: Arc<Engine>) {
                         log::info!(engine = name, %address, "media engine has a new address");
                     }
                 }
-                Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                Err(error) if !has_warned => {
+                    has_warned = true;
                     log::warn!(engine = name, %error, "cannot find the address of a media engine");
                 }
                 Err(_) => {}
@@ -69,6 +76,7 @@ async fn refresh(engine: &Engine) -> io::Result<Option<SocketAddr>> {
     if found.ng == engine.ng.address() {
         return Ok(None);
     }
+
     engine.ng.set_address(found.ng).await?;
     Ok(Some(found.ng))
 }

@@ -150,11 +150,13 @@ pub(super) fn build_sdp(at: SocketAddr, profile: &str, rest: &str) -> String {
 
 /// Builds SDP for G.711 at this address, with telephone-event under each of `events`.
 pub(super) fn inner_sdp(at: SocketAddr, law: Law, events: &[u8], direction: &str) -> String {
-    let (mut formats, mut attributes) = ((law as u8).to_string(), String::new());
+    let mut formats = (law as u8).to_string();
+    let mut attributes = String::new();
     for number in events {
         formats += &format!(" {number}");
         attributes += &format!("a=rtpmap:{number} {DEFAULT_EVENTS}\r\n");
     }
+
     let rest = format!("{formats}\r\n{attributes}{direction}\r\n");
     build_sdp(at, "RTP/AVP", &rest)
 }
@@ -163,7 +165,11 @@ pub(super) fn inner_sdp(at: SocketAddr, law: Law, events: &[u8], direction: &str
 pub(super) fn event_payload_type(sdp: &str) -> Option<u8> {
     sdp.lines().find_map(|line| {
         let (number, name) = line.strip_prefix("a=rtpmap:")?.split_once(' ')?;
-        number.parse().ok().filter(|_| name == DEFAULT_EVENTS)
+        if name == DEFAULT_EVENTS {
+            number.parse().ok()
+        } else {
+            None
+        }
     })
 }
 
@@ -171,38 +177,49 @@ pub(super) fn event_payload_type(sdp: &str) -> Option<u8> {
 pub(super) fn with_new_key(line: &str) -> Option<String> {
     let (start, rest) = line.split_once("inline:")?;
     let (key, end) = rest.split_at(rest.find(['=', '|', ' ']).unwrap_or(rest.len()));
+
     let mut bytes = vec![0; BASE64_NOPAD.decode_len(key.len()).ok()?];
     getrandom::fill(&mut bytes).ok()?;
+
     Some(format!(
         "{start}inline:{}{end}",
         BASE64_NOPAD.encode(&bytes)
     ))
 }
 
+/// Returns the rest of the first line that starts with `name`.
 fn value<'a>(lines: &[&'a str], name: &str) -> Option<&'a str> {
     lines.iter().find_map(|line| line.strip_prefix(name))
 }
 
 /// Selects the payload types of the codec and its telephone-event, and [`SdpLayout::events_as`].
 fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, Option<String>)> {
-    let all = stream.formats.iter().take(64);
-    let all: Vec<u8> = all.filter_map(|word| word.parse().ok()).collect();
-    let is = |number: u8, name: &str| {
+    let listed: Vec<u8> = stream
+        .formats
+        .iter()
+        .take(64)
+        .filter_map(|word| word.parse().ok())
+        .collect();
+    let maps_to = |number: u8, name: &str| {
         let mapped = stream.value(&format!("a=rtpmap:{number} "));
         mapped.is_some_and(|mapped| mapped.trim_end_matches("/1").eq_ignore_ascii_case(name))
     };
-    let wanted = preferred.iter().filter(|one| all.contains(one)).chain(&all);
-    let known = wanted.filter_map(|&number| {
-        let known = CODECS
+
+    let candidates = preferred
+        .iter()
+        .filter(|number| listed.contains(number))
+        .chain(&listed);
+    let known = candidates.filter_map(|&number| {
+        let (name, _) = CODECS
             .iter()
-            .find(|(name, fixed)| *fixed == Some(number) || is(number, name));
-        Some((number, known?.0))
+            .find(|(name, fixed)| *fixed == Some(number) || maps_to(number, name))?;
+        Some((number, *name))
     });
     // AMR is the last resort, because Debian's engines can only decode it.
     let (codec, name) = known.min_by_key(|(_, name)| name.starts_with("AMR"))?;
 
     let events = format!("telephone-event/{}", name.split('/').nth(1)?);
-    let named = |name: &str| all.iter().copied().find(|one| is(*one, name));
+    let named = |name: &str| listed.iter().copied().find(|number| maps_to(*number, name));
     Some(match (named(&events), named(DEFAULT_EVENTS)) {
         (Some(number), _) => (vec![codec, number], None),
         (None, Some(number)) => (vec![codec, number], Some(events)),
@@ -210,9 +227,11 @@ fn select_payload_types(stream: &Stream, preferred: &[u8]) -> Option<(Vec<u8>, O
     })
 }
 
+/// Returns the payload types for an `m=` line, followed by their attributes in `stream`.
 fn formats(stream: &[&str], payload_types: &[u8]) -> String {
-    let all: Vec<String> = payload_types.iter().map(u8::to_string).collect();
-    let mut text = all.join(" ") + "\r\n";
+    let numbers: Vec<String> = payload_types.iter().map(u8::to_string).collect();
+    let mut text = numbers.join(" ") + "\r\n";
+
     for number in payload_types {
         for name in [format!("a=rtpmap:{number} "), format!("a=fmtp:{number} ")] {
             text.extend(value(stream, &name).map(|value| format!("{name}{value}\r\n")));
@@ -221,6 +240,7 @@ fn formats(stream: &[&str], payload_types: &[u8]) -> String {
     text
 }
 
+/// Returns the SDP that rejects these streams (RFC 3264 6).
 fn rejected_streams(streams: &[Stream]) -> String {
     let reject = |stream: &Stream| {
         let mut rejected = Stream {
@@ -230,7 +250,8 @@ fn rejected_streams(streams: &[Stream]) -> String {
         rejected.set_mid(stream.mid());
         rejected
     };
-    let valid = streams.iter().filter(|one| !one.formats.is_empty());
+
+    let valid = streams.iter().filter(|stream| !stream.formats.is_empty());
     Description {
         session: Vec::new(),
         streams: valid.map(reject).collect(),
@@ -240,8 +261,9 @@ fn rejected_streams(streams: &[Stream]) -> String {
 
 /// Returns the destination addresses for RTP and RTCP.
 fn targets(lines: &[&str], port: u16) -> Option<[SocketAddr; 2]> {
-    let last = |text: &str| text.rsplit(' ').next()?.parse::<IpAddr>().ok();
-    let host = last(value(lines, "c=")?)?;
+    let last_address = |text: &str| text.rsplit(' ').next()?.parse::<IpAddr>().ok();
+    let host = last_address(value(lines, "c=")?)?;
+
     let rtcp = match value(lines, "a=rtcp:") {
         Some(text) => (host, text.split(' ').next()?.parse().ok()?),
         None => (host, port.saturating_add(1)),
@@ -260,9 +282,14 @@ impl EndpointSdp {
         })
     }
 
+    /// Parses the stream with this index, if an engine can serve it.
     fn of(sdp: &Description, at: usize, preferred: &[u8]) -> Option<Self> {
-        let stream = Some(&sdp.streams[at]).filter(|one| one.kind == "audio" && one.is_rtp())?;
+        let stream = &sdp.streams[at];
+        if stream.kind != "audio" || !stream.is_rtp() {
+            return None;
+        }
         let port: u16 = stream.port.parse().ok().filter(|port| *port > 0)?;
+
         let profile = &*stream.protocol;
         let (payload_types, events_as) = select_payload_types(stream, preferred)?;
         let events = events_as.as_deref().unwrap_or(DEFAULT_EVENTS);
@@ -271,9 +298,10 @@ impl EndpointSdp {
                 .lines
                 .iter()
                 .chain(&sdp.session)
-                .map(|one| one.trim_end()),
+                .map(|line| line.trim_end()),
         );
         let has = |name| value(&lines, name).is_some();
+
         let params = OfferParams {
             profile: profile.to_owned(),
             formats: formats(&lines, &payload_types).replace(DEFAULT_EVENTS, events),
@@ -286,35 +314,40 @@ impl EndpointSdp {
             is_v6: has("c=IN IP6"),
             key: None,
         };
+
         // A browser's address may be a `.local` name, or 0.0.0.0 without meaning hold.
-        let targets = match params.has_ice {
-            true => [super::DISCARD_ADDR; 2],
-            false => targets(&lines, port)?,
+        let targets = if params.has_ice {
+            [super::DISCARD_ADDR; 2]
+        } else {
+            targets(&lines, port)?
         };
+
         let (sends, receives) = sdp.flows(stream);
         let mode = StreamMode {
             sends,
             listens: receives && !targets[0].ip().is_unspecified(),
             has_events: payload_types.len() > 1,
         };
+
         let mut text = build_sdp(targets[0], profile, &params.formats);
         for line in lines.iter().filter_map(|line| line.strip_prefix("a=")) {
-            match line
+            let name = line
                 .split(':')
                 .next()
-                .filter(|name| KEPT_ATTRIBUTES.contains(name))
-            {
+                .filter(|name| KEPT_ATTRIBUTES.contains(name));
+            match name {
                 Some("ice-ufrag" | "ice-pwd") if !params.has_ice => {}
                 Some("crypto") if params.has_dtls || !profile.contains("SAVP") => {}
                 Some("fingerprint" | "setup") if !params.has_dtls => {}
-
                 Some("rtcp") => text += &format!("a=rtcp:{}\r\n", targets[1].port()),
                 Some(_) => text += &format!("a={line}\r\n"),
                 None => {}
             }
         }
+
         text += direction(mode.sends, mode.listens);
         text += "\r\n";
+
         Some(Self {
             text,
             payload_types,
@@ -330,16 +363,23 @@ impl SdpLayout {
         let before = rejected_streams(&sdp.streams[..at]);
         let after = rejected_streams(&sdp.streams[at + 1..]);
         let mid = sdp.streams[at].mid();
-        let mut session = sdp.session.iter();
-        let bundle = session
+        let bundle = sdp
+            .session
+            .iter()
             .find_map(|line| line.strip_prefix("a=group:BUNDLE "))
             .unwrap_or_default();
-        (before.len() + after.len() + mid.map_or(0, str::len) <= LAYOUT_MAX).then(|| Self {
+
+        let size = before.len() + after.len() + mid.map_or(0, str::len);
+        if size > LAYOUT_MAX {
+            return None;
+        }
+
+        Some(Self {
             before,
             after,
             events_as,
             mid: mid.map(str::to_owned),
-            is_bundled: bundle.split(' ').any(|one| Some(one) == mid),
+            is_bundled: bundle.split(' ').any(|member| Some(member) == mid),
         })
     }
 
@@ -348,23 +388,34 @@ impl SdpLayout {
         let events = self.events_as.as_deref().unwrap_or(DEFAULT_EVENTS);
         let engine = engine.replace(events, DEFAULT_EVENTS);
         let (session, audio) = engine.split_at(engine.find("m=audio").unwrap_or_default());
+
         // rtpengine 26.0 has no session-level address, but the rejected streams need one too.
         let address = audio.lines().find(|line| line.starts_with("c="));
-        let session = match address.filter(|_| !session.contains("\nc=")) {
-            Some(address) => session.replacen("\nt=", &format!("\n{address}\r\nt="), 1),
-            None => session.to_owned(),
+        let session = match address {
+            Some(address) if !session.contains("\nc=") => {
+                session.replacen("\nt=", &format!("\n{address}\r\nt="), 1)
+            }
+            _ => session.to_owned(),
         };
-        let mid = self.mid.as_ref();
-        let bundle = mid.filter(|_| self.is_bundled);
-        let bundle = bundle.map_or_else(String::new, |mid| format!("a=group:BUNDLE {mid}\r\n"));
-        let mid = mid.map_or_else(String::new, |mid| format!("a=mid:{mid}\r\n"));
+
+        let bundle = match &self.mid {
+            Some(mid) if self.is_bundled => format!("a=group:BUNDLE {mid}\r\n"),
+            _ => String::new(),
+        };
+        let mid = self
+            .mid
+            .as_ref()
+            .map_or_else(String::new, |mid| format!("a=mid:{mid}\r\n"));
+
         [&*session, &bundle, &self.before, audio, &mid, &self.after].concat()
     }
 
     /// Converts the engine's SDP to an offer for the UA.
     pub(super) fn offer(&self, engine: &str) -> String {
         let has_choice = engine.matches("a=crypto:").count() > 1;
-        let is_offered = |line: &str| !has_choice || SUITES.iter().any(|one| line.contains(one));
+        let is_offered =
+            |line: &str| !has_choice || SUITES.iter().any(|suite| line.contains(suite));
+
         let lines = engine.split_inclusive('\n').map(|line| match line {
             _ if line.starts_with("a=setup:") => "a=setup:actpass\r\n", // RFC 8842 5.5
             _ if DIRECTIONS.contains(&line.trim_end()) => "a=sendrecv\r\n",

@@ -55,6 +55,7 @@ impl<'a> EngineSession<'a> {
     #[must_use]
     pub fn new(engine: &'a Engine, run: &TaskRun, number: u32) -> Self {
         locked(&engine.own_calls).insert(run.key);
+
         // The two sides of a partition may use one number for different steps.
         let step = hash(&[&run.task.payload]) >> 32;
         Self {
@@ -125,6 +126,7 @@ impl<'a> EngineSession<'a> {
         self.commands_sent += 1;
         fields["command"] = command.into();
         fields["call-id"] = format!("{}{}", self.engine.prefix, self.key).into();
+
         // An offer or answer without `TOS` would reset the call to the engine's default.
         if let (Some(dscp), "offer" | "answer") = (self.engine.config.dscp, command) {
             fields["TOS"] = dscp.tos().into();
@@ -132,6 +134,7 @@ impl<'a> EngineSession<'a> {
         if command == "offer" {
             fields["supports"] = json!(["load limit"]);
         }
+
         if fields["sdp"]
             .as_str()
             .is_some_and(keeps_dtls_on_ice_restart)
@@ -140,6 +143,7 @@ impl<'a> EngineSession<'a> {
             flags.push("no-tls-id".into());
             fields["flags"] = flags.into();
         }
+
         let cookie = format!(
             "{}-{}{}",
             self.cookie,

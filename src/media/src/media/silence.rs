@@ -44,33 +44,44 @@ impl SilenceDetector {
     ) -> io::Result<Duration> {
         let key = (pcap.to_owned(), sources.clone());
         let previous = locked(&self.0).get(&key).copied();
+
         let mut reader = PcapReader::new(BufReader::new(File::open(pcap)?))?;
         if let Some(previous) = previous {
             reader.offset = reader.file.seek(SeekFrom::Start(previous.offset))?;
         }
+
         // These times are of the engine's clock, so only their difference is used.
-        let (mut since, mut latest, mut has_sound) = (None, 0, false);
+        let mut silent_since = None;
+        let mut latest = 0;
+        let mut has_sound = false;
         while let Some(packet) = reader.next_from(sources)? {
-            let levels = packet.samples.iter().map(|one| one.unsigned_abs());
-            let is_sound =
-                levels.map(usize::from).sum::<usize>() > THRESHOLD * packet.samples.len();
+            let total: usize = packet
+                .samples
+                .iter()
+                .map(|sample| usize::from(sample.unsigned_abs()))
+                .sum();
+            let is_sound = total > THRESHOLD * packet.samples.len();
+
             has_sound |= is_sound;
             latest = packet.time;
-            since = since.filter(|_| !is_sound).or(Some(latest));
+            if is_sound || silent_since.is_none() {
+                silent_since = Some(latest);
+            }
         }
-        let samples = since.map_or(0, |since| latest.saturating_sub(since).max(0));
+
+        let samples = silent_since.map_or(0, |since| latest.saturating_sub(since).max(0));
         let silence = match previous {
             Some(previous) if !has_sound => previous.silence + (now - previous.at),
             _ => Duration::from_millis(samples.unsigned_abs() / u64::from(RATE / 1_000)),
         };
-        let (at, offset) = (now, reader.offset);
+
         let mut recordings = locked(&self.0);
-        recordings.retain(|_, one| now - one.at < IDLE_MAX);
+        recordings.retain(|_, measurement| now - measurement.at < IDLE_MAX);
         recordings.insert(
             key,
             Measurement {
-                at,
-                offset,
+                at: now,
+                offset: reader.offset,
                 silence,
             },
         );

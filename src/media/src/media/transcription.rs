@@ -18,35 +18,38 @@ use crate::remote::{RemoteApp, RemoteApps};
 use crate::util::{blocking, spawn_blocking};
 
 const SECOND: usize = RATE as usize;
-/// The longest part. Longer audio is cut at its quietest moment between the other two times.
+/// The longest part. Longer audio is cut in its quietest window between the next two times.
 const PART_MAX: usize = 130 * SECOND;
 const CUT_FROM: usize = 100 * SECOND;
 const CUT_UNTIL: usize = 120 * SECOND;
-const MOMENT: usize = SECOND / 5;
-/// A moment is silent up to this mean amplitude, which is about -56 dBFS.
+/// The number of samples over which loudness is measured.
+const WINDOW: usize = SECOND / 5;
+/// A window is silent up to this mean amplitude, which is about -56 dBFS.
 const SILENCE_MAX: usize = 40;
 
-fn loudness(moment: &[i16]) -> usize {
-    moment
+fn loudness(window: &[i16]) -> usize {
+    window
         .iter()
         .map(|sample| usize::from(sample.unsigned_abs()))
         .sum::<usize>()
-        / MOMENT
+        / WINDOW
 }
 
 /// Returns the part that begins at this sample, and the start of the next.
 fn read_part(path: &Path, offset: u64) -> io::Result<(Vec<i16>, Option<u64>)> {
-    let (mut file, mut pcmu) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut pcmu = Vec::new();
     file.seek(SeekFrom::Start(offset))?;
     file.take(PART_MAX as u64 + 1).read_to_end(&mut pcmu)?;
+
     let mut samples = Vec::from_iter(pcmu.into_iter().map(from_ulaw));
     if samples.len() <= PART_MAX {
         return Ok((samples, None));
     }
 
-    let starts = (CUT_FROM..CUT_UNTIL).step_by(MOMENT);
-    let quietest = starts.min_by_key(|start| loudness(&samples[*start..][..MOMENT]));
-    let length = quietest.unwrap_or(CUT_FROM) + MOMENT / 2;
+    let starts = (CUT_FROM..CUT_UNTIL).step_by(WINDOW);
+    let quietest = starts.min_by_key(|start| loudness(&samples[*start..][..WINDOW]));
+    let length = quietest.unwrap_or(CUT_FROM) + WINDOW / 2;
     samples.truncate(length);
     Ok((samples, Some(offset + length as u64)))
 }
@@ -62,20 +65,23 @@ async fn transcribe_part(
         let part = read_part(&path, job.offset.unwrap_or_default());
         part.map_err(|error| format!("cannot read {}: {error}", path.display()))
     };
-    let read = match app.config.speech.has_recogniser() {
-        true => blocking(read).await,
-        false => Err(NO_RECOGNISER.to_owned()),
+
+    let read = if app.config.speech.has_recogniser() {
+        blocking(read).await
+    } else {
+        Err(NO_RECOGNISER.to_owned())
     };
     let report = |error: &String| app.errors.report(&app.speech_service(), Some(call), error);
     let (samples, next_offset) = read.inspect_err(report)?;
 
     let mut part = TranscribedPart::default();
     part.next_offset = next_offset;
+
     // Whisper invents sentences for silence, and OpenAI rejects very short files.
-    if samples
-        .chunks_exact(MOMENT)
-        .any(|moment| loudness(moment) > SILENCE_MAX)
-    {
+    let has_sound = samples
+        .chunks_exact(WINDOW)
+        .any(|window| loudness(window) > SILENCE_MAX);
+    if has_sound {
         let clip = Clip {
             samples: samples.into(),
             language: job.language,
@@ -87,6 +93,7 @@ async fn transcribe_part(
             .map_err(|error| error.to_string())?
             .text;
     }
+
     Ok(part)
 }
 
@@ -107,6 +114,7 @@ pub(super) async fn run(
 
     let (_, pcap) = RecordingFile::locate(&engines, &job.place)?;
     let path = saved_audio_path(&pcap, run.key, job.number);
+
     if job.offset.is_some() {
         match transcribe_part(app, run.key, job, path.into()).await {
             Ok(transcribed) => part = transcribed,
@@ -117,6 +125,7 @@ pub(super) async fn run(
     {
         log::warn!(key = %run.key, %error, "cannot delete a transcribed recording");
     }
+
     Ok(serde_json::to_vec(&part)?)
 }
 

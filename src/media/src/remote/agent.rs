@@ -2,13 +2,14 @@
 //! to a bot, and hangs up when the bot closes the stream. With `conference`, that module responds
 //! first.
 
+use std::sync::Weak;
+
 use callring_apps::remote::task_payloads::{DeliveryOutcome, EventDelivery};
 use callring_proto::base::ids::CallId;
 use serde_json::Value;
 
 use super::{RemoteApp, RemoteApps};
 use crate::util::wall;
-use std::sync::Weak;
 
 /// The default `fallback` of such an application.
 pub(super) const FALLBACK: &str = r#"[{"reject":{"status":503}},{"hangup":{}}]"#;
@@ -26,17 +27,20 @@ pub(super) async fn respond(
     {
         return DeliveryOutcome::Bug(error);
     }
+
     let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
     // Only the fallback adds a second leg.
     let has_one_leg = event["legs"]
         .as_object()
         .is_some_and(|legs| legs.len() == 1);
+
     let room = app.config.room.as_ref();
     match room.and_then(|room| room.respond(&event, &app.pins, wall().as_secs())) {
         Some(Ok(response)) => return DeliveryOutcome::Answered(response.to_string()),
         Some(Err(error)) => return DeliveryOutcome::Bug(error),
         None => {}
     }
+
     let response = match &*delivery.event {
         "streamed" if let Some(error) = event["error"].as_str() => {
             return DeliveryOutcome::Bug(error.to_owned());

@@ -22,6 +22,7 @@ impl BotUrl {
                 .replace("https:", "wss:")
         };
         http.allowed(allow_plain).map_err(reword)?;
+
         let text = text.to_owned();
         Ok(Self { text, http })
     }

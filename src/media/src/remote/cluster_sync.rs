@@ -60,8 +60,13 @@ pub(super) struct ClusterSync {
     pub(super) changed: Notify,
 }
 
-/// For each member, the time of its last advertisement and whether it has watchers.
-pub(super) type Advertisements = HashMap<NodeId, (Instant, bool)>;
+/// What another member has last advertised about one application.
+pub(super) struct Advertisement {
+    received_at: Instant,
+    pub(super) has_watchers: bool,
+}
+
+pub(super) type Advertisements = HashMap<NodeId, Advertisement>;
 
 impl ClusterSync {
     pub(super) fn node(&self) -> Option<&Node> {
@@ -73,14 +78,19 @@ impl ClusterSync {
         let (Some(node), Ok(bytes)) = (self.node(), postcard::to_stdvec(message)) else {
             return false;
         };
+
         let mut outboxes = locked(&self.outboxes);
         let outbox = outboxes.entry(to).or_insert_with(|| {
             let (outbox, messages) = mpsc::channel(QUEUE_MAX);
             spawn(send_batches(node.clone(), self.paths.clone(), to, messages));
             outbox
         });
-        let sheds = matches!(message, SyncMessage::Seen(..)) && outbox.capacity() < QUEUE_MAX / 2;
-        !sheds && outbox.try_send(bytes).is_ok()
+
+        // Events for watchers may use only half of the queue.
+        if matches!(message, SyncMessage::Seen(..)) && outbox.capacity() < QUEUE_MAX / 2 {
+            return false;
+        }
+        outbox.try_send(bytes).is_ok()
     }
 }
 
@@ -97,6 +107,7 @@ async fn send_batches(
         {
             batch.extend(message);
         }
+
         if let Err(error) = paths.query(&node, to, batch.into()).await {
             log::debug!(%error, "cannot send worker updates to a member");
             // The events queued meanwhile have been retried elsewhere.
@@ -121,6 +132,7 @@ impl RemoteApps {
         let members = &self.members;
         drop(members.node.set(node)); // A repeated call keeps the first node.
         let node = self.started_node().await;
+
         let mut indexers = JoinSet::new();
         for archive in self
             .apps()
@@ -129,28 +141,33 @@ impl RemoteApps {
             indexers.spawn_boxed(archive.maintain_index(node.clone()));
         }
 
-        let mut had = vec![false; self.apps.len()];
+        // An application without workers or watchers is advertised once more, to withdraw them.
+        let mut was_active = vec![false; self.apps.len()];
         while !self.apps.is_empty() {
             let view = node.view();
             let live = view.live().map(|member| member.id.node);
-            let others: Vec<NodeId> = live.filter(|one| *one != view.me.node).collect();
+            let others: Vec<NodeId> = live.filter(|member| *member != view.me.node).collect();
             locked(&members.outboxes).retain(|member, _| others.contains(member));
-            for ((name, app), had) in self.apps.iter().zip(&mut had) {
-                let (offers, watched) = (app.pool.local_capacities(), app.watchers.count() > 0);
-                let has = watched || !offers.is_empty();
-                if std::mem::replace(had, has) || has {
-                    let message = SyncMessage::Has((*name).into(), offers, watched);
+
+            for ((name, app), was_active) in self.apps.iter().zip(&mut was_active) {
+                let capacities = app.pool.local_capacities();
+                let has_watchers = app.watchers.count() > 0;
+                let is_active = has_watchers || !capacities.is_empty();
+                if std::mem::replace(was_active, is_active) || is_active {
+                    let message = SyncMessage::Has((*name).into(), capacities, has_watchers);
                     for member in &others {
                         members.send(*member, &message);
                     }
                 }
+
                 let mut advertised = locked(&app.advertisements);
-                for (member, _) in
-                    advertised.extract_if(|_, (at, _)| at.elapsed() > ADVERTISEMENT_TTL)
-                {
+                let expired =
+                    advertised.extract_if(|_, last| last.received_at.elapsed() > ADVERTISEMENT_TTL);
+                for (member, _) in expired {
                     app.pool.set_remote_workers(member, BTreeMap::new());
                 }
             }
+
             let _ = timeout(ADVERTISE_INTERVAL, members.changed.notified()).await;
             sleep(DEBOUNCE).await;
         }
@@ -161,6 +178,7 @@ impl RemoteApps {
         let Some(mut batch) = request.strip_prefix(BATCH_PREFIX) else {
             return false;
         };
+
         while let Ok((message, rest)) = postcard::take_from_bytes(batch) {
             self.on_message(from, message);
             batch = rest;
@@ -170,10 +188,14 @@ impl RemoteApps {
 
     fn on_message(self: &Arc<Self>, from: NodeId, message: SyncMessage) -> Option<()> {
         match message {
-            SyncMessage::Has(app, offers, watched) => {
+            SyncMessage::Has(app, capacities, has_watchers) => {
                 let app = self.app(&app)?;
-                locked(&app.advertisements).insert(from, (Instant::now(), watched));
-                app.pool.set_remote_workers(from, offers);
+                let advertisement = Advertisement {
+                    received_at: Instant::now(),
+                    has_watchers,
+                };
+                locked(&app.advertisements).insert(from, advertisement);
+                app.pool.set_remote_workers(from, capacities);
             }
             SyncMessage::Lend(app, worker, job) => {
                 spawn(self.clone().relay(from, app, worker, job));
@@ -188,15 +210,21 @@ impl RemoteApps {
 
     /// Delivers another member's event to a local worker.
     async fn relay(self: Arc<Self>, from: NodeId, app: String, worker: u64, job: WorkerJob) {
-        let (key, now) = (job.key.clone(), Instant::now());
+        let key = job.key.clone();
+        let now = Instant::now();
         let criteria = WorkerCriteria {
             version: job.version.clone(),
             avoid_worker: None,
             only: Some(worker),
             since: now.checked_sub(job.waited).unwrap_or(now),
         };
+
         let attempt = async {
-            let wait = SLOT_WAIT * u32::from(job.queues);
+            let wait = if job.queues {
+                SLOT_WAIT
+            } else {
+                Duration::ZERO
+            };
             let lease = timeout(wait, self.app(&app)?.pool.lease(criteria));
             lease.await.ok()??.send(job, &self.members).await
         };

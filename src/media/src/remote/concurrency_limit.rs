@@ -20,8 +20,9 @@ use super::locked;
 pub(super) const RUNS_MAX: usize = 3_072;
 /// The spacing between retries of events that were not admitted. Each retry costs a record update.
 const RETRY_GAP: Duration = Duration::from_millis(1);
-/// The minimum and maximum delay before such a retry.
-const RETRY_BOUNDS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(15)];
+/// The bounds of the delay before such a retry.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 
 pub(super) struct ConcurrencyLimit {
     /// Permits for requests in flight.
@@ -30,10 +31,17 @@ pub(super) struct ConcurrencyLimit {
     state: Mutex<LimitState>,
 }
 
+/// The current delivery run of a call.
+struct Run {
+    /// Dropping it cancels the run.
+    cancel: oneshot::Sender<()>,
+    next_try: NextTry,
+    is_outdated: Arc<AtomicBool>,
+}
+
 #[derive(Default)]
 struct LimitState {
-    /// Dropping a run's sender cancels the run.
-    runs: HashMap<CallId, (oneshot::Sender<()>, NextTry, Arc<AtomicBool>)>,
+    runs: HashMap<CallId, Run>,
     /// The retry histories of events between two runs, by event `id`. Losing one only costs a few
     /// extra attempts.
     histories: HashMap<String, RetryHistory>,
@@ -85,15 +93,24 @@ impl ConcurrencyLimit {
         capacity: &'a Semaphore,
     ) -> Result<RunPermit<'a>, DeliveryOutcome> {
         let mut state = locked(&self.state);
-        let next_try = state.runs.remove(&call).map(|(_, next_try, _)| next_try);
-        let (count, free) = (state.runs.len(), capacity.available_permits());
-        let fits = count < free && !(is_new && count >= 2 * self.max_in_flight);
+        let next_try = state.runs.remove(&call).map(|run| run.next_try);
+
+        let count = state.runs.len();
+        let is_busy = count >= 2 * self.max_in_flight;
+        let fits = count < capacity.available_permits() && !(is_new && is_busy);
+
         match capacity.try_acquire() {
             Ok(_capacity) if fits => {
-                let (end, replaced) = oneshot::channel();
+                let (cancel, replaced) = oneshot::channel();
                 let next_try = next_try.unwrap_or_default();
                 let is_outdated = Arc::<AtomicBool>::default();
-                (state.runs).insert(call, (end, next_try.clone(), is_outdated.clone()));
+                let run = Run {
+                    cancel,
+                    next_try: next_try.clone(),
+                    is_outdated: is_outdated.clone(),
+                };
+                state.runs.insert(call, run);
+
                 Ok(RunPermit {
                     limit: self,
                     call,
@@ -107,7 +124,7 @@ impl ConcurrencyLimit {
             _ => {
                 let now = Instant::now();
                 let next = state.last_retry.unwrap_or(now) + RETRY_GAP;
-                let pause = (next - now).clamp(RETRY_BOUNDS[0], RETRY_BOUNDS[1]);
+                let pause = (next - now).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
                 state.last_retry = Some(now + pause);
                 Err(DeliveryOutcome::Later(millis(pause)))
             }
@@ -115,8 +132,8 @@ impl ConcurrencyLimit {
     }
 
     pub(super) fn mark_outdated(&self, call: CallId) {
-        if let Some((.., is_outdated)) = locked(&self.state).runs.get(&call) {
-            is_outdated.store(true, Ordering::Relaxed);
+        if let Some(run) = locked(&self.state).runs.get(&call) {
+            run.is_outdated.store(true, Ordering::Relaxed);
         }
     }
 
@@ -148,7 +165,7 @@ impl Drop for RunPermit<'_> {
         let runs = &mut locked(&self.limit.state).runs;
         if runs
             .get(&self.call)
-            .is_some_and(|(end, ..)| end.is_closed())
+            .is_some_and(|run| run.cancel.is_closed())
         {
             runs.remove(&self.call);
         }
@@ -185,7 +202,7 @@ mod tests {
     fn new_run_supersedes_the_previous_one() {
         let (capacity, limit) = (Semaphore::new(RUNS_MAX), ConcurrencyLimit::new(1));
         let [mut old, mut new] =
-            [1, 1].map(|one| limit.admit(call(one), false, &capacity).unwrap());
+            [1, 1].map(|number| limit.admit(call(number), false, &capacity).unwrap());
         assert_eq!(
             old.replaced.try_recv(),
             Err(oneshot::error::TryRecvError::Closed)

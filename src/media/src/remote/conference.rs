@@ -67,10 +67,11 @@ impl RawRoom {
             }
             return None;
         };
+
         let mut options = given.value.as_object().cloned();
-        options
-            .iter_mut()
-            .for_each(|all| _ = all.entry("name").or_insert("room".into()));
+        if let Some(options) = &mut options {
+            options.entry("name").or_insert("room".into());
+        }
         let valid = match options {
             None => Err(r#"expected a table, such as { name = "sales" } or {}"#.to_owned()),
             _ if !app.settings.media => {
@@ -84,6 +85,7 @@ impl RawRoom {
         if let Err(reason) = valid {
             check.error(given, reason);
         }
+
         if app.urls.is_empty() && !app.streams.urls.is_empty() && given.value["bot"].is_null() {
             check.warn(
                 given,
@@ -96,9 +98,13 @@ impl RawRoom {
                 "an application with `url` ignores this; use the `conference` command",
             );
         }
+
+        let is_pin = |text: &str| {
+            (1..=PIN_DIGITS_MAX).contains(&text.len())
+                && text.bytes().all(|byte| byte.is_ascii_digit())
+        };
         if let Some(pin) = &self.pin
-            && !((1..=PIN_DIGITS_MAX).contains(&pin.value.len())
-                && pin.value.bytes().all(|one| one.is_ascii_digit()))
+            && !is_pin(&pin.value)
         {
             check.error(pin, format!("expected 1 to {PIN_DIGITS_MAX} digits"));
         }
@@ -107,15 +113,16 @@ impl RawRoom {
         {
             check.error(prompt, reason);
         }
+
         let default = app.tts_url.as_ref().map_or(BEEP, |_| SPOKEN_PROMPT);
         Some(RoomConfig {
             app: app.settings.name,
             options: given.value.clone(),
-            pin: self.pin.as_ref().map(|one| one.value.clone()),
+            pin: self.pin.as_ref().map(|pin| pin.value.clone()),
             pin_prompt: self
                 .pin_prompt
                 .as_ref()
-                .map_or(default, |one| &one.value)
+                .map_or(default, |prompt| &prompt.value)
                 .to_owned(),
         })
     }
@@ -134,18 +141,22 @@ impl RoomConfig {
             .as_str()
             .or(event["state"]["room"].as_str());
         let room = named.map(str::to_owned).or_else(dialled);
+
         let mut options = self.options.clone();
         options["name"] = json!(room);
         let enter = json!({"conference": options});
 
-        let (kind, legs) = (event["event"].as_str()?, event["legs"].as_object()?.len());
+        let kind = event["event"].as_str()?;
+        let legs = event["legs"].as_object()?.len();
         let is_arrival = matches!(kind, "incoming" | "answered");
         if is_arrival && legs == 1 && check_command(&enter).is_err() {
             return Some(Err("expected a room's name of 1 to 64 bytes".into()));
         }
 
         // A wrong PIN also counts if its caller has left. Only the fallback adds a second leg.
-        if let Some(pin) = self.pin.as_ref().filter(|_| legs <= 1) {
+        if let Some(pin) = &self.pin
+            && legs <= 1
+        {
             let entry = PinEntry {
                 app: self.app,
                 pin,

@@ -28,13 +28,16 @@ const URLS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 32;
 /// The names of the built-in applications.
 pub const BUILT_IN: [&str; 3] = ["answer", "b2bua", "relay"];
-/// The numeric keys, each with its maximum and default.
-const NUMBERS: [(&str, u64, u64); 4] = [
-    ("timeout_ms", 30_000, 3_000),
-    ("patience_s", 3_600, 20),
-    ("max_asked", 65_536, 256),
-    ("legless_s", 30 * 86_400, 86_400),
-];
+/// The defaults of the numeric keys. A TwiML application has another default for `timeout_ms`.
+const TIMEOUT_MS_DEFAULT: u64 = 3_000;
+const PATIENCE_S_DEFAULT: u64 = 20;
+const MAX_ASKED_DEFAULT: u64 = 256;
+const LEGLESS_S_DEFAULT: u64 = 86_400;
+/// Their maximums.
+const TIMEOUT_MS_MAX: u64 = 30_000;
+const PATIENCE_S_MAX: u64 = 3_600;
+const MAX_ASKED_MAX: u64 = 65_536;
+const LEGLESS_S_MAX: u64 = 30 * 86_400;
 
 /// An `[app.NAME]`, validated.
 #[derive(Clone, Debug)]
@@ -81,13 +84,18 @@ impl RemoteConfig {
 
     /// Returns the bots of a `stream` command with these URLs.
     pub(crate) fn stream_urls(&self, given: &[String]) -> Result<Vec<BotUrl>, String> {
-        let parse = |(at, url): (_, &String)| {
-            BotUrl::parse(url, self.allow_plain).map_err(|reason| format!("url[{at}]: {reason}"))
+        let parse = |index: usize, url: &str| {
+            BotUrl::parse(url, self.allow_plain).map_err(|reason| format!("url[{index}]: {reason}"))
         };
+
         match (given, &*self.streams.urls) {
             ([], []) => Err("the command has no `url`, and the application has no `stream`".into()),
             ([], configured) => Ok(configured.to_vec()),
-            _ => given.iter().enumerate().map(parse).collect(),
+            _ => given
+                .iter()
+                .enumerate()
+                .map(|(index, url)| parse(index, url))
+                .collect(),
         }
     }
 }
@@ -107,12 +115,16 @@ pub struct NodeFeatures<'a> {
 pub struct RawRemote {
     pub name: Sourced<String>,
     urls: Vec<Sourced<String>>,
-    /// In the order of [`NUMBERS`].
-    numbers: [Option<Sourced<u64>>; 4],
-    /// `secret_file`, `sounds`, `ca`.
-    files: [Option<Sourced<String>>; 3],
-    /// `cdr`, `recordings`, `tts_url`.
-    other_urls: [Option<Sourced<String>>; 3],
+    timeout_ms: Option<Sourced<u64>>,
+    patience_s: Option<Sourced<u64>>,
+    max_asked: Option<Sourced<u64>>,
+    legless_s: Option<Sourced<u64>>,
+    secret_file: Option<Sourced<String>>,
+    sounds: Option<Sourced<String>>,
+    ca: Option<Sourced<String>>,
+    cdr: Option<Sourced<String>>,
+    recordings: Option<Sourced<String>>,
+    tts_url: Option<Sourced<String>>,
     fallback: Option<Sourced<Value>>,
     hold: Option<Sourced<String>>,
     dial_to: Vec<Sourced<String>>,
@@ -126,14 +138,23 @@ pub struct RawRemote {
 }
 
 impl RawRemote {
-    pub fn read((value, mut app): (String, Section<'_, '_>)) -> Self {
+    /// Reads a table, which is given with its name.
+    pub fn read(named_table: (String, Section<'_, '_>)) -> Self {
+        let (value, mut app) = named_table;
         let place = app.place();
-        let draft = Self {
+        let raw = Self {
             name: Sourced { value, place },
             urls: app.one_or_more("url"),
-            numbers: NUMBERS.map(|(key, ..)| app.number(key)),
-            files: ["secret_file", "sounds", "ca"].map(|key| app.string(key)),
-            other_urls: ["cdr", "recordings", "tts_url"].map(|key| app.string(key)),
+            timeout_ms: app.number("timeout_ms"),
+            patience_s: app.number("patience_s"),
+            max_asked: app.number("max_asked"),
+            legless_s: app.number("legless_s"),
+            secret_file: app.string("secret_file"),
+            sounds: app.string("sounds"),
+            ca: app.string("ca"),
+            cdr: app.string("cdr"),
+            recordings: app.string("recordings"),
+            tts_url: app.string("tts_url"),
             fallback: app.json("fallback"),
             hold: app.string("hold"),
             dial_to: app.strings("dial_to"),
@@ -146,29 +167,48 @@ impl RawRemote {
             twiml: RawTwiml::read(&mut app),
         };
         app.finish();
-        draft
+        raw
     }
 
-    /// Returns [`NUMBERS`] with this application's defaults.
-    fn limits(&self) -> [(&'static str, u64, u64); 4] {
-        let mut limits = NUMBERS;
-        limits[0].2 = self.twiml.url().map_or(limits[0].2, |_| TIMEOUT_MS);
-        limits
+    fn default_timeout_ms(&self) -> u64 {
+        match self.twiml.url() {
+            Some(_) => TIMEOUT_MS,
+            None => TIMEOUT_MS_DEFAULT,
+        }
+    }
+
+    /// Returns whether only workers can respond to the application's events.
+    fn needs_workers(&self) -> bool {
+        self.urls.is_empty()
+            && self.streams.urls.is_empty()
+            && self.room.options.is_none()
+            && self.twiml.url().is_none()
     }
 
     /// Returns the defaults of the keys that are not set.
     pub fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
-        let numbers = self.limits().into_iter().zip(&self.numbers);
-        let unset = numbers.filter(|(_, given)| given.is_none());
+        let numbers = [
+            ("timeout_ms", &self.timeout_ms, self.default_timeout_ms()),
+            ("patience_s", &self.patience_s, PATIENCE_S_DEFAULT),
+            ("max_asked", &self.max_asked, MAX_ASKED_DEFAULT),
+            ("legless_s", &self.legless_s, LEGLESS_S_DEFAULT),
+        ];
         let flags = [
             ("allow_plain", &self.allow_plain, false),
             ("cut_prompts", &self.cut_prompts, false),
             ("retry_errors", &self.retry_errors, true),
         ];
-        let flags = flags.into_iter().filter(|(_, given, _)| given.is_none());
-        unset
-            .map(|((key, _, default), _)| (key, json!(default)))
-            .chain(flags.map(|(key, _, default)| (key, json!(default))))
+
+        let numbers = numbers
+            .into_iter()
+            .filter(|(_, given, _)| given.is_none())
+            .map(|(key, _, default)| (key, json!(default)));
+        let flags = flags
+            .into_iter()
+            .filter(|(_, given, _)| given.is_none())
+            .map(|(key, _, default)| (key, json!(default)));
+        numbers
+            .chain(flags)
             .chain(self.streams.defaults())
             .chain(self.speech.defaults())
     }
@@ -176,34 +216,31 @@ impl RawRemote {
 
 pub fn validate(
     check: &mut Validator,
-    drafts: &[RawRemote],
+    tables: &[RawRemote],
     node: NodeFeatures<'_>,
 ) -> Vec<RemoteConfig> {
-    if let Some(over) = drafts.get(APPS_MAX) {
+    if let Some(excess) = tables.get(APPS_MAX) {
         let text = format!("too many applications; the limit is {APPS_MAX}");
-        check.error(&over.name, text);
+        check.error(&excess.name, text);
     }
-    for draft in drafts
-        .iter()
-        .filter(|draft| {
-            draft.urls.is_empty() && draft.streams.urls.is_empty() && node.api.is_none()
-        })
-        .filter(|draft| draft.room.options.is_none() && draft.twiml.url().is_none())
-    {
-        let text = "the application has no `url`, and workers cannot connect to this node; \
-                    set `listen` in [api] on at least one member";
-        check.warn(&draft.name, text);
+
+    for raw in tables {
+        if raw.needs_workers() && node.api.is_none() {
+            let text = "the application has no `url`, and workers cannot connect to this node; \
+                        set `listen` in [api] on at least one member";
+            check.warn(&raw.name, text);
+        }
     }
-    let (mut all, mut accounts) = (Vec::new(), BTreeSet::new());
-    for draft in drafts {
-        let config = remote(check, draft, node);
-        if config
-            .twiml
-            .as_ref()
-            .is_some_and(|one| !accounts.insert(one.settings.account_sid.clone()))
+
+    let mut all = Vec::new();
+    let mut accounts = BTreeSet::new();
+    for raw in tables {
+        let config = validate_app(check, raw, node);
+        if let Some(twiml) = &config.twiml
+            && !accounts.insert(twiml.settings.account_sid.clone())
         {
             check.error(
-                &draft.name,
+                &raw.name,
                 "another application has the same `account_sid`; to give one account several \
                  numbers, add [[app.NAME.number]] tables to that",
             );
@@ -219,6 +256,7 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
         config.twiml = None;
         return check.warn(url, "an application with `url` ignores this");
     }
+
     if config.room.is_some() || config.recordings.is_some() {
         check.warn(
             url,
@@ -231,6 +269,7 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
             "<Say> needs `tts_url`, and all prompts need a [[media]] table",
         );
     }
+
     config
         .speech
         .stt_language
@@ -239,90 +278,97 @@ fn adapt_to_twiml(check: &mut Validator, url: &Sourced<String>, config: &mut Rem
     settings.recordings = config
         .twiml
         .as_ref()
-        .is_some_and(|one| one.settings.has_storage);
+        .is_some_and(|twiml| twiml.settings.has_storage);
+
     // The fallback must not overtake a request that is still within its time.
     settings.patience = settings
         .patience
         .max(settings.timeout + Duration::from_secs(5));
 }
 
-fn remote(check: &mut Validator, draft: &RawRemote, node: NodeFeatures<'_>) -> RemoteConfig {
+fn validate_app(check: &mut Validator, raw: &RawRemote, node: NodeFeatures<'_>) -> RemoteConfig {
     let media = node.has_media;
-    let [timeout_ms, patience_s, max_asked, legless_s]: [u64; 4] = std::array::from_fn(|index| {
-        let (_, max, default) = draft.limits()[index];
-        check.number(draft.numbers[index].as_ref(), 1, max, default)
-    });
-    if let Some(over) = draft.urls.get(URLS_MAX) {
-        check.error(over, format!("too many URLs; the limit is {URLS_MAX}"));
+    let mut number =
+        |given: &Option<_>, max, default| -> u64 { check.number(given.as_ref(), 1, max, default) };
+    let timeout_ms = number(&raw.timeout_ms, TIMEOUT_MS_MAX, raw.default_timeout_ms());
+    let patience_s = number(&raw.patience_s, PATIENCE_S_MAX, PATIENCE_S_DEFAULT);
+    let max_asked = number(&raw.max_asked, MAX_ASKED_MAX, MAX_ASKED_DEFAULT);
+    let legless_s = number(&raw.legless_s, LEGLESS_S_MAX, LEGLESS_S_DEFAULT);
+
+    if let Some(excess) = raw.urls.get(URLS_MAX) {
+        check.error(excess, format!("too many URLs; the limit is {URLS_MAX}"));
     }
-    let allow_plain = draft.allow_plain.as_ref().is_some_and(|given| given.value);
+    let allow_plain = raw.allow_plain.as_ref().is_some_and(|given| given.value);
     let mut url = |given| allowed_url(given, allow_plain, &mut check.problems);
-    let urls = draft.urls.iter().filter_map(&mut url).collect();
-    let [cdr, recordings, tts_url] = draft
-        .other_urls
-        .each_ref()
-        .map(|given| url(given.as_ref()?));
-    let path = |given: &Option<Sourced<String>>| Some(PathBuf::from(&given.as_ref()?.value));
-    let [secret_file, sounds, ca] = draft.files.each_ref().map(path);
+    let urls = raw.urls.iter().filter_map(&mut url).collect();
+    let cdr = raw.cdr.as_ref().and_then(&mut url);
+    let recordings = raw.recordings.as_ref().and_then(&mut url);
+    let tts_url = raw.tts_url.as_ref().and_then(&mut url);
+
     let compile = |given| dial_pattern(check, given);
-    let dial_to = draft.dial_to.iter().filter_map(compile).collect();
-    if let Some(given) = &draft.fallback
+    let dial_to = raw.dial_to.iter().filter_map(compile).collect();
+    if let Some(given) = &raw.fallback
         && let Err(reason) = check_commands(&given.value.to_string())
     {
         check.error(given, reason);
     }
+
     let settings = Settings {
-        name: app_name(check, &draft.name),
+        name: app_name(check, &raw.name),
         timeout: Duration::from_millis(timeout_ms),
         patience: Duration::from_secs(patience_s),
-        fallback: draft.fallback.as_ref().map(|given| given.value.to_string()),
-        hold: draft.hold.as_ref().map(|given| given.value.clone()),
+        fallback: raw.fallback.as_ref().map(|given| given.value.to_string()),
+        hold: raw.hold.as_ref().map(|given| given.value.clone()),
         legless: Duration::from_secs(legless_s),
         dial_to,
         media,
         recordings: recordings.is_some(),
     };
+
     let max_asked = usize::try_from(max_asked).unwrap_or(usize::MAX);
-    let explicit_timeout = draft.numbers[0].as_ref().map(|_| settings.timeout);
+    let explicit_timeout = raw.timeout_ms.as_ref().map(|_| settings.timeout);
+    let path = |given: &Option<Sourced<String>>| Some(PathBuf::from(&given.as_ref()?.value));
     let mut config = RemoteConfig {
         settings,
         urls,
-        secret_file,
-        sounds,
+        secret_file: path(&raw.secret_file),
+        sounds: path(&raw.sounds),
         max_asked,
         cdr,
         recordings,
         tts_url,
-        ca,
+        ca: path(&raw.ca),
         allow_plain,
-        cuts_prompts: draft.cut_prompts.as_ref().is_some_and(|given| given.value),
-        retries_errors: draft.retry_errors.as_ref().is_none_or(|given| given.value),
+        cuts_prompts: raw.cut_prompts.as_ref().is_some_and(|given| given.value),
+        retries_errors: raw.retry_errors.as_ref().is_none_or(|given| given.value),
         http: Arc::default(),
-        streams: draft
+        streams: raw
             .streams
             .validate(check, allow_plain, media, explicit_timeout),
-        speech: draft
+        speech: raw
             .speech
-            .validate(check, allow_plain, draft.other_urls[2].as_ref()),
+            .validate(check, allow_plain, raw.tts_url.as_ref()),
         room: None,
         twiml: None,
     };
-    add_built_ins(check, draft, node, &mut config);
+
+    add_built_ins(check, raw, node, &mut config);
     config
 }
 
 /// Adds the settings with which the node responds to the application's events itself.
 fn add_built_ins(
     check: &mut Validator,
-    draft: &RawRemote,
+    raw: &RawRemote,
     node: NodeFeatures<'_>,
     config: &mut RemoteConfig,
 ) {
-    config.twiml = draft.twiml.validate(check, config, node);
-    config.room = draft.room.validate(check, config);
-    if let Some(url) = draft.twiml.url() {
+    config.twiml = raw.twiml.validate(check, config, node);
+    config.room = raw.room.validate(check, config);
+    if let Some(url) = raw.twiml.url() {
         adapt_to_twiml(check, url, config);
     }
+
     if config.is_agent() || config.twiml.is_some() {
         config
             .settings
@@ -354,6 +400,7 @@ fn app_name(check: &mut Validator, given: &Sourced<String>) -> &'static str {
         let text = format!("\"{name}\" is the name of a built-in application; choose another name");
         check.error(given, text);
     }
+
     // Application names live as long as the process, so leaking them is acceptable.
     name.clone().leak()
 }

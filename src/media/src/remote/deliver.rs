@@ -31,7 +31,7 @@ pub const EXCHANGE_TARGET: &str = "callring::exchange";
 
 /// One run of the delivery task for one event.
 pub(super) struct DeliveryRun<'a> {
-    exchange: &'a RemoteApps,
+    apps: &'a RemoteApps,
     pub(super) app: &'a RemoteApp,
     destination: &'a Destination,
     pub(super) call: CallId,
@@ -44,33 +44,41 @@ pub(super) struct DeliveryRun<'a> {
 }
 
 pub(super) async fn deliver_event(
-    exchange: Arc<RemoteApps>,
+    apps: Arc<RemoteApps>,
     task: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
-    let (call, delivery): (_, EventDelivery) =
-        (task.key, postcard::from_bytes(&task.task.payload)?);
+    let call = task.key;
+    let delivery: EventDelivery = postcard::from_bytes(&task.task.payload)?;
     drop(task);
-    let app = exchange.app(&delivery.app).ok_or("no such application")?;
-    let cdr = app.cdr.as_ref().filter(|_| delivery.event == "over");
+
+    let app = apps.app(&delivery.app).ok_or("no such application")?;
+    let cdr = if delivery.event == "over" {
+        app.cdr.as_ref()
+    } else {
+        None
+    };
     let destination = cdr.unwrap_or(&app.events);
     let is_new = delivery.event == "incoming" && delivery.tries == 0;
-    let (outcome, tries) = match destination.lane.admit(call, is_new, &exchange.capacity) {
+
+    let (outcome, tries) = match destination.limit.admit(call, is_new, &apps.capacity) {
         _ if cdr.is_none() && app.config.is_agent() => (
-            Box::pin(super::agent::respond(&exchange, app, call, &delivery)).await,
+            Box::pin(super::agent::respond(&apps, app, call, &delivery)).await,
             1,
         ),
         Ok(mut permit) if let (None, Some(twiml)) = (cdr, &app.twiml) => tokio::select! {
-            outcome = Box::pin(twiml.respond(&exchange, app, call, &delivery)) => (outcome, delivery.tries + 1),
-            _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
+        outcome = Box::pin(twiml.respond(&apps, app, call, &delivery)) => {
+        (outcome, delivery.tries + 1)
+        }
+        _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
         },
         Ok(mut permit) => {
             let mut run = DeliveryRun {
-                exchange: &exchange,
+                apps: &apps,
                 app,
                 destination,
                 call,
                 delivery: &delivery,
-                history: destination.lane.take_history(&delivery.id),
+                history: destination.limit.take_history(&delivery.id),
                 tries: permit.next_try.raise(delivery.n, delivery.tries),
                 next_try: permit.next_try.clone(),
                 is_outdated: permit.is_outdated.clone(),
@@ -81,12 +89,13 @@ pub(super) async fn deliver_event(
                 _ = &mut permit.replaced => return Err("superseded by a newer request".into()),
             };
             if matches!(outcome, DeliveryOutcome::Later(_)) {
-                destination.lane.store_history(&delivery.id, run.history);
+                destination.limit.store_history(&delivery.id, run.history);
             }
             (outcome, run.tries)
         }
         Err(outcome) => (outcome, delivery.tries),
     };
+
     if outcome == DeliveryOutcome::Overloaded {
         let app = &delivery.app;
         log::warn!(
@@ -94,9 +103,11 @@ pub(super) async fn deliver_event(
             "rejecting a new call: too many events are queued for the application"
         );
     }
-    locked(&app.tally).record_outcome(&outcome);
+
+    locked(&app.delivery_counters).record_outcome(&outcome);
     log_exchange(app, call, &delivery, &outcome);
-    exchange.publish(app, call, &delivery, &outcome);
+    apps.publish(app, call, &delivery, &outcome);
+
     let clock_ms = u64::try_from(wall().as_millis()).unwrap_or_default();
     Ok(postcard::to_stdvec(&DeliveryResult {
         tries,
@@ -118,10 +129,13 @@ fn log_exchange(
         DeliveryOutcome::Bug(_) => None,
         DeliveryOutcome::Later(_) | DeliveryOutcome::Overloaded => return,
     };
-    let (body, response) = match delivery.secret || app.config.speech.is_confidential() {
-        true => (None, None),
-        false => (Some(&*delivery.body), response),
+
+    let (body, response) = if delivery.secret || app.config.speech.is_confidential() {
+        (None, None)
+    } else {
+        (Some(&*delivery.body), response)
     };
+
     let event = &delivery.event;
     tracing::trace!(
         target: EXCHANGE_TARGET,
@@ -137,14 +151,14 @@ fn log_exchange(
 pub(super) fn refresh_event(apps: &RemoteApps, task: &TaskRun) -> Result<Vec<u8>, BoxError> {
     let app = apps.app(str::from_utf8(&task.task.payload)?);
     let app = app.ok_or("no such application")?;
-    app.events.lane.mark_outdated(task.key);
+    app.events.limit.mark_outdated(task.key);
     Ok(Vec::new())
 }
 
 impl DeliveryRun<'_> {
-    /// Returns `None` if no further attempt may be made with this body.
-    fn check_current(&self) -> Option<()> {
-        (!self.is_outdated.load(Relaxed)).then_some(())
+    /// Returns whether the event has changed, so that this body must not be sent again.
+    fn is_outdated(&self) -> bool {
+        self.is_outdated.load(Relaxed)
     }
 
     /// Returns the request body for the next attempt.
@@ -167,13 +181,13 @@ impl DeliveryRun<'_> {
     pub(super) fn report(
         &self,
         target: &dyn Display,
-        (attempt, began): (&AttemptOutcome, Instant),
+        attempt: &AttemptOutcome,
+        began: Instant,
         error: Option<&str>,
     ) {
-        let (errors, service) = (
-            &self.app.errors,
-            Service::new(ServiceKind::Application, target),
-        );
+        let errors = &self.app.errors;
+        let service = Service::new(ServiceKind::Application, target);
+
         match attempt {
             AttemptOutcome::Answered(text) => {
                 errors.succeeded(&service, began);
@@ -189,15 +203,17 @@ impl DeliveryRun<'_> {
         }
     }
 
+    /// Makes attempts until the event has an outcome, or the time of this run is over.
     async fn deliver(&mut self) -> DeliveryOutcome {
         let end = self.began + Duration::from_millis(self.delivery.span_ms.into());
         let urls = self.destination.endpoints.count();
         let mut has_broken = false;
         loop {
-            if self.check_current().is_none() {
+            if self.is_outdated() {
                 return DeliveryOutcome::Later(0);
             }
-            let pauses = (0..urls.max(1)).map(|endpoint| self.history.at(endpoint).1);
+
+            let pauses = (0..urls.max(1)).map(|endpoint| self.history.at(endpoint).retry_at);
             let now = Instant::now();
             let next = pauses.min().flatten().unwrap_or(now).max(now);
             if next >= end {
@@ -206,6 +222,7 @@ impl DeliveryRun<'_> {
             if next > now {
                 sleep_until(next).await;
             }
+
             let attempt = match urls {
                 0 => self.by_worker(end).await,
                 _ => self.by_url(end).await,
@@ -213,8 +230,9 @@ impl DeliveryRun<'_> {
             let Some((attempt, began)) = attempt else {
                 continue;
             };
+
             self.tries = self.tries.saturating_add(1);
-            locked(&self.app.tally).record_attempt(&attempt, began.elapsed());
+            locked(&self.app.delivery_counters).record_attempt(&attempt, began.elapsed());
             match attempt {
                 AttemptOutcome::Answered(text) => return DeliveryOutcome::Answered(text),
                 AttemptOutcome::Bug(reason) => return DeliveryOutcome::Bug(reason),
@@ -239,27 +257,32 @@ impl DeliveryRun<'_> {
     /// Makes one attempt by HTTP. Returns its outcome and start time, or `None` if nothing was
     /// sent.
     async fn by_url(&mut self, end: Instant) -> Option<(AttemptOutcome, Instant)> {
-        let Destination {
-            lane: limit,
-            endpoints,
-        } = self.destination;
+        let Destination { limit, endpoints } = self.destination;
         let acquire = endpoints.acquire(&self.history, &limit.permits);
         let (endpoint, _permit) = timeout_at(end, acquire).await.ok()??;
-        self.check_current()?;
+        if self.is_outdated() {
+            return None;
+        }
+
         let began = Instant::now();
         Some((endpoints.send(endpoint, self).await, began))
     }
 
+    /// Like `by_url`, with a worker.
     async fn by_worker(&mut self, end: Instant) -> Option<(AttemptOutcome, Instant)> {
-        let (pool, settings) = (&self.app.pool, &self.app.config.settings);
-        let (app, version) = (settings.name, &self.delivery.state_version);
+        let pool = &self.app.pool;
+        let settings = &self.app.config.settings;
+        let app = settings.name;
+        let version = &self.delivery.state_version;
         let workers = format!("the workers of {app}");
+
         let criteria = WorkerCriteria {
             version: version.clone(),
             avoid_worker: self.history.avoid_worker,
             only: None,
             since: self.began,
         };
+
         // Lease first, so that an event whose state version no worker supports does not hold a
         // permit.
         let Ok(lease) = timeout_at(end, pool.lease(criteria)).await else {
@@ -271,9 +294,14 @@ impl DeliveryRun<'_> {
             self.app.errors.report(&service, Some(self.call), &error);
             return None;
         };
-        let (lease, permits) = (lease?, &self.destination.lane.permits);
+
+        let lease = lease?;
+        let permits = &self.destination.limit.permits;
         let _permit = timeout_at(end, permits.acquire()).await.ok()?;
-        self.check_current()?;
+        if self.is_outdated() {
+            return None;
+        }
+
         let began = Instant::now();
         let job = WorkerJob {
             key: (self.call, self.delivery.id.clone()),
@@ -283,29 +311,29 @@ impl DeliveryRun<'_> {
             waited: began - self.began,
             queues: false,
         };
+
         let worker = lease.worker;
-        let attempt = lease.send(job, &self.exchange.members).await?;
+        let attempt = lease.send(job, &self.apps.members).await?;
+
         self.history.avoid_worker = Some(worker);
-        let (now, of) = (Instant::now(), (self.call, &mut self.history));
-        locked(&self.app.workers_health).record(of, &attempt, [began, now]);
+        let now = Instant::now();
+        locked(&self.app.workers_health).record(self.call, &mut self.history, &attempt, began, now);
         if let AttemptOutcome::Failed(fault, _) = &attempt
             && !matches!(fault, FailureKind::Gone | FailureKind::Late)
         {
             self.history.back_off(0, Duration::ZERO, now);
         }
-        self.report(&workers, (&attempt, began), None);
+        self.report(&workers, &attempt, began, None);
         Some((attempt, began))
     }
 }
 
-pub(super) async fn send_signal(
-    exchange: Arc<RemoteApps>,
-    task: TaskRun,
-) -> Result<Vec<u8>, BoxError> {
+pub(super) async fn send_signal(apps: Arc<RemoteApps>, task: TaskRun) -> Result<Vec<u8>, BoxError> {
     let CallToCallSignal { to, word: signal } = postcard::from_bytes(&task.task.payload)?;
-    let node = exchange.members.node().ok_or("this node is starting")?;
-    let permit = exchange.signals.admit(task.key, false, &exchange.capacity);
+    let node = apps.members.node().ok_or("this node is starting")?;
+    let permit = apps.signals.admit(task.key, false, &apps.capacity);
     let _permit = permit.map_err(|_| "too many `tell` messages are in flight")?;
+
     let mut result = Ok(());
     for attempt in 0..SIGNAL_TRIES {
         result = node.signal(to, signal.clone()).await;
@@ -313,11 +341,10 @@ pub(super) async fn send_signal(
             break;
         }
         // The senders of a burst must not all retry at the same time.
-        sleep(Duration::from_millis(
-            50 + task.key.nonce.rotate_left(attempt as u32) % 100,
-        ))
-        .await;
+        let pause_ms = 50 + task.key.nonce.rotate_left(attempt as u32) % 100;
+        sleep(Duration::from_millis(pause_ms)).await;
     }
+
     match result {
         Ok(()) | Err(SignalError::NoCall | SignalError::Ended) => {}
         Err(SignalError::Refused(SignalRejection::Forbidden)) => {

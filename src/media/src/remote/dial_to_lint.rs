@@ -70,6 +70,7 @@ fn member_of(class: &Class) -> Option<char> {
         Class::Bytes(class) => class.clone(),
         Class::Unicode(class) => class.to_byte_class()?,
     };
+
     let is_member = |byte: &u8| {
         class
             .iter()

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use callring_proto::base::escape::Escaped;
 use hyper::Response;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -13,13 +14,16 @@ use super::health::{AttemptOutcome, CircuitBreaker, FailureKind, RetryHistory};
 use super::{RESPONSE_BYTES_MAX, locked};
 use crate::http::{HttpError, Url, describe_response, retry_after};
 use crate::log;
-use callring_proto::base::escape::Escaped;
 
 /// How often the first queued event checks for an available URL.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest Retry-After that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
-const HANDLER_FAILED: &str = "HTTP status 500; see the output of the application";
+
+/// The status 500 from an application without `retry_errors`.
+#[derive(Debug, thiserror::Error)]
+#[error("HTTP status 500; see the output of the application")]
+struct HandlerFailed;
 
 /// Equivalent webhook URLs, in order of preference.
 pub(super) struct Endpoints {
@@ -45,7 +49,7 @@ impl Endpoints {
     pub(super) fn down(&self) -> usize {
         locked(&self.health)
             .iter()
-            .filter(|one| !one.is_up())
+            .filter(|breaker| !breaker.is_up())
             .count()
     }
 
@@ -55,7 +59,8 @@ impl Endpoints {
         history: &RetryHistory,
         permits: &'a Semaphore,
     ) -> Option<(usize, SemaphorePermit<'a>)> {
-        let mut first = None;
+        // The lock of the queue, once this event is the first in it.
+        let mut turn = None;
         loop {
             let permit = permits.acquire().await.ok()?;
             let now = Instant::now();
@@ -63,76 +68,92 @@ impl Endpoints {
                 return Some((endpoint, permit));
             }
             drop(permit);
-            let pauses = (0..self.count()).filter_map(|endpoint| history.at(endpoint).1);
+
+            let pauses = (0..self.count()).filter_map(|endpoint| history.at(endpoint).retry_at);
             match pauses.filter(|end| *end > now).min() {
-                _ if first.is_some() => sleep(POLL_INTERVAL).await,
-                Some(end) => first = timeout_at(end, self.queue.lock()).await.ok(),
-                None => first = Some(self.queue.lock().await),
+                _ if turn.is_some() => sleep(POLL_INTERVAL).await,
+                Some(end) => turn = timeout_at(end, self.queue.lock()).await.ok(),
+                None => turn = Some(self.queue.lock().await),
             }
         }
     }
 
+    /// Selects the available URL at which this event has failed least often.
     fn pick(&self, history: &RetryHistory, now: Instant) -> Option<usize> {
         let mut health = locked(&self.health);
-        let is_available = |at: &usize| history.at(*at).1 <= Some(now) && health[*at].admits(now);
+        let is_available =
+            |at: &usize| history.at(*at).retry_at <= Some(now) && health[*at].admits(now);
         let endpoint = (0..self.count())
             .filter(is_available)
-            .min_by_key(|at| history.at(*at).0)?;
+            .min_by_key(|at| history.at(*at).failures)?;
+
         health[endpoint].begin(now);
         Some(endpoint)
     }
 
     /// Makes one delivery attempt to this endpoint.
     pub(super) async fn send(&self, endpoint: usize, run: &mut DeliveryRun<'_>) -> AttemptOutcome {
-        let (url, began) = (&self.urls[endpoint], Instant::now());
-        let (application, delivery) = (run.app, run.delivery);
+        let url = &self.urls[endpoint];
+        let began = Instant::now();
+        let application = run.app;
+        let delivery = run.delivery;
         let headers = [
             ("content-type", "application/json"),
             ("idempotency-key", &delivery.id),
         ];
-        let (settings, client) = (&application.config.settings, &application.outlet);
+        let settings = &application.config.settings;
+        let client = &application.outlet;
+
         // The client sends the request again if a pooled connection turns out to be closed.
         let mut is_resent = false;
         let body = &mut || {
-            let resends = u32::from(std::mem::replace(&mut is_resent, true));
-            run.tries = run.tries.saturating_add(resends);
+            if is_resent {
+                run.tries = run.tries.saturating_add(1);
+            }
+            is_resent = true;
             run.body().into()
         };
         let sent = client.post_each(url, &headers, body, RESPONSE_BYTES_MAX);
         let result = timeout(settings.timeout, Box::pin(sent)).await;
-        let (mut pause, mut error) = (None, None);
-        let attempt = match result {
-            Ok(Ok(response)) if response.status().is_success() => classify_response(&response),
+
+        let mut pause = None;
+        let mut error = None;
+        let classified = match result {
+            Ok(Ok(response)) if response.status().is_success() => Ok(classify_response(&response)),
             Ok(Ok(response)) => {
                 let response = response.map(|body| run.masked(&body).into());
-                (pause, error) = (
-                    retry_after(&response),
-                    Some(describe_response(url, &response)),
-                );
+                pause = retry_after(&response);
+                error = Some(describe_response(url, &response));
                 match response.status().as_u16() {
-                    500 if !application.config.retries_errors => {
-                        AttemptOutcome::Bug(HANDLER_FAILED.into())
-                    }
-                    _ => classify_response(&response),
+                    500 if !application.config.retries_errors => Err(HandlerFailed),
+                    _ => Ok(classify_response(&response)),
                 }
             }
-            Ok(Err(failed)) => classify_failure(&failed),
-            Err(_) => {
-                AttemptOutcome::Failed(FailureKind::Late, "no response within timeout_ms".into())
-            }
+            Ok(Err(failed)) => Ok(classify_failure(&failed)),
+            Err(_) => Ok(AttemptOutcome::Failed(
+                FailureKind::Late,
+                "no response within timeout_ms".into(),
+            )),
         };
-        // The call reports an event that it skips.
-        if !matches!(&attempt, AttemptOutcome::Bug(reason) if reason == HANDLER_FAILED) {
-            run.report(url, (&attempt, began), error.as_deref());
-        }
-        let (now, app) = (Instant::now(), settings.name);
+        let attempt = match classified {
+            Ok(attempt) => {
+                run.report(url, &attempt, began, error.as_deref());
+                attempt
+            }
+            // The call skips this event, and reports that itself.
+            Err(failed @ HandlerFailed) => AttemptOutcome::Bug(failed.to_string()),
+        };
+
+        let now = Instant::now();
+        let app = settings.name;
         if matches!(attempt, AttemptOutcome::Failed(..)) {
             let pause = pause.unwrap_or_default().min(RETRY_AFTER_MAX);
             run.history.back_off(endpoint, pause, now);
         }
+
         let health = &mut locked(&self.health)[endpoint];
         let was_up = health.is_up();
-        health.record((run.call, &mut run.history), &attempt, [began, now]);
+        health.record(run.call, &mut run.history, &attempt, began, now);
         match (&attempt, was_up, health.is_up()) {
             (_, false, true) => log::info!(app, %url, "the application's webhook is up again"),
             (AttemptOutcome::Failed(_, reason), true, false) => log::warn!(
@@ -141,6 +162,7 @@ impl Endpoints {
             ),
             _ => {}
         }
+
         attempt
     }
 }

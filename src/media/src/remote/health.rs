@@ -1,4 +1,4 @@
-//! A circuit breaker for webhook endpoints, which tells an outage from an event that the
+//! A circuit breaker for webhook endpoints, which distinguishes an outage from an event that the
 //! application cannot handle. It does no IO: attempt outcomes and times are passed in.
 
 use std::time::Duration;
@@ -60,11 +60,18 @@ pub(super) struct CircuitBreaker {
     last_down: Option<Instant>,
 }
 
+/// The failures of one event at one endpoint.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct EndpointHistory {
+    pub(super) failures: usize,
+    /// The earliest time for a retry.
+    pub(super) retry_at: Option<Instant>,
+}
+
 /// The retry history of one event.
 #[derive(Debug, Default)]
 pub(super) struct RetryHistory {
-    /// For each endpoint, the number of failures and the earliest time for a retry.
-    endpoints: Vec<(usize, Option<Instant>)>,
+    endpoints: Vec<EndpointHistory>,
     /// The event's first failure since the last outage.
     since: Option<Instant>,
     pub(super) strikes: u32,
@@ -73,17 +80,23 @@ pub(super) struct RetryHistory {
 }
 
 impl RetryHistory {
-    pub(super) fn at(&self, endpoint: usize) -> (usize, Option<Instant>) {
+    pub(super) fn at(&self, endpoint: usize) -> EndpointHistory {
         self.endpoints.get(endpoint).copied().unwrap_or_default()
     }
 
     /// Records a failure at `endpoint` and backs off from it for at least `min_delay`.
     pub(super) fn back_off(&mut self, endpoint: usize, min_delay: Duration, now: Instant) {
-        let (failures, _) = self.at(endpoint);
+        let failures = self.at(endpoint).failures;
         let pause = Duration::from_millis(BACKOFF_MS[failures.min(BACKOFF_MS.len() - 1)]);
-        self.endpoints
-            .resize(self.endpoints.len().max(endpoint + 1), (0, None));
-        self.endpoints[endpoint] = (failures + 1, Some(now + pause.max(min_delay)));
+
+        if self.endpoints.len() <= endpoint {
+            self.endpoints
+                .resize(endpoint + 1, EndpointHistory::default());
+        }
+        self.endpoints[endpoint] = EndpointHistory {
+            failures: failures + 1,
+            retry_at: Some(now + pause.max(min_delay)),
+        };
     }
 }
 
@@ -103,9 +116,11 @@ impl CircuitBreaker {
     /// Records an attempt.
     pub(super) fn record(
         &mut self,
-        (call, history): (CallId, &mut RetryHistory),
+        call: CallId,
+        history: &mut RetryHistory,
         attempt: &AttemptOutcome,
-        [began, now]: [Instant; 2],
+        began: Instant,
+        now: Instant,
     ) {
         let fault = match attempt {
             AttemptOutcome::Failed(fault, _) if *fault != FailureKind::Misdirected => *fault,
@@ -118,12 +133,15 @@ impl CircuitBreaker {
                 return;
             }
         };
-        if matches!(
+
+        let may_be_caused_by_event = matches!(
             fault,
             FailureKind::Broke | FailureKind::Erred | FailureKind::Late
-        ) {
+        );
+        if may_be_caused_by_event {
             if history.since.is_none() || self.last_down >= history.since {
-                (history.since, history.strikes) = (Some(now), 0);
+                history.since = Some(now);
+                history.strikes = 0;
             } else if self.last_success > history.since {
                 // Count its first failure too. A few such events must not open the breaker for all
                 // others.
@@ -131,6 +149,7 @@ impl CircuitBreaker {
                 return;
             }
         }
+
         if self.failed.len() < FAILED_CALLS_MAX && !self.failed.contains(&call) {
             self.failed.push(call);
             if self.failed.len() == FAILED_CALLS_MAX {
@@ -140,9 +159,11 @@ impl CircuitBreaker {
                 } else {
                     PROBE_INTERVAL
                 };
-                (self.probe, self.last_down) = (Some(now + pause), Some(now));
+                self.probe = Some(now + pause);
+                self.last_down = Some(now);
             }
         }
+
         if fault == FailureKind::Gone {
             self.probe = self.probe.map(|probe| probe.min(now + FAST_PROBE_INTERVAL));
             self.last_down = Some(now);
@@ -177,9 +198,11 @@ mod tests {
             };
             health.begin(now);
             health.record(
-                (call, &mut histories[usize::from(number)]),
+                call,
+                &mut histories[usize::from(number)],
                 &attempt,
-                [now; 2],
+                now,
+                now,
             );
         }
         (health.probe.map(|probe| probe - now), histories[0].strikes)

@@ -18,9 +18,10 @@ use crate::node::Node;
 use crate::runtime::FabricError;
 use crate::util::{JoinSetExt as _, locked, spawn};
 
-/// The prefix of a request to a witness, which the destination follows.
+/// The prefix of a request to a witness. The ID of the destination follows it.
 const FORWARD: &[u8] = b"\0forward1";
-/// The prefix of a request from a witness, which the origin follows, and of its response.
+/// The prefix of a request from a witness, and of its response. In a request, the ID of the origin
+/// follows it.
 const FORWARDED: &[u8] = b"\0forwarded1";
 /// A search starts when a response is this late, and this long after the previous search.
 const SEARCH_AFTER: Duration = Duration::from_millis(100);
@@ -93,7 +94,8 @@ struct Path {
 
 /// Pings a member directly and through witnesses, and selects the path of the first response.
 async fn search(node: Node, to: NodeId, path: watch::Sender<Path>) {
-    let (view, current) = (node.view(), path.borrow().witness);
+    let view = node.view();
+    let current = path.borrow().witness;
     let members = view.live().map(|member| member.id.node);
     let mut witnesses = Vec::from_iter(members.filter(|id| ![to, view.me.node].contains(id)));
     let shuffle = getrandom::u64().unwrap_or_default();
@@ -178,6 +180,7 @@ impl MemberPaths {
                     start_search(node, to, &path);
                 }
             };
+
             let result = tokio::select! {
                 biased;
                 result = send(node, to, witness, request.clone()) => result,

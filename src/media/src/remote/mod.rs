@@ -100,7 +100,7 @@ pub struct RemoteApp {
     workers_health: Mutex<CircuitBreaker>,
     pub(crate) watchers: Watchers,
     advertisements: Mutex<Advertisements>,
-    tally: Mutex<DeliveryCounters>,
+    delivery_counters: Mutex<DeliveryCounters>,
     pins: PinTally,
     recogniser: RecogniserLimits,
     pub(crate) stream_counters: Mutex<StreamCounters>,
@@ -108,21 +108,22 @@ pub struct RemoteApp {
 
 /// A destination for events: webhook URLs, or workers if there are none.
 struct Destination {
-    lane: ConcurrencyLimit,
+    limit: ConcurrencyLimit,
     endpoints: Endpoints,
 }
 
 impl RemoteApp {
     fn new(config: &RemoteConfig, tasks: &Tasks) -> Result<Self, String> {
         let destination = |urls: &[Url]| Destination {
-            lane: ConcurrencyLimit::new(config.max_asked),
+            limit: ConcurrencyLimit::new(config.max_asked),
             endpoints: Endpoints::new(urls),
         };
         let outlet = WebhookClient::with_settings(config, tasks.http_settings())?;
         let twiml = config
             .twiml
             .as_ref()
-            .map(|one| Twiml::new(one, &outlet.client, tasks.errors()));
+            .map(|twiml| Twiml::new(twiml, &outlet.client, tasks.errors()));
+
         Ok(Self {
             config: config.clone(),
             twiml: twiml.transpose()?,
@@ -138,7 +139,7 @@ impl RemoteApp {
             workers_health: Mutex::default(),
             watchers: Watchers::default(),
             advertisements: Mutex::default(),
-            tally: Mutex::default(),
+            delivery_counters: Mutex::default(),
             pins: PinTally::default(),
             recogniser: RecogniserLimits::new(config.max_asked),
             stream_counters: Mutex::default(),
@@ -179,9 +180,10 @@ impl RemoteApp {
 
     /// Returns what an error may quote of the body of one of the application's responses.
     fn quotable<'a>(&self, body: &'a [u8]) -> &'a [u8] {
-        match self.config.speech.is_confidential() && !body.is_empty() {
-            true => b"(hidden without `log_transcripts`)",
-            false => body,
+        if self.config.speech.is_confidential() && !body.is_empty() {
+            b"(hidden without `log_transcripts`)"
+        } else {
+            body
         }
     }
 
@@ -193,7 +195,7 @@ impl RemoteApp {
     }
 
     pub fn stats(&self) -> AppStats {
-        let counters = locked(&self.tally).clone();
+        let counters = locked(&self.delivery_counters).clone();
         let mut stats = AppStats {
             app: self.config.settings.name,
             counters,
@@ -203,8 +205,9 @@ impl RemoteApp {
             pin_refusals: self.pins.refused.load(Relaxed),
             ..AppStats::default()
         };
+
         for destination in self.cdr.iter().chain([&self.events]) {
-            let (in_flight, waiting) = destination.lane.load();
+            let (in_flight, waiting) = destination.limit.load();
             stats.in_flight += in_flight;
             stats.waiting += waiting;
             stats.urls_down += destination.endpoints.down();
@@ -233,6 +236,7 @@ impl RemoteApps {
             let app = RemoteApp::new(config, tasks)?;
             apps.insert(config.settings.name, Arc::new(app));
         }
+
         Ok(Arc::new(Self {
             apps,
             members: ClusterSync::default(),
@@ -245,8 +249,12 @@ impl RemoteApps {
     /// Adds the tasks that the calls of webhook applications run to `tasks`.
     #[must_use]
     pub fn tasks(self: &Arc<Self>, tasks: Tasks) -> Tasks {
-        let (for_events, for_signals, for_uploads) = (self.clone(), self.clone(), self.clone());
-        let (for_refreshes, for_callbacks) = (self.clone(), self.clone());
+        let for_events = self.clone();
+        let for_signals = self.clone();
+        let for_uploads = self.clone();
+        let for_refreshes = self.clone();
+        let for_callbacks = self.clone();
+
         tasks
             .fenced(&[DELIVER_EVENT, SEND_CALLBACK, SEND_SIGNAL])
             .with_service(DELIVER_EVENT, |_| None)
@@ -282,6 +290,7 @@ impl RemoteApps {
     pub fn read_secrets(&self) -> Result<impl FnOnce(), String> {
         let read = self.apps().map(|app| Secrets::read(&app.config));
         let all = read.collect::<Result<Vec<_>, _>>()?;
+
         Ok(move || {
             for (app, secrets) in self.apps().zip(all) {
                 *locked(&app.outlet.secrets) = secrets;

@@ -66,13 +66,13 @@ struct PoolWorker {
     leases: usize,
     /// The jobs in flight. A result of `None` means that the job was not sent to the worker.
     jobs: HashMap<EventKey, oneshot::Sender<Option<AttemptOutcome>>>,
-    used: Option<Instant>,
+    last_used: Option<Instant>,
     /// The time of its last timeout, unless it has responded in time since.
-    late: Option<Instant>,
+    timed_out_at: Option<Instant>,
     /// The same for any kind of failure.
-    failed: Option<Instant>,
+    failed_at: Option<Instant>,
     /// When its member last reported that other members' jobs occupy all its slots.
-    full: Option<Instant>,
+    full_at: Option<Instant>,
 }
 
 impl PoolWorker {
@@ -82,10 +82,10 @@ impl PoolWorker {
             capacity: WorkerCapacity::default(),
             leases: 0,
             jobs: HashMap::new(),
-            used: None,
-            late: None,
-            failed: None,
-            full: None,
+            last_used: None,
+            timed_out_at: None,
+            failed_at: None,
+            full_at: None,
         }
     }
 
@@ -99,17 +99,18 @@ impl PoolWorker {
 
     fn supports(&self, version: Option<&String>) -> bool {
         let WorkerCapacity { slots, versions } = &self.capacity;
-        *slots > 0 && (versions.is_empty() || version.is_none_or(|one| versions.contains(one)))
+        *slots > 0
+            && (versions.is_empty() || version.is_none_or(|version| versions.contains(version)))
     }
 
     fn was_full(&self) -> Option<Instant> {
-        self.full.filter(|full| full.elapsed() < SLOT_WAIT)
+        self.full_at.filter(|at| at.elapsed() < SLOT_WAIT)
     }
 
     /// Returns whether it is cooling down after a timeout. Afterwards it gets one job as a probe.
     fn is_cooling_down(&self) -> bool {
-        self.late
-            .is_some_and(|late| self.leases > 0 || late.elapsed() < COOLDOWN)
+        self.timed_out_at
+            .is_some_and(|at| self.leases > 0 || at.elapsed() < COOLDOWN)
     }
 }
 
@@ -122,25 +123,31 @@ struct PoolState {
 impl PoolState {
     /// Selects a free worker. A suspect one is chosen only if no other is eligible, however busy.
     fn choose(&self, criteria: &WorkerCriteria) -> Option<u64> {
-        let eligible = self.workers.iter().filter(|(id, one)| {
+        let eligible = self.workers.iter().filter(|(id, worker)| {
             let is_selected = criteria
                 .only
-                .is_none_or(|only| only == **id && one.is_local());
-            is_selected && one.supports(criteria.version.as_ref())
+                .is_none_or(|only| only == **id && worker.is_local());
+            is_selected && worker.supports(criteria.version.as_ref())
         });
-        let suspicion = |(id, one): (&u64, &PoolWorker)| {
-            (one.is_cooling_down(), criteria.avoid_worker == Some(*id))
+
+        let suspicion = |id: u64, worker: &PoolWorker| {
+            (worker.is_cooling_down(), criteria.avoid_worker == Some(id))
         };
-        let least = eligible.clone().map(suspicion).min()?;
-        let free = eligible.filter(|pair| pair.1.is_free() && suspicion(*pair) == least);
-        let best = free.min_by_key(|(_, one)| {
-            let failed = one.failed.filter(|at| at.elapsed() < FAILURE_PENALTY);
+        let least = eligible
+            .clone()
+            .map(|(id, worker)| suspicion(*id, worker))
+            .min()?;
+        let free =
+            eligible.filter(|(id, worker)| worker.is_free() && suspicion(**id, worker) == least);
+
+        let best = free.min_by_key(|(_, worker)| {
+            let failed_at = worker.failed_at.filter(|at| at.elapsed() < FAILURE_PENALTY);
             (
-                failed,
-                !one.is_local(),
-                one.was_full(),
-                one.leases,
-                one.used,
+                failed_at,
+                !worker.is_local(),
+                worker.was_full(),
+                worker.leases,
+                worker.last_used,
             )
         });
         best.map(|(id, _)| *id)
@@ -174,22 +181,24 @@ impl WorkerPool {
         let mut served = Vec::new();
         let mut state = locked(&self.state);
         change(&mut state);
-        let mut at = 0;
-        while let Some((criteria, waiter)) = state.waiting.get(at) {
+
+        let mut index = 0;
+        while let Some((criteria, waiter)) = state.waiting.get(index) {
             if waiter.is_closed() {
-                state.waiting.remove(at);
+                state.waiting.remove(index);
             } else if !state.workers.values().any(PoolWorker::is_free) {
                 break;
             } else if let Some(id) = state.choose(criteria)
                 && let Some(worker) = state.workers.get_mut(&id)
             {
                 worker.leases += 1;
-                worker.used = Some(Instant::now());
-                served.extend(state.waiting.remove(at).map(|(_, waiter)| (waiter, id)));
+                worker.last_used = Some(Instant::now());
+                served.extend(state.waiting.remove(index).map(|(_, waiter)| (waiter, id)));
             } else {
-                at += 1;
+                index += 1;
             }
         }
+
         drop(state); // An unclaimed lease locks it on drop.
         for (waiter, worker) in served {
             let _ = waiter.send(Lease {
@@ -215,19 +224,19 @@ impl WorkerPool {
     pub(super) fn join(&self, events: mpsc::Sender<String>) -> Option<u64> {
         let id = getrandom::u64().ok()?;
         let workers = &mut locked(&self.state).workers;
-        if workers.values().filter(|one| one.is_local()).count() >= WORKERS_MAX {
+        if workers.values().filter(|worker| worker.is_local()).count() >= WORKERS_MAX {
             return None;
         }
+
         workers.insert(id, PoolWorker::new(WorkerRoute::Local(events)));
         Some(id)
     }
 
     pub(super) fn set_capacity(&self, id: u64, capacity: WorkerCapacity) {
         self.change(|state| {
-            state
-                .workers
-                .entry(id)
-                .and_modify(|one| one.capacity = capacity);
+            if let Some(worker) = state.workers.get_mut(&id) {
+                worker.capacity = capacity;
+            }
         });
     }
 
@@ -239,8 +248,10 @@ impl WorkerPool {
     /// Returns the capacity of each local worker.
     pub(super) fn local_capacities(&self) -> BTreeMap<u64, WorkerCapacity> {
         let state = locked(&self.state);
-        let local = state.workers.iter().filter(|(_, one)| one.is_local());
-        local.map(|(id, one)| (*id, one.capacity.clone())).collect()
+        let local = state.workers.iter().filter(|(_, worker)| worker.is_local());
+        local
+            .map(|(id, worker)| (*id, worker.capacity.clone()))
+            .collect()
     }
 
     /// Replaces the set of workers at another member.
@@ -250,9 +261,11 @@ impl WorkerPool {
         capacities: BTreeMap<u64, WorkerCapacity>,
     ) {
         self.change(|PoolState { workers, .. }| {
-            let is_its =
-                |one: &PoolWorker| matches!(one.route, WorkerRoute::Remote(at) if at == member);
-            workers.retain(|id, one| !is_its(one) || capacities.contains_key(id));
+            let is_at_member = |worker: &PoolWorker| match worker.route {
+                WorkerRoute::Remote(host) => host == member,
+                WorkerRoute::Local(_) => false,
+            };
+            workers.retain(|id, worker| !is_at_member(worker) || capacities.contains_key(id));
             for (id, capacity) in capacities.into_iter().take(WORKERS_MAX) {
                 let new = || PoolWorker::new(WorkerRoute::Remote(member));
                 workers.entry(id).or_insert_with(new).capacity = capacity;
@@ -286,34 +299,39 @@ impl Lease {
         let (waiter, result) = oneshot::channel();
         self.key = Some(job.key.clone());
         let route = self.pool.with(self.worker, |worker| {
-            worker.supports(job.version.as_ref()).then(|| {
-                worker.jobs.insert(job.key.clone(), waiter);
-                job.queues = worker.was_full().is_some();
-                worker.route.clone()
-            })
+            if !worker.supports(job.version.as_ref()) {
+                return None;
+            }
+            worker.jobs.insert(job.key.clone(), waiter);
+            job.queues = worker.was_full().is_some();
+            Some(worker.route.clone())
         })??;
-        let mut span = job.timeout;
+
+        let mut time_limit = job.timeout;
         let is_sent = match route {
             WorkerRoute::Local(events) => events.try_send(job.body).is_ok(),
             WorkerRoute::Remote(member) => {
-                span += 3 * SLOT_WAIT; // That member's timeout should fire first.
+                time_limit += 3 * SLOT_WAIT; // That member's timeout should fire first.
                 members.send(
                     member,
                     &SyncMessage::Lend(self.pool.app.into(), self.worker, job),
                 )
             }
         };
+
         if !is_sent {
             return Some(AttemptOutcome::Failed(
                 FailureKind::Away,
                 "the queue to the worker is full".into(),
             ));
         }
-        let attempt = match timeout(span, result).await {
+
+        let attempt = match timeout(time_limit, result).await {
             Ok(Ok(Some(attempt))) => attempt,
             Ok(Ok(None)) => {
-                let full = Some(Instant::now());
-                self.pool.with(self.worker, |worker| worker.full = full);
+                let full_at = Some(Instant::now());
+                self.pool
+                    .with(self.worker, |worker| worker.full_at = full_at);
                 return None;
             }
             Ok(Err(_)) => {
@@ -323,11 +341,13 @@ impl Lease {
                 AttemptOutcome::Failed(FailureKind::Late, "no response within timeout_ms".into())
             }
         };
-        let late =
+
+        let timed_out_at =
             matches!(attempt, AttemptOutcome::Failed(FailureKind::Late, _)).then(Instant::now);
-        let failed = matches!(attempt, AttemptOutcome::Failed(..)).then(Instant::now);
+        let failed_at = matches!(attempt, AttemptOutcome::Failed(..)).then(Instant::now);
         self.pool.with(self.worker, |worker| {
-            (worker.late, worker.failed) = (late, failed);
+            worker.timed_out_at = timed_out_at;
+            worker.failed_at = failed_at;
         });
         Some(attempt)
     }
@@ -379,7 +399,7 @@ mod tests {
         state
             .workers
             .entry(1)
-            .and_modify(|one| one.failed = Some(since));
+            .and_modify(|worker| worker.failed_at = Some(since));
         assert_eq!(state.choose(&criteria), Some(2));
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use data_encoding::{BASE64, BASE64_NOPAD, HEXLOWER};
 use ring::hmac::{Context, HMAC_SHA1_FOR_LEGACY_USE_ONLY, HMAC_SHA256, Key, Tag};
-
 use subtle::ConstantTimeEq as _;
 
 use super::config::RemoteConfig;
@@ -32,19 +31,23 @@ struct Secret {
 
 impl Secret {
     fn new(line: &str) -> Self {
-        let encoded = line.strip_prefix(STANDARD_PREFIX);
-        let encoded = encoded.map(|text| text.trim_end_matches('=').as_bytes());
+        let encoded = line
+            .strip_prefix(STANDARD_PREFIX)
+            .map(|text| text.trim_end_matches('=').as_bytes());
+
         // The libraries of Standard Webhooks ignore unused bits in the last character.
         let mut lenient = BASE64_NOPAD.specification();
         lenient.check_trailing_bits = false;
         let decoded = encoded.and_then(|text| lenient.encoding().ok()?.decode(text).ok());
         let decoded = decoded.filter(|key| !key.is_empty());
+
         if encoded.is_some() && decoded.is_none() {
             log::warn!(
                 "a secret in `secret_file` begins with whsec_, but the rest is not Base64; \
                  Standard Webhooks libraries will reject its signatures"
             );
         }
+
         Self {
             line: line.to_owned(),
             twilio: Key::new(HMAC_SHA1_FOR_LEGACY_USE_ONLY, line.as_bytes()),
@@ -82,14 +85,19 @@ impl Secrets {
             return Ok(Self::default());
         };
         let text = pki::secret(path).map_err(|error| error.to_string())?;
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let lines = Vec::from_iter(lines);
+
+        let lines: Vec<_> = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty())
+            .collect();
         if !(1..=2).contains(&lines.len()) {
             return Err(format!(
                 "{}: expected one or two secrets, one per line",
                 path.display()
             ));
         }
+
         Ok(Self(lines.into_iter().map(Secret::new).collect()))
     }
 
@@ -101,10 +109,11 @@ impl Secrets {
 
     /// Returns whether `password` is one of the secrets, or `None` if there is none.
     pub(super) fn contains(&self, password: &[u8]) -> Option<bool> {
+        // All secrets are compared, so that the time does not show which one matches.
         self.0
             .iter()
-            .map(|one| bool::from(one.line.as_bytes().ct_eq(password)))
-            .reduce(|one, other| one | other)
+            .map(|secret| bool::from(secret.line.as_bytes().ct_eq(password)))
+            .reduce(|found, is_equal| found | is_equal)
     }
 
     /// Returns a hash of `text` that requires the first secret, or `None` if there is no secret.
@@ -119,15 +128,19 @@ impl Secrets {
         if self.0.is_empty() {
             return Vec::new();
         }
+
         let random = || format!("{:016x}", getrandom::u64().unwrap_or(time));
         let id = id.map_or_else(|| random() + &random(), str::to_owned);
-        let (mut own, mut standard) = (vec![format!("t={time}")], Vec::new());
+
+        let mut own = vec![format!("t={time}")];
+        let mut standard = Vec::new();
         for secret in self.0.iter() {
             let tag = mac(&secret.text, &format!("{time}."), body);
             own.push(format!("v1={}", HEXLOWER.encode(tag.as_ref())));
             let tag = mac(&secret.standard, &format!("{id}.{time}."), body);
             standard.push(format!("v1,{}", BASE64.encode(tag.as_ref())));
         }
+
         vec![
             ("callring-signature".into(), own.join(", ")),
             ("webhook-id".into(), id),

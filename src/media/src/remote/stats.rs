@@ -26,12 +26,21 @@ pub(crate) struct SpeechCounters {
     pub(crate) time: Duration,
 }
 
+/// The connections to bots, by cause.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ConnectionCounters {
+    /// The first connections of streams.
+    pub(crate) new: u64,
+    pub(crate) bot_lost: u64,
+    /// Those after the loss of a stream's host.
+    pub(crate) node_lost: u64,
+}
+
 /// The metrics of one application's streams at this member.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StreamCounters {
     pub(crate) open: usize,
-    /// First connections, those after the loss of a bot, and those after the loss of a host.
-    pub(crate) connections: [u64; 3],
+    pub(crate) connections: ConnectionCounters,
     pub(crate) failed: usize,
     pub(crate) ignored: usize,
     pub(crate) rooms: usize,

@@ -25,11 +25,15 @@ pub(crate) enum OnDisconnect {
 
 impl OnDisconnect {
     fn validate(given: Option<&Sourced<String>>, check: &mut Validator) -> Self {
-        match given.map(|one| (one, &*one.value)) {
-            Some((_, "resume")) => Self::Resume,
-            Some((_, "end")) => Self::End,
-            None | Some((_, "resume_once")) => Self::ResumeOnce,
-            Some((given, _)) => {
+        let Some(given) = given else {
+            return Self::ResumeOnce;
+        };
+
+        match &*given.value {
+            "resume" => Self::Resume,
+            "resume_once" => Self::ResumeOnce,
+            "end" => Self::End,
+            _ => {
                 check.error(given, r#"expected "resume", "resume_once" or "end""#);
                 Self::ResumeOnce
             }
@@ -65,7 +69,8 @@ fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
     let table = given
         .as_object()
         .ok_or(r#"expected a table, such as { language = "de" }"#)?;
-    let text = |(name, value): (&String, &Value)| match value {
+
+    let text = |name: &String, value: &Value| match value {
         _ if matches!(&**name, "from_number" | "to_number") => {
             Err(format!("{name} is set from the call"))
         }
@@ -73,11 +78,15 @@ fn parameters(given: &Value) -> Result<BTreeMap<String, String>, String> {
         Value::Number(_) | Value::Bool(_) => Ok((name.clone(), value.to_string())),
         _ => Err(format!("{name:?}: expected a string")),
     };
-    let all = table.iter().map(text).collect::<Result<_, _>>()?;
-    let checked = check_commands(&json!([{"stream": {"parameters": all}}]).to_string());
-    checked
-        .map(|()| all)
-        .map_err(|reason| reason.rsplit(": ").take(1).collect())
+    let all: BTreeMap<_, _> = table
+        .iter()
+        .map(|(name, value)| text(name, value))
+        .collect::<Result<_, _>>()?;
+
+    // The last part of the error is the reason, without the place in the command.
+    check_commands(&json!([{"stream": {"parameters": all}}]).to_string())
+        .map_err(|reason| reason.rsplit(": ").take(1).collect::<String>())?;
+    Ok(all)
 }
 
 impl RawStreams {
@@ -93,16 +102,17 @@ impl RawStreams {
 
     /// Returns the defaults of the keys that are not set.
     pub(super) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
-        let all = [
-            (self.max.is_none(), "max_streams", json!(STREAMS_DEFAULT)),
-            (
-                self.on_disconnect.is_none(),
-                "on_disconnect",
-                json!("resume_once"),
-            ),
-            (self.connect_first.is_none(), "connect_first", json!(false)),
-        ];
-        (all.into_iter()).filter_map(|(is_unset, key, value)| is_unset.then_some((key, value)))
+        let mut defaults = Vec::new();
+        if self.max.is_none() {
+            defaults.push(("max_streams", json!(STREAMS_DEFAULT)));
+        }
+        if self.on_disconnect.is_none() {
+            defaults.push(("on_disconnect", json!("resume_once")));
+        }
+        if self.connect_first.is_none() {
+            defaults.push(("connect_first", json!(false)));
+        }
+        defaults.into_iter()
     }
 
     /// `timeout` is `timeout_ms`, if that is set.
@@ -113,21 +123,25 @@ impl RawStreams {
         has_media: bool,
         timeout: Option<Duration>,
     ) -> StreamConfig {
-        if let Some(over) = self.urls.get(URLS_MAX) {
-            check.error(over, format!("too many URLs; the limit is {URLS_MAX}"));
+        if let Some(excess) = self.urls.get(URLS_MAX) {
+            check.error(excess, format!("too many URLs; the limit is {URLS_MAX}"));
         }
+
         let parse = |given: &Sourced<String>| {
             BotUrl::parse(given.value.trim(), allow_plain)
                 .map_err(|reason| check.error(given, reason))
                 .ok()
         };
         let urls = self.urls.iter().filter_map(parse).collect();
-        if let Some(first) = self.urls.first().filter(|_| !has_media) {
+        if let Some(first) = self.urls.first()
+            && !has_media
+        {
             check.error(
                 first,
                 "a stream needs a media engine; add a [[media]] table",
             );
         }
+
         let read = |given: &Sourced<Value>| {
             parameters(&given.value)
                 .map_err(|reason| check.error(given, reason))

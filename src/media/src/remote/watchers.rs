@@ -24,7 +24,7 @@ pub(crate) struct Watchers(Mutex<Vec<WeakSender<Bytes>>>);
 impl Watchers {
     fn all(&self) -> MutexGuard<'_, Vec<WeakSender<Bytes>>> {
         let mut all = locked(&self.0);
-        all.retain(|one| one.strong_count() > 0);
+        all.retain(|sender| sender.strong_count() > 0);
         all
     }
 
@@ -47,6 +47,7 @@ impl RemoteApps {
         if all.len() >= WATCHERS_MAX {
             return None;
         }
+
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         all.push(sender.downgrade());
         self.members.changed.notify_one();
@@ -60,16 +61,19 @@ impl RemoteApps {
         delivery: &EventDelivery,
         outcome: &DeliveryOutcome,
     ) {
-        let advertised = locked(&app.advertisements);
-        let watched = advertised.iter().filter(|(_, (_, watched))| *watched);
-        let members: Vec<_> = watched.map(|(member, _)| *member).collect();
-        drop(advertised);
+        let members: Vec<_> = locked(&app.advertisements)
+            .iter()
+            .filter(|(_, advertisement)| advertisement.has_watchers)
+            .map(|(member, _)| *member)
+            .collect();
+
         if (!members.is_empty() || app.watchers.count() > 0)
             && let Some(data) = redacted_event(delivery, outcome)
         {
             let data = data.to_string();
             let text = format!("id: {call}/{}\ndata: {}\n\n", delivery.n, app.shown(&data));
             app.watchers.broadcast(&text.clone().into());
+
             let message = SyncMessage::Seen(delivery.app.clone(), text);
             for member in members {
                 self.members.send(member, &message);
@@ -78,6 +82,8 @@ impl RemoteApps {
     }
 }
 
+/// Returns an event with the commands of its response, as watchers get it. Returns `None` if the
+/// event has not been delivered yet.
 fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option<Value> {
     let mut response: Map<String, Value> = match outcome {
         DeliveryOutcome::Answered(text) => {
@@ -89,6 +95,7 @@ fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option
     let mut event: Map<String, Value> = serde_json::from_slice(delivery.body.as_bytes()).ok()?;
     let commands = response.remove("do").map(serde_json::from_value);
     let mut commands: Vec<Map<String, Value>> = commands.and_then(Result::ok).unwrap_or_default();
+
     event.remove("state");
     event.remove("text");
     if delivery.secret {
@@ -102,6 +109,7 @@ fn redacted_event(delivery: &EventDelivery, outcome: &DeliveryOutcome) -> Option
             command.values_mut().for_each(|value| *value = json!({}));
         }
     }
+
     event.insert("do".into(), json!(commands));
     Some(event.into())
 }

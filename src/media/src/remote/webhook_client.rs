@@ -50,10 +50,15 @@ impl WebhookClient {
                 .map_err(|reason| format!("{}: {reason}", path.display()))?,
         };
         config.speech.check_keys()?;
+
         let others = [&config.cdr, &config.recordings, &config.tts_url];
-        let own_urls = config.urls.iter().chain(others.into_iter().flatten());
-        let own_urls = own_urls.chain(config.streams.urls.iter().map(|one| &one.http));
-        let own_urls = own_urls.chain(config.twiml.iter().flat_map(|one| &one.urls));
+        let own_urls = config
+            .urls
+            .iter()
+            .chain(others.into_iter().flatten())
+            .chain(config.streams.urls.iter().map(|bot| &bot.http))
+            .chain(config.twiml.iter().flat_map(|twiml| &twiml.urls));
+
         Ok(Self {
             client: client.with_settings(settings),
             secrets: Mutex::new(Secrets::read(config)?),
@@ -64,9 +69,11 @@ impl WebhookClient {
     /// Returns the header fields of a WebSocket upgrade request to `url`, which is written `text`.
     /// The rule of [`WebhookClient::get`] applies to Authorization.
     pub(crate) fn upgrade_headers(&self, url: &Url, text: &str) -> Vec<(String, String)> {
-        let (secrets, settings) = (locked(&self.secrets).clone(), self.client.settings());
+        let secrets = locked(&self.secrets).clone();
+        let settings = self.client.settings();
         let mut headers = secrets.sign(None, wall().as_secs(), text.as_bytes());
         headers.extend(secrets.sign_as_twilio(text));
+
         let authorization = settings.authorization(url, Some(&self.own_urls));
         headers.extend(authorization.map(|value| ("authorization".into(), value.into())));
         headers.push((
@@ -83,31 +90,31 @@ impl WebhookClient {
         request: &Request,
         token: &str,
     ) -> Result<Response<Bytes>, HttpError> {
-        let (body, login) = (request.body(), request.url().1);
+        let body = request.body();
+        let (_, login) = request.url();
         let method = if body.is_some() {
             Method::POST
         } else {
             Method::GET
         };
-        let optional = [
-            (
+
+        let mut headers = Vec::new();
+        let mut add = |name: &str, value: String| headers.push((name.to_owned(), value));
+        if body.is_some() {
+            add(
                 "content-type",
-                body.as_ref()
-                    .map(|_| "application/x-www-form-urlencoded; charset=UTF-8".to_owned()),
-            ),
-            (
-                "cookie",
-                Some(request.cookie.clone()).filter(|one| !one.is_empty()),
-            ),
-            ("authorization", login.as_deref().map(basic_authorization)),
-            ("i-twilio-idempotency-token", Some(token.to_owned())),
-        ];
-        let mut headers = Vec::from_iter(
-            optional
-                .into_iter()
-                .filter_map(|(name, value)| Some((name.to_owned(), value?))),
-        );
+                "application/x-www-form-urlencoded; charset=UTF-8".to_owned(),
+            );
+        }
+        if !request.cookie.is_empty() {
+            add("cookie", request.cookie.clone());
+        }
+        if let Some(login) = login {
+            add("authorization", basic_authorization(&login));
+        }
+        add("i-twilio-idempotency-token", token.to_owned());
         headers.extend(locked(&self.secrets).sign_as_twilio(&request.signed_text()));
+
         let content = Content {
             headers,
             body: body.unwrap_or_default().into(),
@@ -143,7 +150,8 @@ impl WebhookClient {
         headers: &[(&str, &str)],
         max_bytes: usize,
     ) -> Result<Response<Bytes>, HttpError> {
-        let (target, own) = ((Method::GET, url), Some(&*self.own_urls));
+        let target = (Method::GET, url);
+        let own = Some(&*self.own_urls);
         let content = &mut || Content::new(headers, Bytes::new());
         self.client.exchange(target, own, content, max_bytes).await
     }
@@ -172,14 +180,18 @@ impl WebhookClient {
         max_bytes: usize,
     ) -> Result<Response<Bytes>, HttpError> {
         let secrets = locked(&self.secrets).clone();
-        let mut keys = headers.iter();
-        let id = keys.find_map(|(name, value)| (*name == "idempotency-key").then_some(*value));
+        let id = headers
+            .iter()
+            .find(|(name, _)| *name == "idempotency-key")
+            .map(|(_, value)| *value);
+
         let signed = &mut || {
             let mut content = Content::new(headers, body());
             let signatures = secrets.sign(id, wall().as_secs(), &content.body);
             content.headers.extend(signatures);
             content
         };
+
         let target = (Method::POST, url);
         self.client.exchange(target, None, signed, max_bytes).await
     }

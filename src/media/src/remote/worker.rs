@@ -32,7 +32,8 @@ const PINGS_MAX: u32 = 6;
 /// The time allowed for writing the close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-const SHAPE: &str = r#"expected {"slots":N,"versions":[TEXT]}, or an answer with "call" and "id""#;
+const INVALID_MESSAGE: &str =
+    r#"expected {"slots":N,"versions":[TEXT]}, or an answer with "call" and "id""#;
 
 /// The fields of a worker's message that this module reads.
 #[derive(Deserialize)]
@@ -45,9 +46,22 @@ struct WorkerMessage {
     error: Option<IgnoredAny>,
 }
 
+/// Returns the outcome of a worker's response with this text and this `error` field.
+fn classify(text: &str, error: Option<IgnoredAny>) -> AttemptOutcome {
+    if error.is_some() {
+        AttemptOutcome::Failed(FailureKind::Erred, "the worker returned an error".into())
+    } else if text.len() > RESPONSE_BYTES_MAX {
+        AttemptOutcome::Bug(format!(
+            "the response is larger than {RESPONSE_BYTES_MAX} bytes"
+        ))
+    } else {
+        AttemptOutcome::Answered(text.to_owned())
+    }
+}
+
 /// An admitted worker. Dropping it removes it from the pool.
 pub struct WorkerConnection {
-    exchange: Arc<RemoteApps>,
+    apps: Arc<RemoteApps>,
     app: Arc<RemoteApp>,
     id: u64,
     capacity: WorkerCapacity,
@@ -57,16 +71,17 @@ pub struct WorkerConnection {
 
 impl WorkerConnection {
     /// Adds a worker to the application's pool. Returns `None` if there are too many.
-    pub fn join(exchange: Arc<RemoteApps>, app: Arc<RemoteApp>) -> Option<Self> {
+    pub fn join(apps: Arc<RemoteApps>, app: Arc<RemoteApp>) -> Option<Self> {
         let (sender, events) = mpsc::channel(SLOTS_MAX);
         let config = WebSocketConfig::default()
             .read_buffer_size(BUFFER_BYTES)
             .write_buffer_size(0)
             .max_message_size(Some(MESSAGE_BYTES_MAX))
             .max_frame_size(Some(MESSAGE_BYTES_MAX));
+
         Some(Self {
             id: app.pool.join(sender)?,
-            exchange,
+            apps,
             app,
             events,
             capacity: WorkerCapacity::default(),
@@ -84,11 +99,13 @@ impl WorkerConnection {
             reason = self.run(&mut stream) => reason,
             () = revoked => "the worker's token is no longer valid",
         };
+
         // If the worker closed first, this acknowledges its close frame instead.
         let _ = self.socket.close(Some(CloseFrame {
             code: CloseCode::Policy,
             reason: reason.into(),
         }));
+
         let last = std::mem::take(&mut self.socket.get_mut().outgoing);
         drop(self);
         let close = async {
@@ -104,23 +121,23 @@ impl WorkerConnection {
         let (mut reader, mut writer) = split(stream);
         let mut ping = interval_at(Instant::now() + PING, PING);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut pings, mut unflushed) = (0, false);
+        let mut pings = 0;
+        let mut unflushed = false;
+
         loop {
-            let BufferIo {
-                incoming: came,
-                outgoing: goes,
-            } = self.socket.get_mut();
-            came.reserve(BUFFER_BYTES);
-            let waiting = goes.len();
+            let BufferIo { incoming, outgoing } = self.socket.get_mut();
+            incoming.reserve(BUFFER_BYTES);
+            let waiting = outgoing.len();
             let write = async {
                 match waiting {
                     0 => writer.flush().await.map(|()| 0),
-                    _ => writer.write(goes).await,
+                    _ => writer.write(outgoing).await,
                 }
             };
+
             tokio::select! {
                 // Stop reading from a worker that does not read, or `stale` replies would pile up.
-                read = reader.read_buf(came), if waiting < MESSAGE_BYTES_MAX => {
+                read = reader.read_buf(incoming), if waiting < MESSAGE_BYTES_MAX => {
                     pings = 0;
                     let read = read.ok().filter(|count| *count > 0).ok_or(BROKEN);
                     if let Err(reason) = read.and_then(|_| self.read()) {
@@ -158,7 +175,7 @@ impl WorkerConnection {
             match self.socket.read() {
                 Ok(Message::Close(_)) => return Err("closed by the worker"),
                 Ok(message @ (Message::Text(_) | Message::Binary(_))) => {
-                    self.on_message(message.to_text().map_err(|_| SHAPE)?)?;
+                    self.on_message(message.to_text().map_err(|_| INVALID_MESSAGE)?)?;
                 }
                 Ok(_) => {}
                 Err(tungstenite::Error::Io(_)) => return Ok(()), // No more data.
@@ -169,44 +186,56 @@ impl WorkerConnection {
     }
 
     fn on_message(&mut self, text: &str) -> Result<(), &'static str> {
-        let message: WorkerMessage = serde_json::from_slice(text.as_bytes()).map_err(|_| SHAPE)?;
-        let (Some(call), Some(id)) = (message.call, message.id) else {
-            self.capacity.slots = message.slots.ok_or(SHAPE)?.min(SLOTS_MAX);
-            if let Some(versions) = message.versions {
-                let long = versions.iter().any(|one| one.len() > VERSION_BYTES_MAX);
-                if long || versions.len() > VERSIONS_MAX {
-                    return Err("versions: expected at most 16 entries of at most 64 bytes each");
-                }
-                self.capacity.versions = versions;
+        let message: WorkerMessage =
+            serde_json::from_slice(text.as_bytes()).map_err(|_| INVALID_MESSAGE)?;
+        match (message.call, message.id) {
+            (Some(call), Some(id)) => {
+                self.on_response(&call, &id, classify(text, message.error));
+                Ok(())
             }
-            self.app.pool.set_capacity(self.id, self.capacity.clone());
-            self.exchange.members.changed.notify_one();
-            return Ok(());
-        };
-        let attempt = if message.error.is_some() {
-            AttemptOutcome::Failed(FailureKind::Erred, "the worker returned an error".into())
-        } else if text.len() > RESPONSE_BYTES_MAX {
-            AttemptOutcome::Bug(format!(
-                "the response is larger than {RESPONSE_BYTES_MAX} bytes"
-            ))
-        } else {
-            AttemptOutcome::Answered(text.to_owned())
-        };
-        let complete = |call| {
-            self.app
+            _ => self.on_capacity(message.slots.ok_or(INVALID_MESSAGE)?, message.versions),
+        }
+    }
+
+    fn on_capacity(
+        &mut self,
+        slots: usize,
+        versions: Option<Vec<String>>,
+    ) -> Result<(), &'static str> {
+        self.capacity.slots = slots.min(SLOTS_MAX);
+        if let Some(versions) = versions {
+            let is_too_long = versions
+                .iter()
+                .any(|version| version.len() > VERSION_BYTES_MAX);
+            if is_too_long || versions.len() > VERSIONS_MAX {
+                return Err("versions: expected at most 16 entries of at most 64 bytes each");
+            }
+            self.capacity.versions = versions;
+        }
+
+        self.app.pool.set_capacity(self.id, self.capacity.clone());
+        self.apps.members.changed.notify_one();
+        Ok(())
+    }
+
+    /// Completes a job, or notifies the worker that nothing waits for this response any more.
+    fn on_response(&mut self, call: &str, id: &str, attempt: AttemptOutcome) {
+        let is_awaited = match call.parse() {
+            Ok(key) => self
+                .app
                 .pool
-                .complete(self.id, &(call, id.clone()), Some(attempt))
+                .complete(self.id, &(key, id.to_owned()), Some(attempt)),
+            Err(_) => false,
         };
-        if !call.parse().is_ok_and(complete) {
+        if !is_awaited {
             self.send(json!({ "stale": id, "call": call }).to_string().into());
         }
-        Ok(())
     }
 }
 
 impl Drop for WorkerConnection {
     fn drop(&mut self) {
         self.app.pool.leave(self.id);
-        self.exchange.members.changed.notify_one();
+        self.apps.members.changed.notify_one();
     }
 }

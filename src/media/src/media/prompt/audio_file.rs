@@ -40,12 +40,14 @@ impl AudioFile {
         if file.starts_with(b"ID3") || matches!(file[..], [0xff, 0xe0..=0xff, ..]) {
             return Self::from_mp3(file, is_wanted);
         }
+
         if !file.starts_with(b"RIFF") || file.get(8..12) != Some(b"WAVE") {
             let start = file[..file.len().min(32)].escape_ascii();
             return Err(format!(
                 "expected a WAV or MP3 file, but it begins with \"{start}\""
             ));
         }
+
         let wav = Wav::parse(file).ok_or("the WAV file has no valid `fmt` and `data` chunks")?;
         match (wav.format, wav.channels, wav.rate) {
             (wav::MP3, ..) => Self::from_mp3(&file.slice_ref(wav.data), is_wanted),
@@ -85,11 +87,14 @@ impl AudioFile {
     fn from_wav(wav: &Wav<'_>) -> Result<Self, String> {
         let decode = wav.decoder()?;
         if !RATES.contains(&wav.rate) {
-            let (rate, min, max) = (wav.rate, RATES.start(), RATES.end());
+            let rate = wav.rate;
+            let min = RATES.start();
+            let max = RATES.end();
             return Err(format!(
                 "the sample rate is {rate} Hz; expected {min} to {max}"
             ));
         }
+
         let mut encoder = PcmuEncoder::new(wav.rate);
         for block in wav.data.chunks(BLOCK * wav.channels * wav.width) {
             let samples: Vec<f32> = block.chunks_exact(wav.width).map(decode).collect();
@@ -101,22 +106,28 @@ impl AudioFile {
     /// Skips frames that cannot be decoded, as players do.
     fn from_mp3(file: &Bytes, is_wanted: &dyn Fn() -> bool) -> Result<Self, String> {
         const INVALID: &str = "not a valid MP3 (layer III) file";
+
         let frames = Cursor::new(file.slice(id3_length(file).min(file.len())..));
         let stream = MediaSourceStream::new(Box::new(frames), MediaSourceStreamOptions::default());
         let mut reader = MpaReader::try_new(stream, FormatOptions::default()).or(Err(INVALID))?;
         let track = reader.tracks().first();
         let params = track.and_then(|track| track.codec_params.as_ref()?.audio());
         let params = params.ok_or(INVALID)?.clone();
+
         // The length in the first frame's tag is wrong if several files were concatenated.
         let options = AudioDecoderOptions::default().gapless(false);
         let new_decoder = || MpaDecoder::try_new(&params, &options).or(Err(INVALID));
-        let (mut decoder, mut block) = (new_decoder()?, Vec::new());
+        let mut decoder = new_decoder()?;
+        let mut block = Vec::new();
         let mut encoder = PcmuEncoder::new(params.sample_rate.ok_or(INVALID)?);
-        let (mut samples, mut rate_changes) = (Vec::new(), 0);
+        let mut samples = Vec::new();
+        let mut rate_changes = 0;
+
         while let Ok(Some(packet)) = reader.next_packet() {
             if !is_wanted() {
                 return Err("the conversion was cancelled".to_owned());
             }
+
             // A decoder supports one sample rate and one number of channels.
             if decoder.decode(&packet).is_err() {
                 decoder = new_decoder()?;
@@ -124,6 +135,7 @@ impl AudioFile {
                     continue;
                 }
             }
+
             let audio = decoder.last_decoded();
             if audio.spec().rate() != encoder.rate() {
                 rate_changes += 1;
@@ -135,12 +147,14 @@ impl AudioFile {
                 let next = PcmuEncoder::new(audio.spec().rate());
                 samples.extend(std::mem::replace(&mut encoder, next).finish());
             }
+
             audio.copy_to_vec_interleaved(&mut block);
             encoder.push(&block, audio.num_planes());
             if samples.len() + encoder.encoded() > SAMPLES_MAX {
                 return Err("the audio is longer than two hours".to_owned());
             }
         }
+
         samples.extend(encoder.finish());
         Self::from_g711(wav::PCMU, &samples)
     }
@@ -170,8 +184,19 @@ mod tests {
     use super::*;
     use crate::audio::pcm::{self, from_ulaw};
 
+    struct Layout {
+        rate: u32,
+        channels: u16,
+        width: usize,
+    }
+
     /// Returns one second of a tone at half scale.
-    fn tone_wav(hz: u32, (rate, channels, width): (u32, u16, usize)) -> Vec<u8> {
+    fn tone_wav(hz: u32, layout: Layout) -> Vec<u8> {
+        let Layout {
+            rate,
+            channels,
+            width,
+        } = layout;
         let mut file = pcm::wav(&[]);
         file[22..24].copy_from_slice(&channels.to_le_bytes());
         file[24..28].copy_from_slice(&rate.to_le_bytes());
@@ -209,8 +234,17 @@ mod tests {
 
     #[test]
     fn resampling_keeps_the_voice_band_without_aliasing() {
-        let converted = |hz, kind| {
-            let file = convert(tone_wav(hz, kind)).unwrap();
+        let converted = |hz, kind: (u32, u16, usize)| {
+            let (rate, channels, width) = kind;
+            let file = convert(tone_wav(
+                hz,
+                Layout {
+                    rate,
+                    channels,
+                    width,
+                },
+            ))
+            .unwrap();
             assert_eq!(file.duration_ms(), 1_000, "{kind:?}");
             samples(&file)
         };

@@ -102,6 +102,7 @@ async fn convert_in_background(file: Bytes, previous: Option<Prompt>) -> Result<
         &LARGE_CONVERSIONS
     };
     let permit = limit.acquire().await;
+
     let (sender, receiver) = oneshot::channel();
     drop(spawn_blocking(move || {
         let _permit = permit;
@@ -178,9 +179,10 @@ impl Entries {
     fn select(&self, own: &Key) -> Key {
         let shared = own.shared();
         let known = self.0.get(&shared).and_then(Entry::prompt);
-        match self.0.contains_key(own) || known.is_some_and(|prompt| !prompt.is_reusable()) {
-            true => own.clone(),
-            false => shared,
+        if self.0.contains_key(own) || known.is_some_and(|prompt| !prompt.is_reusable()) {
+            own.clone()
+        } else {
+            shared
         }
     }
 
@@ -189,9 +191,14 @@ impl Entries {
         let previous = self.0.get(&key.shared()).and_then(Entry::prompt).cloned();
         let new = || Entry::new(&key.name, now);
         let entry = self.0.entry(key.clone()).or_insert_with(new);
-        if (entry.load.get()).is_some_and(|result| result.is_err() || entry.expires_at <= now) {
+        let is_stale = entry
+            .load
+            .get()
+            .is_some_and(|result| result.is_err() || entry.expires_at <= now);
+        if is_stale {
             *entry = new();
         }
+
         entry.used_at = now;
         (entry.load.clone(), previous)
     }
@@ -201,11 +208,14 @@ impl Entries {
         let Some(entry) = self.0.get_mut(key) else {
             return;
         };
+
         // However long it took, the call that waits for it must find it.
         let now = Instant::now();
         entry.expires_at = entry.expires_at.max(now + FILE_TTL);
         let expires_at = entry.expires_at;
 
+        // A prompt with a short `max_age` gets two entries: the shared one expires with that age,
+        // and the call's own lasts until the call plays it.
         match prompt.max_age.filter(|max_age| *max_age < FILE_TTL) {
             _ if key == own && own.call.is_none() => {}
             Some(max_age) if key == own => {
@@ -250,22 +260,27 @@ impl PromptCache {
                     .map(Source::from)
                     .map_err(|error| format!("a recording: {error}"));
             }
+
             load(
                 &app.config,
-                (&app.outlet, &self.requests),
+                &app.outlet,
+                &self.requests,
                 name,
                 etag.as_deref(),
             )
             .await
         };
 
-        let (own, shown) = (own_key(app, call, name), display_name(&app.config, name));
+        let own = own_key(app, call, name);
+        let shown = display_name(&app.config, name);
         let key = locked(&self.entries).select(&own);
         let prompt = self.get_or_load(&key, &own, &shown, &source).await?;
-        match key == own || prompt.is_reusable() {
-            true => Ok(prompt),
+
+        if key == own || prompt.is_reusable() {
+            Ok(prompt)
+        } else {
             // The request may have been that of another call.
-            false => self.get_or_load(&own, &own, &shown, &source).await,
+            self.get_or_load(&own, &own, &shown, &source).await
         }
     }
 
@@ -298,23 +313,28 @@ impl PromptCache {
         let key = entries.select(&own_key(app, call, name));
         let entry = entries.0.get_mut(&key)?;
         entry.used_at = Instant::now();
-        entry
-            .prompt()
-            .filter(|_| entry.used_at < entry.expires_at)
-            .cloned()
+
+        if entry.used_at >= entry.expires_at {
+            return None;
+        }
+        entry.prompt().cloned()
     }
 
     /// Notes that a call plays a prompt now.
     pub(super) fn on_playing(&self, app: &RemoteApp, call: CallId, name: &str) {
-        let (mut entries, own) = (locked(&self.entries), own_key(app, call, name));
+        let mut entries = locked(&self.entries);
+        let own = own_key(app, call, name);
         entries.0.remove(&own);
-        (entries.0.entry(own.shared())).and_modify(|entry| entry.is_played = true);
+        if let Some(entry) = entries.0.get_mut(&own.shared()) {
+            entry.is_played = true;
+        }
     }
 
     /// Keeps a prompt that has not been played for a call that needs it after this `delay`. Creates
     /// its entry if it is about to be loaded.
     pub(super) fn reserve(&self, app: &RemoteApp, call: CallId, name: &str, delay: Duration) {
-        let (mut entries, now) = (locked(&self.entries), Instant::now());
+        let mut entries = locked(&self.entries);
+        let now = Instant::now();
         let key = entries.select(&own_key(app, call, name));
         entries.load(&key, now);
 
@@ -353,6 +373,7 @@ impl PromptCache {
         source: &impl Fn(Option<String>) -> F,
     ) -> Result<Prompt, String> {
         let (current, previous) = locked(&self.entries).load(key, Instant::now());
+
         let init = || async move {
             let deadline = Instant::now() + TIME_LIMIT;
             let etag = previous.as_ref().and_then(|prompt| prompt.etag.clone());
@@ -368,11 +389,13 @@ impl PromptCache {
             locked(&self.entries).on_loaded(key, own, &prompt);
             Ok(prompt)
         };
+
         let prompt = current.get_or_init(init).await.clone();
         self.evict();
         prompt
     }
 
+    /// Removes the least recently used entries until the cache is within its limits.
     fn evict(&self) {
         let entries = &mut locked(&self.entries).0;
         let size = |entry: &Entry| Some(entry.prompt()?.audio.bytes.len());

@@ -26,7 +26,9 @@ fn start<'a>(
 ) -> mpsc::UnboundedReceiver<(usize, Result<Prompt, String>)> {
     let (sender, results) = mpsc::unbounded_channel();
     for (index, name) in names.map(str::to_owned).enumerate() {
-        let (cache, app, sender) = (cache.clone(), app.clone(), sender.clone());
+        let cache = cache.clone();
+        let app = app.clone();
+        let sender = sender.clone();
         spawn(async move { drop(sender.send((index, cache.load(&app, call, &name).await))) });
     }
     results
@@ -61,20 +63,19 @@ pub(in crate::media) async fn for_step(
             loaded.map(|(_, result)| result).transpose()?
         }
     };
+
     let upcoming = upcoming.unwrap_or_default().iter().map(String::as_str);
     if let Some(prompt) = &prompt {
         cache.on_playing(app, call, name);
         let duration = Duration::from_millis(prompt.audio.duration_ms().into());
-        upcoming
-            .clone()
-            .for_each(|next| cache.reserve(app, call, next, duration));
+        for next in upcoming.clone() {
+            cache.reserve(app, call, next, duration);
+        }
     }
-    start(
-        cache,
-        app,
-        call,
-        upcoming.filter(|next| cache.get(app, call, next).is_none()),
-    );
+
+    let missing = upcoming.filter(|next| cache.get(app, call, next).is_none());
+    start(cache, app, call, missing);
+
     Ok(prompt.map(|prompt| prompt.audio))
 }
 
@@ -86,10 +87,12 @@ pub(in crate::media) async fn await_any(
 ) -> Result<Vec<u8>, BoxError> {
     let (app, names): PromptLoad = postcard::from_bytes(&run.task.payload)?;
     let app = apps.app(&app).ok_or("no such application on this node")?;
+
     let mut results = start(&cache, app, run.key, names.iter().map(String::as_str));
     let (index, result) = results.recv().await.ok_or("no prompt is loading")?;
     if let Err(reason) = &result {
         app.prompt_failed(run.key, &display_name(&app.config, &names[index]), reason);
     }
+
     Ok(postcard::to_stdvec(&(index, result.map(drop)))?)
 }

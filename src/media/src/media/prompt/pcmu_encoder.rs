@@ -13,13 +13,19 @@ const PHASES: u32 = 64;
 
 /// Keeps eight partial sums, because the compiler may not reorder one sum to vectorise it.
 fn dot_product(one: &[f32], other: &[f32]) -> f32 {
-    let ((ones, rest), (others, other_rest)) = (one.as_chunks::<8>(), other.as_chunks::<8>());
+    let (chunks, rest) = one.as_chunks::<8>();
+    let (other_chunks, other_rest) = other.as_chunks::<8>();
+
     let mut sums = [0.0; 8];
-    for (one, other) in ones.iter().zip(others) {
-        sums = std::array::from_fn(|at| sums[at] + one[at] * other[at]);
+    for (chunk, other_chunk) in chunks.iter().zip(other_chunks) {
+        sums = std::array::from_fn(|index| sums[index] + chunk[index] * other_chunk[index]);
     }
-    let rest = rest.iter().zip(other_rest).map(|(a, b)| a * b);
-    rest.chain(sums).sum()
+
+    let products = rest
+        .iter()
+        .zip(other_rest)
+        .map(|(left, right)| left * right);
+    products.chain(sums).sum()
 }
 
 /// Resamples with a Hann-windowed sinc filter. Call `push` for each block, and then `finish`.
@@ -35,22 +41,26 @@ pub(super) struct PcmuEncoder {
 
 impl PcmuEncoder {
     pub(super) fn new(rate: u32) -> Self {
-        let reach = (HALF_WIDTH * rate).div_ceil(RATE);
+        let half_width = (HALF_WIDTH * rate).div_ceil(RATE);
         let band = 2.0 * CUTOFF * f64::from(rate.min(RATE)) / f64::from(rate);
         let weight = |offset: f64| {
-            let (angle, window) = (PI * band * offset, (PI * offset / f64::from(reach)).cos());
+            let angle = PI * band * offset;
+            let window = (PI * offset / f64::from(half_width)).cos();
             (band * angle.sin() / angle * (1.0 + window) / 2.0) as f32
         };
+
         // Evaluate in the middle of each phase, which avoids dividing by zero.
         let filter = |phase: u32| -> Vec<f32> {
-            let middle = f64::from(reach - 1) + (f64::from(phase) + 0.5) / f64::from(PHASES);
-            let taps = (0..2 * reach).map(|tap| weight(f64::from(tap) - middle));
+            let middle = f64::from(half_width - 1) + (f64::from(phase) + 0.5) / f64::from(PHASES);
+            let taps = (0..2 * half_width).map(|tap| weight(f64::from(tap) - middle));
             taps.collect()
         };
+
         let (filters, delay) = match rate {
             RATE => (vec![vec![1.0]], 0),
-            _ => ((0..PHASES).map(filter).collect(), reach as usize - 1),
+            _ => ((0..PHASES).map(filter).collect(), half_width as usize - 1),
         };
+
         Self {
             rate,
             filters,
@@ -73,16 +83,18 @@ impl PcmuEncoder {
     pub(super) fn push(&mut self, samples: &[f32], channels: usize) {
         let mix = |frame: &[f32]| frame.iter().sum::<f32>() / frame.len() as f32;
         self.pending.extend(samples.chunks_exact(channels).map(mix));
-        let [rate, ours, phases] = [self.rate, RATE, PHASES].map(u64::from);
+
+        let [rate, output_rate, phases] = [self.rate, RATE, PHASES].map(u64::from);
         loop {
             let position = self.output.len() as u64 * rate;
-            let start = (position / ours - self.discarded) as usize;
-            let taps = &self.filters[(position % ours * phases / ours) as usize];
+            let start = (position / output_rate - self.discarded) as usize;
+            let taps = &self.filters[(position % output_rate * phases / output_rate) as usize];
             let Some(window) = self.pending.get(start..start + taps.len()) else {
                 self.pending.drain(..start);
                 self.discarded += start as u64;
                 return;
             };
+
             let sample = dot_product(window, taps);
             self.output.push(to_ulaw((sample * 32_768.0) as i16));
         }

@@ -154,7 +154,8 @@ impl Player {
     ) -> Result<bool, MediaError> {
         self.engine.feeds.end(self.key, &self.tag).await;
 
-        let (first, deadline) = (offset_ms / FRAME_MS, Instant::now() + START_TIMEOUT);
+        let first = offset_ms / FRAME_MS;
+        let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             let segment = Segment::cut(&audio, first, self.engine.segments.size());
             let Some(started) = self.send(&segment).await? else {
@@ -225,7 +226,8 @@ impl Player {
         mut self,
         schedule: impl Future<Output = Result<Schedule, MediaError>> + Send + 'static,
     ) {
-        let (id, (feed, ended)) = ((self.key, self.tag.clone()), watch::channel(()));
+        let id = (self.key, self.tag.clone());
+        let (feed, ended) = watch::channel(());
         locked(&self.engine.feeds.0).insert(id.clone(), feed);
 
         spawn(async move {
@@ -242,6 +244,7 @@ impl Player {
         });
     }
 
+    /// Sends the remaining segments as they become due, until the prompt ends or is replaced.
     async fn feed(
         &mut self,
         schedule: impl Future<Output = Result<Schedule, MediaError>>,
@@ -296,6 +299,7 @@ impl Player {
         Ok(false)
     }
 
+    /// Queries whether this player may still send to its tag.
     async fn check(&self) -> Result<TagState, MediaError> {
         if let Some(node) = &self.node
             && let Ok(CallRole::Replica | CallRole::Absent) =
@@ -317,14 +321,18 @@ impl Player {
             return Ok(TagState::Replaced);
         }
 
-        let medias = tag["medias"].as_array().into_iter().flatten();
-        let audio = medias.filter(|media| media["type"] == "audio");
-        let mut flags = audio
+        let is_sending = tag["medias"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|media| media["type"] == "audio")
             .filter_map(|media| media["flags"].as_array())
-            .flatten();
-        Ok(match flags.any(|flag| flag == "send") {
-            true => TagState::Ready,
-            false => TagState::Unavailable,
+            .flatten()
+            .any(|flag| flag == "send");
+        Ok(if is_sending {
+            TagState::Ready
+        } else {
+            TagState::Unavailable
         })
     }
 }

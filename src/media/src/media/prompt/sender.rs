@@ -38,9 +38,10 @@ pub(in crate::media) struct SegmentPath {
 
 impl SegmentPath {
     pub(super) fn size(&self) -> SegmentSize {
-        match self.drops_fragments.load(Relaxed) {
-            true => SegmentSize::UNFRAGMENTED,
-            false => SegmentSize::FULL,
+        if self.drops_fragments.load(Relaxed) {
+            SegmentSize::UNFRAGMENTED
+        } else {
+            SegmentSize::FULL
         }
     }
 }
@@ -93,7 +94,8 @@ pub(in crate::media) async fn drops_fragments(engine: &Engine) -> bool {
 
 /// Tests the path at startup, after a loss, and for as long as it drops fragments.
 pub(in crate::media) async fn probe_loop(engine: Arc<Engine>) {
-    let (path, address) = (&engine.segments, engine.config.name());
+    let path = &engine.segments;
+    let address = engine.config.name();
     loop {
         let drops = drops_fragments(&engine).await;
         if !path.drops_fragments.swap(drops, Relaxed) && drops {

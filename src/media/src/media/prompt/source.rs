@@ -83,10 +83,12 @@ pub(super) struct RequestLimits(Mutex<HashMap<(&'static str, String), Weak<Semap
 
 impl RequestLimits {
     fn of(&self, app: &'static str, server: String) -> Arc<Semaphore> {
-        let (mut all, key) = (locked(&self.0), (app, server));
+        let mut all = locked(&self.0);
+        let key = (app, server);
         if let Some(limit) = all.get(&key).and_then(Weak::upgrade) {
             return limit;
         }
+
         all.retain(|_, limit| limit.strong_count() > 0);
         let limit = Arc::new(Semaphore::new(REQUESTS_MAX));
         all.insert(key, Arc::downgrade(&limit));
@@ -98,7 +100,10 @@ impl RequestLimits {
 /// because both may be private.
 pub(in crate::media) fn display_name(app: &RemoteConfig, name: &str) -> String {
     if name.starts_with(SAY_PREFIX) {
-        return (app.tts_url.as_ref()).map_or_else(|| "say".to_owned(), Url::to_string);
+        return app
+            .tts_url
+            .as_ref()
+            .map_or_else(|| "say".to_owned(), Url::to_string);
     }
     match parse_url(app, name) {
         Ok((url, _)) => url.to_string(),
@@ -111,25 +116,30 @@ pub(in crate::media) fn display_name(app: &RemoteConfig, name: &str) -> String {
 /// [`display_name`].
 pub(super) async fn load(
     app: &RemoteConfig,
-    client: (&WebhookClient, &RequestLimits),
+    client: &WebhookClient,
+    limits: &RequestLimits,
     name: &str,
     etag: Option<&str>,
 ) -> Result<Source, String> {
     let fetched = async {
-        match name.contains("://") && Speech::parse(name).is_none() {
-            true => download(app, client.0, client.1, name, etag).await,
-            false => fetch(app, client.0, client.1, name).await.map(Source::from),
+        if name.contains("://") && Speech::parse(name).is_none() {
+            download(app, client, limits, name, etag).await
+        } else {
+            fetch(app, client, limits, name).await.map(Source::from)
         }
     };
+
     let error = match timeout(LOAD_TIMEOUT, fetched).await {
         Ok(Ok(file)) => return Ok(file),
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("not loaded within {} s", LOAD_TIMEOUT.as_secs()),
     };
+
     let name = display_name(app, name);
-    Err(match error.starts_with(&format!("{name} ")) {
-        true => error,
-        false => format!("{name}: {error}"),
+    Err(if error.starts_with(&format!("{name} ")) {
+        error
+    } else {
+        format!("{name}: {error}")
     })
 }
 
@@ -154,10 +164,14 @@ async fn fetch(
         return Ok(wav(&tone(1_000, RATE / 2)).into());
     }
     if let Some(seconds) = name.strip_prefix(SILENCE_PREFIX) {
-        let seconds = seconds.parse().ok().filter(|one| (1..=60).contains(one));
+        let seconds = seconds
+            .parse()
+            .ok()
+            .filter(|seconds| (1..=60).contains(seconds));
         let seconds: usize = seconds.ok_or("expected 1 to 60 seconds")?;
         return Ok(wav(&vec![0; seconds * RATE as usize]).into());
     }
+
     let Some(text) = Speech::parse(name) else {
         let dir = app.sounds.clone();
         let dir = dir.ok_or("the application has no `sounds` directory")?;
@@ -182,12 +196,15 @@ async fn download(
 
     // Only Twilio's applications expect that a redirect is followed.
     let redirects_max = app.twiml.as_ref().map_or(0, |_| REDIRECTS_MAX);
-    let (mut name, mut redirects, mut shortest) = (name.to_owned(), 0, None);
+    let mut name = name.to_owned();
+    let mut redirects = 0;
+    let mut shortest = None;
     loop {
         let (url, login) = parse_url(app, &name)?;
         let authorization = login.as_deref().map(basic_authorization);
         // An entity tag belongs to one URL, and a redirect can lead to another each time.
-        let etag = etag.filter(|_| redirects == 0);
+        let is_redirected = redirects > 0;
+        let etag = if is_redirected { None } else { etag };
         let headers = [
             ("authorization", authorization.as_deref()),
             ("if-none-match", etag),
@@ -195,6 +212,7 @@ async fn download(
         let headers = headers
             .into_iter()
             .filter_map(|(name, value)| Some((name, value?)));
+
         let response = client
             .get_with(&url, &Vec::from_iter(headers), PROMPT_MAX)
             .await?;
@@ -203,9 +221,14 @@ async fn download(
         let header = |name| response.headers().get(name)?.to_str().ok();
         let source = Source {
             file: None,
-            etag: header(ETAG).filter(|_| redirects == 0).map(str::to_owned),
+            etag: if is_redirected {
+                None
+            } else {
+                header(ETAG).map(str::to_owned)
+            },
             max_age: shortest,
         };
+
         match (response.status().as_u16(), header(LOCATION)) {
             (200, _) => {
                 return Ok(Source {
@@ -215,7 +238,8 @@ async fn download(
             }
             (304, _) if etag.is_some() => return Ok(source),
             (300..400, Some(location)) if redirects < redirects_max => {
-                (name, redirects) = (Target::resolve(&name, location, true)?.url, redirects + 1);
+                name = Target::resolve(&name, location, true)?.url;
+                redirects += 1;
             }
             _ => return Err(describe_response(&url, &response).into()),
         }
@@ -232,12 +256,13 @@ fn ringing() -> Bytes {
 
 fn read(dir: &Path, name: &str) -> Result<Bytes, BoxError> {
     const OUTSIDE: &str = "not a file inside the `sounds` directory";
-    if !Path::new(name)
+    let is_plain = Path::new(name)
         .components()
-        .all(|part| matches!(part, Component::Normal(_)))
-    {
+        .all(|part| matches!(part, Component::Normal(_)));
+    if !is_plain {
         return Err(OUTSIDE.into());
     }
+
     let unreadable = |error| format!("cannot read it in {}: {error}", dir.display());
     let path = dir.join(name).canonicalize().map_err(unreadable)?;
     if !path.starts_with(dir.canonicalize()?) || !path.is_file() {
@@ -251,6 +276,7 @@ fn read_file(path: &Path) -> Result<Bytes, BoxError> {
     std::fs::File::open(path)?
         .take(PROMPT_MAX as u64 + 1)
         .read_to_end(&mut audio)?;
+
     if audio.len() > PROMPT_MAX {
         return Err("the file is larger than 16 MiB".into());
     }

@@ -28,10 +28,15 @@ fn bytes<const N: usize>(data: &[u8], offset: usize) -> Option<[u8; N]> {
 fn chunk(file: &[u8], name: [u8; 4]) -> Option<&[u8]> {
     let mut rest = file.get(12..)?;
     loop {
-        let (length, body) = (u32::from_le_bytes(bytes(rest, 4)?) as usize, &rest[8..]);
+        let length = u32::from_le_bytes(bytes(rest, 4)?) as usize;
+        let body = &rest[8..];
         if rest[..4] == name {
-            return Some(body.get(..length).filter(|_| length > 0).unwrap_or(body));
+            return Some(match body.get(..length) {
+                Some(contents) if length > 0 => contents,
+                _ => body,
+            });
         }
+
         rest = body.get(length..)?;
         // Some programs omit the padding after a chunk of odd length.
         rest = rest.strip_prefix(&[0]).unwrap_or(rest);
@@ -54,13 +59,19 @@ impl<'a> Wav<'a> {
     /// Returns the function that converts the `width` bytes of a sample to a value from -1 to 1.
     pub(super) fn decoder(&self) -> Result<fn(&[u8]) -> f32, String> {
         Ok(match (self.format, self.width) {
-            (PCM, 1) => |one| (f32::from(one[0]) - 128.0) / 128.0,
+            (PCM, 1) => |sample| (f32::from(sample[0]) - 128.0) / 128.0,
             // The last two bytes have more precision than G.711.
-            (PCM, 2..=4) => |one| scale(one.last_chunk().map_or(0, |top| i16::from_le_bytes(*top))),
-            (FLOAT, 4) => |one| bytes(one, 0).map_or(0.0, f32::from_le_bytes),
-            (FLOAT, 8) => |one| bytes(one, 0).map_or(0.0, f64::from_le_bytes) as f32,
-            (PCMA, 1) => |one| scale(from_alaw(one[0])),
-            (PCMU, 1) => |one| scale(from_ulaw(one[0])),
+            (PCM, 2..=4) => |sample| {
+                scale(
+                    sample
+                        .last_chunk()
+                        .map_or(0, |top| i16::from_le_bytes(*top)),
+                )
+            },
+            (FLOAT, 4) => |sample| bytes(sample, 0).map_or(0.0, f32::from_le_bytes),
+            (FLOAT, 8) => |sample| bytes(sample, 0).map_or(0.0, f64::from_le_bytes) as f32,
+            (PCMA, 1) => |sample| scale(from_alaw(sample[0])),
+            (PCMU, 1) => |sample| scale(from_ulaw(sample[0])),
             (format, width) => {
                 let name = match format {
                     2 | 0x11 => "ADPCM".to_owned(),

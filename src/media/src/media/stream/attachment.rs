@@ -13,13 +13,17 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether a tag in the response to a `query` sends to this port.
 fn sends_to(session: &Value, port: u16) -> bool {
-    let mut tags = session["tags"].as_object().into_iter().flatten();
-    tags.any(|(_, tag)| tag["medias"][0]["streams"][0]["advertised endpoint"]["port"] == port)
+    session["tags"]
+        .as_object()
+        .into_iter()
+        .flatten()
+        .any(|(_, tag)| tag["medias"][0]["streams"][0]["advertised endpoint"]["port"] == port)
 }
 
 /// Returns whether the call's session certainly sends nothing to `port`.
 pub(super) async fn has_detached(engines: &Engines, call: CallId, port: u16) -> bool {
-    let (mut has_session, mut is_complete) = (false, true);
+    let mut has_session = false;
+    let mut is_complete = true;
     for engine in engines.0.iter() {
         let query = engine.request_uncached(call, json!({"command": "query"}));
         match timeout(QUERY_TIMEOUT, query).await {
@@ -29,5 +33,6 @@ pub(super) async fn has_detached(engines: &Engines, call: CallId, port: u16) -> 
             _ => is_complete = false,
         }
     }
+
     has_session || is_complete
 }

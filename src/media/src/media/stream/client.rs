@@ -49,35 +49,64 @@ pub(crate) struct StreamHandle {
     pub(super) token: u64,
 }
 
-/// The call and the line of each stream, by token.
-type Monitored = BTreeMap<u64, (CallId, LineId)>;
+/// The call and the line to which a stream belongs.
+#[derive(Clone, Copy)]
+pub(crate) struct StreamOwner {
+    pub(crate) call: CallId,
+    pub(crate) line: LineId,
+}
+
+/// The streams at one host, by token.
+type Monitored = BTreeMap<u64, StreamOwner>;
+
+/// The end of a request to a member.
+#[derive(Clone, Copy)]
+struct LastRequest {
+    at: Instant,
+    has_replied: bool,
+}
 
 /// This member's knowledge of the hosts of its calls' streams.
 #[derive(Default)]
 pub(super) struct HostMonitor {
     /// A task checks each host that has an entry.
     streams: Mutex<HashMap<NodeId, Monitored>>,
-    /// When the last request to each member ended, and whether it got a reply.
-    last: Mutex<HashMap<NodeId, (Instant, bool)>>,
+    last: Mutex<HashMap<NodeId, LastRequest>>,
+    /// When any member last replied, and this member's incarnation at that request.
     last_reply: Mutex<Option<(Instant, MemberId)>>,
 }
 
 /// Returns the time that a reply of `host` can spend on the links of a third member.
 fn indirect_delay(node: &Node, host: NodeId) -> Duration {
     let links = node.fabric_stats().links;
-    let others = links.iter().any(|link| link.member.node != host);
-    let slowest = links
+    let has_third_member = links.iter().any(|link| link.member.node != host);
+    if !has_third_member {
+        return Duration::ZERO;
+    }
+
+    let slowest_us = links
         .iter()
         .map(|link| link.rtt_us)
         .max()
-        .filter(|_| others);
-    (Duration::from_micros(slowest.unwrap_or_default()) * INDIRECT_ROUND_TRIPS).min(FAILED_FOR)
+        .unwrap_or_default();
+    (Duration::from_micros(slowest_us) * INDIRECT_ROUND_TRIPS).min(FAILED_FOR)
 }
 
 impl HostMonitor {
-    fn last_was(&self, host: NodeId, has_replied: bool, within: Duration) -> bool {
+    /// Returns the last request to `host`, if it has ended within this time.
+    fn last_request(&self, host: NodeId, within: Duration) -> Option<LastRequest> {
         let last = locked(&self.last).get(&host).copied();
-        last.is_some_and(|(at, outcome)| outcome == has_replied && at.elapsed() < within)
+        last.filter(|last| last.at.elapsed() < within)
+    }
+
+    fn has_replied(&self, host: NodeId, within: Duration) -> bool {
+        self.last_request(host, within)
+            .is_some_and(|last| last.has_replied)
+    }
+
+    fn has_failed(&self, host: NodeId) -> bool {
+        self.last_request(host, FAILED_FOR)
+            .is_some_and(|last| !last.has_replied)
     }
 
     /// Returns whether this member has taken a new incarnation since a recent reply.
@@ -96,14 +125,16 @@ impl HostMonitor {
         let before = node.view();
         let known = before
             .node(host)
-            .filter(|one| one.state != MemberState::Left)?;
-        let (address, has_replied) = (known.cluster_addr, self.last_was(host, true, FAILED_FOR));
+            .filter(|member| member.state != MemberState::Left)?;
+        let address = known.cluster_addr;
+        let has_replied = self.has_replied(host, FAILED_FOR);
         if !known.state.is_live() && !has_replied {
             return None;
         }
-        if self.last_was(host, false, FAILED_FOR) {
+        if self.has_failed(host) {
             return None;
         }
+
         let reply = async {
             loop {
                 match paths.query(node, host, request.clone()).await {
@@ -112,17 +143,21 @@ impl HostMonitor {
                 }
             }
         };
+
         let silence = async {
             let mut silent = 0;
             let mut limit = SILENT_INTERVALS;
             while silent < limit {
                 let view = node.view();
-                let has_changed = [known.id, before.me].iter().any(|one| view.is_gone(*one));
+                let has_changed = [known.id, before.me]
+                    .iter()
+                    .any(|member| view.is_gone(*member));
                 if has_changed || self.has_reconnected(view.me) {
                     limit = MERGE_INTERVALS;
                 }
+
                 sleep(INTERVAL).await;
-                silent = if self.last_was(host, true, INTERVAL) {
+                silent = if self.has_replied(host, INTERVAL) {
                     0
                 } else {
                     silent + 1
@@ -130,6 +165,7 @@ impl HostMonitor {
             }
             sleep(indirect_delay(node, host)).await;
         };
+
         let is_closed = async {
             sleep(INTERVAL / 2).await;
             if !is_port_closed(address, &[0]).await {
@@ -141,22 +177,31 @@ impl HostMonitor {
             sleep(INTERVAL + indirect_delay(node, host)).await;
             !paths.is_indirect(node, host)
         };
+
         let reply = tokio::select! {
             biased;
             reply = reply => Some(reply),
             () = silence => None,
             true = is_closed => None,
         };
+
         if reply.is_some() {
             *locked(&self.last_reply) = Some((Instant::now(), before.me));
         }
         let mut last = locked(&self.last);
-        last.retain(|_, (at, _)| at.elapsed() < FAILED_FOR);
-        last.insert(host, (Instant::now(), reply.is_some()));
+        last.retain(|_, request| request.at.elapsed() < FAILED_FOR);
+        last.insert(
+            host,
+            LastRequest {
+                at: Instant::now(),
+                has_replied: reply.is_some(),
+            },
+        );
         reply
     }
 }
 
+/// Sends a request to a host, which may be this member. Returns `None` if the host has failed.
 pub(super) async fn request(
     streams: &Streams,
     host: NodeId,
@@ -166,6 +211,7 @@ pub(super) async fn request(
     if host == node.member_id().node {
         return Some(streams.host.handle(streams, request));
     }
+
     let request = [REQUEST_PREFIX, &serde_json::to_vec(request).ok()?].concat();
     let reply = streams
         .monitor
@@ -182,12 +228,15 @@ async fn monitor(streams: Arc<Streams>, host: NodeId) {
             Entry::Occupied(entry) if entry.get().is_empty() => return drop(entry.remove()),
             entry => Vec::from_iter(entry.or_default().keys().copied()),
         };
+
         let lost = match request(&streams, host, &HostRequest::Check(tokens.clone())).await {
             Some(HostReply::Missing(missing)) => missing,
             _ => tokens,
         };
-        lost.into_iter()
-            .for_each(|token| StreamHandle { host, token }.report_loss(&streams));
+
+        for token in lost {
+            StreamHandle { host, token }.report_loss(&streams);
+        }
     }
 }
 
@@ -196,19 +245,19 @@ fn candidates(node: &Node, call: CallId) -> Vec<NodeId> {
     let view = node.view();
     let mut hosts = Vec::from_iter(
         view.live()
-            .filter(|one| one.takes_calls() || one.id == view.me),
+            .filter(|member| member.takes_calls() || member.id == view.me),
     );
-    hosts.dyn_sort_by_key(|one| {
+    hosts.dyn_sort_by_key(|member| {
         (
-            one.meta.draining,
-            one.id != view.me,
-            one.id.node.0 ^ call.position,
+            member.meta.draining,
+            member.id != view.me,
+            member.id.node.0 ^ call.position,
         )
     });
     hosts
         .iter()
         .take(CANDIDATES_MAX)
-        .map(|one| one.id.node)
+        .map(|member| member.id.node)
         .collect()
 }
 
@@ -219,6 +268,7 @@ pub(super) fn hosting_service(app: &RemoteApp) -> Service {
     )
 }
 
+/// Counts and reports a stream that no member has accepted, and returns the error's text.
 pub(super) fn report_refusal(app: &RemoteApp, call: CallId, reason: &str) -> String {
     let error = format!("cannot open the stream: {reason}");
     locked(&app.stream_counters).failed += 1;
@@ -235,12 +285,14 @@ pub(super) async fn check_capacity(
     let Some(node) = streams.apps.node() else {
         return Ok(());
     };
+
     let query = HostRequest::Capacity(app.config.settings.name.into());
     for host in candidates(node, call) {
         if let Some(HostReply::Capacity(1..)) = request(streams, host, &query).await {
             return Ok(());
         }
     }
+
     Err(report_refusal(
         app,
         call,
@@ -258,11 +310,13 @@ impl StreamHandle {
     ) -> Result<(Self, SocketAddr), String> {
         let found = streams.apps.app(&new.app).zip(streams.apps.node());
         let (app, node) = found.ok_or("this node does not have the application")?;
-        let (call, token, began) = (new.call, new.token, Instant::now());
-        let (open, mut error) = (
-            HostRequest::Open(new, engine),
-            "no member responds".to_owned(),
-        );
+
+        let call = new.call;
+        let token = new.token;
+        let began = Instant::now();
+        let open = HostRequest::Open(new, engine);
+        let mut error = "no member responds".to_owned();
+
         for host in candidates(node, call) {
             match request(streams, host, &open).await {
                 Some(HostReply::Address(address)) => {
@@ -273,6 +327,7 @@ impl StreamHandle {
                 _ => {}
             }
         }
+
         Err(report_refusal(app, call, &error))
     }
 
@@ -289,58 +344,58 @@ impl StreamHandle {
     pub(crate) async fn update(
         self,
         streams: &Arc<Streams>,
-        line: (CallId, LineId),
+        owner: StreamOwner,
         update: StreamUpdate,
     ) -> Option<HostStatus> {
         let start = || {
             spawn(monitor(streams.clone(), self.host));
             Monitored::new()
         };
+
         locked(&streams.monitor.streams)
             .entry(self.host)
             .or_insert_with(start)
-            .insert(self.token, line);
-        if let Some(HostReply::Status(status)) = request(
-            streams,
-            self.host,
-            &HostRequest::Update(self.token, Box::new(update)),
-        )
-        .await
-        {
+            .insert(self.token, owner);
+
+        let update = HostRequest::Update(self.token, Box::new(update));
+        if let Some(HostReply::Status(status)) = request(streams, self.host, &update).await {
             return Some(*status);
         }
+
         self.report_loss(streams);
         None
     }
 
     /// Closes the stream in the background. A host that misses this finds out by itself.
-    pub(crate) fn close(self, streams: &Arc<Streams>, why: Release) {
+    pub(crate) fn close(self, streams: &Arc<Streams>, release: Release) {
         self.stop_monitoring(streams);
-        let close = match why {
+        let close = match release {
             Release::Ended => HostRequest::Close(self.token),
             Release::Superseded => HostRequest::Release(self.token),
         };
+
         let streams = streams.clone();
         spawn(async move { drop(request(&streams, self.host, &close).await) });
     }
 
-    fn stop_monitoring(self, streams: &Streams) -> Option<(CallId, LineId)> {
+    fn stop_monitoring(self, streams: &Streams) -> Option<StreamOwner> {
         locked(&streams.monitor.streams)
             .get_mut(&self.host)?
             .remove(&self.token)
     }
 
     fn report_loss(self, streams: &Streams) {
-        let Some(((call, line), node)) = self
-            .stop_monitoring(streams)
-            .zip(streams.apps.node().cloned())
+        let owner = self.stop_monitoring(streams);
+        let (Some(StreamOwner { call, line }), Some(node)) = (owner, streams.apps.node().cloned())
         else {
             return;
         };
+
         let signal = StreamSignal {
             media_stream: (line, self.token),
             has_changed: true,
         };
+
         spawn(async move {
             for attempt in 0_u64.. {
                 match node.signal(call, signal_body(signal, false)).await {

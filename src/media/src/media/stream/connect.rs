@@ -35,7 +35,22 @@ pub(super) struct Bots {
 }
 
 /// The call for which a connection is made.
-type Caller<'a> = (&'a Bots, &'a RemoteApp, CallId);
+#[derive(Clone, Copy)]
+pub(super) struct Caller<'a> {
+    bots: &'a Bots,
+    app: &'a RemoteApp,
+    call: CallId,
+}
+
+impl<'a> Caller<'a> {
+    pub(super) fn of(stream: &'a HostedStream) -> Self {
+        Self {
+            bots: &stream.bots,
+            app: &stream.app,
+            call: stream.new.call,
+        }
+    }
+}
 
 impl Bots {
     fn is_avoided(&self, app: &RemoteApp, url: &BotUrl) -> bool {
@@ -45,13 +60,17 @@ impl Bots {
     }
 }
 
-pub(super) fn report_failure((bots, app, call): Caller<'_>, url: &BotUrl, error: &str) {
+/// Reports that a bot has failed, and avoids its URL for [`AVOID_FOR`].
+pub(super) fn report_failure(caller: Caller<'_>, url: &BotUrl, error: &str) {
+    let Caller { bots, app, call } = caller;
+
     let mut failures = locked(&bots.failures);
     failures.retain(|_, at| at.elapsed() < AVOID_FOR);
     if failures.len() < AVOIDED_MAX {
         failures.insert((app.config.settings.name, url.to_string()), Instant::now());
     }
     drop(failures);
+
     let service = Service::new(ServiceKind::Stream, url);
     app.errors.report(&service, Some(call), &error);
 }
@@ -59,32 +78,37 @@ pub(super) fn report_failure((bots, app, call): Caller<'_>, url: &BotUrl, error:
 /// Tries each URL once, from the one at `first`, but none after `end`. Returns the connection and
 /// the index of its URL.
 async fn try_each(
-    caller @ (bots, app, _): Caller<'_>,
+    caller: Caller<'_>,
     urls: &[BotUrl],
     first: usize,
     end: Instant,
 ) -> Result<(Connection, usize), String> {
+    let Caller { bots, app, .. } = caller;
     let mut order = Vec::from_iter((first..).map(|at| at % urls.len()).take(urls.len()));
-    order.sort_by_cached_key(|at| bots.is_avoided(app, &urls[*at]));
+    order.sort_by_cached_key(|index| bots.is_avoided(app, &urls[*index]));
+
     let mut last_error = String::new();
-    for at in order {
-        let (url, began) = (&urls[at], Instant::now());
+    for index in order {
+        let url = &urls[index];
+        let began = Instant::now();
         match Connection::open(app, url).await {
             Ok(connection) => {
                 let service = Service::new(ServiceKind::Stream, url);
                 app.errors.succeeded(&service, began);
                 app.errors.succeeded(&service.invalid_responses(), began);
-                return Ok((connection, at));
+                return Ok((connection, index));
             }
             Err(error) => {
                 report_failure(caller, url, &error);
                 last_error = format!("{url}: {error}");
             }
         }
+
         if Instant::now() >= end {
             break;
         }
     }
+
     Err(last_error)
 }
 
@@ -93,16 +117,18 @@ pub(super) async fn connect(
     stream: &HostedStream,
     first: usize,
 ) -> Result<(Connection, usize), String> {
-    let (app, call) = (&*stream.app, stream.new.call);
+    let app = &*stream.app;
+    let call = stream.new.call;
     let early = locked(&stream.bots.early).remove(&call);
     if let Some((connection, url)) = early
-        && let Some(at) = stream.urls.iter().position(|one| one.text == url)
+        && let Some(index) = stream.urls.iter().position(|known| known.text == url)
     {
-        return Ok((connection, at));
+        return Ok((connection, index));
     }
+
     let end = Instant::now() + app.config.settings.patience;
     loop {
-        match try_each((&stream.bots, app, call), &stream.urls, first, end).await {
+        match try_each(Caller::of(stream), &stream.urls, first, end).await {
             Err(_) if Instant::now() < end => sleep(RETRY_DELAY).await,
             result => {
                 return result
@@ -118,20 +144,23 @@ pub(in crate::media) async fn connect_early(
     run: TaskRun,
 ) -> Result<Vec<u8>, BoxError> {
     let (name, urls): (String, Vec<String>) = postcard::from_bytes(&run.task.payload)?;
-    let (app, call) = (
-        streams.apps.app(&name).ok_or("no such application")?,
-        run.key,
-    );
+    let app = streams.apps.app(&name).ok_or("no such application")?;
+    let call = run.key;
+
     let end = Instant::now() + app.config.settings.patience;
     let connect = async {
         let urls = app.config.stream_urls(&urls)?;
-        let (connection, at) = try_each((&streams.bots, app, call), &urls, 0, end)
-            .await
-            .map_err(|error| {
-                locked(&app.stream_counters).failed += 1;
-                format!("no bot was reachable; {error}")
-            })?;
-        locked(&streams.bots.early).insert(call, (connection, urls[at].text.clone()));
+        let caller = Caller {
+            bots: &streams.bots,
+            app,
+            call,
+        };
+        let (connection, index) = try_each(caller, &urls, 0, end).await.map_err(|error| {
+            locked(&app.stream_counters).failed += 1;
+            format!("no bot was reachable; {error}")
+        })?;
+
+        locked(&streams.bots.early).insert(call, (connection, urls[index].text.clone()));
         let bots = streams.bots.clone();
         spawn(async move {
             sleep(EARLY_MAX).await;
@@ -142,5 +171,6 @@ pub(in crate::media) async fn connect_early(
         });
         Ok::<(), String>(())
     };
+
     Ok(postcard::to_stdvec(&connect.await)?)
 }

@@ -58,12 +58,14 @@ pub(super) struct Connection {
     budget: usize,
     /// Whether the buffers may contain a complete message.
     has_input: bool,
-    /// The ticks since the last input, and their limit. A stall of this node adds only one.
-    idle_ticks: (u64, u64),
+    /// The ticks since the last input. A stall of this node adds only one.
+    idle_ticks: u64,
+    idle_ticks_max: u64,
     /// The idle ticks between two pings.
     ping_ticks: u64,
 }
 
+/// Connects to a bot, and performs the WebSocket handshake.
 async fn upgrade(
     client: &WebhookClient,
     url: &BotUrl,
@@ -75,12 +77,15 @@ async fn upgrade(
             .headers_mut()
             .insert(HeaderName::try_from(name)?, HeaderValue::try_from(value)?);
     }
+
     let mut stream = client.client.open_stream(&url.http, limit).await?;
+
     let config = WebSocketConfig::default()
         .read_buffer_size(PARSE_BYTES)
         .write_buffer_size(0)
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
+
     let mut progress = client_with_config(request, BufferIo::default(), Some(config));
     loop {
         let mut handshake = match progress {
@@ -91,11 +96,13 @@ async fn upgrade(
             }
             Err(HandshakeError::Failure(error)) => return Err(error.into()),
         };
+
         let buffers = handshake.get_mut().get_mut();
         stream
             .write_all(&std::mem::take(&mut buffers.outgoing))
             .await?;
         stream.flush().await?;
+
         buffers.incoming.reserve(READ_BYTES);
         if stream.read_buf(&mut buffers.incoming).await? == 0 {
             return Err("the connection was closed during the upgrade".into());
@@ -106,7 +113,7 @@ async fn upgrade(
 
 /// Opens and closes a connection, without sending a message.
 pub async fn check(client: &WebhookClient, url: &BotUrl, limit: Duration) -> Result<(), String> {
-    let connection = Connection::with_limits(client, url, [limit; 2]).await?;
+    let connection = Connection::with_limits(client, url, limit, limit).await?;
     connection.close(CloseCode::Normal).await;
     Ok(())
 }
@@ -120,8 +127,8 @@ pub(super) async fn is_accepting(app: &RemoteApp, url: &BotUrl) -> bool {
 
 impl Connection {
     pub(super) async fn open(app: &RemoteApp, url: &BotUrl) -> Result<Self, String> {
-        let limits = [app.config.settings.timeout, app.config.streams.quiet_max];
-        Self::with_limits(&app.outlet, url, limits).await
+        let limit = app.config.settings.timeout;
+        Self::with_limits(&app.outlet, url, limit, app.config.streams.quiet_max).await
     }
 
     /// Connects to a bot. `limit` applies to the upgrade and to TCP acknowledgements, and
@@ -129,18 +136,22 @@ impl Connection {
     async fn with_limits(
         client: &WebhookClient,
         url: &BotUrl,
-        [limit, quiet_max]: [Duration; 2],
+        limit: Duration,
+        quiet_max: Duration,
     ) -> Result<Self, String> {
         let ticks = |span: Duration| (span.as_millis() as u64 / FRAME_MS).max(4);
-        let upgraded = timeout(limit, upgrade(client, url, limit)).await;
-        let upgraded = upgraded.map_err(|_| "no connection within timeout_ms")?;
-        let (stream, socket) = upgraded.map_err(|error| error.to_string())?;
+        let (stream, socket) = timeout(limit, upgrade(client, url, limit))
+            .await
+            .map_err(|_| "no connection within timeout_ms")?
+            .map_err(|error| error.to_string())?;
+
         Ok(Self {
             stream,
             socket,
             budget: MESSAGE_BYTES_MAX,
             has_input: true,
-            idle_ticks: (0, ticks(quiet_max)),
+            idle_ticks: 0,
+            idle_ticks_max: ticks(quiet_max),
             ping_ticks: ticks(limit) / 4,
         })
     }
@@ -152,21 +163,23 @@ impl Connection {
 
     pub(super) fn on_tick(&mut self) -> Result<(), Disconnect> {
         self.budget = (self.budget + BYTES_PER_TICK).min(MESSAGE_BYTES_MAX);
-        self.idle_ticks.0 += 1;
-        let (idle, limit) = self.idle_ticks;
-        if idle.is_multiple_of(self.ping_ticks) {
+        self.idle_ticks += 1;
+        if self.idle_ticks.is_multiple_of(self.ping_ticks) {
             self.send(Message::Ping(Vec::new().into()));
         }
-        match self.socket.get_ref().outgoing.len() {
-            _ if idle > limit => Err(Disconnect::Failed(format!(
-                "no message and no pong within {} ms",
-                limit * FRAME_MS
-            ))),
-            UNSENT_BYTES_MAX.. => Err(Disconnect::Failed(
-                "the bot does not read its socket".into(),
-            )),
-            _ => Ok(()),
+
+        if self.idle_ticks > self.idle_ticks_max {
+            let limit_ms = self.idle_ticks_max * FRAME_MS;
+            return Err(Disconnect::Failed(format!(
+                "no message and no pong within {limit_ms} ms"
+            )));
         }
+        if self.socket.get_ref().outgoing.len() >= UNSENT_BYTES_MAX {
+            return Err(Disconnect::Failed(
+                "the bot does not read its socket".into(),
+            ));
+        }
+        Ok(())
     }
 
     fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
@@ -195,9 +208,11 @@ impl Connection {
                     }
                     _ => return Poll::Ready(Err(Disconnect::Dropped)),
                 };
-                (self.has_input, self.budget) = (true, self.budget.saturating_sub(count));
+                self.has_input = true;
+                self.budget = self.budget.saturating_sub(count);
             }
-            self.idle_ticks.0 = 0;
+
+            self.idle_ticks = 0;
             match self.socket.read() {
                 Err(Error::Io(_)) => self.has_input = false,
                 Err(Error::Capacity(_)) => {
@@ -220,6 +235,7 @@ impl Connection {
             }
             self.poll_read(context)
         });
+
         match exchange.await? {
             Message::Close(Some(frame)) if FAILURE_CODES.contains(&frame.code.into()) => {
                 let text = format!(
@@ -249,6 +265,7 @@ impl Connection {
     pub(super) async fn close(mut self, code: CloseCode) {
         let reason = "".into();
         let _ = self.socket.close(Some(CloseFrame { code, reason }));
+
         let close = async {
             poll_fn(|context| self.poll_write(context)).await?;
             // Closing with unread input would reset the connection, and discard the last messages.

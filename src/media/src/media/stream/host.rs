@@ -181,8 +181,11 @@ impl Drop for HostedStream {
 }
 
 fn bind_for(engine: SocketAddr) -> io::Result<UdpSocket> {
-    let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    UdpSocket::bind((any[usize::from(engine.is_ipv6())], 0))
+    let any: IpAddr = match engine {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    UdpSocket::bind((any, 0))
 }
 
 impl HostedStream {
@@ -200,7 +203,9 @@ impl HostedStream {
 
     /// Asks the engines whether another owner of the call has replaced or ended the stream.
     pub(super) fn is_replaced(&self) -> impl Future<Output = bool> + use<> {
-        let (engines, call, port) = (self.engines.clone(), self.new.call, self.port);
+        let engines = self.engines.clone();
+        let call = self.new.call;
+        let port = self.port;
         let is_attached = locked(&self.state).is_attached;
         async move { is_attached && has_detached(&engines, call, port).await }
     }
@@ -216,48 +221,58 @@ impl HostedStream {
             rooms.update(self.new.token, update.version, participant);
             rooms.status(self.new.token)
         })?;
+
         let bot = locked(&self.state).bot.clone();
         report.bot = bot.map(|(number, stream)| {
-            let stream =
-                stream.and_then(|one| one.upgrade().ok_or_else(|| "the stream was dropped".into()));
-            (
-                number,
-                stream.map_or_else(StreamPhase::Failed, |one| {
-                    locked(&one.state).status.phase.clone()
-                }),
-            )
+            let phase = match stream.map(|stream| stream.upgrade()) {
+                Ok(Some(stream)) => locked(&stream.state).status.phase.clone(),
+                Ok(None) => StreamPhase::Failed("the stream was dropped".into()),
+                Err(reason) => StreamPhase::Failed(reason),
+            };
+            (number, phase)
         });
+
         let mut state = locked(&self.state);
-        (state.status.phase, state.status.connections) = (phase, 1);
+        state.status.phase = phase;
+        state.status.connections = 1;
         state.status.url = self.new.spec.urls.concat();
         state.report.room = Some(report);
         Some(())
     }
 
+    /// Applies an update unless it is outdated, and returns the status. Returns `None` for a
+    /// participant that has lost its seat.
     fn update(&self, rooms: &RoomHost, update: &StreamUpdate) -> Option<HostStatus> {
         if let Some(participant) = &update.participant {
             self.update_seat(rooms, update, participant)?;
         }
+
         let mut state = locked(&self.state);
         if Some(update.version) >= state.version {
             // A successor repeats a step under the same number.
-            if state
+            let (_, step) = update.version;
+            let is_repeated = state
                 .version
-                .is_none_or(|(_, step)| step != update.version.1)
-            {
+                .is_some_and(|(_, last_step)| last_step == step);
+            if !is_repeated {
                 state.digits += &update.digits;
             }
-            (state.version, state.route) = (Some(update.version), Some(update.route.clone()));
+
+            state.version = Some(update.version);
+            state.route = Some(update.route.clone());
             state.lacks_engine = update.has_lost_engine;
             state.must_rewind |= update.has_lost_engine;
             state.is_attached = update.route.sources.iter().any(Option::is_some);
-            if let Some(next) = &update.speech
-                && std::mem::replace(&mut state.speech, next.clone()).number != next.number
-            {
-                state.status.phase = StreamPhase::Connected;
-                state.report.speech = Some(SpeechStage::Waiting);
+
+            if let Some(next) = &update.speech {
+                let previous = std::mem::replace(&mut state.speech, next.clone());
+                if previous.number != next.number {
+                    state.status.phase = StreamPhase::Connected;
+                    state.report.speech = Some(SpeechStage::Waiting);
+                }
             }
         }
+
         Some(HostStatus {
             status: state.status.clone(),
             report: state.report.clone(),
@@ -274,6 +289,7 @@ impl HostedStream {
             StreamPhase::Connected => "connected",
             StreamPhase::Closed | StreamPhase::Failed(_) => "ending",
         };
+
         let leg = self
             .new
             .spec
@@ -281,6 +297,7 @@ impl HostedStream {
             .get("callring_leg")
             .cloned()
             .unwrap_or_default();
+
         StreamRow {
             leg,
             member,
@@ -306,7 +323,9 @@ impl Host {
 
     pub fn rows(&self) -> Vec<(CallId, StreamRow)> {
         let all = Vec::from_iter(locked(&self.table).values().filter_map(Weak::upgrade));
-        all.iter().map(|one| (one.new.call, one.row())).collect()
+        all.iter()
+            .map(|stream| (stream.new.call, stream.row()))
+            .collect()
     }
 
     /// Serves another member's request. Returns `None` if it is for another subsystem.
@@ -323,12 +342,12 @@ impl Host {
     }
 
     /// Makes a stream's task drop it.
-    pub(super) fn release(&self, streams: &Streams, token: u64, why: Release) {
+    pub(super) fn release(&self, streams: &Streams, token: u64, reason: Release) {
         if let Some(stream) = self.find(token) {
-            locked(&stream.state).release.get_or_insert(why);
+            locked(&stream.state).release.get_or_insert(reason);
             streams
                 .rooms
-                .with(|rooms, now| rooms.remove(token, why == Release::Ended, now));
+                .with(|rooms, now| rooms.remove(token, reason == Release::Ended, now));
         }
     }
 
@@ -341,29 +360,29 @@ impl Host {
             )
         };
         let missing = |token: &u64| HostReply::Missing(vec![*token]);
+
         match request {
             HostRequest::Open(new, engine) => {
                 let open = || self.open(streams, new, *engine, new.token);
                 address(self.find(new.token).map_or_else(open, Ok), engine)
             }
-            HostRequest::Locate(token, engine) => (self.find(*token))
-                .map_or_else(|| missing(token), |stream| address(Ok(stream), engine)),
+            HostRequest::Locate(token, engine) => match self.find(*token) {
+                Some(stream) => address(Ok(stream), engine),
+                None => missing(token),
+            },
             HostRequest::Update(token, update) => {
-                let status = self
-                    .find(*token)
-                    .and_then(|one| one.update(&streams.rooms, update));
-                status.map_or_else(
-                    || missing(token),
-                    |status| HostReply::Status(Box::new(status)),
-                )
+                let stream = self.find(*token);
+                match stream.and_then(|stream| stream.update(&streams.rooms, update)) {
+                    Some(status) => HostReply::Status(Box::new(status)),
+                    None => missing(token),
+                }
             }
             HostRequest::Capacity(app) => {
-                HostReply::Capacity(streams.apps.app(app).map_or(0, |app| {
-                    app.config
-                        .streams
-                        .max
-                        .saturating_sub(locked(&app.stream_counters).open)
-                }))
+                let free = streams.apps.app(app).map_or(0, |app| {
+                    let open = locked(&app.stream_counters).open;
+                    app.config.streams.max.saturating_sub(open)
+                });
+                HostReply::Capacity(free)
             }
             HostRequest::Close(token) => {
                 self.release(streams, *token, Release::Ended);
@@ -395,14 +414,17 @@ impl Host {
     ) -> io::Result<(Arc<HostedStream>, UdpSocket)> {
         let found = streams.apps.app(&new.app).zip(streams.apps.node());
         let (app, node) = found.ok_or_else(|| io::Error::other(NO_APP))?;
+
         let socket = bind_for(engine)?;
         socket.set_nonblocking(true)?;
         let port = socket.local_addr()?.port();
+
         let status = StreamStatus {
             token: new.token,
             member: node.name().to_owned(),
             ..StreamStatus::default()
         };
+
         locked(&app.stream_counters).open += 1;
         let stream = Arc::new(HostedStream {
             new: new.clone(),
@@ -419,6 +441,7 @@ impl Host {
             port,
             table: self.table.clone(),
         });
+
         locked(&self.table).insert(new.token, Arc::downgrade(&stream));
         Ok((stream, socket))
     }
@@ -435,20 +458,25 @@ impl Host {
             .apps
             .app(&new.app)
             .ok_or_else(|| io::Error::other(NO_APP))?;
+
         let urls = match new.speech {
             Some(_) if app.config.speech.has_recogniser() => Ok(Vec::new()),
             Some(_) => Err(NO_RECOGNISER.to_owned()),
             None => app.config.stream_urls(&new.spec.urls),
         };
         let urls = urls.map_err(io::Error::other)?;
+
         let (stream, socket) = self.create(streams, new, engine, urls)?;
-        // A full cluster must survive the loss of a host.
-        let max = app.config.streams.max * (1 + usize::from(new.resumes.is_some()));
+        // A resumed stream may exceed the limit, because a full cluster must survive the loss of a
+        // host.
+        let factor = if new.resumes.is_some() { 2 } else { 1 };
+        let max = app.config.streams.max * factor;
         if locked(&app.stream_counters).open > max {
             return Err(io::Error::other(format!(
                 "the node has reached max_streams ({max})"
             )));
         }
+
         let thread = self.select_thread()?;
         let _context = thread.runtime.enter();
         let ticks = thread.schedule.ticks();
@@ -463,6 +491,8 @@ impl Host {
                     .boxed()
             }
         };
+
+        // The clone counts towards the thread's load until the task ends.
         let load = thread.clone();
         thread.runtime.spawn_boxed(async move {
             let Err(_release) = task.await;

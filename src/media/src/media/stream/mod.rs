@@ -73,10 +73,14 @@ impl Streams {
         sender: NodeId,
         request: &Bytes,
     ) -> Option<Pin<Box<dyn Future<Output = Bytes> + Send>>> {
-        let respond = |origin, request: &[u8]| match self.apps.on_batch(origin, request) {
-            true => Some(Vec::new()),
-            false => self.host.on_request(self, request),
+        let respond = |origin, request: &[u8]| {
+            if self.apps.on_batch(origin, request) {
+                Some(Vec::new())
+            } else {
+                self.host.on_request(self, request)
+            }
         };
+
         let response = match Indirect::decode(request) {
             Some(Indirect::To(to, request)) => {
                 let node = self.apps.node()?.clone();

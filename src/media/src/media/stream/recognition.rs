@@ -16,7 +16,7 @@ use super::ticks::Ticks;
 use crate::remote::speech::recogniser::Clip;
 use crate::util::locked;
 
-/// This many utterances without text are the result.
+/// After this many utterances without text, the result is an empty transcript.
 const BLANKS_MAX: u32 = 3;
 /// After a longer stall of this node, in ms, the socket may have dropped audio.
 const STALL_MAX: u64 = 1_500;
@@ -48,6 +48,7 @@ impl RecognitionTask {
         if options.is_renewed || stream.new.resumes.is_some() {
             endpointer.settle();
         }
+
         let task = Self {
             reporter: stream.reporter(stream.new.token),
             stream,
@@ -93,12 +94,14 @@ impl RecognitionTask {
         }
     }
 
+    /// Publishes a new stage and signals the call, unless the call has started another `collect`.
     fn report(&mut self, phase: StreamPhase, stage: SpeechStage) {
         let mut state = locked(&self.stream.state);
         if state.speech.number == self.options.number
             && state.report.speech.as_ref() != Some(&stage)
         {
-            (state.status.phase, state.report.speech) = (phase, Some(stage));
+            state.status.phase = phase;
+            state.report.speech = Some(stage);
             self.reporter.state.on_report();
         }
     }
@@ -113,23 +116,28 @@ impl RecognitionTask {
             Ok(transcript) => (StreamPhase::Closed, transcript),
             Err(error) => (StreamPhase::Failed(error), Transcript::default()),
         };
+
         self.is_done = true;
         self.report(phase, SpeechStage::Done(transcript));
     }
 
     fn on_tick(&mut self, now: u64) -> Result<(), Release> {
         let mut state = locked(&self.stream.state);
-        if let Some(why) = state.release {
-            return Err(why);
+        if let Some(release) = state.release {
+            return Err(release);
         }
+
         if let Some(route) = state.route.take() {
             self.route = route;
         }
         if state.speech.number != self.options.number {
             self.options.clone_from(&state.speech);
             self.endpointer.set_pause(self.options.pause_ms);
-            (self.request, self.blanks, self.is_done) = (None, 0, false);
+            self.request = None;
+            self.blanks = 0;
+            self.is_done = false;
         }
+
         self.reporter
             .check_rtp(&mut state.report, self.last_packet_at, now);
         self.endpointer.set_prompted(state.speech.is_prompted);
@@ -141,6 +149,7 @@ impl RecognitionTask {
             self.receive(now);
             self.analyse(now);
         }
+
         self.last_tick_at = now;
         self.reporter.on_tick(now)
     }
@@ -160,11 +169,13 @@ impl RecognitionTask {
             let events = self.route.event_payload_type;
             let follows_outage = self.endpointer.on_packet(&packet[..length], events, now);
             if follows_outage {
-                (self.request, self.is_done) = (None, false);
+                self.request = None;
+                self.is_done = false;
             }
         }
     }
 
+    /// Advances the endpointer, and sends a finished utterance to the recogniser.
     fn analyse(&mut self, now: u64) {
         self.endpointer
             .set_suspended(self.route.is_paused || self.is_done);
@@ -181,7 +192,8 @@ impl RecognitionTask {
         } else if self.request.is_none()
             && let Some(samples) = self.endpointer.take_utterance()
         {
-            let (app, call) = (self.stream.app.clone(), self.stream.new.call);
+            let app = self.stream.app.clone();
+            let call = self.stream.new.call;
             let clip = Clip {
                 samples: samples.into(),
                 language: self.options.language.clone(),

@@ -57,12 +57,14 @@ impl Reporter {
                 return Ok(());
             }
         };
+
         self.pending = None;
         self.state.on_outcome(&outcome, now)
     }
 
     fn send(&mut self, body: Vec<u8>, now: u64) {
-        let (node, call) = (self.stream.node.clone(), self.stream.new.call);
+        let node = self.stream.node.clone();
+        let call = self.stream.new.call;
         let (sender, pending) = oneshot::channel();
         self.pending = Some(pending);
 

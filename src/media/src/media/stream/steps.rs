@@ -13,7 +13,7 @@ use callring_stream::Route;
 use serde::{Deserialize, Serialize};
 
 use super::Streams;
-use super::client::StreamHandle;
+use super::client::{StreamHandle, StreamOwner};
 use super::conference::client::join;
 use super::conference::host::Join;
 use super::host::{HostStatus, NewStream, StreamUpdate};
@@ -59,11 +59,13 @@ impl StreamSteps<'_> {
         wanted: &StreamRequest,
         options: &StepOptions,
     ) -> Result<Result<(StreamHandle, SocketAddr), StreamPhase>, String> {
-        if let Some(handle) = kept.filter(|_| options.participant.is_none())
+        if options.participant.is_none()
+            && let Some(handle) = kept
             && let Some(address) = handle.locate(self.hosts, engine).await
         {
             return Ok(Ok((handle, address)));
         }
+
         let new = NewStream {
             app: self.request.app.clone(),
             call: self.run.key,
@@ -73,6 +75,7 @@ impl StreamSteps<'_> {
             resumes: self.streams.get(&id).map(|known| known.url.clone()),
             speech: options.speech.clone(),
         };
+
         match options.participant.clone() {
             Some(participant) => {
                 let request = Join {
@@ -98,24 +101,31 @@ impl StreamSteps<'_> {
         options: &StepOptions,
     ) -> Result<HostStatus, MediaError> {
         let attachment = options.attachment.unwrap_or(Attachment::main(id));
-        let (line, known) = (attachment.line, self.streams.get(&id).cloned());
+        let line = attachment.line;
+        let known = self.streams.get(&id).cloned();
         let engine = lines.inner_address(line)?;
         let is_replaced = known.is_some() && wanted.reclaims && lines.is_replaced(line).await?;
-        let kept = known.as_ref().filter(|_| !is_replaced);
-        let kept = kept.map(|known| known.handle);
+        let kept = match &known {
+            Some(known) if !is_replaced => Some(known.handle),
+            _ => None,
+        };
 
         let located = self.locate(id, engine, kept, wanted, options).await;
         let (handle, address) = match located.map_err(MediaError::Refused)? {
             Ok(located) => located,
             Err(phase) => return Ok(HostStatus::in_phase(phase, 0)),
         };
+
         if kept != Some(handle) {
             if known.is_some() {
                 self.forget_replaced(&lines, line).await?;
             }
-            if let Some(previous) = known.as_ref().filter(|_| options.participant.is_some()) {
+            if let Some(previous) = &known
+                && options.participant.is_some()
+            {
                 previous.handle.close(self.hosts, Release::Superseded);
             }
+
             let url = known.map(|known| known.url).unwrap_or_default();
             let route = Route::default();
             self.streams.insert(id, StoredStream { handle, url, route });
@@ -146,8 +156,10 @@ impl StreamSteps<'_> {
             status.phase,
             StreamPhase::Connecting | StreamPhase::Connected
         );
-        if (!is_open || report.has_ended) && !options.has_ended && lines.is_replaced(line).await? {
-            (status.phase, report.has_ended) = (StreamPhase::Connecting, false);
+        let has_ended = !is_open || report.has_ended;
+        if has_ended && !options.has_ended && lines.is_replaced(line).await? {
+            status.phase = StreamPhase::Connecting;
+            report.has_ended = false;
         }
         Ok(reply)
     }
@@ -203,8 +215,11 @@ impl StreamSteps<'_> {
     async fn send(&mut self, id: LineId, update: StreamUpdate) -> Option<HostStatus> {
         let stream = self.streams.get_mut(&id)?;
         stream.route = update.route.clone();
-        let reply = stream.handle.update(self.hosts, (self.run.key, id), update);
-        let mut reply = reply.await?;
+        let owner = StreamOwner {
+            call: self.run.key,
+            line: id,
+        };
+        let mut reply = stream.handle.update(self.hosts, owner, update).await?;
 
         let status = &mut reply.status;
         status.url.truncate(status.url.floor_char_boundary(URL_MAX));

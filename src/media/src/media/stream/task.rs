@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crate::remote::default_account_sid;
 use callring_apps::media_commands::{Release, StreamPhase, Tracks};
 use callring_apps::remote::task_payloads::STREAM_SID_PARAMETER;
 use callring_stream::{Session, Start};
@@ -21,13 +20,13 @@ use tokio::time::{Instant, sleep};
 use tungstenite::Message;
 use tungstenite::protocol::frame::coding::CloseCode;
 
-use super::connect::{RETRY_DELAY, connect, report_failure};
+use super::connect::{Caller, RETRY_DELAY, connect, report_failure};
 use super::connection::{Connection, Disconnect, is_accepting};
 use super::host::HostedStream;
 use super::reporter::Reporter;
 use super::ticks::Ticks;
-use crate::remote::BotUrl;
 use crate::remote::stream_config::OnDisconnect;
+use crate::remote::{BotUrl, default_account_sid};
 use crate::service_errors::{Service, ServiceKind};
 use crate::util::{locked, spawn};
 
@@ -38,12 +37,19 @@ const EXIT_TIME: Duration = Duration::from_millis(100);
 /// A stream fails when this many connections in a row were lost before `STABLE_AFTER`.
 const LOSSES_MAX: u32 = 10;
 const STABLE_AFTER: Duration = Duration::from_secs(60);
-/// The queue limit of one stream: ten minutes, or ten seconds while all the node's queues together
-/// exceed `NODE_QUEUES_MAX`.
-const QUEUE_MAX: [usize; 2] = [4_800_000, 80_000];
+/// The limit on the bytes that one stream has queued: ten minutes.
+const QUEUE_MAX: usize = 4_800_000;
+/// That limit while all the node's queues together exceed `NODE_QUEUES_MAX`: ten seconds.
+const REDUCED_QUEUE_MAX: usize = 80_000;
 const NODE_QUEUES_MAX: usize = 128 << 20;
 /// The number of different errors that are reported for the messages of one stream.
 const ERRORS_MAX: usize = 8;
+
+/// What [`StreamTask::next_input`] has handled.
+enum Input {
+    Tick,
+    Packet,
+}
 
 pub(super) struct StreamTask {
     stream: Arc<HostedStream>,
@@ -84,6 +90,7 @@ impl StreamTask {
         while locked(&self.stream.state).version.is_none() {
             self.next_input().await?;
         }
+
         let end = self.serve_bots().await?;
         if end == StreamPhase::Closed && self.session.is_playing() {
             // The call must store the end now, or the next host would resume the stream.
@@ -93,7 +100,10 @@ impl StreamTask {
         while self.session.is_playing() {
             self.next_input().await?;
         }
-        locked(&self.stream.app.stream_counters).failed += usize::from(end != StreamPhase::Closed);
+
+        if end != StreamPhase::Closed {
+            locked(&self.stream.app.stream_counters).failed += 1;
+        }
         self.set_phase(end);
         loop {
             self.next_input().await?;
@@ -111,28 +121,36 @@ impl StreamTask {
 
     /// Serves one bot after the other, and returns the stream's last phase.
     async fn serve_bots(&mut self) -> Result<StreamPhase, Release> {
-        let (stream, mut losses, mut was_dropped) = (self.stream.clone(), 0, false);
+        let stream = self.stream.clone();
+        let mut losses = 0;
+        let mut was_dropped = false;
+
         // The previous host's bot may still have the conversation.
         let is_previous = |url: &BotUrl| stream.new.resumes == Some(url.to_string());
         let mut first = stream.urls.iter().position(is_previous).unwrap_or(0);
+
         loop {
-            let (mut connection, at) =
+            let (mut connection, index) =
                 match self.wait_for(Box::pin(connect(&stream, first))).await? {
                     Ok(connected) => connected,
                     Err(reason) => return Ok(StreamPhase::Failed(reason)),
                 };
-            let (url, began) = (&stream.urls[at], Instant::now());
+
+            let url = &stream.urls[index];
+            let began = Instant::now();
             let end = self.serve(&mut connection, url).await;
             if matches!(end, Err(Release::Ended)) {
                 self.session.stop();
                 self.pass_messages(&mut connection);
             }
+
             match end {
                 Err(Release::Ended) => drop(spawn(connection.close_after_stop())),
                 Ok(Disconnect::Normal) => drop(spawn(connection.close(CloseCode::Normal))),
                 _ => drop(spawn(connection.close(CloseCode::Away))),
             }
             self.session.on_disconnected(true);
+
             let error = match end? {
                 Disconnect::Normal => return Ok(StreamPhase::Closed),
                 Disconnect::Dropped if self.has_bot_returned(url, was_dropped).await? => {
@@ -147,8 +165,9 @@ impl StreamTask {
                     error
                 }
             };
+
             self.session.on_disconnected(false);
-            report_failure((&stream.bots, &stream.app, stream.new.call), url, &error);
+            report_failure(Caller::of(&stream), url, &error);
             losses = if began.elapsed() < STABLE_AFTER {
                 losses + 1
             } else {
@@ -158,10 +177,11 @@ impl StreamTask {
                 let reason = format!("{LOSSES_MAX} connections in a row were lost; {url}: {error}");
                 return Ok(StreamPhase::Failed(reason));
             }
+
             self.set_phase(StreamPhase::Connecting);
             self.wait_for(sleep(RETRY_DELAY * losses.saturating_sub(2)))
                 .await?;
-            first = at + 1;
+            first = index + 1;
         }
     }
 
@@ -178,6 +198,7 @@ impl StreamTask {
             sleep(EXIT_TIME).await;
             Box::pin(is_accepting(&app, url)).await
         });
+
         loop {
             tokio::select! {
                 is_accepting = &mut check => return Ok(is_accepting),
@@ -188,7 +209,8 @@ impl StreamTask {
 
     /// Serves the RTP socket without a bot until `work` completes.
     async fn wait_for<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Release> {
-        let (mut work, mut hold_at) = (pin!(work), Some(Instant::now() + HOLD_AFTER));
+        let mut work = pin!(work);
+        let mut hold_at = Some(Instant::now() + HOLD_AFTER);
         loop {
             tokio::select! {
                 result = &mut work => return Ok(result),
@@ -201,22 +223,34 @@ impl StreamTask {
     }
 
     fn on_connected(&mut self, url: &BotUrl) {
-        let (app, new) = (&self.stream.app, &self.stream.new);
+        let app = &self.stream.app;
+        let new = &self.stream.new;
         let number = {
             let status = &mut locked(&self.stream.state).status;
-            (status.url, status.connections) = (url.to_string(), status.connections + 1);
+            status.url = url.to_string();
+            status.connections += 1;
             status.connections
         };
-        let cause = if number > 1 {
-            1
-        } else {
-            2 * usize::from(new.resumes.is_some())
-        };
-        locked(&app.stream_counters).connections[cause] += 1;
+
+        let is_resumed = number > 1 || new.resumes.is_some();
+        {
+            let connections = &mut locked(&app.stream_counters).connections;
+            if number > 1 {
+                connections.bot_lost += 1;
+            } else if is_resumed {
+                connections.node_lost += 1;
+            } else {
+                connections.new += 1;
+            }
+        }
+
         let mut parameters = app.config.streams.parameters.clone();
         parameters.extend(new.spec.parameters.clone());
-        parameters.extend((cause > 0).then(|| ("callring_resumed".into(), "1".into())));
-        let twiml = app.config.twiml.as_ref().map(|one| &one.settings);
+        if is_resumed {
+            parameters.insert("callring_resumed".into(), "1".into());
+        }
+
+        let twiml = app.config.twiml.as_ref().map(|twiml| &twiml.settings);
         let leg = twiml
             .and(parameters.get("callring_leg"))
             .map_or(0, |name| leg_number(name));
@@ -226,14 +260,16 @@ impl StreamTask {
             call_sid: call_sid(&new.call.to_string(), leg),
             account_sid: twiml.map_or_else(
                 || default_account_sid(&new.app),
-                |one| one.account_sid.clone(),
+                |settings| settings.account_sid.clone(),
             ),
             parameters,
         };
+
         self.session.on_connected(start, self.now());
         self.set_phase(StreamPhase::Connected);
     }
 
+    /// Exchanges audio with one bot until its connection ends.
     async fn serve(
         &mut self,
         connection: &mut Connection,
@@ -244,13 +280,19 @@ impl StreamTask {
             self.next_input().await?;
             now = self.now();
         }
+
         self.on_connected(url);
         loop {
             self.pass_messages(connection);
             let result = tokio::select! {
-                is_tick = self.next_input() => if is_tick? { connection.on_tick() } else { Ok(()) },
-                message = connection.receive() => message.map(|one| self.on_message(&one, url)),
-            };
+            input = self.next_input() => match input? {
+            Input::Tick => connection.on_tick(),
+            Input::Packet => Ok(()),
+            },
+            message = connection.receive() => {
+            message.map(|message| self.on_message(&message, url))
+            }
+                        };
             if let Err(end) = result {
                 return Ok(end);
             }
@@ -265,17 +307,23 @@ impl StreamTask {
 
     fn on_message(&mut self, message: &Message, url: &BotUrl) {
         let is_node_full = self.stream.node_queues.load(Relaxed) > NODE_QUEUES_MAX;
+        let queue_max = if is_node_full {
+            REDUCED_QUEUE_MAX
+        } else {
+            QUEUE_MAX
+        };
         let result = match message {
-            Message::Text(text) => self
-                .session
-                .on_message(text, QUEUE_MAX[usize::from(is_node_full)]),
+            Message::Text(text) => self.session.on_message(text, queue_max),
             Message::Binary(_) => Err("expected a text frame with JSON, not a binary one".into()),
             _ => Ok(()),
         };
+
         let Err(error) = result else {
             return self.send_packets();
         };
-        let (app, call) = (&self.stream.app, self.stream.new.call);
+
+        let app = &self.stream.app;
+        let call = self.stream.new.call;
         locked(&app.stream_counters).ignored += 1;
         if self.errors.len() < ERRORS_MAX && !self.errors.contains(&error) {
             let service = Service::new(ServiceKind::Stream, url).invalid_responses();
@@ -292,11 +340,11 @@ impl StreamTask {
         }
     }
 
-    /// Handles the next packet or tick, and returns true for a tick. It is safe to cancel.
-    async fn next_input(&mut self) -> Result<bool, Release> {
+    /// Handles the next packet or tick. It is safe to cancel.
+    async fn next_input(&mut self) -> Result<Input, Release> {
         poll_fn(|context| match self.ticks.poll_next(context) {
-            Poll::Ready(()) => Poll::Ready(self.on_tick().map(|()| true)),
-            Poll::Pending => self.poll_packet(context).map(|()| Ok(false)),
+            Poll::Ready(()) => Poll::Ready(self.on_tick().map(|()| Input::Tick)),
+            Poll::Pending => self.poll_packet(context).map(|()| Ok(Input::Packet)),
         })
         .await
     }
@@ -318,10 +366,12 @@ impl StreamTask {
     }
 
     fn on_tick(&mut self) -> Result<(), Release> {
-        let (mut state, now) = (locked(&self.stream.state), self.now());
-        if let Some(why) = state.release {
-            return Err(why);
+        let mut state = locked(&self.stream.state);
+        let now = self.now();
+        if let Some(release) = state.release {
+            return Err(release);
         }
+
         if let Some(route) = state.route.take() {
             self.session.set_route(route);
             self.session.set_suspended(state.lacks_engine);
@@ -329,14 +379,15 @@ impl StreamTask {
         if std::mem::take(&mut state.must_rewind) {
             self.session.rewind();
         }
-        state
-            .digits
-            .drain(..)
-            .for_each(|digit| self.session.on_digit(digit));
+
+        for digit in state.digits.drain(..) {
+            self.session.on_digit(digit);
+        }
         if let Some(at) = self.session.last_packet_at() {
             self.reporter.check_rtp(&mut state.report, at, now);
         }
         drop(state);
+
         self.session.on_tick(now);
         self.send_packets();
         self.set_queued(self.session.queued_bytes());

@@ -26,9 +26,9 @@ pub(super) struct Threads(Vec<(Thread, oneshot::Sender<()>)>);
 impl Threads {
     /// Returns the thread for a new stream.
     pub(super) fn select(&mut self) -> io::Result<Thread> {
-        let load = |one: &&Thread| Arc::strong_count(&one.runtime);
+        let load = |thread: &&Thread| Arc::strong_count(&thread.runtime);
         let cores = || std::thread::available_parallelism().map_or(1, NonZero::get);
-        if let Some(least) = self.0.iter().map(|(one, _)| one).min_by_key(load)
+        if let Some(least) = self.0.iter().map(|(thread, _)| thread).min_by_key(load)
             && (load(&least) < STREAMS_PER_THREAD || self.0.len() >= cores())
         {
             return Ok(least.clone());
@@ -45,8 +45,8 @@ impl Threads {
         };
 
         let (sender, dropped) = oneshot::channel();
-        let thread = std::thread::Builder::new().name(format!("streams-{}", self.0.len()));
-        thread.spawn(move || runtime.block_on(dropped))?;
+        let builder = std::thread::Builder::new().name(format!("streams-{}", self.0.len()));
+        builder.spawn(move || runtime.block_on(dropped))?;
         self.0.push((handle.clone(), sender));
         Ok(handle)
     }

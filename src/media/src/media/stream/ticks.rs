@@ -1,6 +1,7 @@
 //! The schedule of a stream thread. All its streams share one tick per frame, and their sockets are
 //! served in batches, because a wake-up costs more than a packet.
 
+use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -10,8 +11,9 @@ use tokio::time::{Instant, Interval};
 use crate::util::TimeGrid;
 
 const FRAME: Duration = Duration::from_millis(FRAME_MS);
-/// The time between two batches, and thus the most that a packet or a message waits. It divides
-/// [`FRAME`]. Twice as much would save a tenth of the CPU time, and add 10 ms to a round trip.
+/// The time between two batches, and thus the most that a packet or a message waits. A longer
+/// interval needs fewer wake-ups, but delays the audio in both directions. It divides [`FRAME`], so
+/// that each tick coincides with a batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// tokio rounds a deadline up to this. A batch starts so much later, and then includes the tick.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
@@ -52,7 +54,7 @@ impl Ticks {
 
     /// Waits for the next tick, and skips those that were missed. It is safe to cancel.
     pub(super) async fn next(&mut self) {
-        self.interval.tick().await;
+        poll_fn(|context| self.poll_next(context)).await;
     }
 
     pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<()> {

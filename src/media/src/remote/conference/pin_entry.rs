@@ -75,6 +75,7 @@ impl PinEntry<'_> {
             self.event["state"]["tries"].as_u64()?;
             EntryState::deserialize(&self.event["state"]).ok()
         };
+
         Some(match self.event["event"].as_str()? {
             "incoming" => read_buckets(&EntryState {
                 room: self.enter["conference"]["name"]
@@ -103,6 +104,7 @@ impl PinEntry<'_> {
             self.tally.wrong.fetch_add(1, Relaxed);
             self.log(&state, None);
         }
+
         state.attempt = Some(Attempt {
             is_right,
             admitted_by: None,
@@ -129,18 +131,20 @@ impl PinEntry<'_> {
         let mut buckets = PinBuckets::deserialize(&self.event["value"]).unwrap_or_default();
         let current = Some(fingerprint(&json!(buckets)));
         // A right PIN changes no bucket, so it need not write again after losing to another one.
-        if let Some(attempt) = &state.attempt
-            && (self.event["written"] == true || attempt.is_right && attempt.admitted_by == current)
-        {
-            let wait_s = attempt.wait_s;
-            return self.proceed(state, wait_s);
+        if let Some(attempt) = &state.attempt {
+            let is_admitted = attempt.is_right && attempt.admitted_by == current;
+            if self.event["written"] == true || is_admitted {
+                let wait_s = attempt.wait_s;
+                return self.proceed(state, wait_s);
+            }
         }
 
         match (self.admit(&mut buckets, &state), &mut state.attempt) {
             (PinAdmission::Refused { scope }, _) => self.refuse(&state, scope),
             (PinAdmission::Allowed { .. }, None) => self.proceed(state, 0),
             (PinAdmission::Allowed { wait_s }, Some(attempt)) => {
-                (attempt.admitted_by, attempt.wait_s) = (current, wait_s);
+                attempt.admitted_by = current;
+                attempt.wait_s = wait_s;
                 let write = json!({
                     "name": RECORD,
                     "value": buckets,
@@ -176,7 +180,8 @@ impl PinEntry<'_> {
             Some(attempt) if attempt.is_right => json!({"state": {}, "do": [self.enter]}),
             _ if state.tries >= TRIES_MAX => json!({"do": [{"hangup": {}}]}),
             _ => {
-                (state.tries, state.attempt) = (state.tries + 1, None);
+                state.tries += 1;
+                state.attempt = None;
                 let collect = json!({"collect": {"max": PIN_DIGITS_MAX + 1, "secret": true}});
                 json!({"state": state, "do": [{"play": self.prompt}, collect]})
             }

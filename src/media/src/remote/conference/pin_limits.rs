@@ -96,6 +96,7 @@ impl PinCaller {
             (None, Some(user)) => json!({"user": user}),
             (None, None) => json!(self.source.map(|source| Net::source(source.ip()))),
         };
+
         let mut buckets = Vec::new();
         let mut add = |limit: Limit, subject: Value| {
             let key = fingerprint(&json!([limit.scope, subject]));
@@ -138,7 +139,7 @@ pub(super) struct PinBuckets(BTreeMap<String, u64>);
 impl PinBuckets {
     /// Returns the seconds until a bucket is full. A time too far ahead is from a wrong clock.
     fn refill_s(full_at: u64, now_s: u64) -> Option<u64> {
-        Some(full_at.saturating_sub(now_s)).filter(|left| (1..=REFILL_MAX_S).contains(left))
+        Some(full_at.saturating_sub(now_s)).filter(|refill_s| (1..=REFILL_MAX_S).contains(refill_s))
     }
 
     pub(super) fn admit(&self, caller: &PinCaller, room: &str, now_s: u64) -> PinAdmission {
@@ -152,6 +153,7 @@ impl PinBuckets {
             }
             wait_s = wait_s.max(next_s);
         }
+
         PinAdmission::Allowed { wait_s }
     }
 

@@ -92,40 +92,34 @@ impl RawSpeech {
 
     /// Returns the defaults of the keys that are not set.
     pub(crate) fn defaults(&self) -> impl Iterator<Item = (&'static str, Value)> {
-        let all = [
-            (
-                self.stt_confidence.is_none(),
-                "stt_confidence",
-                json!(false),
-            ),
-            (self.stt_model.is_none(), "stt_model", json!(MODEL_DEFAULT)),
-            (
-                self.stt_timeout_ms.is_none(),
-                "stt_timeout_ms",
-                json!(TIMEOUT_DEFAULT_MS),
-            ),
-            (
-                self.log_transcripts.is_none(),
-                "log_transcripts",
-                json!(false),
-            ),
-        ];
-        (all.into_iter()).filter_map(|(is_unset, key, value)| is_unset.then_some((key, value)))
+        let mut defaults = Vec::new();
+        if self.stt_confidence.is_none() {
+            defaults.push(("stt_confidence", json!(false)));
+        }
+        if self.stt_model.is_none() {
+            defaults.push(("stt_model", json!(MODEL_DEFAULT)));
+        }
+        if self.stt_timeout_ms.is_none() {
+            defaults.push(("stt_timeout_ms", json!(TIMEOUT_DEFAULT_MS)));
+        }
+        if self.log_transcripts.is_none() {
+            defaults.push(("log_transcripts", json!(false)));
+        }
+        defaults.into_iter()
     }
 
     /// Warns of the settings that have no effect, or that do not fit their URL.
     fn warn_of_mismatches(&self, check: &mut Validator, tts_url: Option<&Sourced<String>>) {
-        let of_stt = [&self.stt_model, &self.stt_language, &self.stt_key_file];
-        for given in of_stt
-            .into_iter()
-            .flatten()
-            .filter(|_| self.stt_url.is_none())
-        {
-            check.warn(given, "this has no effect without `stt_url`");
+        if self.stt_url.is_none() {
+            let settings = [&self.stt_model, &self.stt_language, &self.stt_key_file];
+            for given in settings.into_iter().flatten() {
+                check.warn(given, "this has no effect without `stt_url`");
+            }
         }
-        let of_tts = [&self.tts_model, &self.tts_key_file];
-        for given in of_tts.into_iter().flatten().filter(|_| tts_url.is_none()) {
-            check.warn(given, "this has no effect without `tts_url`");
+        if tts_url.is_none() {
+            for given in [&self.tts_model, &self.tts_key_file].into_iter().flatten() {
+                check.warn(given, "this has no effect without `tts_url`");
+            }
         }
 
         if let Some(url) = tts_url.filter(|url| url.value.ends_with("/audio/speech"))
@@ -150,10 +144,8 @@ impl RawSpeech {
         tts_url: Option<&Sourced<String>>,
     ) -> SpeechConfig {
         self.warn_of_mismatches(check, tts_url);
-        if let Some(given) = self
-            .stt_language
-            .as_ref()
-            .filter(|tag| !is_language(&tag.value))
+        if let Some(given) = &self.stt_language
+            && !is_language(&given.value)
         {
             check.error(given, r#"expected a language tag, such as "de" or "en-US""#);
         }

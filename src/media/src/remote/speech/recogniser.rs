@@ -91,10 +91,10 @@ fn words(text: &str) -> String {
     let text = text
         .replace(char::is_control, " ")
         .replace("[BLANK_AUDIO]", " ");
-    if !MARKER
+    let has_words = MARKER
         .replace_all(&text, "")
-        .contains(char::is_alphanumeric)
-    {
+        .contains(char::is_alphanumeric);
+    if !has_words {
         return String::new();
     }
 
@@ -151,6 +151,7 @@ async fn request(
         .stt_url
         .as_ref()
         .ok_or_else(|| failed(&NO_RECOGNISER))?;
+
     let language = clip.language.as_deref().or(config.stt_language.as_deref());
     let format = if config.stt_confidence {
         "verbose_json"
@@ -163,6 +164,7 @@ async fn request(
         ("prompt", clip.hints),
         ("response_format", format.to_owned()),
     ];
+
     let boundary = format!(
         "callring{:016x}",
         getrandom::u64().map_err(|error| failed(&error))?
@@ -214,7 +216,7 @@ impl RemoteApp {
                 .report(&self.speech_service(), Some(call), error),
         }
 
-        let counters = &mut locked(&self.tally).speech;
+        let counters = &mut locked(&self.delivery_counters).speech;
         counters.time += began.elapsed();
         match result {
             Ok(transcript) if transcript.text.is_empty() => counters.blank += 1,
@@ -229,11 +231,13 @@ impl RemoteApp {
         call: CallId,
         clip: Clip,
     ) -> Result<Transcript, SpeechError> {
-        let (config, began) = (&self.config.speech, Instant::now());
+        let config = &self.config.speech;
+        let began = Instant::now();
         let limited = async {
             let _permit = self.recogniser.utterances.acquire().await;
             request(config, &self.outlet, clip).await
         };
+
         let result = within(config.stt_timeout, limited).await;
         self.report_recognition(call, began, &result);
         result
@@ -245,7 +249,8 @@ impl RemoteApp {
         call: CallId,
         clip: Clip,
     ) -> Result<Transcript, SpeechError> {
-        let (config, mut delays) = (&self.config.speech, RETRY_DELAYS.into_iter());
+        let config = &self.config.speech;
+        let mut delays = RETRY_DELAYS.into_iter();
         let limit = config.stt_timeout + Duration::from_secs(clip.samples.len() as u64) / RATE;
         loop {
             let permit = self.recogniser.recordings.acquire().await;
@@ -264,32 +269,33 @@ impl RemoteApp {
     }
 }
 
-/// Sends a second of silence to the recogniser, if there is one. `what` is the finding's subject.
+/// Sends a second of silence to the recogniser, if there is one.
 pub async fn preflight(
-    what: &str,
+    subject: &str,
     config: &SpeechConfig,
     client: &WebhookClient,
 ) -> Option<Finding> {
-    let (url, began) = (config.stt_url.as_ref()?, Instant::now());
+    let url = config.stt_url.as_ref()?;
+    let began = Instant::now();
     let clip = Clip {
         samples: pcm::tone(0, RATE).into(),
         ..Clip::default()
     };
-    Some(
-        match within(config.stt_timeout, request(config, client, clip)).await {
-            Ok(_) => {
-                let ms = began.elapsed().as_millis();
-                Finding::ok(
-                    what,
-                    format!("{url} has transcribed a test file in {ms} ms"),
-                )
-            }
-            Err(error) => Finding::warn(
-                what,
-                format!("`stt_url` cannot transcribe a test file: {error}"),
-            ),
-        },
-    )
+
+    let finding = match within(config.stt_timeout, request(config, client, clip)).await {
+        Ok(_) => {
+            let ms = began.elapsed().as_millis();
+            Finding::ok(
+                subject,
+                format!("{url} has transcribed a test file in {ms} ms"),
+            )
+        }
+        Err(error) => Finding::warn(
+            subject,
+            format!("`stt_url` cannot transcribe a test file: {error}"),
+        ),
+    };
+    Some(finding)
 }
 
 #[cfg(test)]

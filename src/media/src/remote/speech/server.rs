@@ -24,20 +24,23 @@ pub(crate) enum SpeechError {
 fn read_key(path: &Path) -> Result<String, String> {
     let text = pki::secret(path).map_err(|error| error.to_string())?;
     let key = text.trim();
-    match !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => Ok(key.to_owned()),
-        false => Err(format!(
+    if !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic()) {
+        Ok(key.to_owned())
+    } else {
+        Err(format!(
             "{}: expected only the API key, on one line",
             path.display()
-        )),
+        ))
     }
 }
 
 impl SpeechConfig {
     /// Checks that the key files are usable.
     pub(crate) fn check_keys(&self) -> Result<(), String> {
-        let mut files = self.stt_key_file.iter().chain(&self.tts_key_file);
-        files.try_for_each(|path| read_key(path).map(drop))
+        self.stt_key_file
+            .iter()
+            .chain(&self.tts_key_file)
+            .try_for_each(|path| read_key(path).map(drop))
     }
 }
 
@@ -82,9 +85,10 @@ impl Post<'_> {
             None => body,
         });
         let error = describe_response(self.url, &quoted);
-        match status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
-            true => Err(SpeechError::Unavailable(error)),
-            false => Err(SpeechError::Failed(error)),
+        if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
+            Err(SpeechError::Unavailable(error))
+        } else {
+            Err(SpeechError::Failed(error))
         }
     }
 }

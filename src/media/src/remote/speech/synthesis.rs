@@ -19,8 +19,9 @@ const OPENAI_VOICE: &str = "alloy";
 /// Returns whether this is a voice that TwiML names, which no other server has.
 pub fn is_twilio_voice(voice: &str) -> bool {
     let family = voice.split('.').next().unwrap_or_default();
-    let mut known = ["man", "woman", "alice", "Polly", "Google"].into_iter();
-    known.any(|known| known.eq_ignore_ascii_case(family))
+    ["man", "woman", "alice", "Polly", "Google"]
+        .into_iter()
+        .any(|known| known.eq_ignore_ascii_case(family))
 }
 
 /// Returns the server's voice for a prompt, unless neither the prompt nor the table has one.
@@ -33,6 +34,7 @@ fn voice<'a>(voices: &'a BTreeMap<String, String>, speech: Speech<'a>) -> Option
             .into_iter()
             .find_map(entry)
     };
+
     entry(speech.voice).or(own).or_else(by_language)
 }
 
@@ -47,6 +49,7 @@ pub(crate) async fn synthesise<'a>(
         .tts_url
         .as_ref()
         .ok_or("the application has no `tts_url`")?;
+
     let voice = voice(&app.speech.tts_voices, speech);
     speech.voice = voice.unwrap_or(speech.voice);
     let body = match &app.speech.tts_model {

@@ -29,13 +29,14 @@ pub async fn prompts(
     for _ in 0..REQUESTS_MAX {
         let url = request.target.shown();
         let token = format!("{:016x}", getrandom::u64().unwrap_or_default());
-        let reply = send(app, None, &request, &token).await;
-        let read = reply.map_err(|error| error.to_string());
-        let read = read.and_then(|reply| Announcement::of(&request.target, &reply));
-        let announcement = read.map_err(|reason| format!("{url}: {reason}"))?;
+        let announcement = send(app, None, &request, &token)
+            .await
+            .map_err(|error| error.to_string())
+            .and_then(|reply| Announcement::of(&request.target, &reply))
+            .map_err(|reason| format!("{url}: {reason}"))?;
 
-        for why in announcement.warnings.iter().take(8) {
-            log::warn!(url, why, "a TwiML application has a fault");
+        for warning in announcement.warnings.iter().take(8) {
+            log::warn!(url, why = warning, "a TwiML application has a fault");
         }
         for mut prompt in announcement.prompts {
             if Speech::parse(&prompt.name).is_some() {
@@ -43,11 +44,13 @@ pub async fn prompts(
             }
             prompts.push(prompt.name);
         }
+
         match announcement.next {
             Some(next) => request.target = next,
             None => return Ok(prompts),
         }
     }
+
     Err(format!(
         "an announcement has at most {REQUESTS_MAX} redirects"
     ))

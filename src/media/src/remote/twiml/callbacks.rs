@@ -67,8 +67,10 @@ pub(in crate::remote) async fn send_callback(
 ) -> Result<Vec<u8>, BoxError> {
     let mut queued: Queued = serde_json::from_slice(&run.task.payload)?;
     let app = apps.app(&queued.app).ok_or("no such application")?;
-    let twiml = app.twiml.as_ref();
-    let twiml = twiml.ok_or("the application has no `twiml_url`")?;
+    let twiml = app
+        .twiml
+        .as_ref()
+        .ok_or("the application has no `twiml_url`")?;
 
     let request = match queued.effect.clone() {
         Effect::Callback(request) => Some(request),

@@ -83,10 +83,14 @@ impl RawTwiml {
             &self.on_takeover,
         ];
         let lists = [self.refer_from.first(), self.cors_origins.first()];
-        let all = (self.urls.given().chain(self.numbers.given()))
+        let all = self
+            .urls
+            .given()
+            .chain(self.numbers.given())
             .chain(own.into_iter().flatten())
             .chain(self.storage.given())
             .chain(lists.into_iter().flatten());
+
         for given in all {
             check.error(given, "this setting needs `twiml_url`");
         }
@@ -141,6 +145,7 @@ impl RawTwiml {
         let Some(given) = &self.account_sid else {
             return default_account_sid(app);
         };
+
         let is_valid =
             |rest: &str| rest.len() == 32 && rest.bytes().all(|byte| byte.is_ascii_alphanumeric());
         if !given.value.strip_prefix("AC").is_some_and(is_valid) {
@@ -152,12 +157,19 @@ impl RawTwiml {
     /// Returns the URL at which the application reaches the REST API, if that is known.
     fn api_url(&self, check: &mut Validator, listener: Option<&str>) -> String {
         let public = self.public_url.as_ref();
-        public.and_then(|given| allowed_url(given, true, &mut check.problems));
-        let local = listener.filter(|at| at.starts_with("127.") || at.starts_with("[::1]"));
-        let url = public.map(|given| given.value.trim_end_matches('/').to_owned());
-        let url = url.or(local.map(|at| format!("http://{at}")));
+        if let Some(given) = public {
+            allowed_url(given, true, &mut check.problems);
+        }
 
-        if let Some(given) = self.storage.place.as_ref().filter(|_| url.is_none()) {
+        let local =
+            listener.filter(|address| address.starts_with("127.") || address.starts_with("[::1]"));
+        let url = public
+            .map(|given| given.value.trim_end_matches('/').to_owned())
+            .or(local.map(|address| format!("http://{address}")));
+
+        if let Some(given) = &self.storage.place
+            && url.is_none()
+        {
             check.error(
                 given,
                 "recordings need `public_url`, at which the application reaches an [api] listener",

@@ -63,7 +63,7 @@ fn reply_of(response: Response<Bytes>) -> Reply {
             .headers()
             .get_all(name)
             .iter()
-            .map(|one| String::from_utf8_lossy(one.as_bytes()).into_owned())
+            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
     Reply {
         status: response.status().as_u16(),
@@ -85,18 +85,20 @@ async fn send(
     request: &Request,
     token: &str,
 ) -> Result<Reply, HttpError> {
-    let url: Url = request
-        .url()
-        .0
+    let (url, _) = request.url();
+    let url: Url = url
         .parse()
         .map_err(|reason: &str| HttpError::Broken(reason.to_owned()))?;
-    let (limit, began) = (app.config.settings.timeout, Instant::now());
-    let late = HttpError::Broken(format!("no response within {} ms", limit.as_millis()));
+
+    let limit = app.config.settings.timeout;
+    let began = Instant::now();
+    let timed_out = HttpError::Broken(format!("no response within {} ms", limit.as_millis()));
     let result = timeout(
         limit,
         Box::pin(app.outlet.send_as_twilio(&url, request, token)),
     )
     .await;
+
     let (kind, error) = match &result {
         Ok(Ok(response)) if response.status().as_u16() < 400 => (FailureKind::Erred, None),
         Ok(Ok(response)) => {
@@ -107,19 +109,21 @@ async fn send(
         }
         Ok(Err(error)) if is_unsent(error) => (FailureKind::Gone, Some(error.to_string())),
         Ok(Err(error)) => (FailureKind::Broke, Some(error.to_string())),
-        Err(_) => (FailureKind::Late, Some(late.to_string())),
+        Err(_) => (FailureKind::Late, Some(timed_out.to_string())),
     };
+
     // Paths may have IDs, so only the server is a service.
     let service = Service::new(ServiceKind::Application, &url.host_and_port());
     match &error {
         Some(error) => app.errors.report(&service, call, error),
         None => app.errors.succeeded(&service, began),
     }
+
     let attempt = error.map_or(AttemptOutcome::Answered(String::new()), |error| {
         AttemptOutcome::Failed(kind, error)
     });
-    locked(&app.tally).record_attempt(&attempt, began.elapsed());
-    result.unwrap_or(Err(late)).map(reply_of)
+    locked(&app.delivery_counters).record_attempt(&attempt, began.elapsed());
+    result.unwrap_or(Err(timed_out)).map(reply_of)
 }
 
 impl RemoteApp {
@@ -165,6 +169,7 @@ impl Twiml {
                 service,
             ))
         };
+
         Ok(Self {
             config: config.clone(),
             storage: config.storage.as_ref().map(open).transpose()?,
@@ -176,15 +181,17 @@ impl Twiml {
         &self,
         app: &RemoteApp,
         call: CallId,
-        (request, token): &(Request, String),
+        request: &Request,
+        token: &str,
         delivery: &EventDelivery,
     ) -> Result<Reply, String> {
         if delivery.tries > 0 && !self.config.repeats {
             return Err("the call's previous owner may have sent the request".to_owned());
         }
+
         let end = Instant::now() + CONNECT_TIME;
         loop {
-            let permit = tokio::time::timeout_at(end, app.events.lane.permits.acquire()).await;
+            let permit = tokio::time::timeout_at(end, app.events.limit.permits.acquire()).await;
             let permit = permit.map_err(|_| "max_asked requests are in progress")?;
             match send(app, Some(call), request, token).await {
                 Err(error) if is_unsent(&error) && Instant::now() + CONNECT_INTERVAL < end => {
@@ -207,12 +214,15 @@ impl Twiml {
         if delivery.event == "over" {
             return DeliveryOutcome::Answered(r#"{"twiml":{"notes":[]}}"#.to_owned());
         }
+
         let event: Value = serde_json::from_str(&delivery.body).unwrap_or_default();
         let keyed_hash = app.sid_hasher(apps).await;
         let mut interpreter = Interpreter::new(&self.config.settings, &keyed_hash, &event, now());
-        if let Some(request) = interpreter.request() {
-            interpreter.on_reply(self.fetch(app, call, &request, delivery).await, now());
+        if let Some((request, token)) = interpreter.request() {
+            let reply = self.fetch(app, call, &request, &token, delivery).await;
+            interpreter.on_reply(reply, now());
         }
+
         interpreter
             .finish()
             .map_or_else(DeliveryOutcome::Bug, DeliveryOutcome::Answered)
@@ -247,7 +257,11 @@ impl Twiml {
             owner: &call_sid(key, name.leg),
             source: &name.source,
             track: name.track,
-            number: Some(part.number).filter(|_| !part.is_last),
+            number: if part.is_last {
+                None
+            } else {
+                Some(part.number)
+            },
             audio,
         };
         Ok(self.storage()?.put_recording(upload).await?)
@@ -280,7 +294,8 @@ impl Twiml {
             "{}/{API_VERSION}/Accounts/{}/Recordings/",
             settings.api_url, settings.account_sid
         );
-        let bare = Target::resolve("", url, true).ok()?.split_login().0;
+
+        let (bare, _) = Target::resolve("", url, true).ok()?.split_login();
         let name = url.strip_prefix(&start).or(bare.strip_prefix(&start))?;
         let sid = name
             .split(['.', '?'])

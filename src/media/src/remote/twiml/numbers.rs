@@ -88,6 +88,7 @@ impl RawUrls {
         let is_get = checker
             .check
             .choice(self.method.as_ref(), &methods, defaults.voice.is_get);
+
         let mut target = |given: &Option<_>, default: Option<Target>| {
             let default = default.map(|target| Target { is_get, ..target });
             checker.target(given.as_ref(), is_get).or(default)
@@ -150,6 +151,7 @@ impl RawNumbers {
             }
             text.to_owned()
         };
+
         let mut plan =
             NumberingPlan::usual(&digits(code, code.value.trim_start_matches('+'), 1, 3));
         if let Some(given) = &self.national_prefix {
@@ -167,9 +169,9 @@ impl RawNumbers {
         checker: &mut UrlChecker<'_>,
         defaults: &PhoneNumber,
     ) -> Vec<PhoneNumber> {
-        if let Some(over) = self.numbers.get(NUMBERS_MAX) {
+        if let Some(excess) = self.numbers.get(NUMBERS_MAX) {
             let text = format!("too many numbers; the limit is {NUMBERS_MAX}");
-            checker.check.error(&over.number, text);
+            checker.check.error(&excess.number, text);
         }
 
         let mut all = Vec::<PhoneNumber>::new();
@@ -180,11 +182,13 @@ impl RawNumbers {
                 checker.check.error(&raw.number, text);
                 continue;
             };
+
             if all.iter().any(|other| other.is(&number)) {
                 checker
                     .check
                     .error(&raw.number, "the application has this number already");
             }
+
             own.name = raw
                 .name
                 .as_ref()

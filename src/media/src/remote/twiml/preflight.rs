@@ -6,21 +6,23 @@ use super::storage::Storage;
 use crate::http::Client;
 use crate::util::Finding;
 
-/// Writes, lists, reads and deletes one object. `what` is the subject of the findings.
-pub async fn check(what: &str, config: &TwimlConfig, client: &Client) -> Vec<Finding> {
+/// Writes, lists, reads and deletes one object.
+pub async fn check(subject: &str, config: &TwimlConfig, client: &Client) -> Vec<Finding> {
     let Some(storage) = &config.storage else {
         return Vec::new();
     };
 
     let checked = async { Storage::new(storage, client.clone())?.check().await };
     let mut findings = vec![match Box::pin(checked).await {
-        Ok(()) => Finding::ok(what, "storage: an object was written, listed and deleted"),
-        Err(error) => Finding::fail(what, error.to_string()),
+        Ok(()) => Finding::ok(
+            subject,
+            "storage: an object was written, listed and deleted",
+        ),
+        Err(error) => Finding::fail(subject, error.to_string()),
     }];
-    findings.extend(
-        check_encoder()
-            .err()
-            .map(|reason| Finding::warn(what, reason)),
-    );
+
+    if let Err(reason) = check_encoder() {
+        findings.push(Finding::warn(subject, reason));
+    }
     findings
 }

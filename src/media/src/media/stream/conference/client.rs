@@ -81,8 +81,9 @@ fn candidates(node: &Node, app: &str, room: &str) -> Vec<Candidate> {
 async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -> Option<Probed> {
     let Candidate { host, is_draining } = candidate;
     let name = (app.to_owned(), room.to_owned());
-    let question = HostRequest::Room(RoomRequest::Locate(name.clone(), is_draining));
-    match request(streams, host, &question).await? {
+
+    let message = HostRequest::Room(RoomRequest::Locate(name.clone(), is_draining));
+    match request(streams, host, &message).await? {
         HostReply::Room(RoomReply::Located(presence)) => {
             return Some(Probed {
                 presence,
@@ -93,8 +94,8 @@ async fn probe(streams: &Streams, candidate: Candidate, app: &str, room: &str) -
         _ => return None,
     }
 
-    let question = HostRequest::Room(RoomRequest::Probe(name, is_draining));
-    let HostReply::Room(RoomReply::Accepts(has_room)) = request(streams, host, &question).await?
+    let message = HostRequest::Room(RoomRequest::Probe(name, is_draining));
+    let HostReply::Room(RoomReply::Accepts(has_room)) = request(streams, host, &message).await?
     else {
         return None;
     };
@@ -120,7 +121,8 @@ async fn preferred(
     // All are asked at once, and no reply is awaited from a member behind the room's host.
     let start_probe = |candidate: &Candidate| {
         let (sender, reply) = oneshot::channel();
-        let (app, room) = (join.new.app.clone(), join.participant.room.clone());
+        let app = join.new.app.clone();
+        let room = join.participant.room.clone();
         if let Some(streams) = streams.me.upgrade() {
             let candidate = *candidate;
             spawn(async move {
@@ -138,7 +140,11 @@ async fn preferred(
         };
         let is_served = probed.presence == Presence::Served;
         if is_served || kept.is_some_and(|kept| kept.host == candidates[index].host) {
-            found = probed.keeps_rooms.then_some(index);
+            found = if probed.keeps_rooms {
+                Some(index)
+            } else {
+                None
+            };
         }
         if is_served {
             break;
@@ -150,28 +156,28 @@ async fn preferred(
 /// Sends a request to all members. A reply is `None` if its member has not responded.
 pub(super) async fn ask_all(
     streams: &Arc<Streams>,
-    question: RoomRequest,
+    message: RoomRequest,
 ) -> Vec<(String, Option<HostReply>)> {
-    let (question, mut replies) = (Arc::new(HostRequest::Room(question)), JoinSet::new());
+    let message = Arc::new(HostRequest::Room(message));
+    let mut replies = JoinSet::new();
     if let Some(view) = streams.apps.node().map(Node::view) {
-        for host in view.live().map(|one| one.id.node) {
-            let (streams, question, name) = (
-                streams.clone(),
-                question.clone(),
-                view.name(host).to_string(),
-            );
+        for host in view.live().map(|member| member.id.node) {
+            let streams = streams.clone();
+            let message = message.clone();
+            let name = view.name(host).to_string();
             replies.spawn_boxed(async move {
                 // A change of path repeats a request, so the path is found before a change is sent.
                 if matches!(
-                    *question,
+                    *message,
                     HostRequest::Room(RoomRequest::Play(..) | RoomRequest::Record(..))
                 ) {
                     request(&streams, host, &HostRequest::Check(Vec::new())).await;
                 }
-                (name, request(&streams, host, &question).await)
+                (name, request(&streams, host, &message).await)
             });
         }
     }
+
     replies.join_all().await
 }
 
@@ -184,21 +190,25 @@ pub(in crate::media::stream) async fn join(
 ) -> Result<Result<(StreamHandle, SocketAddr), StreamPhase>, String> {
     let found = streams.apps.app(&join.new.app).zip(streams.apps.node());
     let (app, node) = found.ok_or("this node does not have the application")?;
-    let (mut error, began) = ("no member responds".to_owned(), Instant::now());
+    let mut error = "no member responds".to_owned();
+    let began = Instant::now();
 
     let all = candidates(node, &join.new.app, &join.participant.room);
     for group in all.chunk_by(|left, right| left.is_draining == right.is_draining) {
+        // The preferred member moves to the front, and the others keep their order.
+        let first = preferred(streams, group, &join, kept).await;
         let mut order = group.to_vec();
-        order[..=preferred(streams, group, &join, kept).await].rotate_right(1);
+        order[..=first].rotate_right(1);
 
         for Candidate { host, is_draining } in order {
             let token = kept.filter(|kept| kept.host == host).map(|kept| kept.token);
             let seat = Box::new(join.clone());
-            let question = HostRequest::Room(match join.participant.ringing {
+            let message = HostRequest::Room(match join.participant.ringing {
                 Some(_) => RoomRequest::JoinRinging(seat, token, is_draining),
                 None => RoomRequest::Join(seat, token, is_draining),
             });
-            match request(streams, host, &question).await {
+
+            match request(streams, host, &message).await {
                 Some(HostReply::Room(RoomReply::Seated(token, address))) => {
                     app.errors.succeeded(&hosting_service(app), began);
                     return Ok(Ok((StreamHandle { host, token }, address)));
@@ -207,11 +217,13 @@ pub(in crate::media::stream) async fn join(
                 Some(HostReply::Refused(reason)) => error = reason,
                 _ => {}
             }
+
             if let Some(phase) = Rooms::phase_after(&error) {
                 return Ok(Err(phase));
             }
         }
     }
+
     Err(report_refusal(app, join.new.call, &error))
 }
 
@@ -231,6 +243,7 @@ async fn must_move(streams: &Streams, node: &Node, app: &str, room: &str) -> boo
             return true;
         }
     }
+
     false
 }
 
@@ -244,10 +257,12 @@ pub(super) async fn rebalance(streams: Arc<Streams>, key: RoomKey) -> Infallible
                 break;
             }
         }
+
         let Some(node) = streams.apps.node() else {
             continue;
         };
-        if must_move(&streams, node, &key.0, &key.1).await {
+        let (app, name, _) = &key;
+        if must_move(&streams, node, app, name).await {
             streams.rooms.with(|rooms, now| {
                 if let Some(room) = rooms.get(&key).filter(|room| room.is_open()) {
                     room.request_move(now);
@@ -275,8 +290,9 @@ async fn report_exit(
     exit: &Exit,
     trusts_stale: bool,
 ) -> ExitReplies {
-    let question = HostRequest::Room(RoomRequest::Leave(call, exit.clone()));
-    let (mut outcome, mut is_complete) = (None::<Vec<u64>>, true);
+    let message = HostRequest::Room(RoomRequest::Leave(call, exit.clone()));
+    let mut outcome = None::<Vec<u64>>;
+    let mut is_complete = true;
     for Candidate { host, .. } in candidates(node, &exit.app, &exit.room) {
         // A member that has just begun to drain must reply too.
         let candidate = Candidate {
@@ -289,7 +305,7 @@ async fn report_exit(
             continue;
         }
 
-        match request(streams, host, &question).await {
+        match request(streams, host, &message).await {
             Some(HostReply::Room(RoomReply::Outcome(Some(ids)))) => {
                 if presence == Some(Presence::Served) {
                     outcome = Some(ids);
@@ -300,6 +316,7 @@ async fn report_exit(
             reply => is_complete &= reply.is_some(),
         }
     }
+
     ExitReplies {
         outcome,
         is_complete,
@@ -314,6 +331,7 @@ pub(in crate::media) async fn leave(
     let exit: Exit = postcard::from_bytes(&run.task.payload)?;
     let node = streams.apps.node().ok_or("the node is starting")?;
     let name = (exit.app.clone(), exit.room.clone());
+
     if exit.ends {
         ask_all(&streams, RoomRequest::End(name.clone(), exit.state.id)).await;
     }
@@ -326,7 +344,7 @@ pub(in crate::media) async fn leave(
         if let Some(ids) = outcome {
             return Ok(postcard::to_stdvec(&ids)?);
         }
-        if waits > 0 && is_complete || waits == EXIT_WAITS_MAX {
+        if (waits > 0 && is_complete) || waits == EXIT_WAITS_MAX {
             break;
         }
         sleep(RESUME_TIME).await;

@@ -129,19 +129,23 @@ impl Conference {
         now: u64,
     ) -> Self {
         let (app, name, _) = key;
-        let describe = |(token, seat): (u64, &Seat)| ConferenceParticipant {
+        let describe = |token: u64, seat: &Seat| ConferenceParticipant {
             call: seat.call.to_string(),
             leg: seat.participant.leg.clone(),
             muted: seat.participant.is_muted,
             hold: seat.participant.is_held,
             bot: room.has_bot(token),
-            coach: (seat.participant.coaches.as_ref())
+            coach: seat
+                .participant
+                .coaches
+                .as_ref()
                 .map(|(call, leg)| json!({"call": call.to_string(), "leg": leg})),
         };
+
         let is_listed =
             |seat: &Seat| query.name.is_some() && (query.has_ringing || seat.is_counted());
         let seats = room.seats.iter().filter(|(_, seat)| is_listed(seat));
-        let mut participants = Vec::from_iter(seats.map(|(token, seat)| describe((*token, seat))));
+        let mut participants = Vec::from_iter(seats.map(|(token, seat)| describe(*token, seat)));
         participants
             .dyn_sort_by(|one, other| (&one.call, &one.leg).cmp(&(&other.call, &other.leg)));
 
@@ -172,6 +176,7 @@ async fn query_hosts(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesRe
     if query.has_ringing {
         replies = ask_all(streams, request(RoomRequest::ListRinging)).await;
     }
+
     // Release 0.1.1 refuses that request, and has no ringing legs.
     let is_refused = |reply: &Option<HostReply>| matches!(reply, Some(HostReply::Refused(_)));
     if !query.has_ringing || replies.iter().any(|(_, reply)| is_refused(reply)) {
@@ -218,6 +223,7 @@ pub async fn list(streams: &Arc<Streams>, query: &RoomQuery) -> ConferencesRespo
                 .push(view.name(member.node).to_string());
         }
     }
+
     response.unreachable.dyn_sort();
     response.unreachable.dedup();
     response
@@ -251,12 +257,14 @@ pub async fn list_complete(
         .apps
         .node()
         .ok_or_else(|| unavailable("the node is starting"))?;
+
     let deadline = Instant::now() + 2 * REHOST_TIME;
     let mut settled_at = Instant::now();
     loop {
         let asked_at = Instant::now();
         let active = coverage::recently_active(node, REHOST_TIME);
         let found = list(streams, query).await;
+
         let missing = Vec::from_iter(found.unreachable.iter().map(|name| NodeId::of(name)));
         let is_unaffected = |room: &Conference| {
             let rank = |host| host_rank((&room.app, &room.name), host);
@@ -265,11 +273,12 @@ pub async fn list_complete(
                     .iter()
                     .all(|host| rank(*host) > rank(NodeId::of(&room.member)))
         };
-        if missing.is_empty()
-            || query.name.is_some()
+        // A room that is settled at a host which ranks before the one missing member is complete.
+        let is_complete = missing.is_empty()
+            || (query.name.is_some()
                 && missing.len() == 1
-                && found.conferences.iter().any(is_unaffected)
-        {
+                && found.conferences.iter().any(is_unaffected));
+        if is_complete {
             return Ok(found.conferences);
         }
 
@@ -279,11 +288,13 @@ pub async fn list_complete(
                 .await
                 .map_err(unavailable)?;
         }
+
         if has_just_failed || has_ownerless_calls(node).await {
             settled_at = Instant::now() + REJOIN_TIME;
         } else if asked_at >= settled_at {
             return Ok(found.conferences);
         }
+
         if asked_at >= deadline {
             return Err(unavailable(Incomplete(found.unreachable)));
         }
@@ -347,6 +358,20 @@ pub fn merge(parts: Vec<Conference>) -> Option<Conference> {
 }
 
 impl Control {
+    /// Returns whether the action is known, and has exactly the arguments that it takes.
+    fn is_valid(&self, action: Option<ParticipantAction>, change: Option<RecordingChange>) -> bool {
+        let names_participant = self.call.is_some() || self.leg.is_some();
+        let has_prompts = self.prompts.is_some();
+
+        match &*self.action {
+            _ if change.is_some() => !names_participant && !has_prompts,
+            _ if action.is_some() => self.call.is_some() && !has_prompts,
+            "play" => !names_participant && has_prompts,
+            "end" => !names_participant && !has_prompts,
+            _ => false,
+        }
+    }
+
     pub async fn apply(
         self,
         streams: &Arc<Streams>,
@@ -355,58 +380,40 @@ impl Control {
     ) -> Result<(), HttpError> {
         let action = serde_json::from_value::<ParticipantAction>(json!(self.action)).ok();
         let change = recording_change(&self.action);
-        let is_valid = match (&*self.action, action) {
-            _ if change.is_some() => {
-                self.call.is_none() && self.leg.is_none() && self.prompts.is_none()
-            }
-            (_, Some(_)) => self.call.is_some() && self.prompts.is_none(),
-            (verb @ ("play" | "end"), _) => {
-                self.call.is_none()
-                    && self.leg.is_none()
-                    && self.prompts.is_some() == (verb == "play")
-            }
-            _ => false,
-        };
-        if !is_valid {
+        if !self.is_valid(action, change) {
             return Err(bad_request(
                 "expected the action mute, unmute, hold, unhold or remove with `call`, play with `prompts`, \
                  end, start_recording, pause_recording, resume_recording or stop_recording",
             ));
         }
+
         // A participant's call has its state, so it can be changed while the room has no host.
         let rooms = match (&app, action) {
             (Some(_), Some(_)) => Vec::new(),
             _ => find(streams, app.clone(), &name).await?,
         };
-        let room = (
-            rooms
-                .first()
-                .map(|one| one.app.clone())
-                .or(app)
-                .unwrap_or_default(),
-            name,
-        );
+        let app = rooms.first().map(|room| room.app.clone()).or(app);
+        let room = (app.unwrap_or_default(), name);
+
         if let Some((action, call)) = action.zip(self.call) {
             let call = call
                 .parse()
                 .map_err(|error| bad_request(format!("call: {error}")))?;
-            return signal(
-                streams,
-                call,
-                &ParticipantSignal {
-                    media_room: room,
-                    leg: self.leg,
-                    action,
-                },
-            )
-            .await;
+            let participant = ParticipantSignal {
+                media_room: room,
+                leg: self.leg,
+                action,
+            };
+            return signal(streams, call, &participant).await;
         }
+
         if let Some(prompts) = self.prompts {
             return play(streams, room, &prompts).await;
         }
         if let Some(change) = change {
             return change_recording(streams, room, &rooms, change).await;
         }
+
         for part in &rooms {
             end(streams, part).await;
         }
@@ -433,7 +440,8 @@ pub async fn change_recording(
     parts: &[Conference],
     change: RecordingChange,
 ) -> Result<(), HttpError> {
-    let app = streams.apps.app(&room.0);
+    let (app, _) = &room;
+    let app = streams.apps.app(app);
     if change == RecordingChange::Start && app.is_some_and(|app| !app.config.settings.recordings) {
         return Err(conflict("recording requires `recordings` in [app.NAME]"));
     }
@@ -443,6 +451,7 @@ pub async fn change_recording(
     recording_outcome(change, &hosts, replies)
 }
 
+/// Combines the replies of all members. Only the `hosts` of the room must have responded.
 fn recording_outcome(
     change: RecordingChange,
     hosts: &[&str],
@@ -512,6 +521,7 @@ async fn play(
     let reword =
         |reason: String| bad_request(reason.replacen("do[0]: conference: play", "prompts", 1));
     check_commands(&command.to_string()).map_err(reword)?;
+
     let list = prompts
         .as_array()
         .map_or(std::slice::from_ref(prompts), Vec::as_slice);
@@ -519,19 +529,20 @@ async fn play(
     queue_prompts(streams, room, prompts.collect()).await
 }
 
-/// Plays valid prompts to the room with these names of an application and its own.
+/// Plays valid prompts to a `room`, which is named by its application and its own name.
 pub async fn queue_prompts(
     streams: &Arc<Streams>,
     room: (String, String),
     prompts: Vec<String>,
 ) -> Result<(), HttpError> {
     let replies = ask_all(streams, RoomRequest::Play(room, prompts)).await;
-    let mut replies = replies.iter();
-    let is_queued =
-        replies.any(|(_, reply)| matches!(reply, Some(HostReply::Room(RoomReply::Done(true)))));
-    is_queued
-        .then_some(())
-        .ok_or_else(|| unavailable("the room has not accepted the prompts"))
+    let is_queued = replies
+        .iter()
+        .any(|(_, reply)| matches!(reply, Some(HostReply::Room(RoomReply::Done(true)))));
+    if !is_queued {
+        return Err(unavailable("the room has not accepted the prompts"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub(in crate::media::stream) struct Join {
     pub(in crate::media::stream) version: (u32, u32),
 }
 
-/// A request about the room with an application's name and its own.
+/// A request about a room. A pair of strings is the application's name and the room's.
 #[derive(Serialize, Deserialize)]
 pub(in crate::media::stream) enum RoomRequest {
     /// The token is that of a seat to keep. The flag is whether the sender knows of a drain.
@@ -125,6 +125,7 @@ impl RoomHost {
         let Some(node) = streams.apps.node() else {
             return HostReply::Refused("the node is starting".into());
         };
+
         HostReply::Room(match request {
             RoomRequest::Join(_, _, false)
             | RoomRequest::JoinRinging(_, _, false)
@@ -211,10 +212,13 @@ impl RoomHost {
     }
 
     fn list(&self, node: &Node, query: &RoomQuery) -> Vec<Conference> {
-        let (app, name) = (query.app.as_deref(), query.name.as_deref());
+        let app = query.app.as_deref();
+        let name = query.name.as_deref();
         let is_wanted = |key: &RoomKey| {
-            app.is_none_or(|app| app == key.0) && name.is_none_or(|name| name == key.1)
+            let (room_app, room_name, _) = key;
+            app.is_none_or(|app| app == room_app) && name.is_none_or(|name| name == room_name)
         };
+
         self.with(|rooms, now| {
             rooms
                 .open()
@@ -226,6 +230,7 @@ impl RoomHost {
         })
     }
 
+    /// Seats a participant, unless it still has the seat `kept` or the request is a repetition.
     fn join(&self, streams: &Streams, join: &Join, kept: Option<u64>) -> io::Result<RoomReply> {
         let Join { new, engine, .. } = join;
         for token in kept.into_iter().chain([new.token]) {
@@ -235,17 +240,22 @@ impl RoomHost {
                 return Ok(RoomReply::Seated(token, stream.address_towards(*engine)?));
             }
         }
+
         let mut thread = streams.host.select_thread()?;
         let (stream, socket) = streams.host.create(streams, new, *engine, Vec::new())?;
-        let (app, address) = (stream.app.clone(), stream.address_towards(*engine)?);
+        let app = stream.app.clone();
+        let address = stream.address_towards(*engine)?;
         let has_space = locked(&app.stream_counters).open <= app.config.streams.max;
+
         let seat = Seat {
             call: new.call,
             line: new.line,
             version: join.version,
             participant: join.participant.clone(),
         };
+        // The ID of a new room has the time of its creation, and random bits.
         let id = (wall().as_millis() as u64) << ID_RANDOM_BITS | new.token >> (64 - ID_RANDOM_BITS);
+
         let mut table = locked(&self.table);
         let key = match table
             .rooms
@@ -258,7 +268,8 @@ impl RoomHost {
             }
             Err(reason) => return Err(io::Error::other(reason)),
         };
-        let (task, own) = table.tasks.entry(key.clone()).or_insert_with(|| {
+
+        let (task, room_thread) = table.tasks.entry(key.clone()).or_insert_with(|| {
             let (sender, arrivals) = mpsc::unbounded_channel();
             if let Some(streams) = streams.me.upgrade() {
                 thread
@@ -267,8 +278,10 @@ impl RoomHost {
             }
             (sender, thread.clone())
         });
-        thread.clone_from(own);
-        let _ = task.send(Member::new(stream, socket, thread)); // A task removes its entry first.
+
+        thread.clone_from(room_thread);
+        // The send cannot fail, because a task removes its entry before it ends.
+        let _ = task.send(Member::new(stream, socket, thread));
         Ok(RoomReply::Seated(new.token, address))
     }
 }

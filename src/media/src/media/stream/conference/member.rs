@@ -62,7 +62,8 @@ fn receive(socket: &UdpSocket, mut on_packet: impl FnMut(SocketAddr, &[u8])) -> 
 fn leg_route(seat: &Route, is_ringing: bool) -> Route {
     let mut route = seat.clone();
     if is_ringing {
-        (route.muted, route.is_paused) = ([false; 2], false);
+        route.muted = [false; 2];
+        route.is_paused = false;
     }
     route
 }
@@ -126,16 +127,18 @@ impl Member {
     }
 
     fn hosted_bot(&self) -> Option<&HostedBot> {
-        self.bot.as_ref()?.1.as_ref()
+        let (_, bot) = self.bot.as_ref()?;
+        bot.as_ref()
     }
 
     pub(super) fn set_mix(&mut self, streams: &Streams, mixer: &mut Mixer, mix: &SeatMix) {
         let was_ringing = self.mix.ringing.is_some();
         if was_ringing != mix.ringing.is_some() {
             let mut counters = locked(&self.stream.app.stream_counters);
-            match was_ringing {
-                true => counters.participants += 1,
-                false => counters.participants -= 1,
+            if was_ringing {
+                counters.participants += 1
+            } else {
+                counters.participants -= 1
             }
         }
 
@@ -145,7 +148,8 @@ impl Member {
     }
 
     fn set_channels(&self, mixer: &mut Mixer) {
-        let (token, mix) = (self.token(), &self.mix);
+        let token = self.token();
+        let mix = &self.mix;
         let route = leg_route(&self.route, mix.ringing.is_some());
         mixer.set_channel(token, &route, mix.audience);
         mixer.set_ringback(token, mix.ringing == Some(Ringing::Ringback));
@@ -160,14 +164,15 @@ impl Member {
 
     /// Removes its channels, after its seat has been removed.
     pub(super) fn close(&mut self, streams: &Streams, mixer: &mut Mixer) {
-        let why = locked(&self.stream.state).release;
-        self.close_hosted_bot(streams, why.unwrap_or(Release::Superseded));
+        let release = locked(&self.stream.state).release;
+        self.close_hosted_bot(streams, release.unwrap_or(Release::Superseded));
         mixer.remove_channel(self.token());
         mixer.remove_channel(bot_channel_id(self.token()));
     }
 
     pub(super) fn on_tick(&mut self, mixer: &mut Mixer) -> Result<(), Release> {
-        let (token, now) = (self.token(), self.now());
+        let token = self.token();
+        let now = self.now();
         let mut state = locked(&self.stream.state);
         let route = state.route.take();
         if self.mix.ringing.is_none() {
@@ -175,6 +180,7 @@ impl Member {
                 .check_rtp(&mut state.report, self.last_packet_at, now);
         }
         drop(state);
+
         if let Some(route) = route {
             self.route = route;
             self.set_channels(mixer);
@@ -211,6 +217,7 @@ impl Member {
     ) -> io::Result<(HostedBot, Weak<HostedStream>)> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         socket.set_nonblocking(true)?;
+
         let new = NewStream {
             token: getrandom::u64().map_err(io::Error::other)?,
             spec: bot.spec.clone(),
@@ -226,7 +233,8 @@ impl Member {
             ..Route::default()
         };
         let mut state = locked(&stream.state);
-        (state.route, state.version) = (Some(route(own)), Some((0, 0)));
+        state.route = Some(route(own));
+        state.version = Some((0, 0));
         let hosted = HostedBot {
             token: new.token,
             socket,
@@ -235,9 +243,9 @@ impl Member {
         Ok((hosted, Arc::downgrade(&stream)))
     }
 
-    fn close_hosted_bot(&mut self, streams: &Streams, why: Release) {
+    fn close_hosted_bot(&mut self, streams: &Streams, release: Release) {
         if let Some((_, Some(bot))) = self.bot.take() {
-            streams.host.release(streams, bot.token, why);
+            streams.host.release(streams, bot.token, release);
         }
     }
 

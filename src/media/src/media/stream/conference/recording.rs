@@ -68,44 +68,62 @@ pub(super) struct RecordingId {
 /// Passes a room's audio to a task that writes it, so that a slow disk does not delay the mixer.
 pub(super) struct RoomRecorder {
     chunk: Vec<u8>,
-    /// Each chunk, with the time of its end.
-    queue: mpsc::Sender<(u64, Vec<u8>)>,
+    queue: mpsc::Sender<Chunk>,
     samples: usize,
     index: u32,
     pub(super) is_paused: bool,
 }
 
-/// The file that is being written, and the time at which its audio ends.
-type Position = Option<(PathBuf, u64)>;
+/// Audio on its way to the disk.
+struct Chunk {
+    /// The Unix time of its end.
+    end_ms: u64,
+    samples: Vec<u8>,
+}
 
-fn append(stem: &Path, position: Position, (end, chunk): (u64, Vec<u8>)) -> io::Result<Position> {
-    let length = (chunk.len() / SAMPLES_PER_MS) as u64;
-    let current = position.filter(|(_, at)| end.abs_diff(at + length) <= DRIFT_MAX);
+/// The file that is being written.
+#[derive(Clone)]
+struct Position {
+    path: PathBuf,
+    /// The Unix time at which its audio ends.
+    end_ms: u64,
+}
+
+/// Appends a chunk to the current file, or starts another if the chunk does not continue it.
+fn append(stem: &Path, position: Option<Position>, chunk: &Chunk) -> io::Result<Position> {
+    let length_ms = (chunk.samples.len() / SAMPLES_PER_MS) as u64;
+
     // The other side of a partition may have uploaded and deleted the file.
-    let opened = current
-        .and_then(|(path, at)| Some((File::options().append(true).open(&path).ok()?, path, at)));
-    let (mut file, path, at) = if let Some(opened) = opened {
-        opened
+    let (mut file, mut position) = if let Some(position) = position
+        && chunk.end_ms.abs_diff(position.end_ms + length_ms) <= DRIFT_MAX
+        && let Ok(file) = File::options().append(true).open(&position.path)
+    {
+        (file, position)
     } else {
-        let at = end.saturating_sub(length);
-        let path = PathBuf::from(format!("{}{at}.ulaw", stem.display()));
+        let start_ms = chunk.end_ms.saturating_sub(length_ms);
+        let path = PathBuf::from(format!("{}{start_ms}.ulaw", stem.display()));
+        let file = File::options()
+            .append(true)
+            .create(true)
+            .mode(0o640)
+            .open(&path)?;
         (
-            File::options()
-                .append(true)
-                .create(true)
-                .mode(0o640)
-                .open(&path)?,
-            path,
-            at,
+            file,
+            Position {
+                path,
+                end_ms: start_ms,
+            },
         )
     };
-    file.write_all(&chunk)?;
-    Ok(Some((path, at + length)))
+
+    file.write_all(&chunk.samples)?;
+    position.end_ms += length_ms;
+    Ok(position)
 }
 
 /// Returns whether the file has been deleted, which follows the upload of its recording.
-async fn is_uploaded(position: Position) -> bool {
-    let Some((path, _)) = position else {
+async fn is_uploaded(position: Option<Position>) -> bool {
+    let Some(Position { path, .. }) = position else {
         return false;
     };
     matches!(
@@ -114,47 +132,61 @@ async fn is_uploaded(position: Position) -> bool {
     )
 }
 
+/// Writes the chunks of one recording until its recorder is dropped. Only the first failure is
+/// reported.
+async fn write_chunks(
+    dir: Option<PathBuf>,
+    app: Arc<RemoteApp>,
+    id: RecordingId,
+    mut chunks: mpsc::Receiver<Chunk>,
+) {
+    let RecordingId { room, index, call } = id;
+    let Some(dir) = dir else {
+        return app.recording_failed(
+            call,
+            &"cannot record a room: set `recording_dir` in [[media]]",
+        );
+    };
+    let stem: Arc<Path> = dir
+        .join(prefix(app.config.settings.name, room, index))
+        .into();
+
+    let mut position = None;
+    let mut has_failed = false;
+    while let Some(chunk) = chunks.recv().await {
+        // No member would upload or delete a new file, unless the room continues here.
+        if is_uploaded(position.clone()).await {
+            sleep(RELEASE_TIME).await;
+            if chunks.is_closed() {
+                return;
+            }
+        }
+
+        let stem = stem.clone();
+        let current = position.take();
+        let written = spawn_blocking(move || append(&stem, current, &chunk)).await;
+        match written.map_err(io::Error::other).flatten() {
+            Ok(next) => position = Some(next),
+            Err(error) if !has_failed => {
+                has_failed = true;
+                let error = format!("cannot record a room in {}: {error}", dir.display());
+                app.recording_failed(call, &error);
+            }
+            Err(_) => {}
+        }
+    }
+}
+
 impl RoomRecorder {
     pub(super) fn start(dir: Option<PathBuf>, app: Arc<RemoteApp>, id: RecordingId) -> Self {
-        let RecordingId { room, index, call } = id;
-        let (queue, mut chunks) = mpsc::channel(QUEUE_MAX);
-        spawn(async move {
-            let Some(dir) = dir else {
-                return app.recording_failed(
-                    call,
-                    &"cannot record a room: set `recording_dir` in [[media]]",
-                );
-            };
-            let stem: Arc<Path> = dir
-                .join(prefix(app.config.settings.name, room, index))
-                .into();
-            let (mut position, mut has_failed) = (Position::None, false);
-            while let Some(chunk) = chunks.recv().await {
-                // No member would upload or delete a new file, unless the room continues here.
-                if is_uploaded(position.clone()).await {
-                    sleep(RELEASE_TIME).await;
-                    if chunks.is_closed() {
-                        return;
-                    }
-                }
+        let (queue, chunks) = mpsc::channel(QUEUE_MAX);
+        spawn(write_chunks(dir, app, id, chunks));
 
-                let (stem, at) = (stem.clone(), position.take());
-                let written = spawn_blocking(move || append(&stem, at, chunk)).await;
-                match written.map_err(io::Error::other).flatten() {
-                    Ok(next) => position = next,
-                    Err(error) if !std::mem::replace(&mut has_failed, true) => {
-                        let error = format!("cannot record a room in {}: {error}", dir.display());
-                        app.recording_failed(call, &error);
-                    }
-                    Err(_) => {}
-                }
-            }
-        });
         Self {
             chunk: Vec::new(),
             queue,
             samples: 0,
-            index,
+            index: id.index,
             is_paused: false,
         }
     }
@@ -169,19 +201,22 @@ impl RoomRecorder {
             let recorded = |sample: &u8| if self.is_paused { SILENCE } else { *sample };
             self.chunk.extend(frame.iter().map(recorded));
         }
+
         if self.chunk.len() >= CHUNK {
             self.flush();
         }
     }
 
     fn flush(&mut self) {
-        let chunk = (wall().as_millis() as u64, std::mem::take(&mut self.chunk));
-        if !chunk.1.is_empty()
-            && matches!(
-                self.queue.try_send(chunk),
-                Err(mpsc::error::TrySendError::Full(_))
-            )
-        {
+        let chunk = Chunk {
+            end_ms: wall().as_millis() as u64,
+            samples: std::mem::take(&mut self.chunk),
+        };
+        if chunk.samples.is_empty() {
+            return;
+        }
+
+        if let Err(mpsc::error::TrySendError::Full(_)) = self.queue.try_send(chunk) {
             log::warn!("the disk is too slow; the recording of a room has a gap");
         }
     }
@@ -193,8 +228,16 @@ impl Drop for RoomRecorder {
     }
 }
 
-/// The files of one recording, each with its start in ms, oldest first.
-pub(in crate::media) struct RoomFiles(pub(in crate::media) Vec<(u64, PathBuf)>);
+/// The file that one host has written.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::media) struct RoomFile {
+    /// The Unix time of its first sample.
+    pub(in crate::media) start_ms: u64,
+    pub(in crate::media) path: PathBuf,
+}
+
+/// The files of one recording, oldest first.
+pub(in crate::media) struct RoomFiles(Vec<RoomFile>);
 
 impl RoomFiles {
     /// Returns the recordings of the conference with these IDs, by index. With `finished`, it
@@ -209,11 +252,14 @@ impl RoomFiles {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if let Some((index, start)) = ids.iter().find_map(|id| parse_name(&name, app, *id))
+            if let Some((index, start_ms)) = ids.iter().find_map(|id| parse_name(&name, app, *id))
                 && finished.is_none_or(|finished| index < finished)
             {
                 let files = recordings.entry(index).or_insert(Self(Vec::new()));
-                files.0.push((start, entry.path()));
+                files.0.push(RoomFile {
+                    start_ms,
+                    path: entry.path(),
+                });
             }
         }
 
@@ -223,15 +269,27 @@ impl RoomFiles {
         Ok(recordings)
     }
 
+    pub(in crate::media) fn first(&self) -> Option<&RoomFile> {
+        self.0.first()
+    }
+
+    /// Deletes the files. This blocks.
+    pub(in crate::media) fn remove(&self) -> io::Result<()> {
+        self.0
+            .iter()
+            .try_for_each(|file| fs::remove_file(&file.path))
+    }
+
     /// Opens the files that still exist, and measures their sum. This blocks.
     pub(in crate::media) fn mix(&self) -> io::Result<Mixdown> {
         let mut tracks = Vec::new();
-        for (start, path) in &self.0 {
+        for RoomFile { start_ms, path } in &self.0 {
             let file = match File::open(path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 opened => opened?,
             };
-            let offset = ((start - self.0[0].0) as usize).saturating_mul(SAMPLES_PER_MS);
+
+            let offset = ((start_ms - self.0[0].start_ms) as usize).saturating_mul(SAMPLES_PER_MS);
             let end = offset.saturating_add(file.metadata()?.len() as usize);
             tracks.push((offset..end.min(SAMPLES_MAX), file));
         }
@@ -239,7 +297,8 @@ impl RoomFiles {
         let length = tracks.iter().map(|(range, _)| range.end).max().unwrap_or(0);
         let tracks = Arc::new(tracks);
         let blocks = move || -> Blocks {
-            let (starts, tracks) = ((0..length).step_by(BLOCK), tracks.clone());
+            let starts = (0..length).step_by(BLOCK);
+            let tracks = tracks.clone();
             Box::new(starts.map(move |at| mix_block(&tracks, at..length.min(at + BLOCK))))
         };
         Mixdown::new(1, Box::new(blocks))
@@ -276,14 +335,17 @@ mod tests {
             append(
                 &dir.join(prefix("a", id, 0)),
                 position,
-                (end, vec![0xfe; 8]),
+                &Chunk {
+                    end_ms: end,
+                    samples: vec![0xfe; 8],
+                },
             )
             .unwrap()
         };
         let position = write(1, None, 1_001);
-        let position = write(1, position, 1_100);
+        let position = write(1, Some(position), 1_100);
         // The host has stalled, and another has had a part of the room under another ID.
-        write(1, position, 2_001);
+        write(1, Some(position), 2_001);
         write(2, None, 1_002);
         write(3, None, 1_001);
         let mixed = RoomFiles::find(&dir, "a", &[1, 2], None).unwrap()[&0]
@@ -300,7 +362,15 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("callring-indexes-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         for (index, end) in [(0, 1_001), (1, 2_001), (1, 2_005), (2, 3_001)] {
-            append(&dir.join(prefix("a", 1, index)), None, (end, vec![0xfe; 8])).unwrap();
+            append(
+                &dir.join(prefix("a", 1, index)),
+                None,
+                &Chunk {
+                    end_ms: end,
+                    samples: vec![0xfe; 8],
+                },
+            )
+            .unwrap();
         }
         assert!(dir.join("conference-a-0000000000000001-1000.ulaw").exists());
 

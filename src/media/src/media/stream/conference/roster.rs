@@ -54,7 +54,11 @@ impl SeatMix {
         Self {
             audience: mixer_audience(room.audience(token)),
             ringing: seat.participant.ringing,
-            hosted_bot: seat.participant.bot.clone().filter(|_| has_bot),
+            hosted_bot: if has_bot {
+                seat.participant.bot.clone()
+            } else {
+                None
+            },
             has_following_bot: has_bot && seat.participant.bot.is_none(),
             bot_audience: mixer_audience(room.bot_audience(token)),
         }
@@ -73,9 +77,16 @@ pub(super) struct Roster {
 impl Roster {
     pub(super) fn of(room: &Room) -> Self {
         let is_open = room.is_mixed() && room.state.recording_phase() != RecordingPhase::Stopped;
-        let first = room.participants().next().filter(|_| is_open);
+        let first = if is_open {
+            room.participants().next()
+        } else {
+            None
+        };
+
         Self {
-            seats: (room.seats.iter())
+            seats: room
+                .seats
+                .iter()
                 .map(|(token, seat)| (*token, SeatMix::of(room, *token, seat)))
                 .collect(),
             is_mixed: room.is_mixed(),
@@ -90,7 +101,8 @@ impl Roster {
 
     /// Returns whether a ringing leg has audio for other seats.
     pub(super) fn has_ringing(&self) -> bool {
-        (self.seats.values())
+        self.seats
+            .values()
             .any(|seat| seat.ringing.is_some() && seat.audience != Audience::Nobody)
     }
 }

@@ -109,13 +109,16 @@ impl RoomTask {
     /// Runs until the room has no seat.
     pub(super) async fn run(mut self, schedule: Schedule) {
         locked(&self.app.stream_counters).rooms += 1;
-        let ((lists, to_load), (sender, mut loaded)) = (mpsc::channel(LOADS_MAX), mpsc::channel(1));
+
+        let (lists, to_load) = mpsc::channel(LOADS_MAX);
+        let (sender, mut loaded) = mpsc::channel(1);
         spawn(load_prompts(
             self.streams.clone(),
             self.app.clone(),
             to_load,
             sender,
         ));
+
         let mut rebalancing = pin!(rebalance(self.streams.clone(), self.key.clone()));
         let mut ticks = schedule.ticks();
         let mut next_slot = 0;
@@ -124,6 +127,7 @@ impl RoomTask {
                 () = ticks.next() => {}
                 never = &mut rebalancing => match never {},
             }
+
             let effects = self.update();
             if self.members.is_empty() && self.arrivals.is_closed() {
                 break;
@@ -138,10 +142,13 @@ impl RoomTask {
 
             let slot = ticks.now() / FRAME_MS;
             self.receive();
-            (next_slot.max(slot.saturating_sub(BURST_MAX - 1))..=slot)
-                .for_each(|due| self.send(due));
+            let first_slot = next_slot.max(slot.saturating_sub(BURST_MAX - 1));
+            for due in first_slot..=slot {
+                self.send(due);
+            }
             next_slot = slot + 1;
         }
+
         locked(&self.app.stream_counters).rooms -= 1;
     }
 
@@ -155,12 +162,15 @@ impl RoomTask {
         while let Ok(member) = self.arrivals.try_recv() {
             self.members.insert(member.token(), member);
         }
+
         let mut removed = Room::default();
         let room = table.rooms.get(&self.key).unwrap_or(&mut removed);
         if let Some(unused_for) = unused_for {
             room.on_use(now.saturating_sub(unused_for));
         }
-        let (effects, is_empty) = (std::mem::take(&mut room.effects), room.seats.is_empty());
+
+        let effects = std::mem::take(&mut room.effects);
+        let is_empty = room.seats.is_empty();
         let roster = (effects.has_changed || is_empty).then(|| Roster::of(room));
         if is_empty {
             table.tasks.remove(&self.key);
@@ -176,7 +186,8 @@ impl RoomTask {
 
         let public = effects.tone.map(|is_entry| (is_entry, RoomAudience::Room));
         for &(is_entry, audience) in public.iter().chain(&effects.private_tones) {
-            let order = [!is_entry, is_entry].map(|at| TONE_HZ[usize::from(at)]);
+            let [low, high] = TONE_HZ;
+            let order = if is_entry { [low, high] } else { [high, low] };
             let samples = order.map(|hz| tone(hz, RATE / 10)).concat();
             self.mixer.play_tone_to(mixer_audience(audience), &samples);
         }
@@ -184,8 +195,10 @@ impl RoomTask {
     }
 
     fn queue_prompts(&mut self, effects: RoomEffects, lists: &mpsc::Sender<Queued<Vec<String>>>) {
-        let public = effects.prompts.into_iter();
-        let public = public.map(|(call, prompts)| (call, prompts, RoomAudience::Room));
+        let public = effects
+            .prompts
+            .into_iter()
+            .map(|(call, prompts)| (call, prompts, RoomAudience::Room));
         for (call, content, audience) in public.chain(effects.private_prompts) {
             self.has_audio = true;
             let list = Queued {
@@ -205,9 +218,11 @@ impl RoomTask {
     }
 
     fn set_roster(&mut self, roster: &Roster) {
-        let (streams, mixer) = (&*self.streams, &mut self.mixer);
+        let streams = &*self.streams;
+        let mixer = &mut self.mixer;
         self.has_audio |= roster.is_mixed;
         self.has_ringing = roster.has_ringing();
+
         self.members.retain(|token, member| {
             let mix = roster.seats.get(token);
             match mix {
@@ -229,10 +244,11 @@ impl RoomTask {
         }
     }
 
+    /// Reads each member's packets into the mixer, and passes on its digits.
     fn receive(&mut self) {
         for (token, member) in &mut self.members {
-            if let Err(why) = member.on_tick(&mut self.mixer) {
-                self.streams.host.release(&self.streams, *token, why);
+            if let Err(release) = member.on_tick(&mut self.mixer) {
+                self.streams.host.release(&self.streams, *token, release);
             }
         }
 
@@ -241,7 +257,10 @@ impl RoomTask {
             if digits.is_empty() {
                 continue;
             }
-            let receivers = (self.streams.rooms)
+
+            let receivers = self
+                .streams
+                .rooms
                 .with(|rooms, _| Some(rooms.room_of(*token)?.digit_receivers(*token)));
             for receiver in receivers.unwrap_or_default() {
                 for digit in digits.chars() {
@@ -251,8 +270,10 @@ impl RoomTask {
         }
     }
 
+    /// Mixes one frame, and sends it to the members and the recorder.
     fn send(&mut self, slot: u64) {
-        let (members, has_audio) = (&self.members, self.has_audio || self.has_ringing);
+        let members = &self.members;
+        let has_audio = self.has_audio || self.has_ringing;
         let frame = self.mixer.mix(slot, |id, to, packet| {
             let socket = match members.get(&id) {
                 Some(member) => member.leg_socket(has_audio),
@@ -263,6 +284,7 @@ impl RoomTask {
                 let _ = socket.send_to(packet, to);
             }
         });
+
         if let Some(recorder) = &mut self.recorder {
             recorder.push(&frame);
         }

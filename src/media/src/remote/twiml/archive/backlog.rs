@@ -48,6 +48,7 @@ impl Archive {
                 "too many ended calls wait for `storage`; dropping this one"
             );
         }
+
         self.backlog.is_failing.store(true, Relaxed);
         waiting.push_back(resource.to_string());
         if waiting.len() == 1 {
@@ -57,7 +58,8 @@ impl Archive {
 
     /// Tries to store the oldest resources that wait. Returns whether any are left.
     async fn put_waiting(&self) -> bool {
-        let (backlog, began) = (&self.backlog, Instant::now());
+        let backlog = &self.backlog;
+        let began = Instant::now();
         let count = if backlog.is_failing.load(Relaxed) {
             1
         } else {

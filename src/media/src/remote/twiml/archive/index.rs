@@ -160,17 +160,22 @@ fn encode(field: &str, value: &Value) -> String {
 
     let mut encoded = String::new();
     for byte in text.bytes() {
-        let _ = match byte.is_ascii_alphanumeric() || byte == b'-' {
-            true => encoded.write_char(byte.into()),
-            false => write!(encoded, "_{byte:02x}"),
+        let _ = if byte.is_ascii_alphanumeric() || byte == b'-' {
+            encoded.write_char(byte.into())
+        } else {
+            write!(encoded, "_{byte:02x}")
         };
     }
     encoded
 }
 
 fn decode(field: &str, encoded: &str) -> Option<Value> {
+    if encoded.is_empty() {
+        return None;
+    }
+
     let mut parts = encoded.split('_');
-    let mut bytes = Vec::from(parts.next().filter(|_| !encoded.is_empty())?);
+    let mut bytes = Vec::from(parts.next()?);
     for part in parts {
         let (code, rest) = part.split_at_checked(2)?;
         bytes.push(u8::from_str_radix(code, 16).ok()?);
@@ -216,10 +221,13 @@ impl Archive {
 
     pub(super) fn index_key(&self, resource: &Value) -> String {
         let position = Position::of(resource);
-        let (kind, mut path) = (Kind::of(&position.sid), position.path());
-        let fields = kind.fields().split_whitespace();
-        let fields =
-            String::from_iter(fields.map(|field| format!(".{}", encode(field, &resource[field]))));
+        let kind = Kind::of(&position.sid);
+        let mut path = position.path();
+        let fields: String = kind
+            .fields()
+            .split_whitespace()
+            .map(|field| format!(".{}", encode(field, &resource[field])))
+            .collect();
 
         // A store on Windows or SMB cannot have a name that ends with a dot.
         let fields = fields.trim_end_matches('.');
@@ -237,17 +245,20 @@ impl Archive {
 
     /// Returns the resources of these entries, except those that have been deleted.
     async fn resources_of(&self, kind: Kind, entries: Vec<Entry>) -> Result<Vec<Value>> {
-        let (mut resources, mut missing) = (Vec::new(), Vec::new());
+        let mut resources = Vec::new();
+        let mut missing = Vec::new();
         for Entry { position, own } in entries {
             let Some(mut own) = own else {
                 missing.push(key_of(&position.sid, "json"));
                 continue;
             };
+            // Indexing adds each field that the name lacks, as null.
             for field in kind.fields().split_whitespace() {
                 own[field] = own[field].take();
             }
             resources.push(complete_resource(&self.account_sid, own));
         }
+
         resources.extend(self.read_all(missing).await?);
         Ok(resources)
     }
@@ -260,7 +271,7 @@ impl Archive {
         let mut limit = query.count;
 
         for _ in 0..LISTINGS_MAX + query.count / KEYS_MAX {
-            // The tilde follows the fields of that place, and precedes no later one.
+            // A tilde sorts after the fields of that place, and before every later place.
             let tilde = if after.sid.is_empty() { "" } else { "~" };
             let start = format!("{directory}/{}{tilde}", after.path());
             let listed = self.storage.list(&directory, &start, limit).await?;
@@ -277,6 +288,7 @@ impl Archive {
 
             let found = self.resources_of(query.kind, entries).await?.into_iter();
             listing.resources.extend(found.filter(query.selects));
+
             match &listing.until {
                 Some(last) if listing.resources.len() < query.count => after = last.clone(),
                 _ => break,

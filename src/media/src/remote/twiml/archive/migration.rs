@@ -81,6 +81,7 @@ impl Archive {
                     .map(|resource| async move { self.add_to_index(&resource).await });
                 let additions = additions.buffer_unordered(CONCURRENT_REQUESTS);
                 additions.try_collect::<()>().await?;
+
                 if !listed.has_more {
                     break;
                 } else if is_final {
@@ -92,9 +93,10 @@ impl Archive {
         if count > 0 {
             log::info!(count, "added stored calls and recordings to the index");
         }
-        match is_final {
-            true => self.mark_progress(COMPLETE).await,
-            false => Ok(()),
+        if is_final {
+            self.mark_progress(COMPLETE).await
+        } else {
+            Ok(())
         }
     }
 
@@ -103,8 +105,7 @@ impl Archive {
         let mut views = node.watch_view();
         let has_earlier = || {
             let view = node.view();
-            let mut members = view.live();
-            members.any(|member| is_unindexed(&member.meta.version))
+            view.live().any(|member| is_unindexed(&member.meta.version))
         };
 
         loop {

@@ -52,6 +52,7 @@ fn start(channels: u8) -> io::Result<Option<Child>> {
     command.args(OPTIONS.split_whitespace());
     command.args(["-m", mode, "-b", &kbps, "-", "-"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
+
     match command.stderr(Stdio::null()).spawn() {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         started => started.map(Some),
@@ -78,10 +79,13 @@ impl Archive {
         channels: u8,
     ) -> Result<Option<Audio>> {
         // The work continues if the client gives up, and its next request finds the result.
-        let (archive, sid) = (self.clone(), sid.to_owned());
+        let archive = self.clone();
+        let sid = sid.to_owned();
         let work = spawn(async move {
-            let (key, lock) = (key_of(&sid, "mp3"), archive.encoders.lock_of(&sid));
+            let key = key_of(&sid, "mp3");
+            let lock = archive.encoders.lock_of(&sid);
             let _guard = lock.lock().await;
+
             let mut length = archive.storage.length(&key).await?;
             if length.is_none() {
                 length = archive.encode(&wav, channels, &key).await?;
@@ -90,10 +94,10 @@ impl Archive {
                     archive.storage.delete(&key).await?;
                 }
             }
-            let format = Format::Mp3;
+
             Ok(length.map(|length| Audio {
                 key,
-                format,
+                format: Format::Mp3,
                 length,
             }))
         });
@@ -105,6 +109,7 @@ impl Archive {
     async fn encode(&self, wav: &Audio, channels: u8, key: &str) -> Result<Option<u64>> {
         let _permit = RUNNING.acquire().await;
         let samples = self.download(wav, WAV_HEADER..wav.length).await?;
+
         let failed = |error| StorageError(format!("cannot run `{PROGRAM}`: {error}"));
         let Some(mut encoder) = start(channels).map_err(failed)? else {
             self.errors.report(&self.service, None, &MISSING);
@@ -118,6 +123,7 @@ impl Archive {
         let feeding = spawn(async move {
             drop(chunks::write(samples.chain(chunks::of(silence)).boxed(), input).await);
         });
+
         let ms = pcm::duration_ms(wav.length.saturating_sub(WAV_HEADER), channels);
         let frame_bytes = FRAME_MS * KBPS_PER_CHANNEL * u64::from(channels) / 8;
         let length = (ms.div_ceil(FRAME_MS) + DELAY_FRAMES) * frame_bytes;

@@ -64,13 +64,16 @@ pub struct Audio {
 impl Archive {
     /// Stores a part. The last completes the recording. It is safe to repeat this.
     pub(crate) async fn put_recording(self: &Arc<Self>, upload: Upload<'_>) -> Result<()> {
-        let (audio, directory) = (upload.audio, format!("parts/{}", upload.sid));
+        let audio = upload.audio;
+        let directory = format!("parts/{}", upload.sid);
         if let Some(number) = upload.number {
             // The time between the parts is lost, so an empty object has this one's start.
             let start = format!("{directory}/{}{START}", upload.started_at());
             self.storage.put(&start, bytes::Bytes::new()).await?;
             let key = format!("{directory}/{number:010}.wav");
-            return (self.upload_wav(&key, audio.channels, audio.bytes, audio.samples())).await;
+            return self
+                .upload_wav(&key, audio.channels, audio.bytes, audio.samples())
+                .await;
         }
 
         let parts = self.keys_below(&directory).await?;
@@ -106,24 +109,30 @@ impl Archive {
 
     /// Joins the earlier parts and the last, which have the same format, and writes the resource.
     async fn complete(self: &Arc<Self>, last: &Upload<'_>, parts: &[String]) -> Result<()> {
-        let (mut earlier, mut bytes) = (Vec::new(), last.audio.bytes);
+        let mut earlier = Vec::new();
+        let mut bytes = last.audio.bytes;
         for key in parts.iter().filter(|key| key.ends_with(".wav")) {
             let length = self.storage.length(key).await?.unwrap_or(0).max(WAV_HEADER);
             bytes += length - WAV_HEADER;
             earlier.push((self.clone(), key.clone(), WAV_HEADER..length));
         }
+
         let earlier = stream::iter(earlier).then(|(archive, key, range)| async move {
             let samples = archive.storage.download(&key, range).await;
             samples.map_err(std::io::Error::other)
         });
+
         let samples = earlier.try_flatten().chain(last.audio.samples()).boxed();
-        let (key, channels) = (key_of(last.sid, "wav"), last.audio.channels);
+        let key = key_of(last.sid, "wav");
+        let channels = last.audio.channels;
         self.upload_wav(&key, channels, bytes, samples).await?;
 
-        let (now, ms) = (wall().as_millis() as u64, pcm::duration_ms(bytes, channels));
+        let now = wall().as_millis() as u64;
+        let ms = pcm::duration_ms(bytes, channels);
         let starts = parts.iter().filter_map(|key| start_in(key));
         let start = starts.fold(now.saturating_sub(ms), u64::min);
         let owner = |kind| Some(last.owner).filter(|owner| is_sid(owner, kind));
+
         let own = json!({
             "sid": last.sid,
             "call_sid": owner("CA"),
@@ -174,6 +183,7 @@ impl Archive {
         if format == Format::Wav {
             return Ok(Some(wav));
         }
+
         let channels = 1 + u8::from(resource["channels"] == 2);
         let mp3 = self.mp3(sid, wav.clone(), channels).await?;
         Ok(mp3.or(Some(wav)))

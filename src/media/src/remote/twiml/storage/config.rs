@@ -64,7 +64,8 @@ fn locations(text: &str, region: Option<&str>) -> Option<Vec<Location>> {
         })
     };
 
-    let in_path = (segments.split_first())
+    let in_path = segments
+        .split_first()
         .and_then(|(name, prefix)| location(origin.clone(), UrlStyle::Path, name, prefix));
     let in_host = host.split_once('.').and_then(|(name, rest)| {
         origin.set_host(Some(rest)).ok()?;
@@ -114,6 +115,7 @@ impl RawStorage {
             check.error(given, expected);
             return None;
         };
+
         if self.key_file.is_none() {
             check.error(given, "a bucket needs `storage_key_file`");
         }

@@ -46,7 +46,9 @@ fn walk(
         let entry = entry?;
         let slash = if entry.file_type()?.is_dir() { "/" } else { "" };
         let key = format!("{key}{}{slash}", entry.file_name().display());
-        if key.as_str() > after || key.ends_with('/') && after.starts_with(&key) {
+
+        let may_follow = key.as_str() > after || (key.ends_with('/') && after.starts_with(&key));
+        if may_follow {
             entries.push((key, entry.file_name()));
         }
     }
@@ -68,12 +70,13 @@ fn walk(
 
 impl Directory {
     pub(super) fn new(path: &Path) -> Result<Self> {
-        match path.is_dir() {
-            true => Ok(Self(path.to_owned())),
-            false => Err(StorageError(format!(
+        if path.is_dir() {
+            Ok(Self(path.to_owned()))
+        } else {
+            Err(StorageError(format!(
                 "{} is not a directory",
                 path.display()
-            ))),
+            )))
         }
     }
 
@@ -106,9 +109,10 @@ impl Directory {
     }
 
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<()> {
-        match bytes.is_empty() {
-            true => self.on_existing(key, create).await.map(drop),
-            false => self.upload(key, chunks::of(bytes)).await,
+        if bytes.is_empty() {
+            self.on_existing(key, create).await.map(drop)
+        } else {
+            self.upload(key, chunks::of(bytes)).await
         }
     }
 
@@ -125,7 +129,9 @@ impl Directory {
         let written = chunks::write(chunks, file).await;
         let file = written.map_err(|error| self.error(key, &error))?;
         let finish = move |path: &Path| file.sync_all().and_then(|()| fs::rename(partial, path));
-        self.on_existing(key, finish).await.map(|()| drop(guard))
+        self.on_existing(key, finish).await?;
+        drop(guard);
+        Ok(())
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>> {
@@ -151,7 +157,7 @@ impl Directory {
         let has_own_directory = key.starts_with("parts/");
         let remove = move |path: &Path| {
             fs::remove_file(path)?;
-            if let Some(directory) = path.parent().filter(|_| has_own_directory) {
+            if has_own_directory && let Some(directory) = path.parent() {
                 let _ = fs::remove_dir(directory); // It fails until the last part is gone.
             }
             Ok(())
@@ -160,7 +166,8 @@ impl Directory {
     }
 
     pub(super) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Keys> {
-        let (key, after) = (format!("{directory}/"), after.to_owned());
+        let key = format!("{directory}/");
+        let after = after.to_owned();
         let listed = self.on_file(directory, move |path| {
             let mut keys = Vec::new();
             walk(path, &key, &after, limit, &mut keys).map(|()| keys)

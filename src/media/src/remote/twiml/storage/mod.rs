@@ -111,11 +111,14 @@ impl Storage {
         let listed = self.list(directory, "", KEYS_MAX).await;
         let read = self.get(&key).await;
         self.delete(&key).await?;
-        match listed?.keys.contains(&key) && read?.is_some_and(|bytes| bytes == key) {
-            true => Ok(()),
-            false => Err(StorageError(format!(
+
+        let is_intact = listed?.keys.contains(&key) && read?.is_some_and(|bytes| bytes == key);
+        if is_intact {
+            Ok(())
+        } else {
+            Err(StorageError(format!(
                 "{key} is missing after it has been written"
-            ))),
+            )))
         }
     }
 }

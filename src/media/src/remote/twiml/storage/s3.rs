@@ -43,7 +43,7 @@ fn error(url: &Url, reason: impl Display) -> StorageError {
 /// Returns the code in the body of an error. The rest may repeat the key's ID and the signature.
 fn error_code(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
-    let rest = text.split_once("<Code>").unwrap_or_default().1;
+    let (_, rest) = text.split_once("<Code>").unwrap_or_default();
     rest.chars()
         .take_while(char::is_ascii_alphanumeric)
         .take(64)
@@ -81,7 +81,8 @@ impl S3 {
             client,
             listed_at: OnceLock::new(),
         };
-        this.credentials().map(|_| this)
+        this.credentials()?;
+        Ok(this)
     }
 
     /// Reads the file for each request, so that a new key needs no reload.
@@ -99,7 +100,8 @@ impl S3 {
     /// Returns the signed URL of a request for an object, which is the same at each location.
     fn object_url(&self, method: &Method, key: &str) -> Result<Url> {
         let Location { bucket, prefix } = &self.config.locations[0];
-        let (credentials, key) = (self.credentials()?, &format!("{prefix}{key}"));
+        let credentials = self.credentials()?;
+        let key = &format!("{prefix}{key}");
         let credentials = Some(&credentials);
         url_of(&match *method {
             Method::PUT => bucket.put_object(credentials, key).sign(VALIDITY),
@@ -116,15 +118,22 @@ impl S3 {
         url: &Url,
         body: Bytes,
     ) -> Result<Option<Response<Bytes>>> {
-        let (is_head, length) = (method == Method::HEAD, body.len().to_string());
+        let is_head = method == Method::HEAD;
+        let length = body.len().to_string();
         // A store needs the length of an empty object too.
-        let headers =
-            Vec::from_iter((method == Method::PUT).then_some(("content-length", &*length)));
+        let mut headers = Vec::new();
+        if method == Method::PUT {
+            headers.push(("content-length", &*length));
+        }
+
         let content = &mut || Content::new(&headers, body.clone());
-        let sent = (self.client).exchange((method, url), Some(&[]), content, RESPONSE_MAX);
-        let sent = timeout(TIMEOUT, Box::pin(sent)).await;
-        let response = sent.map_err(|_| error(url, "no response"))?;
-        let response = response.map_err(|reason| error(url, reason))?;
+        let sent = self
+            .client
+            .exchange((method, url), Some(&[]), content, RESPONSE_MAX);
+        let response = timeout(TIMEOUT, Box::pin(sent))
+            .await
+            .map_err(|_| error(url, "no response"))?
+            .map_err(|reason| error(url, reason))?;
 
         match response.status() {
             status if status.is_success() => Ok(Some(response)),
@@ -146,9 +155,10 @@ impl S3 {
         let url = &self.object_url(&method, key)?;
         let limit = upload.as_ref().map_or(TIMEOUT, |_| UPLOAD_TIMEOUT);
         let content = Content::new(&[header.into()], Bytes::new());
-        let sent = timeout(limit, self.client.stream(method, url, content, upload)).await;
-        let response = sent.map_err(|_| error(url, "no response"))?;
-        let response = response.map_err(|reason| error(url, reason))?;
+        let response = timeout(limit, self.client.stream(method, url, content, upload))
+            .await
+            .map_err(|_| error(url, "no response"))?
+            .map_err(|reason| error(url, reason))?;
 
         let status = response.status();
         if status.is_success() {
@@ -181,9 +191,11 @@ impl S3 {
         let Some(response) = self.send(Method::HEAD, &url, Bytes::new()).await? else {
             return Ok(None);
         };
-        let length = response.headers().get(CONTENT_LENGTH);
-        let length = length.and_then(|value| value.to_str().ok()?.parse().ok());
-        length
+
+        response
+            .headers()
+            .get(CONTENT_LENGTH)
+            .and_then(|value| value.to_str().ok()?.parse().ok())
             .map(Some)
             .ok_or_else(|| error(&url, "no Content-Length"))
     }
@@ -212,7 +224,8 @@ impl S3 {
     /// Lists at the location that has responded before, or else at the first that does.
     pub(super) async fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Keys> {
         let known = self.listed_at.get().copied();
-        let (mut index, began) = (known.unwrap_or(0), Instant::now());
+        let mut index = known.unwrap_or(0);
+        let began = Instant::now();
         let mut listed = self.list_at(index, directory, after, limit).await;
 
         // Both are at one host, so the second would not respond either.
@@ -222,7 +235,11 @@ impl S3 {
             let other = self.list_at(index, directory, after, limit).await;
             listed = other.or(listed);
         }
-        listed.inspect(|_| _ = self.listed_at.set(index))
+
+        if listed.is_ok() {
+            let _ = self.listed_at.set(index);
+        }
+        listed
     }
 
     async fn list_at(
@@ -243,12 +260,14 @@ impl S3 {
         let url = url_of(&action.sign(VALIDITY))?;
 
         let response = self.send(Method::GET, &url, Bytes::new()).await?;
-        let listing = response.and_then(|response| parse_listing(response.body()));
-        let listing =
-            listing.ok_or_else(|| error(&url, "the response is not a bucket's listing"))?;
+        let listing = response
+            .and_then(|response| parse_listing(response.body()))
+            .ok_or_else(|| error(&url, "the response is not a bucket's listing"))?;
 
-        let keys = listing.contents.iter();
-        let keys = keys.filter_map(|object| object.key.strip_prefix(prefix));
+        let keys = listing
+            .contents
+            .iter()
+            .filter_map(|object| object.key.strip_prefix(prefix));
         // A store that ignores `after` must not make its reader loop.
         let keys = Vec::from_iter(keys.filter(|key| *key > after).map(str::to_owned));
         Ok(Keys {
