@@ -109,7 +109,9 @@ impl DutySummary {
 
     /// Marks the duty as having no next attempt scheduled.
     pub(crate) fn unscheduled(mut self, state: DutyState, reason: &str) -> Self {
-        (self.state, self.next_s, self.error) = (state, None, Some(reason.to_owned()));
+        self.state = state;
+        self.next_s = None;
+        self.error = Some(reason.to_owned());
         self
     }
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use callring_base::quota::{Ban, Net};
 
-/// The response to [`Ask::Sources`](super::Ask::Sources).
+/// The response to [`ControlRequest::Sources`](super::ControlRequest::Sources).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcesSummary {
     /// The sources, heaviest first.

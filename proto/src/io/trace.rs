@@ -151,7 +151,7 @@ impl RejectedRequest {
     /// The beginning of the text if the request was proxied, and its server has rejected it.
     pub(crate) const BY_SERVER: &str = "the server at ";
 
-    /// Returns who has rejected the request with this text.
+    /// Returns the party that has rejected the request with this text.
     #[doc(hidden)]
     #[must_use]
     pub fn ended_by(text: &str) -> callring_base::reason::EndedBy {

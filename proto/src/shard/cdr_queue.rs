@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::common::RunId;
 use super::context::ShardContext;
 use crate::io::{CdrSinkSummary, Output};
 use callring_base::cdr::{AgedCdr, Cdr, CdrReceipt, CdrSink, CdrTransfer, RevisedCdr};
@@ -23,7 +24,8 @@ pub(crate) const CDR_TASKS: CallId = CallId {
 const TIMEOUT: Duration = Duration::from_secs(15);
 const GRACE: Duration = Duration::from_secs(1);
 /// The pause after a failed delivery doubles from the first value to the second.
-const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
+const RETRY_MIN: Duration = Duration::from_millis(250);
+const RETRY_MAX: Duration = Duration::from_secs(10);
 /// How often the purge of an undelivered CDR's tombstone is postponed. It must be well below 64*T1.
 const KEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// How often the parked CDRs are checked.
@@ -74,9 +76,9 @@ impl QueuedCdr {
     }
 
     /// Writes the CDR to the log, which is then the only place that has it.
-    fn log(&self, why: &str, now: Instant) {
+    fn log(&self, reason: &str, now: Instant) {
         let cdr = serde_json::to_string(&self.aged(now)).unwrap_or_default();
-        tracing::warn!(target: "callring::cdr", why, %cdr, "a CDR was not delivered");
+        tracing::warn!(target: "callring::cdr", why = reason, %cdr, "a CDR was not delivered");
     }
 }
 
@@ -109,15 +111,16 @@ impl SinkQueue {
     }
 
     /// Selects the CDRs of the next task. Retries take at most half of it from the others.
-    fn select(&mut self, most: usize, now: Instant) {
-        let room = most - self.waiting.len().min(most / 2);
+    fn select(&mut self, max: usize, now: Instant) {
+        let room = max - self.waiting.len().min(max / 2);
         let is_due = self.retry_at <= Some(now);
         let retries = if is_due {
             self.failed.len().min(room)
         } else {
             0
         };
-        let others = self.waiting.len().min(most - retries);
+        let others = self.waiting.len().min(max - retries);
+
         self.is_retrying = retries > 0;
         self.running.extend(self.failed.drain(..retries));
         self.running.extend(self.waiting.drain(..others));
@@ -156,15 +159,17 @@ impl CdrQueue {
         if queued >= Some(cdr.revision) {
             return;
         }
+
         if queued.is_some() || !cx.cluster.is_connected(key, now) {
             cx.cluster.postpone_purge(key, now);
             self.parked.insert(key, cdr);
             self.check_parked_at.get_or_insert(now + PARK_INTERVAL);
             return;
         }
-        let wanted = cdr.pending;
+
+        let requested = cdr.pending;
         for (sink, queue) in CdrSink::ALL.into_iter().zip(&mut self.sinks) {
-            if wanted & bit(sink) == 0 {
+            if requested & bit(sink) == 0 {
                 continue;
             }
             if !cx.apps.cdr_sinks().contains(&sink) {
@@ -178,7 +183,8 @@ impl CdrQueue {
             queue.dropped += 1;
             cdr.pending &= !bit(sink);
         }
-        if cdr.pending != wanted {
+
+        if cdr.pending != requested {
             self.confirmed.push((key, cdr.pending));
         }
         if cdr.pending != 0 {
@@ -202,7 +208,12 @@ impl CdrQueue {
     /// Returns a call whose record must be updated, with the sinks that are still pending. The
     /// confirmation of an earlier revision does not count.
     pub(crate) fn poll_confirmed(&mut self) -> Option<(CallId, u8)> {
-        std::iter::from_fn(|| self.confirmed.pop()).find(|(key, _)| !self.parked.contains_key(key))
+        while let Some((key, pending)) = self.confirmed.pop() {
+            if !self.parked.contains_key(&key) {
+                return Some((key, pending));
+            }
+        }
+        None
     }
 
     fn start_tasks(&mut self, cx: &mut ShardContext, now: Instant) {
@@ -214,6 +225,7 @@ impl CdrQueue {
             if queue.running.is_empty() {
                 continue;
             }
+
             let cdrs = queue.running.iter().map(|key| self.cdrs[key].aged(now));
             let payload = serde_json::to_vec(&cdrs.collect::<Vec<_>>()).unwrap_or_default();
             queue.number = queue.number.wrapping_add(1);
@@ -231,15 +243,20 @@ impl CdrQueue {
     pub(crate) fn on_task_done(
         &mut self,
         cx: &mut ShardContext,
-        (number, epoch): (u32, u32),
+        run: RunId,
         outcome: TaskOutcome,
         now: Instant,
     ) {
-        let sink = CdrSink::ALL.into_iter().find(|sink| *sink as u32 == epoch);
-        let is_running = |queue: &SinkQueue| queue.number == number && !queue.running.is_empty();
+        // The epoch of a delivery task identifies its sink.
+        let sink = CdrSink::ALL
+            .into_iter()
+            .find(|sink| *sink as u32 == run.epoch);
+        let is_running =
+            |queue: &SinkQueue| queue.number == run.number && !queue.running.is_empty();
         let Some(sink) = sink.filter(|sink| is_running(&self.sinks[*sink as usize])) else {
             return;
         };
+
         let receipt = outcome.map_err(|error| error.to_string());
         let parse = |json: &[u8]| serde_json::from_slice(json).map_err(|error| error.to_string());
         self.finish(sink, receipt.and_then(|json| parse(&json)), now);
@@ -249,9 +266,12 @@ impl CdrQueue {
     /// Ends the running task of a sink. Only the failed CDRs wait for the next attempt, unless the
     /// task has failed as a whole. One that the sink always rejects thus delays no other.
     fn finish(&mut self, sink: CdrSink, receipt: Result<CdrReceipt, String>, now: Instant) {
-        let others = CdrSink::ALL.into_iter().zip(&self.sinks);
-        let mut others = others.filter(|(other, _)| *other != sink);
-        let other_fails = others.any(|(_, queue)| queue.failure.is_some());
+        let other_fails = CdrSink::ALL
+            .into_iter()
+            .zip(&self.sinks)
+            .filter(|(other, _)| *other != sink)
+            .any(|(_, queue)| queue.failure.is_some());
+
         let queue = &mut self.sinks[sink as usize];
         let running = std::mem::take(&mut queue.running);
         let is_outage = receipt.is_err();
@@ -259,12 +279,19 @@ impl CdrQueue {
             failed: (0..running.len()).collect(),
             error: Some(error),
         });
+
         let delivered_before = queue.delivered;
         for (index, key) in running.into_iter().enumerate() {
-            let Some(cdr) = self.cdrs.get_mut(&key).filter(|_| !failed.contains(&index)) else {
+            let cdr = if failed.contains(&index) {
+                None
+            } else {
+                self.cdrs.get_mut(&key)
+            };
+            let Some(cdr) = cdr else {
                 queue.failed.push_back(key);
                 continue;
             };
+
             queue.delivered += 1;
             cdr.pending &= !bit(sink);
             // While both sinks work, one update of the record is enough.
@@ -275,54 +302,65 @@ impl CdrQueue {
                 self.cdrs.remove(&key);
             }
         }
+
         queue.deadline = None;
         if failed.is_empty() && !queue.failed.is_empty() {
             return;
         }
-        let (name, before) = (sink.name(), queue.failure.take());
+
+        let name = sink.name();
+        let previous_failure = queue.failure.take();
         if failed.is_empty() {
             queue.retry_at = None;
-            if before.is_some() {
+            if previous_failure.is_some() {
                 tracing::info!(target: "callring::cdr", sink = name, "CDRs are delivered again");
             }
             return;
         }
-        let why = error.unwrap_or_default();
+
+        let error = error.unwrap_or_default();
         // `callring status` has the latest error. Logging each would flood the log.
-        if before.is_none() {
+        if previous_failure.is_none() {
             let text = "cannot deliver CDRs; they are kept and retried";
-            tracing::warn!(target: "callring::cdr", sink = name, why, "{text}");
+            tracing::warn!(target: "callring::cdr", sink = name, why = error, "{text}");
             // Record what the other sink has confirmed, so that a successor does not repeat it.
             let pending = self.cdrs.iter().map(|(key, cdr)| (*key, cdr.pending));
             self.confirmed.extend(pending);
         }
-        let pause = match before {
+
+        let pause = match previous_failure {
             Some((pause, _)) if !queue.is_retrying => pause,
-            Some((pause, _)) if queue.delivered == delivered_before => (pause * 2).min(RETRY.1),
-            _ => RETRY.0,
+            Some((pause, _)) if queue.delivered == delivered_before => (pause * 2).min(RETRY_MAX),
+            _ => RETRY_MIN,
         };
         if queue.is_retrying || queue.retry_at.is_none() {
             queue.retry_at = Some(now + pause);
         }
-        (queue.deadline, queue.failure) =
-            (queue.retry_at.filter(|_| is_outage), Some((pause, why)));
+        queue.deadline = if is_outage { queue.retry_at } else { None };
+        queue.failure = Some((pause, error));
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let keep = self.keeps.front().map(|(at, _)| *at);
-        let sinks = self.sinks.iter().filter_map(SinkQueue::next_deadline);
-        sinks.chain(keep).chain(self.check_parked_at).min()
+        self.sinks
+            .iter()
+            .filter_map(SinkQueue::next_deadline)
+            .chain(keep)
+            .chain(self.check_parked_at)
+            .min()
     }
 
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
         if self.next_deadline().is_none_or(|at| at > now) {
             return;
         }
+
         if self.check_parked_at.take_if(|at| *at <= now).is_some() {
             for (key, cdr) in std::mem::take(&mut self.parked) {
                 self.push(cx, key, cdr, now);
             }
         }
+
         for _ in 0..KEEPS_MAX {
             // The entries of delivered CDRs are removed early, so that each costs no wake-up.
             let is_due = |(at, key): &mut (Instant, _)| *at <= now || !self.cdrs.contains_key(key);
@@ -334,12 +372,14 @@ impl CdrQueue {
                 self.keeps.push_back((now + KEEP_INTERVAL, key));
             }
         }
+
         for sink in CdrSink::ALL {
             let queue = &mut self.sinks[sink as usize];
             if queue.deadline.take_if(|at| *at <= now).is_some() && !queue.running.is_empty() {
                 self.finish(sink, Err("timed out".to_owned()), now);
             }
         }
+
         self.start_tasks(cx, now);
     }
 
@@ -364,6 +404,7 @@ impl CdrQueue {
                 queue.deadline = None;
             }
         }
+
         self.cdrs.retain(|_, cdr| cdr.pending != 0);
         self.start_tasks(cx, now);
     }
@@ -372,7 +413,10 @@ impl CdrQueue {
     pub(crate) fn log_unreplicated(&self, cx: &ShardContext, now: Instant) {
         for (key, cdr) in self.cdrs.iter().chain(&self.parked) {
             let (_, replicas) = cx.cluster.acknowledgements(*key);
-            if replicas.iter().all(|one| cx.node.view.is_gone(*one)) {
+            if replicas
+                .iter()
+                .all(|replica| cx.node.view.is_gone(*replica))
+            {
                 cdr.log("the node is stopping", now);
             }
         }
@@ -387,7 +431,7 @@ impl CdrQueue {
                 pending: (queue.len() + queue.running.len() + self.parked.len()) as u64,
                 delivered_total: queue.delivered,
                 dropped_total: queue.dropped,
-                error: queue.failure.as_ref().map(|(_, why)| why.clone()),
+                error: queue.failure.as_ref().map(|(_, error)| error.clone()),
             }
         };
         cx.apps.cdr_sinks().iter().map(summary).collect()

@@ -15,7 +15,9 @@ use super::common::{GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, fo
 use super::config::ShardConfig;
 use super::subscriptions::SentReports;
 use super::trace::Tracer;
-use super::transport::{DnsLookups, FlowSelector, Sender, TransportLayer, note_final_response};
+use super::transport::{
+    DnsLookups, FlowSelector, InboundRequest, Sender, TransportLayer, note_final_response,
+};
 use crate::io::{ControlRequest, Input, Output, Step};
 use callring_app::{Apps, FlowLost, PeerTable};
 use callring_base::flow::Flow;
@@ -66,19 +68,26 @@ impl ShardContext {
         hasher: KeyedState,
         mut rng: Rng,
     ) -> Self {
-        let (node, policy) = (LocalNode::new(&config), config.replication);
-        let place = (config.view, config.shard);
-        let mut cluster = Cluster::new(place, policy.clone(), kinds, rng::fork(&mut rng));
+        let node = LocalNode::new(&config);
+        let policy = config.replication;
+        let mut cluster = Cluster::new(
+            (config.view, config.shard),
+            policy.clone(),
+            kinds,
+            rng::fork(&mut rng),
+        );
         cluster.report_superseded(config.apps.any_lingers());
         cluster.require_majority(config.apps.needs_majority());
         if config.joined_by.is_none() {
             cluster.start_without_seeds();
         }
+
         let mut dns = DnsLookups::new(rng::fork(&mut rng), &config.listeners);
         let peers = config.apps.peers();
         let mut transport = TransportLayer::new(node.me().node, config.listeners, peers);
         transport.on_view(&node.view);
         dns.set_transports(transport.supported_transports(&node.view));
+
         let mut cx = Self {
             ids: Identifiers::new(config.sealer, node.me().node, rng),
             node,
@@ -97,6 +106,7 @@ impl ShardContext {
             reports_ends: false,
             input_wait: Duration::ZERO,
         };
+
         if let Some(users) = cx.auth.users.clone() {
             cx.set_users(users);
         }
@@ -164,21 +174,26 @@ impl ShardContext {
         self.apps.peer(self.peers.source_of(flow))
     }
 
-    /// Rejects a request statelessly, and logs it under the counter label `why`.
+    /// Rejects a request statelessly, and logs it under the counter label `label`.
     pub(crate) fn reject(
         &mut self,
         request: &Message,
         flow: &Flow,
         status: u16,
-        why: &'static str,
+        label: &'static str,
     ) {
-        self.admission().log_rejection(request, flow, status, why);
+        self.admission().log_rejection(request, flow, status, label);
         self.sender().respond(request, flow, status);
     }
 
     /// Like [`ShardContext::reject`], with 503 and Retry-After.
-    pub(crate) fn reject_unavailable(&mut self, request: &Message, flow: &Flow, why: &'static str) {
-        self.admission().log_rejection(request, flow, 503, why);
+    pub(crate) fn reject_unavailable(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        label: &'static str,
+    ) {
+        self.admission().log_rejection(request, flow, 503, label);
         self.sender().respond_unavailable(request, flow);
     }
 
@@ -212,6 +227,7 @@ impl ShardContext {
         if bytes.is_empty() {
             return self.sender().on_dead_flow(flow); // an empty message reports a dead connection
         }
+
         let users = self.auth.users.as_deref();
         note_final_response(&mut self.cluster, &self.ids, users, &bytes);
         self.outbox.push(Output::Sip { flow, bytes });
@@ -230,9 +246,11 @@ impl ShardContext {
         let transports = self.transport.supported_transports(&view);
         self.dns.set_transports(transports);
         self.transport.on_view(&view);
+
         self.peers.allows_internal_dialogs = !view
             .live()
             .any(|member| lacks_internal_dialogs(&member.meta.version));
+
         self.cluster.on_view(Arc::clone(&view), now);
         let before = self.node.set_view(view, now);
         self.on_wire_change();
@@ -282,12 +300,22 @@ impl ShardContext {
     }
 
     pub(crate) fn next_output(&mut self) -> Option<Output> {
-        let question = || self.dns.poll_query().map(Output::Resolve);
-        self.outbox.pop().or_else(question)
+        self.outbox
+            .pop()
+            .or_else(|| self.dns.poll_query().map(Output::Resolve))
     }
 
-    /// Forwards a message to another shard of this node.
-    pub(crate) fn forward_sip(&mut self, shard: u16, flow: Flow, bytes: Bytes, fresh: bool) {
+    /// Forwards a message that starts no call to another shard of this node.
+    pub(crate) fn forward_sip(&mut self, shard: u16, flow: Flow, bytes: Bytes) {
+        self.stats.sip_in.uncount(label(&bytes));
+        self.outbox.push(forward(shard, Input::Sip { flow, bytes }));
+    }
+
+    /// Forwards an out-of-dialog request, which may start a call, to another shard of this node.
+    pub(crate) fn forward_out_of_dialog(&mut self, shard: u16, inbound: InboundRequest) {
+        let fresh = inbound.request.method().may_begin();
+        let InboundRequest { flow, bytes, .. } = inbound;
+
         self.stats.sip_in.uncount(label(&bytes));
         self.outbox.push(Output::Forward {
             shard,
@@ -313,8 +341,11 @@ impl ShardContext {
         now: Instant,
     ) {
         if let Some(flow) = flow.id() {
-            let (hint, unsaid) = (call.hint, unsent);
-            let lost = FlowLost { flow, hint, unsaid };
+            let lost = FlowLost {
+                flow,
+                hint: call.hint,
+                unsaid: unsent,
+            };
             self.send_signal(call.call, lost.body(), now);
         }
     }
@@ -324,9 +355,12 @@ impl ShardContext {
         let Some(shard) = self.node.other_shard(key.position) else {
             return self.signal(NO_REPLY, key, body, now);
         };
-        let (ask, request) = (NO_REPLY, ControlRequest::Signal { key, body });
-        self.outbox
-            .push(forward(shard, Input::Ask { ask, request }));
+
+        let input = Input::Ask {
+            ask: NO_REPLY,
+            request: ControlRequest::Signal { key, body },
+        };
+        self.outbox.push(forward(shard, input));
     }
 }
 

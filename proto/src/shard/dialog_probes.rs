@@ -36,6 +36,13 @@ struct Probe {
     give_up_at: Instant,
 }
 
+/// Whether a probe has shown that the call still exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Confirmed,
+    Unconfirmed,
+}
+
 /// The probes of one shard. They start at a fixed pace.
 #[derive(Default)]
 pub(crate) struct DialogProbes {
@@ -49,10 +56,13 @@ fn confirmed_dialogs(record: &Record, now: Instant) -> Vec<Dialog> {
     let Ok(state) = read_state(&record.state) else {
         return Vec::new();
     };
+
     let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
     let dialogs = call.legs().map(|(_, leg)| leg.dialog());
-    let confirmed = dialogs.filter(|dialog| dialog.stage == DialogState::Confirmed);
-    confirmed.cloned().collect()
+    dialogs
+        .filter(|dialog| dialog.stage == DialogState::Confirmed)
+        .cloned()
+        .collect()
 }
 
 impl DialogProbes {
@@ -88,31 +98,44 @@ impl DialogProbes {
         let Ok(parsed) = Message::parse(bytes.clone()) else {
             return;
         };
+
         let Some(status) = parsed.status() else {
             self.queue.retain(|(queued, _)| *queued != key);
-            self.finish(cx, key, true, now);
+            self.finish(cx, key, Verdict::Confirmed, now);
             return cx.cluster.route(key, None, message, now);
         };
-        let Some(probe) = self.running.get_mut(&key).filter(|_| status >= 200) else {
+        if status < 200 {
+            return;
+        }
+        let Some(probe) = self.running.get_mut(&key) else {
             return;
         };
-        let mut branches = probe.requests.iter().map(|request| &*request.branch);
-        let Some(index) = branches.position(|branch| Some(branch) == parsed.branch()) else {
+
+        let Some(index) = probe
+            .requests
+            .iter()
+            .map(|request| &*request.branch)
+            .position(|branch| Some(branch) == parsed.branch())
+        else {
             return;
         };
+
         probe.requests.swap_remove(index);
         probe.undecided = probe.undecided.saturating_sub(1);
         // RFC 5057 5.1 lists the responses that end a dialog. A proxy sends 503 if it cannot reach
         // the endpoint. Any other response, such as 500 for an old CSeq, comes from the dialog.
-        let denied = matches!(status, 404 | 408 | 410 | 416 | 481..=485 | 502 | 503 | 604);
-        if !denied || probe.undecided == 0 {
-            self.finish(cx, key, !denied, now);
+        let is_denied = matches!(status, 404 | 408 | 410 | 416 | 481..=485 | 502 | 503 | 604);
+        if !is_denied {
+            self.finish(cx, key, Verdict::Confirmed, now);
+        } else if probe.undecided == 0 {
+            self.finish(cx, key, Verdict::Unconfirmed, now);
         }
     }
 
-    fn finish(&mut self, cx: &mut ShardContext, key: CallId, confirmed: bool, now: Instant) {
+    fn finish(&mut self, cx: &mut ShardContext, key: CallId, verdict: Verdict, now: Instant) {
         self.running.remove(&key);
-        cx.cluster.end_probe(key, confirmed, now);
+        cx.cluster
+            .end_probe(key, verdict == Verdict::Confirmed, now);
     }
 
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
@@ -129,15 +152,18 @@ impl DialogProbes {
             }
             self.next_start = (!self.queue.is_empty()).then(|| now + REFRESH_PACE);
         }
+
         while let Some(&(at, key)) = self.deadlines.first().filter(|(at, _)| *at <= now) {
             self.deadlines.remove(&(at, key));
             let Some(probe) = self.running.get_mut(&key) else {
                 continue;
             };
+
             if now >= probe.give_up_at {
-                self.finish(cx, key, false, now);
+                self.finish(cx, key, Verdict::Unconfirmed, now);
                 continue;
             }
+
             let mut next = probe.give_up_at;
             for request in &mut probe.requests {
                 let Request {
@@ -158,8 +184,11 @@ fn send_options(
     now: Instant,
 ) -> Option<Request> {
     let flows = cx.flows(key);
-    let out_flow = flows.reconnect_to(dialog).flow();
-    let out_flow = out_flow.or_else(|| flows.dialog_flow(dialog))?;
+    let out_flow = flows
+        .reconnect_to(dialog)
+        .flow()
+        .or_else(|| flows.dialog_flow(dialog))?;
+
     let branch = cx.ids.seal_branch(key, &dialog.call_id);
     let (flow, bytes) = request_in(dialog, Method::Options, &out_flow, &branch)?;
     let transaction = cx.sender().start_request(Some(key), &flow, bytes, now);

@@ -27,7 +27,7 @@ impl Duties {
             pings: OptionsPings::default(),
             trunks: Trunks::new(cx),
             schedules: Schedules::new(cx),
-            startup: StartupHold(joined_by),
+            startup: StartupHold { until: joined_by },
         }
     }
 
@@ -41,7 +41,7 @@ impl Duties {
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         earliest([
-            self.startup.0,
+            self.startup.until,
             self.pings.next_deadline(),
             self.trunks.next_deadline(),
             self.schedules.next_deadline(),
@@ -50,7 +50,7 @@ impl Duties {
 
     /// Runs the duties that are due.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        if self.startup.0.is_some() {
+        if self.startup.until.is_some() {
             self.reassign(cx, now);
         }
         self.pings.on_timeout(cx, now);
@@ -75,26 +75,33 @@ impl Duties {
 
     /// Returns the status of each duty.
     pub(crate) fn describe(&self, cx: &ShardContext, now: Instant) -> Vec<DutySummary> {
-        let mut lines = self.schedules.describe(cx, now);
+        let mut summaries = self.schedules.describe(cx, now);
         for (index, peer) in cx.peers.all().enumerate() {
             let rules = peer.rules;
             let position = cx.ids.position(&rules.name);
-            if self.startup.0.is_some() || !cx.node.is_first_at(position) {
+            if self.startup.until.is_some() || !cx.node.is_first_at(position) {
                 continue;
             }
+
             let new = |kind| DutySummary::new(kind, &rules.name);
-            let pinged = rules.options_interval.map(|_| new(DutyKind::Options));
-            let pinged = pinged.map(|line| self.pings.describe((index, peer.down), line, now));
-            let registered = rules.register.as_ref().map(|_| new(DutyKind::Register));
-            let registered = registered.map(|line| self.trunks.describe(index, line, now));
-            for mut line in pinged.into_iter().chain(registered) {
+            let pinged = rules
+                .options_interval
+                .map(|_| new(DutyKind::Options))
+                .map(|summary| self.pings.describe(index, peer.down, summary, now));
+            let registered = rules
+                .register
+                .as_ref()
+                .map(|_| new(DutyKind::Register))
+                .map(|summary| self.trunks.describe(index, summary, now));
+
+            for mut summary in pinged.into_iter().chain(registered) {
                 if peer.addresses.is_empty() {
-                    line =
-                        line.unscheduled(DutyState::Failed, "DNS returned no address for the peer");
+                    summary = summary
+                        .unscheduled(DutyState::Failed, "DNS returned no address for the peer");
                 }
-                lines.push(line);
+                summaries.push(summary);
             }
         }
-        lines
+        summaries
     }
 }

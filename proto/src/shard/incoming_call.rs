@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::call_state::{ActiveCall, IndexEntry, PendingSetup, SendBudget, SourceHash};
-use super::calls::CallTable;
+use super::calls::{CallTable, DeniedCall};
 use super::context::ShardContext;
 use crate::io::Step;
 use callring_app::{AnyApp, Source};
@@ -54,54 +54,74 @@ pub(crate) fn create(
     initial: InitialInvite,
     now: Instant,
 ) -> Option<(CallId, Box<ActiveCall>)> {
-    let (invite, flow) = (&initial.invite, &initial.flow);
+    let invite = &initial.invite;
+    let flow = &initial.flow;
     let selected = select_app(cx, invite, flow)?;
+
     let is_unverified =
         selected.user.is_none() && cx.apps.is_unverified(invite, cx.peers.source_of(flow));
     if is_unverified && let Err(label) = cx.admission().admit_unverified(invite, flow, now) {
         cx.reject_unavailable(invite, flow, label);
         return None;
     }
+
     let authenticated = selected.nonce_hash.is_some();
     cx.stats.offered += 1;
     let call_id = invite.call_id();
     let position = cx.ids.position(call_id);
     let nonce = cx.ids.random_nonce();
-    let known = (&cx.apps, &cx.peers);
-    let traced = cx.tracer.traces(known, position, (invite, flow));
+    let traced = cx
+        .tracer
+        .traces(&cx.apps, &cx.peers, position, invite, flow);
     let key = CallId { position, nonce }.traced(traced);
+
     let reservation = reservation_for(cx, key, &initial, selected.nonce_hash);
     if cx.cluster.is_merged_here(&reservation) {
         reject_duplicate(cx, invite, flow, authenticated);
         return None;
     }
+
     let source = calls.source_hash(flow.remote.ip());
-    let full = cx.is_legless_limit_reached(calls.legless()) && selected.app.lingers();
-    let full = full.then_some("legless_calls");
-    let full = full.or_else(|| rejection_reason(cx, (calls, source), &reservation, &initial));
-    if let Some(reason) = full {
+    let exceeded_limit = if cx.is_legless_limit_reached(calls.legless()) && selected.app.lingers() {
+        Some("legless_calls")
+    } else {
+        rejection_reason(cx, calls, source, &reservation, &initial)
+    };
+    if let Some(reason) = exceeded_limit {
         cx.reject_unavailable(invite, flow, reason);
         return None;
     }
+
     let tag = cx.ids.seal_tag(key, call_id);
-    let end = if cx.cluster.has_other_arbiters(position) {
+    let fallback = if cx.cluster.has_other_arbiters(position) {
         encode_fallback(invite, flow, &tag)
     } else {
         Bytes::new()
     };
+
     if traced {
         let app = selected.app.name().to_owned();
         cx.trace_step(key, Step::Born { app });
     }
     cx.cluster.register_call(key, now);
-    cx.cluster
-        .reserve_invite(Reservation { end, ..reservation }, now);
+    cx.cluster.reserve_invite(
+        Reservation {
+            end: fallback,
+            ..reservation
+        },
+        now,
+    );
+
     let setup = PendingSetup {
         invite: Some((flow.clone(), invite.bytes().clone())),
         authenticated,
         ..PendingSetup::default()
     };
-    let budget = SendBudget::of(cx, invite, flow).filter(|_| selected.user.is_none());
+    let budget = if selected.user.is_none() {
+        SendBudget::of(cx, invite, flow)
+    } else {
+        None
+    };
     let sip = SipCall::incoming(initial.invite, flow, &tag, now);
     let mut call = Box::new(ActiveCall::new(sip, selected.app, &cx.apps, now));
     if call.accounting.cdr.is_some()
@@ -109,6 +129,7 @@ pub(crate) fn create(
     {
         call.accounting.on_peer(call.sip.first_name(), peer);
     }
+
     call.early = selected.early;
     call.send_budget = budget;
     let first = call.sip.first_name();
@@ -124,8 +145,9 @@ fn reservation_for(
     initial: &InitialInvite,
     nonce_hash: Option<u64>,
 ) -> Reservation {
-    let (sealer, invite) = (&cx.ids.sealer, &initial.invite);
-    let low = |hash: u128| u64::try_from(hash & u128::from(u64::MAX)).unwrap_or_default();
+    let sealer = &cx.ids.sealer;
+    let invite = &initial.invite;
+    let low_bits = |hash: u128| u64::try_from(hash & u128::from(u64::MAX)).unwrap_or_default();
     let attempt = sealer.fingerprint(&[
         b"attempt",
         invite.call_id().as_bytes(),
@@ -133,11 +155,12 @@ fn reservation_for(
         &invite.cseq_number().to_be_bytes(),
     ]);
     let target = [b"target".as_slice(), invite.request_uri().as_bytes()];
+
     Reservation {
         key,
         transaction: cx.ids.transaction_hash(&initial.transaction),
-        attempt: nonce_hash.unwrap_or(low(attempt)),
-        target: nonce_hash.map_or_else(|| low(sealer.fingerprint(&target)), |_| AUTHENTICATED),
+        attempt: nonce_hash.unwrap_or(low_bits(attempt)),
+        target: nonce_hash.map_or_else(|| low_bits(sealer.fingerprint(&target)), |_| AUTHENTICATED),
         instead: initial.replaces,
         end: Bytes::new(),
     }
@@ -174,27 +197,32 @@ pub(crate) fn select_app(
     if !cx.authenticator().ensure_credentials(request, flow) {
         return None;
     }
+
     let (auth, user) = cx.authenticator().authenticate(request, flow);
     let source = Source {
         user: user.as_deref(),
         ..cx.peers.source_of(flow)
     };
+
     let choose = || {
-        let (apps, sealer) = (&cx.apps, &cx.ids.sealer);
+        let apps = &cx.apps;
+        let sealer = &cx.ids.sealer;
         if cx
             .auth
             .is_impersonating(apps, sealer, request, flow, source)
         {
             return Err((403, Some(Reason::Forbidden)));
         }
-        let chosen = cx.apps.choose(request, source);
-        let chosen = chosen.map_err(|status| (status, None));
-        chosen.map(|(app, early)| (Arc::clone(app), early))
+        match cx.apps.choose(request, source) {
+            Ok((app, early)) => Ok((Arc::clone(app), early)),
+            Err(status) => Err((status, None)),
+        }
     };
     let chosen = catch_unwind(AssertUnwindSafe(choose)).unwrap_or_else(|_| {
         tracing::error!("panic while choosing an application; rejecting the call with 500");
         Err((500, Some(Reason::ApplicationFailed)))
     });
+
     let nonce_hash = match auth {
         AuthResult::Known { nonce, .. } => Some(nonce),
         _ => None,
@@ -208,8 +236,8 @@ pub(crate) fn select_app(
         }),
         Err((401, _)) if cx.authenticator().challenge(request, flow, &auth) => None,
         Err((status, Some(reason))) => {
-            let mut admission = cx.admission();
-            admission.log_rejection_as(request, flow, status, ("not_served", reason));
+            cx.admission()
+                .log_rejection_as(request, flow, status, "not_served", reason);
             cx.sender().respond(request, flow, status);
             None
         }
@@ -223,11 +251,13 @@ pub(crate) fn select_app(
 /// Returns the counter label of the limit that prevents this call, if any.
 fn rejection_reason(
     cx: &mut ShardContext,
-    (calls, source): (&CallTable, SourceHash),
+    calls: &CallTable,
+    source: SourceHash,
     reservation: &Reservation,
     initial: &InitialInvite,
 ) -> Option<&'static str> {
-    let (cluster, policy) = (&cx.cluster, &cx.policy);
+    let cluster = &cx.cluster;
+    let policy = &cx.policy;
     if calls.at_position(reservation.key.position) >= policy.calls_per_position {
         Some("calls_per_position")
     } else if policy.alone == AlonePolicy::Refuse && cluster.is_alone(reservation.key) {
@@ -238,27 +268,31 @@ fn rejection_reason(
         Some("gate")
     } else {
         let InitialInvite { flow, invite, .. } = initial;
-        let crowded = cluster.held_total() >= HELD_OUTPUTS_MAX / 4 * 3;
-        let counted = calls.counted(source);
-        let gate = (crowded && cx.sources.is_heavy(flow)).then_some("gate");
-        gate.or(calls.exceeded_setup_limit(source))
-            .or_else(|| cx.admission().check_capacity(flow, invite, counted))
+        let is_gate_crowded = cluster.held_total() >= HELD_OUTPUTS_MAX / 4 * 3;
+        if is_gate_crowded && cx.sources.is_heavy(flow) {
+            return Some("gate");
+        }
+
+        let load = calls.load(source);
+        calls
+            .exceeded_setup_limit(source)
+            .or_else(|| cx.admission().check_capacity(flow, invite, load))
     }
 }
 
 /// Forwards the requests of a denied call to the call that won, or rejects a merged INVITE.
 pub(crate) fn forward_to_winner(
     cx: &mut ShardContext,
-    (setup, transaction): (PendingSetup, Option<TransactionKey>),
+    denied: DeniedCall,
     result: ReservationResult,
     now: Instant,
 ) {
+    let DeniedCall { setup, transaction } = denied;
     match result {
         ReservationResult::Taken { key, owner } => {
             if let (Some(transaction), Some(invite)) = (transaction, setup.invite) {
                 let hash = cx.ids.transaction_hash(&transaction);
-                let cluster = &mut cx.cluster;
-                cluster.route_invite(hash, (key, owner), invite, now);
+                cx.cluster.route_invite(hash, (key, owner), invite, now);
             }
             for (flow, bytes) in setup.buffered {
                 let message = wire::RelayPayload::Sip { flow, bytes };
@@ -277,12 +311,12 @@ pub(crate) fn forward_to_winner(
 }
 
 /// Sends the fallback response of a call whose owner failed before the call had a record.
-pub(crate) fn send_fallback(cx: &mut ShardContext, key: CallId, end: &[u8]) {
-    if let Ok(FallbackResponse { flow, bytes }) = postcard::from_bytes(end) {
+pub(crate) fn send_fallback(cx: &mut ShardContext, key: CallId, fallback: &[u8]) {
+    if let Ok(FallbackResponse { flow, bytes }) = postcard::from_bytes(fallback) {
         // The response has the request's method, Call-ID and parties.
         if let Ok(response) = Message::parse(bytes.clone()) {
-            let mut admission = cx.admission();
-            admission.report_rejection(&response, &flow, 500, Reason::OwnerFailed);
+            cx.admission()
+                .report_rejection(&response, &flow, 500, Reason::OwnerFailed);
         }
         cx.sender().send_sip(Some(key), flow, bytes);
     }
@@ -293,16 +327,21 @@ pub(crate) fn send_fallback(cx: &mut ShardContext, key: CallId, end: &[u8]) {
 pub(crate) fn reject_held(
     cx: &mut ShardContext,
     key: CallId,
-    (setup, has_responded): (&PendingSetup, bool),
-    end: &[u8],
+    setup: &PendingSetup,
+    has_responded: bool,
+    fallback: &[u8],
 ) {
     let me = cx.node.me().node;
     let may_wait = has_responded || cx.cluster.is_early(key);
-    let is_due =
-        |FallbackResponse { flow, .. }| flow.ingress == me && (may_wait || flow.is_stream());
+    let is_due = |response: FallbackResponse| {
+        response.flow.ingress == me && (may_wait || response.flow.is_stream())
+    };
+
     match &setup.invite {
         // The caller may know the To tag, and gets the same response as from the arbiters.
-        None if postcard::from_bytes(end).is_ok_and(is_due) => send_fallback(cx, key, end),
+        None if postcard::from_bytes(fallback).is_ok_and(is_due) => {
+            send_fallback(cx, key, fallback)
+        }
         Some((flow, bytes)) if flow.ingress == me && flow.is_stream() => {
             if let Ok(invite) = Message::parse(bytes.clone()) {
                 cx.reject_unavailable(&invite, flow, "cut_off");

@@ -37,6 +37,21 @@ struct Rejection {
     sent: u8,
 }
 
+/// A BYE that has been built, and not sent yet.
+pub(crate) struct PreparedBye {
+    flow: Flow,
+    branch: Box<str>,
+    request: Bytes,
+}
+
+/// What follows if the UA rejects the CSeq of a BYE.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnOutOfOrder {
+    /// The BYE is repeated with a higher number.
+    Repeat,
+    GiveUp,
+}
+
 /// The BYE transaction that ends one unwanted dialog.
 struct OrphanBye {
     key: CallId,
@@ -50,6 +65,13 @@ struct OrphanBye {
     digest: Option<DigestClient>,
     /// The dialog, if the BYE is to be repeated when the UA rejects its CSeq.
     repeatable: Option<Box<Dialog>>,
+}
+
+/// Identifies a dialog among those of this node.
+#[derive(Clone, Copy)]
+struct DialogId<'a> {
+    call_id: &'a str,
+    peer_tag: &'a str,
 }
 
 /// Returns whether a UA has rejected a BYE as out of order (RFC 3261 12.2.2).
@@ -69,6 +91,7 @@ impl OrphanBye {
             let peer = cx.peers.source(self.flow.remote.ip());
             self.digest = cx.apps.login(peer).map(DigestClient::new);
         }
+
         let Some(digest) = &mut self.digest else {
             return;
         };
@@ -78,13 +101,17 @@ impl OrphanBye {
         if digest.hear(challenge) != ChallengeOutcome::Asked {
             return;
         }
+
         let branch = bye_branch(cx, self.key, &self.call_id);
         let Some(request) = bye_with_credentials(&bye, &self.flow, &branch, digest) else {
             return;
         };
-        let (key, flow) = (Some(self.key), &self.flow);
+
+        let key = Some(self.key);
+        let flow = &self.flow;
         self.transaction = cx.sender().start_request(key, flow, request.clone(), now);
-        (self.request, self.branch) = (request, branch);
+        self.request = request;
+        self.branch = branch;
     }
 }
 
@@ -107,9 +134,9 @@ impl OrphanDialogs {
     }
 
     fn update_deadline(&mut self) {
-        let deadline = |one: &OrphanBye| one.transaction.next_deadline();
-        self.pending.retain(|one| deadline(one).is_some());
-        let rejection = self.rejections.front().map(|one| one.at);
+        let deadline = |bye: &OrphanBye| bye.transaction.next_deadline();
+        self.pending.retain(|bye| deadline(bye).is_some());
+        let rejection = self.rejections.front().map(|rejection| rejection.at);
         self.next = self
             .pending
             .iter()
@@ -127,25 +154,23 @@ impl OrphanDialogs {
         flow: Flow,
         now: Instant,
     ) {
-        self.send_rejection(
-            cx,
-            Rejection {
-                at: now,
-                invite,
-                flow,
-                sent: 0,
-            },
-            now,
-        );
+        let rejection = Rejection {
+            at: now,
+            invite,
+            flow,
+            sent: 0,
+        };
+        self.send_rejection(cx, rejection, now);
         self.update_deadline();
     }
 
-    fn send_rejection(&mut self, cx: &mut ShardContext, mut one: Rejection, now: Instant) {
-        cx.sender().respond(&one.invite, &one.flow, 491);
-        (one.at, one.sent) = (now + T1, one.sent + 1);
+    fn send_rejection(&mut self, cx: &mut ShardContext, mut rejection: Rejection, now: Instant) {
+        cx.sender().respond(&rejection.invite, &rejection.flow, 491);
+        rejection.at = now + T1;
+        rejection.sent = rejection.sent + 1;
         let has_room = self.rejections.len() < ORPHAN_BYES_MAX;
-        if one.sent < REJECTION_COPIES && !one.flow.is_stream() && has_room {
-            self.rejections.push_back(one);
+        if rejection.sent < REJECTION_COPIES && !rejection.flow.is_stream() && has_room {
+            self.rejections.push_back(rejection);
         }
     }
 
@@ -158,44 +183,53 @@ impl OrphanDialogs {
         response: &Message,
         now: Instant,
     ) {
-        let Some((out_flow, branch, bye)) = Self::ack(cx, key, flow, response) else {
+        let Some(bye) = Self::ack(cx, key, flow, response) else {
             return cx.sender().on_late_response(key, flow, response);
         };
+
         cx.stats.rejected.count("orphan_2xx");
         let to_tag = response.to_tag().unwrap_or_default();
         self.send_bye(
             cx,
             key,
-            [response.call_id(), to_tag, &branch],
-            (out_flow, bye, None),
+            DialogId {
+                call_id: response.call_id(),
+                peer_tag: to_tag,
+            },
+            bye,
+            None,
             now,
         );
     }
 
-    /// Acknowledges a 2xx to an INVITE that has no transaction here. Returns the flow, the branch
-    /// and the BYE that would end its dialog, or `None` for any other response.
+    /// Acknowledges a 2xx to an INVITE that has no transaction here. Returns the BYE that would end
+    /// its dialog, or `None` for any other response.
     pub(crate) fn ack(
         cx: &mut ShardContext,
         key: CallId,
         flow: &Flow,
         response: &Message,
-    ) -> Option<(Flow, Box<str>, Bytes)> {
+    ) -> Option<PreparedBye> {
         let mut out_flow = cx.flows(key).reply_path(flow)?;
         let call_id = response.call_id();
-        let (ack, bye) = (
-            cx.ids.seal_branch(key, call_id),
-            bye_branch(cx, key, call_id),
-        );
-        let requests = ack_and_bye(response, &out_flow, [&ack, &bye])?;
+        let ack_branch = cx.ids.seal_branch(key, call_id);
+        let branch = bye_branch(cx, key, call_id);
+        let requests = ack_and_bye(response, &out_flow, [&ack_branch, &branch])?;
+
         if !out_flow.is_stream() {
             // SIP.md S6: only a route leads to the cluster's own listeners.
             let is_routed = response.header(HeaderName::RecordRoute).is_some();
             let is_foreign = |hop: &_| is_routed || !cx.flows(key).is_own_listener(*hop);
             out_flow.remote = requests.next_hop.filter(is_foreign).unwrap_or(flow.remote);
         }
+
         cx.sender()
             .send_sip(Some(key), out_flow.clone(), requests.ack);
-        Some((out_flow, bye, requests.bye))
+        Some(PreparedBye {
+            flow: out_flow,
+            branch,
+            request: requests.bye,
+        })
     }
 
     /// Ends a dialog that a superseded owner created (PROTOCOL.md rule 29).
@@ -206,7 +240,7 @@ impl OrphanDialogs {
         dialog: &Dialog,
         now: Instant,
     ) {
-        self.send_bye_in(cx, key, (dialog, true), now);
+        self.send_bye_in(cx, key, dialog, OnOutOfOrder::Repeat, now);
     }
 
     /// Ends a dialog in which an earlier BYE has failed.
@@ -218,7 +252,7 @@ impl OrphanDialogs {
         now: Instant,
     ) {
         dialog.local_seq = dialog.local_seq.saturating_add(CSEQ_SKIPPED);
-        self.send_bye_in(cx, key, (&dialog, false), now);
+        self.send_bye_in(cx, key, &dialog, OnOutOfOrder::GiveUp, now);
     }
 
     /// Ends the dialog of a leg if `response` shows that another owner has overtaken its BYE.
@@ -226,7 +260,8 @@ impl OrphanDialogs {
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
-        (dialog, response): (&Dialog, &Message),
+        dialog: &Dialog,
+        response: &Message,
         now: Instant,
     ) {
         if is_out_of_order(response) {
@@ -238,17 +273,30 @@ impl OrphanDialogs {
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
-        (dialog, may_repeat): (&Dialog, bool),
+        dialog: &Dialog,
+        on_out_of_order: OnOutOfOrder,
         now: Instant,
     ) {
         let branch = bye_branch(cx, key, &dialog.call_id);
         let out_flow = cx.flows(key).dialog_flow(dialog);
-        if let Some((flow, bye)) = out_flow.and_then(|out_flow| bye_in(dialog, &out_flow, &branch))
-        {
-            let names = [dialog.call_id.as_str(), &dialog.remote_tag, &branch];
-            let repeatable = may_repeat.then(|| Box::new(dialog.clone()));
-            self.send_bye(cx, key, names, (flow, bye, repeatable), now);
-        }
+        let Some((flow, request)) =
+            out_flow.and_then(|out_flow| bye_in(dialog, &out_flow, &branch))
+        else {
+            return;
+        };
+
+        let id = DialogId {
+            call_id: &dialog.call_id,
+            peer_tag: &dialog.remote_tag,
+        };
+        let bye = PreparedBye {
+            flow,
+            branch,
+            request,
+        };
+        let repeatable =
+            (on_out_of_order == OnOutOfOrder::Repeat).then(|| Box::new(dialog.clone()));
+        self.send_bye(cx, key, id, bye, repeatable, now);
     }
 
     /// Sends a BYE, unless one is already pending in that dialog.
@@ -256,24 +304,32 @@ impl OrphanDialogs {
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
-        [call_id, peer_tag, branch]: [&str; 3],
-        (flow, request, repeatable): (Flow, Bytes, Option<Box<Dialog>>),
+        id: DialogId<'_>,
+        bye: PreparedBye,
+        repeatable: Option<Box<Dialog>>,
         now: Instant,
     ) {
-        let same = |one: &OrphanBye| {
-            *one.call_id == *call_id && one.peer_tag.eq_ignore_ascii_case(peer_tag)
+        let is_same_dialog = |pending: &OrphanBye| {
+            *pending.call_id == *id.call_id && pending.peer_tag.eq_ignore_ascii_case(id.peer_tag)
         };
-        if self.pending.iter().any(same) {
+        if self.pending.iter().any(is_same_dialog) {
             return;
         }
-        let mut sender = cx.sender();
-        let transaction = sender.start_request(Some(key), &flow, request.clone(), now);
+
+        let PreparedBye {
+            flow,
+            branch,
+            request,
+        } = bye;
+        let transaction = cx
+            .sender()
+            .start_request(Some(key), &flow, request.clone(), now);
         if self.len() < ORPHAN_BYES_MAX {
             self.pending.push(OrphanBye {
                 key,
-                call_id: call_id.into(),
-                peer_tag: peer_tag.into(),
-                branch: branch.into(),
+                call_id: id.call_id.into(),
+                peer_tag: id.peer_tag.into(),
+                branch,
                 flow,
                 request,
                 transaction,
@@ -286,21 +342,28 @@ impl OrphanDialogs {
 
     /// Handles a response to one of these BYEs.
     pub(crate) fn on_response(&mut self, cx: &mut ShardContext, response: &Message, now: Instant) {
-        let mut pending = self.pending.iter_mut();
-        let Some(one) = pending.find(|one| Some(&*one.branch) == response.branch()) else {
+        let Some(bye) = self
+            .pending
+            .iter_mut()
+            .find(|bye| Some(&*bye.branch) == response.branch())
+        else {
             return;
         };
+
         let status = response.status().unwrap_or_default();
         let mut actions = Vec::new();
-        one.transaction.on_response(status, now, &mut actions);
+        bye.transaction.on_response(status, now, &mut actions);
         if actions.contains(&Action::Deliver) && matches!(status, 401 | 407) {
-            one.retry_with_credentials(cx, response, now);
-        } else if let Some(dialog) = one.repeatable.take_if(|_| is_out_of_order(response)) {
-            let key = one.key;
+            bye.retry_with_credentials(cx, response, now);
+        } else if is_out_of_order(response)
+            && let Some(dialog) = bye.repeatable.take()
+        {
+            let key = bye.key;
             self.pending
-                .retain(|one| Some(&*one.branch) != response.branch());
+                .retain(|bye| Some(&*bye.branch) != response.branch());
             self.end_again(cx, key, *dialog, now);
         }
+
         self.update_deadline();
     }
 
@@ -309,12 +372,16 @@ impl OrphanDialogs {
         if self.next.is_none_or(|at| at > now) {
             return;
         }
-        while let Some(one) = self.rejections.pop_front_if(|one| one.at <= now) {
-            self.send_rejection(cx, one, now);
+
+        while let Some(rejection) = self
+            .rejections
+            .pop_front_if(|rejection| rejection.at <= now)
+        {
+            self.send_rejection(cx, rejection, now);
         }
-        for one in &mut self.pending {
+        for bye in &mut self.pending {
             cx.sender()
-                .retransmit(Some(one.key), &one.flow, &mut one.transaction, now);
+                .retransmit(Some(bye.key), &bye.flow, &mut bye.transaction, now);
         }
         self.update_deadline();
     }

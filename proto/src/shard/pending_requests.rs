@@ -53,6 +53,7 @@ impl PendingRequests {
         let Some((op, _)) = self.0.remove(&request_id) else {
             return;
         };
+
         if let PendingOp::Signal(key) | PendingOp::OriginateOnce(key) = op {
             // Stop resubmitting the signal: a successor would treat it as a new one.
             let requester = (cx.node.me(), cx.node.shard, request_id);
@@ -69,17 +70,25 @@ impl PendingRequests {
     /// Handles the outcome of a signal that this shard sent.
     pub(crate) fn on_signal_answer(&mut self, cx: &mut ShardContext, answer: SignalAnswer) {
         if let Some(&(PendingOp::OriginateOnce(key), _)) = self.0.get(&answer.ask) {
-            let begun = originate::outcome(answer.refusal).map(|new| (key, new));
+            let begun = originate::outcome(answer.refusal).map(|is_new| (key, is_new));
             return self.respond(cx, answer.ask, ControlResponse::BegunOnce(begun));
         }
-        let accepted = answer.refusal.map(SignalError::said).map_or(Ok(()), Err);
+
+        let accepted = match answer.refusal {
+            Some(text) => Err(SignalError::said(text)),
+            None => Ok(()),
+        };
         self.respond(cx, answer.ask, ControlResponse::Signal(accepted));
     }
 
     /// Fails the requests that have timed out.
     pub(crate) fn expire(&mut self, cx: &mut ShardContext, now: Instant) {
-        let expired = self.0.iter().filter(|(_, (_, until))| *until <= now);
-        let expired: Vec<_> = expired.map(|(id, (op, _))| (*id, *op)).collect();
+        let expired: Vec<_> = self
+            .0
+            .iter()
+            .filter(|(_, (_, until))| *until <= now)
+            .map(|(id, (op, _))| (*id, *op))
+            .collect();
         for (request_id, op) in expired {
             let response = match op {
                 PendingOp::Signal(_) => ControlResponse::Signal(Err(SignalError::NoOwner)),
@@ -96,10 +105,18 @@ impl PendingRequests {
     pub(crate) fn reply(
         &mut self,
         cx: &mut ShardContext,
-        (member, shard, ask): Requester,
+        requester: Requester,
         refusal: Option<String>,
     ) {
-        let answer = SignalAnswer { ask, refusal };
+        let Requester {
+            member,
+            shard,
+            request_id,
+        } = requester;
+        let answer = SignalAnswer {
+            ask: request_id,
+            refusal,
+        };
         if member == cx.node.me() && shard == cx.node.shard {
             self.on_signal_answer(cx, answer);
         } else {

@@ -8,23 +8,27 @@ use callring_cluster::cold_start::ColdStartState;
 
 const RECHECK: Duration = Duration::from_millis(200);
 
-/// The deadline of the start-up hold, or `None` once the hold has ended.
-pub(crate) struct StartupHold(pub(crate) Option<Instant>);
+/// Holds SIP back at start-up.
+pub(crate) struct StartupHold {
+    /// The deadline of the hold, or `None` once it has ended.
+    pub(crate) until: Option<Instant>,
+}
 
 impl StartupHold {
     /// Returns whether SIP must still be dropped. Senders retransmit (RFC 3261 17.1.1.2), and by
     /// then the other members can be queried.
     pub(crate) fn is_active(&mut self, cx: &ShardContext, now: Instant) -> bool {
-        let Some(until) = self.0 else {
+        let Some(until) = self.until else {
             return false;
         };
-        if cx.node.view.live().any(|one| one.meta.night.waits()) {
+
+        if cx.node.view.live().any(|member| member.meta.night.waits()) {
             // Any call may be in that member's store (PROTOCOL.md rule 31).
-            self.0 = Some(until.max(now + RECHECK));
+            self.until = Some(until.max(now + RECHECK));
         } else if now >= until || has_joined(cx) {
-            self.0 = None;
+            self.until = None;
         }
-        self.0.is_some()
+        self.until.is_some()
     }
 }
 
@@ -33,8 +37,13 @@ impl StartupHold {
 /// looked up elsewhere.
 fn has_joined(cx: &ShardContext) -> bool {
     let me = cx.node.me();
-    let live = cx.node.view.live();
-    let mut others = live.filter(|member| member.id != me).peekable();
+    let mut others = cx
+        .node
+        .view
+        .live()
+        .filter(|member| member.id != me)
+        .peekable();
+
     // A node with a store has already waited for the others.
     let own = cx.node.view.member(me);
     let has_waited = own.is_some_and(|own| own.meta.night != ColdStartState::None);

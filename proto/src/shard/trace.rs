@@ -30,35 +30,40 @@ impl Tracer {
         let Some(rules) = &self.rules else {
             return false;
         };
-        let names = |number: &String| uris.iter().any(|uri| uri.contains(number.as_str()));
-        position.checked_rem(rules.one_in.into()) == Some(0) || rules.numbers.iter().any(names)
+        let is_in_uris = |number: &String| uris.iter().any(|uri| uri.contains(number.as_str()));
+        position.checked_rem(rules.one_in.into()) == Some(0) || rules.numbers.iter().any(is_in_uris)
     }
 
     /// Returns whether a message matches the rules by its own content or by its remote peer.
     pub(crate) fn traces(
         &self,
-        (apps, peers): (&Apps, &PeerTable),
+        apps: &Apps,
+        peers: &PeerTable,
         position: u64,
-        (message, flow): (&Message, &Flow),
+        message: &Message,
+        flow: &Flow,
     ) -> bool {
         let Some(rules) = self.rules.as_ref().filter(|rules| !rules.is_empty()) else {
             return false;
         };
+
         let ends = [message.from(), message.to()];
         let [from, to] = ends.map(|end| end.map_or("", |end| end.uri.as_str()));
-        let matches = |peer: Option<&str>| rules.peers.iter().any(|one| Some(&**one) == peer);
+        let matches = |peer: Option<&str>| rules.peers.iter().any(|traced| Some(&**traced) == peer);
         let of_peer = || {
             matches(apps.peer(peers.source_of(flow))) || matches(peers.peer_at(flow.remote.ip()))
         };
+
         self.matches_trace_rules(position, &[from, to, message.request_uri()])
-            || !rules.peers.is_empty() && of_peer()
+            || (!rules.peers.is_empty() && of_peer())
     }
 
     /// Returns the call of a traced message. The nonce is 0 if the message has no sealed tag of
     /// ours.
     pub(crate) fn traced(
         &self,
-        peers: (&Apps, &PeerTable),
+        apps: &Apps,
+        peers: &PeerTable,
         sealer: &Sealer,
         message: &Message,
         flow: &Flow,
@@ -66,26 +71,31 @@ impl Tracer {
         let call_id = message.call_id().as_bytes();
         let tags = [message.to_tag(), message.from_tag()].into_iter().flatten();
         let mut sealed = tags.filter_map(|tag| sealer.open_tag(call_id, tag));
+
         let bare = || CallId {
             position: sealer.position(call_id),
             nonce: 0,
         };
         let key = sealed.next().map_or_else(bare, |locator| locator.call);
-        (self.is_fully_traced(key) || self.traces(peers, key.position, (message, flow)))
-            .then_some(key)
+        let is_traced =
+            self.is_fully_traced(key) || self.traces(apps, peers, key.position, message, flow);
+        is_traced.then_some(key)
     }
 
     /// Returns whether every step of the call is traced.
     pub(crate) fn is_fully_traced(&self, key: CallId) -> bool {
         let rules = self.rules.as_ref();
-        rules.is_some_and(|rules| key.is_traced() && !rules.is_empty() || rules.keys.contains(&key))
+        rules.is_some_and(|rules| {
+            (key.is_traced() && !rules.is_empty()) || rules.keys.contains(&key)
+        })
     }
 }
 
 /// Builds the trace event for a message's Reason header field, if it has one.
 pub(crate) fn reason_step(message: &Message, flow: &Flow) -> Option<Step> {
     let reason = message.header_named("Reason")?;
-    let (remote, text) = (flow.remote, reason.chars().take(REASON_CHARS).collect());
+    let remote = flow.remote;
+    let text = reason.chars().take(REASON_CHARS).collect();
     Some(Step::Reason { remote, text })
 }
 
@@ -98,7 +108,9 @@ pub(crate) fn released_step(
     held: Duration,
 ) -> Step {
     let (version, members) = cluster.acknowledgements(key);
-    let names = members.iter().map(|one| view.name(one.node).to_string());
+    let names = members
+        .iter()
+        .map(|member| view.name(member.node).to_string());
     Step::Released {
         what: output.description().to_owned(),
         held_us: micros(held),

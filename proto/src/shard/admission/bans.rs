@@ -42,8 +42,9 @@ impl BanList {
     pub(super) fn lookup(&mut self, address: IpAddr, now: Instant) -> Option<BanStatus> {
         self.expire(now);
         let nets = self.lengths.iter().map(|bits| Net::around(address, *bits));
-        let kinds = nets.filter_map(|net| Some(self.entries.get(&net)?.kind));
-        kinds.filter(|kind| *kind != BanStatus::Lifted).max()
+        nets.filter_map(|net| Some(self.entries.get(&net)?.kind))
+            .filter(|kind| *kind != BanStatus::Lifted)
+            .max()
     }
 
     /// Adds a local ban or lifts one, and returns the update to distribute. Returns `None` if the
@@ -59,10 +60,11 @@ impl BanList {
         let known = self.entries.get(&net);
         let span = match kind {
             // Keep the tombstone for as long as a member that missed it could restore the ban.
-            BanStatus::Lifted => known.filter(|one| one.kind != kind)?.until.since(now),
+            BanStatus::Lifted => known.filter(|entry| entry.kind != kind)?.until.since(now),
             BanStatus::Flood | BanStatus::Operator => span,
         };
-        let version = known.map_or(1, |one| one.version.saturating_add(1));
+
+        let version = known.map_or(1, |entry| entry.version.saturating_add(1));
         let ban = Ban {
             net,
             version,
@@ -75,26 +77,31 @@ impl BanList {
     /// Merges an update. Returns whether it was applied.
     pub(super) fn merge(&mut self, ban: Ban, now: Instant) -> bool {
         self.expire(now);
-        let (net, version, kind) = (ban.net, ban.version, ban.word);
+        let net = ban.net;
+        let version = ban.version;
+        let kind = ban.word;
+
         let applies = match self.entries.get(&net) {
             Some(known) => (known.version, known.kind) < (version, kind),
             None if kind == BanStatus::Flood => self.entries.len() < FLOODS_MAX,
             None => self.entries.len() < ALL_MAX,
         };
-        if applies {
-            let until = now + Duration::from_millis(ban.left_ms.into()).min(Quotas::BAN_MAX);
-            let entry = Entry {
-                version,
-                kind,
-                until,
-            };
-            if let Some(old) = self.entries.insert(net, entry) {
-                self.ends.remove(&(old.until, net));
-            }
-            self.ends.insert((until, net));
-            self.lengths.insert(net.length());
+        if !applies {
+            return false;
         }
-        applies
+
+        let until = now + Duration::from_millis(ban.left_ms.into()).min(Quotas::BAN_MAX);
+        let entry = Entry {
+            version,
+            kind,
+            until,
+        };
+        if let Some(old) = self.entries.insert(net, entry) {
+            self.ends.remove(&(old.until, net));
+        }
+        self.ends.insert((until, net));
+        self.lengths.insert(net.length());
+        true
     }
 
     /// Returns all entries, including lifted bans.

@@ -63,19 +63,22 @@ struct Failures {
 
 impl Failures {
     fn of_login(&self, login: u64) -> impl Iterator<Item = &FailingEndpoint> {
-        let all = self.endpoints.iter();
-        all.filter(move |known| known.endpoint.login == login)
+        self.endpoints
+            .iter()
+            .filter(move |known| known.endpoint.login == login)
     }
 
     /// Returns the entry that counts for an endpoint. Further ports share the login's last entry.
     fn position(&self, endpoint: Endpoint) -> Option<usize> {
-        let all = || self.endpoints.iter();
-        all()
-            .position(|known| known.endpoint == endpoint)
-            .or_else(|| {
-                let shared = self.of_login(endpoint.login).nth(PORTS_MAX - 1)?;
-                all().position(|known| known.endpoint == shared.endpoint)
-            })
+        let index_of = |endpoint| {
+            self.endpoints
+                .iter()
+                .position(|known| known.endpoint == endpoint)
+        };
+        index_of(endpoint).or_else(|| {
+            let shared = self.of_login(endpoint.login).nth(PORTS_MAX - 1)?;
+            index_of(shared.endpoint)
+        })
     }
 
     fn blocks(&self, endpoint: Endpoint, now: Instant) -> bool {
@@ -121,8 +124,12 @@ impl Failures {
 
         own.failures.push((attempt.request, attempt.at));
         let is_blocked = earlier + 1 >= FAILURES_MAX && own.failures.len() >= ENDPOINT_FAILURES_MIN;
-        own.blocked_until = is_blocked.then(|| attempt.at + span);
-        is_blocked.then_some(Block::Endpoint)
+        if !is_blocked {
+            return None;
+        }
+
+        own.blocked_until = Some(attempt.at + span);
+        Some(Block::Endpoint)
     }
 }
 
@@ -138,17 +145,22 @@ pub(super) struct FailedLogins {
 
 impl FailedLogins {
     pub(super) fn blocks(&self, endpoint: Endpoint, method: &Method, now: Instant) -> bool {
-        let mut forbidden = self.forbidden.iter();
-        let is_forbidden =
-            forbidden.any(|(own, failures)| own == method && failures.blocks(endpoint, now));
-        self.wrong.blocks(endpoint, now) || is_forbidden && !self.registered.contains(&endpoint)
+        let is_forbidden = self
+            .forbidden
+            .iter()
+            .any(|(own, failures)| own == method && failures.blocks(endpoint, now));
+        self.wrong.blocks(endpoint, now) || (is_forbidden && !self.registered.contains(&endpoint))
     }
 
     /// Cancels the endpoint's failures of the same request. The server may accept another request,
     /// such as an OPTIONS or an emergency call, without checking the password.
     pub(super) fn on_accepted(&mut self, attempt: Attempt<'_>) {
-        let mut failing = self.wrong.endpoints.iter_mut();
-        if let Some(own) = failing.find(|known| known.endpoint == attempt.endpoint) {
+        if let Some(own) = self
+            .wrong
+            .endpoints
+            .iter_mut()
+            .find(|known| known.endpoint == attempt.endpoint)
+        {
             own.failures
                 .retain(|(request, _)| *request != attempt.request);
         }
@@ -182,6 +194,7 @@ impl FailedLogins {
                 .push((attempt.method.clone(), Failures::default()));
             self.forbidden.len() - 1
         });
+
         let (_, failures) = &mut self.forbidden[position];
         let block = failures.add(attempt, span);
         if block == Some(Block::Source) {

@@ -43,23 +43,27 @@ impl SourceClass {
 
 /// The work requested in the current and the previous tick.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Load([u32; 2]);
+pub(super) struct Load {
+    current: u32,
+    previous: u32,
+}
 
 impl Load {
     pub(super) fn add(&mut self, work: u32) {
-        self.0[0] = self.0[0].saturating_add(work);
+        self.current = self.current.saturating_add(work);
     }
 
     pub(super) fn per_tick(self) -> u32 {
-        self.0[0].max(self.0[1])
+        self.current.max(self.previous)
     }
 
     /// Decays the load gradually: a shard that did not run for some ticks has no evidence that the
     /// source stopped.
     fn decay(&mut self, ticks: u64) {
-        let later = u32::try_from(ticks / 2).unwrap_or(u32::MAX);
-        let peak = self.0[0].max(self.0[1] / 2);
-        self.0 = [0, peak.checked_shr(later).unwrap_or(0)];
+        let halvings = u32::try_from(ticks / 2).unwrap_or(u32::MAX);
+        let peak = self.current.max(self.previous / 2);
+        self.current = 0;
+        self.previous = peak.checked_shr(halvings).unwrap_or(0);
     }
 }
 
@@ -80,7 +84,7 @@ impl SecondCounts {
         let accepted = self.out_of_dialog.saturating_sub(self.rejected);
         let served = accepted.max(self.calls_started);
         self.failed_logins >= FAILED_LOGINS_MAX
-            || self.rejected >= REJECTED_MAX && served <= self.rejected / 4
+            || (self.rejected >= REJECTED_MAX && served <= self.rejected / 4)
     }
 }
 
@@ -125,11 +129,13 @@ impl SourceEntry {
         if tick <= self.tick {
             return;
         }
+
         let ticks = tick - self.tick;
         let seconds = tick / TICKS_PER_SECOND - self.tick / TICKS_PER_SECOND;
         self.tick = tick;
         self.load.decay(ticks);
         self.in_dialog.decay(ticks);
+
         if seconds > 0 {
             let last = std::mem::take(&mut self.current);
             self.last = if seconds == 1 {
@@ -148,9 +154,9 @@ impl SourceEntry {
 
     /// Returns the eviction weight. The lightest entry is evicted.
     pub(super) fn weight(&self) -> (u64, u64) {
-        let lately = u64::from(self.current.messages) + u64::from(self.last.messages);
+        let recent = u64::from(self.current.messages) + u64::from(self.last.messages);
         let load = u64::from(self.load.per_tick());
-        (lately + load + (self.bytes >> 16), self.messages)
+        (recent + load + (self.bytes >> 16), self.messages)
     }
 }
 
@@ -183,10 +189,12 @@ impl SourceTable {
         classify: impl FnOnce() -> SourceClass,
     ) -> &mut SourceEntry {
         let row = self.row(net);
-        let known = row.iter().position(|one| one.net == net);
+        let known = row.iter().position(|entry| entry.net == net);
         if known.is_none() {
             if row.len() == SLOTS {
-                row.iter_mut().for_each(|one| one.advance(tick));
+                for entry in row.iter_mut() {
+                    entry.advance(tick);
+                }
                 let lightest = (0..SLOTS).min_by_key(|at| row[*at].weight());
                 row.swap_remove(lightest.unwrap_or(0));
             }
@@ -195,6 +203,7 @@ impl SourceTable {
                 ..SourceEntry::default()
             });
         }
+
         let slot = known.unwrap_or(row.len() - 1);
         let sender = &mut row[slot];
         sender.advance(tick);
@@ -209,7 +218,7 @@ impl SourceTable {
         if self.rows.is_empty() {
             return None;
         }
-        self.row(net).iter_mut().find(|one| one.net == net)
+        self.row(net).iter_mut().find(|entry| entry.net == net)
     }
 
     pub(super) fn all(&mut self, tick: u64) -> Vec<&SourceEntry> {

@@ -60,6 +60,16 @@ enum TrafficClass {
     InDialog,
 }
 
+/// The numbers of live calls that are compared with the limits.
+#[derive(Clone, Copy)]
+pub(crate) struct CallLoad {
+    /// The calls of one source.
+    pub(crate) of_source: u32,
+    pub(crate) total: u32,
+    /// Whether both numbers cover the whole node. Otherwise they cover this shard.
+    pub(crate) is_node_wide: bool,
+}
+
 /// One shard's admission state: per-source load, shedding threshold, bans and free memory.
 #[derive(Debug)]
 pub(crate) struct Admission {
@@ -99,7 +109,7 @@ impl Admission {
 
     /// Returns whether overload or lack of memory prevents originating a call.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.shedder.rejects_all(false) || self.free_bytes == 0
+        self.shedder.rejects_others() || self.free_bytes == 0
     }
 
     /// Returns whether less than 1 MiB is left for new calls.
@@ -146,7 +156,7 @@ impl Admission {
     /// Returns whether the source sends enough to fill a queue by itself.
     pub(crate) fn is_heavy(&mut self, flow: &Flow) -> bool {
         let sender = self.table.find(Net::source(flow.remote.ip()));
-        sender.is_some_and(|one| one.load.per_tick() / one.class.weight() > HEAVY)
+        sender.is_some_and(|sender| sender.load.per_tick() / sender.class.weight() > HEAVY)
     }
 
     /// Lists the heaviest sources, each with its number of `calls`, and the bans.
@@ -158,23 +168,28 @@ impl Admission {
     ) -> SourcesSummary {
         let tick = self.tick(now);
         let mut all = self.table.all(tick);
-        all.sort_by_cached_key(|one| {
-            std::cmp::Reverse((one.last.messages, calls(one.net), one.messages))
+        all.sort_by_cached_key(|entry| {
+            std::cmp::Reverse((entry.last.messages, calls(entry.net), entry.messages))
         });
-        let sources = all.into_iter().take(max).map(|one| SourceSummary {
-            source: one.net,
-            peer: match &one.class {
+
+        let sources = all.into_iter().take(max).map(|entry| SourceSummary {
+            source: entry.net,
+            peer: match &entry.class {
                 SourceClass::Peer(name) => Some(name.to_string()),
                 SourceClass::Unknown | SourceClass::Loopback => None,
             },
-            rate: one.last.messages,
-            refused_rate: one.last.rejected,
-            messages: one.messages,
-            refused: one.rejected,
-            calls: calls(one.net),
+            rate: entry.last.messages,
+            refused_rate: entry.last.rejected,
+            messages: entry.messages,
+            refused: entry.rejected,
+            calls: calls(entry.net),
         });
-        let bans = self.bans.all(now).into_iter();
-        let bans = bans.filter(|ban| ban.word != BanStatus::Lifted);
+
+        let bans = self
+            .bans
+            .all(now)
+            .into_iter()
+            .filter(|ban| ban.word != BanStatus::Lifted);
         SourcesSummary {
             sources: sources.collect(),
             bans: bans.take(max).collect(),
@@ -192,12 +207,14 @@ fn classify(apps: &Apps, peers: &PeerTable, flow: &Flow) -> SourceClass {
 
 /// Charges a message to its source. Returns its traffic class and the load that applies to it.
 fn charge(sender: &mut SourceEntry, bytes: &[u8], in_dialog: bool) -> (TrafficClass, Load) {
-    let light = matches!(bytes.first_chunk(), Some(b"SIP/" | b"ACK " | b"BYE "));
+    let is_light = matches!(bytes.first_chunk(), Some(b"SIP/" | b"ACK " | b"BYE "));
     let work =
-        u32::try_from(bytes.len() >> 10).unwrap_or(64) + if light { 1 } else { WORK_REQUEST };
+        u32::try_from(bytes.len() >> 10).unwrap_or(64) + if is_light { 1 } else { WORK_REQUEST };
+
     sender.messages += 1;
     sender.current.messages = sender.current.messages.saturating_add(1);
     sender.load.add(work);
+
     if in_dialog {
         sender.in_dialog.add(work);
         (TrafficClass::InDialog, sender.in_dialog)
@@ -212,6 +229,7 @@ fn fits(sender: &mut SourceEntry, length: usize, free_bytes: u64) -> bool {
     if length <= LARGE || sender.class.is_peer() {
         return true;
     }
+
     let fits = sender.bytes < free_bytes.max(LARGE_BYTES);
     if fits {
         sender.bytes += INVITE_COPIES * length as u64;
@@ -227,15 +245,16 @@ fn looks_in_dialog(bytes: &[u8]) -> bool {
         Some(b"REGI") | None => false,
         Some(_) => {
             let head = bytes.get(..2_048).unwrap_or(bytes);
-            let mut lines = memchr::memchr_iter(b'\n', head).filter_map(|at| head.get(at + 1..));
-            let to = lines.find(|line| {
-                matches!(
-                    line,
-                    [b'T' | b't', b'o' | b'O', b':' | b' ', ..] | [b'T' | b't', b':', ..]
-                )
-            });
-            let to = to.and_then(|rest| rest.get(..memchr::memchr(b'\n', rest)?));
-            to.is_some_and(|to| to.windows(4).any(|part| part == b"tag="))
+            let to_line = memchr::memchr_iter(b'\n', head)
+                .filter_map(|at| head.get(at + 1..))
+                .find(|line| {
+                    matches!(
+                        line,
+                        [b'T' | b't', b'o' | b'O', b':' | b' ', ..] | [b'T' | b't', b':', ..]
+                    )
+                });
+            let to_line = to_line.and_then(|rest| rest.get(..memchr::memchr(b'\n', rest)?));
+            to_line.is_some_and(|to_line| to_line.windows(4).any(|part| part == b"tag="))
         }
     }
 }
@@ -259,28 +278,39 @@ impl AdmissionControl<'_> {
         if self.apps.granted().is_none() {
             return true;
         }
-        let (address, tick) = (flow.remote.ip(), self.sources.tick(now));
+
+        let address = flow.remote.ip();
+        let tick = self.sources.tick(now);
         let free_bytes = self.sources.free_bytes / u64::from(self.node.shards);
-        let (shedder, net) = (&mut self.sources.shedder, Net::source(address));
-        let class_now = || classify(self.apps, self.peers, flow);
-        let sender = self.sources.table.enter(net, tick, class_now);
+        let shedder = &mut self.sources.shedder;
+        let net = Net::source(address);
+        let current_class = || classify(self.apps, self.peers, flow);
+        let sender = self.sources.table.enter(net, tick, current_class);
         let in_dialog = looks_in_dialog(bytes);
         let (class, load) = charge(sender, bytes, in_dialog);
-        let banned = match self.sources.bans.lookup(address, now) {
+
+        let is_banned = match self.sources.bans.lookup(address, now) {
             // A spoofer may have got a peer's address banned. Its certificate still identifies the
             // peer.
-            Some(BanStatus::Flood) if flow.is_stream() => !class_now().is_peer(),
+            Some(BanStatus::Flood) if flow.is_stream() => !current_class().is_peer(),
             Some(BanStatus::Flood) => !sender.class.is_peer(),
             kind => kind.is_some(),
         };
+
         let weight = sender.class.weight();
-        let threshold = READ_FLOOR.max(if banned { 0 } else { shedder.threshold() * 2 });
+        let threshold = READ_FLOOR.max(if is_banned {
+            0
+        } else {
+            shedder.threshold() * 2
+        });
         let credit = &mut sender.credit[class as usize];
         // Messages on a connection are not retransmitted, so it is read more slowly instead.
-        let passes = (in_dialog || !banned)
-            && (flow.is_stream() || shedder.admit(credit, load.per_tick() / weight, threshold));
-        let passes = passes && (!in_dialog || fits(sender, bytes.len(), free_bytes));
-        if banned {
+        let is_eligible = in_dialog || !is_banned;
+        let passes = is_eligible
+            && (flow.is_stream() || shedder.admit(credit, load.per_tick() / weight, threshold))
+            && (!in_dialog || fits(sender, bytes.len(), free_bytes));
+
+        if is_banned {
             sender.strikes = 0;
         } else {
             shedder.observe(sender.load.per_tick() / weight);
@@ -288,19 +318,24 @@ impl AdmissionControl<'_> {
         shedder.count(passes);
         if !passes {
             sender.count_rejection();
-            let why = if banned { "banned" } else { "over_share" };
-            self.stats.rejected.count(why);
+            let label = if is_banned { "banned" } else { "over_share" };
+            self.stats.rejected.count(label);
         }
+
         if sender.strikes >= STRIKES {
             self.ban_flood(flow, now);
         }
-        if !banned {
+
+        if !is_banned {
             return passes;
         }
         if !in_dialog && flow.is_stream() && !flow.is_ours() {
-            let (flow, quietly) = (flow.clone(), false);
-            self.outbox.push(Output::Close { flow, quietly });
+            self.outbox.push(Output::Close {
+                flow: flow.clone(),
+                quietly: false,
+            });
         }
+
         passes && self.has_our_seal(bytes)
     }
 
@@ -310,11 +345,15 @@ impl AdmissionControl<'_> {
         let Ok(message) = Message::parse(Bytes::copy_from_slice(bytes)) else {
             return false;
         };
-        let (sealer, call_id) = (self.sealer, message.call_id().as_bytes());
+
+        let sealer = self.sealer;
+        let call_id = message.call_id().as_bytes();
         let opened = if message.is_request() {
             message.to_tag().map(|tag| sealer.open_tag(call_id, tag))
         } else {
-            message.branch().map(|one| sealer.open_branch(call_id, one))
+            message
+                .branch()
+                .map(|branch| sealer.open_branch(call_id, branch))
         };
         opened.flatten().is_some()
     }
@@ -323,10 +362,12 @@ impl AdmissionControl<'_> {
     /// overload.
     pub(crate) fn check_load(&mut self, flow: &Flow, now: Instant) -> Option<&'static str> {
         if self.apps.granted().is_none() {
-            let overloaded = self.sources.shedder.rejects_all(false);
+            let overloaded = self.sources.shedder.rejects_others();
             return overloaded.then_some("overloaded");
         }
-        let (net, tick) = (Net::source(flow.remote.ip()), self.sources.tick(now));
+
+        let net = Net::source(flow.remote.ip());
+        let tick = self.sources.tick(now);
         let Admission {
             table,
             shedder,
@@ -337,32 +378,42 @@ impl AdmissionControl<'_> {
         sender.load.add(WORK_CALL);
         let load = sender.load.per_tick() / sender.class.weight();
         shedder.observe(load);
+
         let credit = &mut sender.credit[TrafficClass::Calls as usize];
         let must_yield = *is_behind && shedder.is_among_heaviest(load);
         let reason = if shedder.admit(credit, load, shedder.threshold()) && !must_yield {
-            let is_peer = sender.class.is_peer();
-            shedder.rejects_all(is_peer).then_some("overloaded")
+            let is_overloaded = if sender.class.is_peer() {
+                shedder.rejects_peers()
+            } else {
+                shedder.rejects_others()
+            };
+            is_overloaded.then_some("overloaded")
         } else {
             Some("over_share")
         };
+
         if sender.strikes >= STRIKES {
             self.ban_flood(flow, now);
         }
         reason
     }
 
-    /// Checks the call and memory limits, given that the source has `own` of `all` calls on this
-    /// shard (or node, if `of_node`). Returns the counter label of an exceeded limit, or else
+    /// Checks the call and memory limits. Returns the counter label of an exceeded limit, or else
     /// charges the call to the source.
     pub(crate) fn check_capacity(
         &mut self,
         flow: &Flow,
         invite: &Message,
-        (own, all, of_node): (u32, u32, bool),
+        load: CallLoad,
     ) -> Option<&'static str> {
         let quotas = self.apps.granted()?;
         let sender = self.sources.table.find(Net::source(flow.remote.ip()))?;
-        let parts = if of_node { 1 } else { self.node.shards };
+
+        let parts = if load.is_node_wide {
+            1
+        } else {
+            self.node.shards
+        };
         let is_full =
             |calls, max: Option<u32>| max.is_some_and(|max| calls >= max.div_ceil(parts.into()));
         let per_source = quotas.calls_per_source;
@@ -371,14 +422,17 @@ impl AdmissionControl<'_> {
             SourceClass::Loopback => (per_source, 1),
             SourceClass::Peer(_) => (None, sender.class.weight()),
         };
+
         // A source may use as much as is still free (Choudhury and Hahne's dynamic thresholds), so
         // some memory always remains for the next source.
-        let here = u64::from(own) * u64::from(parts) / u64::from(self.node.shards);
-        let taken = (sender.bytes + here * HIBERNATED_BYTES) / u64::from(weight);
+        let shard_calls =
+            u64::from(load.of_source) * u64::from(parts) / u64::from(self.node.shards);
+        let taken = (sender.bytes + shard_calls * HIBERNATED_BYTES) / u64::from(weight);
         let free_bytes = self.sources.free_bytes / u64::from(self.node.shards);
-        if is_full(own, max) {
+
+        if is_full(load.of_source, max) {
             Some("calls_per_source")
-        } else if is_full(all, quotas.calls) {
+        } else if is_full(load.total, quotas.calls) {
             Some("calls")
         } else if taken >= free_bytes {
             Some("memory")
@@ -397,8 +451,8 @@ impl AdmissionControl<'_> {
 
     /// Bans a source that keeps sending despite rejections.
     fn ban_flood(&mut self, flow: &Flow, now: Instant) {
-        let why = "it keeps sending despite rejections; if you trust it, add it as a [[peer]]";
-        self.ban_source(flow, why, now);
+        let reason = "it keeps sending despite rejections; if you trust it, add it as a [[peer]]";
+        self.ban_source(flow, reason, now);
     }
 
     /// Returns how long an automatic ban of the source lasts. That of a peer is zero.
@@ -413,7 +467,7 @@ impl AdmissionControl<'_> {
     }
 
     /// Bans a source for `ban_s`, unless it is a peer.
-    fn ban_source(&mut self, flow: &Flow, why: &str, now: Instant) {
+    fn ban_source(&mut self, flow: &Flow, reason: &str, now: Instant) {
         let address = flow.remote.ip();
         let net = Net::source(address);
         if let Some(sender) = self.sources.table.find(net) {
@@ -429,7 +483,7 @@ impl AdmissionControl<'_> {
                 target: "callring::refused",
                 source = %flow.remote,
                 seconds = span.as_secs(),
-                why,
+                why = reason,
                 "source banned"
             );
         }
@@ -450,6 +504,7 @@ impl AdmissionControl<'_> {
         let Some(ban) = self.sources.bans.issue(net, kind, span, now) else {
             return false;
         };
+
         let node = self.node;
         self.outbox.broadcast(node, || Input::Ban(ban));
         for info in node.view.live().filter(|info| info.id != node.me()) {
@@ -467,7 +522,8 @@ impl AdmissionControl<'_> {
     }
 
     fn send_bans(&mut self, member: MemberId, shards: u16, bans: Vec<Ban>) {
-        let (frame, from_shard) = (Frame::Bans(Bans { bans }), self.node.shard);
+        let frame = Frame::Bans(Bans { bans });
+        let from_shard = self.node.shard;
         for to_shard in 0..shards.max(1) {
             let address = Address {
                 from_shard,

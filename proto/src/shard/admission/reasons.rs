@@ -26,9 +26,9 @@ pub(super) fn reason_of(label: &str, status: u16) -> Reason {
 }
 
 /// Explains a rejection's counter label to the operator, with a remedy if the caller cannot fix it.
-pub(super) fn explain(why: &str, status: u16) -> Option<&'static str> {
+pub(super) fn explain(label: &str, status: u16) -> Option<&'static str> {
     // The fail2ban filter exempts reasons that begin with "it is for a call".
-    Some(match (why, status) {
+    Some(match (label, status) {
         ("not_served", 403) => {
             "the source is not a known [[peer]]; add its address to one, or set `open`"
         }

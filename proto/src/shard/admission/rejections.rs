@@ -44,8 +44,9 @@ impl AdmissionControl<'_> {
     pub(crate) fn log_drop(&mut self, label: &'static str, flow: &Flow) {
         self.stats.rejected.count(label);
         self.sources.count_rejection(flow);
-        let (source, why) = (flow.remote, explain(label, 0).unwrap_or(label));
-        tracing::info!(target: "callring::refused", %source, why, "SIP message refused");
+        let source = flow.remote;
+        let text = explain(label, 0).unwrap_or(label);
+        tracing::info!(target: "callring::refused", %source, why = text, "SIP message refused");
     }
 
     /// Counts, logs and reports a request that is rejected under the counter label `label`. It does
@@ -57,7 +58,8 @@ impl AdmissionControl<'_> {
         status: u16,
         label: &'static str,
     ) {
-        self.log_rejection_as(request, flow, status, (label, reason_of(label, status)));
+        let reason = reason_of(label, status);
+        self.log_rejection_as(request, flow, status, label, reason);
     }
 
     /// Like [`AdmissionControl::log_rejection`], for a label that covers several reasons.
@@ -66,29 +68,37 @@ impl AdmissionControl<'_> {
         request: &Message,
         flow: &Flow,
         status: u16,
-        (label, reason): (&'static str, Reason),
+        label: &'static str,
+        reason: Reason,
     ) {
         self.stats.rejected.count(label);
-        if status != 503
-            || matches!(
-                label,
-                "over_share"
-                    | "calls_per_source"
-                    | "setups_per_source"
-                    | "unverified_per_s"
-                    | "login_blocked"
-            )
-        {
+
+        let is_source_limit = matches!(
+            label,
+            "over_share"
+                | "calls_per_source"
+                | "setups_per_source"
+                | "unverified_per_s"
+                | "login_blocked"
+        );
+        if status != 503 || is_source_limit {
             self.sources.count_rejection(flow);
         } else if matches!(label, "gate" | "calls" | "setups" | "alone") {
             self.stats.failed += 1; // this member's fault, not the source's
         }
-        let detail = explain(label, status).filter(|_| reason == reason_of(label, status));
+
+        // The label's explanation fits only its usual reason.
+        let detail = if reason == reason_of(label, status) {
+            explain(label, status)
+        } else {
+            None
+        };
         self.log_and_trace(
             request,
             flow,
             status,
-            (reason, detail.unwrap_or(reason.text())),
+            reason,
+            detail.unwrap_or(reason.text()),
         );
     }
 
@@ -102,41 +112,53 @@ impl AdmissionControl<'_> {
     ) {
         // An ACK gets no response.
         if *request.method() != Method::Ack {
-            self.log_and_trace(request, flow, status, (reason, reason.text()));
+            self.log_and_trace(request, flow, status, reason, reason.text());
         }
     }
 
     /// Logs and traces a proxied request that a server has rejected.
     pub(crate) fn report_server_rejection(
         &mut self,
-        (request, flow): (&Message, &Flow),
+        request: &Message,
+        flow: &Flow,
         server: SocketAddr,
-        (status, reason): (u16, Reason),
+        status: u16,
+        reason: Reason,
     ) {
-        let what = if reason == Reason::WrongPassword {
+        let object = if reason == Reason::WrongPassword {
             "its credentials"
         } else {
             "it"
         };
-        let text = format!("{}{server} has rejected {what}", RejectedRequest::BY_SERVER);
-        self.log_and_trace(request, flow, status, (reason, &text));
+        let text = format!(
+            "{}{server} has rejected {object}",
+            RejectedRequest::BY_SERVER
+        );
+        self.log_and_trace(request, flow, status, reason, &text);
     }
 
-    fn log_and_trace(&mut self, request: &Message, flow: &Flow, status: u16, why: (Reason, &str)) {
+    fn log_and_trace(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        status: u16,
+        reason: Reason,
+        text: &str,
+    ) {
         // The fail2ban filter relies on the order of the first four fields.
         tracing::info!(
             target: "callring::refused",
             method = %request.method(),
             source = %flow.remote,
             status,
-            why = why.1,
-            reason = %why.0.code(),
-            ended_by = %RejectedRequest::ended_by(why.1).code(),
+            why = text,
+            reason = %reason.code(),
+            ended_by = %RejectedRequest::ended_by(text).code(),
             from = %Escaped(parties(request)[0]),
             to = %Escaped(parties(request)[1]),
             "request refused"
         );
-        self.trace_rejection(request, flow, status, why);
+        self.trace_rejection(request, flow, status, reason, text);
     }
 
     /// Counts a rejection by its reason, and emits its trace event within the rate limits.
@@ -145,12 +167,14 @@ impl AdmissionControl<'_> {
         request: &Message,
         flow: &Flow,
         status: u16,
-        (reason, text): (Reason, &str),
+        reason: Reason,
+        text: &str,
     ) {
         self.stats.rejected_requests.count(reason.code());
         if !self.is_tracing || self.sources.reports.used >= REPORTS_MAX {
             return;
         }
+
         if let Some(sender) = self.sources.table.find(Net::source(flow.remote.ip())) {
             if sender.current.reported >= REPORTS_PER_SOURCE_MAX {
                 return;
@@ -158,6 +182,7 @@ impl AdmissionControl<'_> {
             sender.current.reported += 1;
         }
         self.sources.reports.used += 1;
+
         let position = self.sealer.position(request.call_id().as_bytes());
         let step = Step::Rejected(Box::new(RejectedRequest {
             method: bounded(request.method().as_str()),

@@ -35,10 +35,10 @@ pub(super) struct LoadShedder {
     tick: u64,
     current: TickStats,
     last: TickStats,
-    /// Ticks since the threshold was last lowered. `floored` counts the ticks that it has been at
-    /// the floor.
-    calm: u32,
-    floored: u32,
+    /// Ticks since the threshold was last lowered.
+    calm_ticks: u32,
+    /// Ticks for which the threshold has been at the floor.
+    floor_ticks: u32,
 }
 
 impl Default for LoadShedder {
@@ -49,8 +49,8 @@ impl Default for LoadShedder {
             tick: 0,
             current: TickStats::default(),
             last: TickStats::default(),
-            calm: 0,
-            floored: 0,
+            calm_ticks: 0,
+            floor_ticks: 0,
         }
     }
 }
@@ -65,12 +65,17 @@ impl LoadShedder {
         self.current.throttled || self.last.throttled
     }
 
-    /// Returns whether throttling is not enough, so that all new calls from peers (`peer`) or from
-    /// other sources are rejected.
-    pub(super) fn rejects_all(&self, peer: bool) -> bool {
-        let has_heavy = self.heaviest() > 2 * FLOOR;
-        let factor = if peer { 2 } else { has_heavy.into() };
-        self.overloaded && self.floored > factor * FLOOR_TICKS_MAX
+    /// Returns whether throttling is not enough, so that all new calls are rejected except those of
+    /// peers.
+    pub(super) fn rejects_others(&self) -> bool {
+        let has_heavy_source = self.heaviest() > 2 * FLOOR;
+        let ticks_max = if has_heavy_source { FLOOR_TICKS_MAX } else { 0 };
+        self.overloaded && self.floor_ticks > ticks_max
+    }
+
+    /// Returns whether even the new calls of peers are rejected.
+    pub(super) fn rejects_peers(&self) -> bool {
+        self.overloaded && self.floor_ticks > 2 * FLOOR_TICKS_MAX
     }
 
     /// Returns whether `load` is above the floor, and at least half of the heaviest.
@@ -93,31 +98,37 @@ impl LoadShedder {
         if tick <= self.tick {
             return;
         }
+
         let ticks = tick - std::mem::replace(&mut self.tick, tick);
         self.last = std::mem::take(&mut self.current);
         if self.overloaded {
             return self.lower();
         }
-        self.floored = 0;
+
+        self.floor_ticks = 0;
         for _ in 0..ticks.min(100) {
             // Rise slowly near the last overload, then faster.
-            self.calm = (self.calm + 1).min(16);
-            self.threshold = (self.threshold + self.threshold * self.calm / 64 + 1).min(UNLIMITED);
+            self.calm_ticks = (self.calm_ticks + 1).min(16);
+            self.threshold =
+                (self.threshold + self.threshold * self.calm_ticks / 64 + 1).min(UNLIMITED);
         }
     }
 
     fn lower(&mut self) {
-        (self.current.lowered, self.calm) = (true, 0);
+        self.current.lowered = true;
+        self.calm_ticks = 0;
         if self.last.served.saturating_mul(SERVED_COST) < self.last.dropped {
-            // reading dominates the cost, so shedding more would only hurt other sources
+            // Reading dominates the cost, so shedding more would only hurt other sources.
             return;
         }
+
         // If the heaviest source is already throttled hard, the shard is probably catching up.
         let catching_up = self.threshold < self.heaviest() / 8;
         let tenths = if catching_up { 9 } else { 7 };
         self.threshold = (self.threshold.min(self.heaviest()) * tenths / 10).max(FLOOR);
+
         let at_floor = self.threshold == FLOOR;
-        self.floored = self.floored.saturating_add(at_floor.into());
+        self.floor_ticks = self.floor_ticks.saturating_add(at_floor.into());
     }
 
     /// Records a source's load, normalised to the weight of an unknown source.
@@ -140,8 +151,10 @@ impl LoadShedder {
         if load <= threshold {
             return true;
         }
+
         self.current.throttled = true;
-        let (load, threshold) = (u64::from(load), u64::from(threshold));
+        let load = u64::from(load);
+        let threshold = u64::from(threshold);
         let saved = u64::from(*credit) + ONE * threshold / load * threshold / load;
         *credit = u32::try_from(saved % ONE).unwrap_or(0);
         saved >= ONE

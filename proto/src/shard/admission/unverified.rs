@@ -15,10 +15,10 @@ const BURST_S: u64 = 30;
 
 impl AdmissionControl<'_> {
     fn entry(&mut self, flow: &Flow, tick: u64) -> &mut SourceEntry {
-        let (net, class) = (Net::source(flow.remote.ip()), || {
-            classify(self.apps, self.peers, flow)
-        });
-        self.sources.table.enter(net, tick, class)
+        let net = Net::source(flow.remote.ip());
+        self.sources
+            .table
+            .enter(net, tick, || classify(self.apps, self.peers, flow))
     }
 
     /// Counts a request for a server. The error is the counter label of its rejection.
@@ -34,7 +34,9 @@ impl AdmissionControl<'_> {
             request,
             source: flow.remote.ip(),
         };
-        let (port, tick) = (flow.remote.port(), self.sources.tick(now));
+
+        let port = flow.remote.port();
+        let tick = self.sources.tick(now);
         let mut endpoints = relay.logins().map(|login| Endpoint { login, port });
         if let Some(logins) = &self.entry(flow, tick).unverified.logins
             && endpoints.any(|endpoint| logins.blocks(endpoint, request.method(), now))
@@ -42,9 +44,10 @@ impl AdmissionControl<'_> {
             return Err("login_blocked");
         }
 
-        self.charge_rate(flow, now)
-            .then_some(())
-            .ok_or("unverified_per_s")
+        if !self.charge_rate(flow, now) {
+            return Err("unverified_per_s");
+        }
+        Ok(())
     }
 
     /// Returns false if the source has exceeded its rate.
@@ -52,9 +55,12 @@ impl AdmissionControl<'_> {
         let Some(quotas) = self.apps.granted() else {
             return true;
         };
+
         let cost_us =
             1_000_000 * u64::from(self.node.shards) / u64::from(quotas.unverified_per_s.max(1));
-        let (now_us, tick) = (now.as_nanos() / 1_000, self.sources.tick(now));
+        let now_us = now.as_nanos() / 1_000;
+        let tick = self.sources.tick(now);
+
         let used_until = &mut self.entry(flow, tick).unverified.used_until_us;
         let has_room = *used_until < now_us + BURST_S * 1_000_000;
         if has_room {
@@ -72,7 +78,8 @@ impl AdmissionControl<'_> {
         outcome: LoginOutcome,
         now: Instant,
     ) {
-        let (method, port) = (request.method(), flow.remote.port());
+        let method = request.method();
+        let port = flow.remote.port();
         let to = request.to().map_or("", |to| to.uri.as_str());
         let parts = [method.as_str(), request.request_uri(), to].map(str::as_bytes);
         let attempt = Attempt {
@@ -90,6 +97,7 @@ impl AdmissionControl<'_> {
             .unverified
             .logins
             .get_or_insert_default();
+
         let block = match outcome {
             LoginOutcome::Accepted => {
                 logins.on_accepted(attempt);
@@ -104,7 +112,11 @@ impl AdmissionControl<'_> {
         self.stats
             .auth
             .count(if is_wrong { "wrong" } else { "right" });
-        match block.filter(|_| !span.is_zero()) {
+        if span.is_zero() {
+            return;
+        }
+
+        match block {
             Some(Block::Source) if is_wrong => {
                 self.ban_source(flow, "a server has rejected too many of its logins", now);
             }

@@ -40,9 +40,9 @@ pub(crate) struct ConnectionLogins(BTreeMap<u64, ConnectionLogin>);
 
 impl ConnectionLogins {
     /// Removes a closed connection.
-    pub(crate) fn forget(&mut self, gone: &Flow) {
-        if let Some(gone) = gone.id() {
-            self.0.remove(&gone.number);
+    pub(crate) fn forget(&mut self, flow: &Flow) {
+        if let Some(id) = flow.id() {
+            self.0.remove(&id.number);
         }
     }
 
@@ -54,16 +54,24 @@ impl ConnectionLogins {
         request: &Message,
         flow: &Flow,
     ) -> Option<()> {
-        let registers = request.is_request() && *request.method() == Method::Register;
-        let users = auth.users.as_ref().filter(|_| registers)?;
+        if !request.is_request() || *request.method() != Method::Register {
+            return None;
+        }
+
+        let users = auth.users.as_ref()?;
         let login = self.0.entry(flow.id()?.number).or_default();
-        let (server, address) = (auth.digest_server(&ids.sealer, request)?, flow.remote.ip());
+        let server = auth.digest_server(&ids.sealer, request)?;
+        let address = flow.remote.ip();
         let claim = server.claim(&Source { request, address })?;
+
         let user = full_name(&claim.user, server.realm);
         let nonce = ids.position(&claim.nonce);
-        let own = aor_in(request, users.domains())?.strip_prefix("sip:") == Some(&user);
-        let contact = request.contact().map(|one| ids.position(one.uri.as_str()));
-        login.untrusted |= !own || is_proxied(request) || login.nonce != Some(nonce);
+        let is_own_address = aor_in(request, users.domains())?.strip_prefix("sip:") == Some(&user);
+        let contact = request
+            .contact()
+            .map(|contact| ids.position(contact.uri.as_str()));
+
+        login.untrusted |= !is_own_address || is_proxied(request) || login.nonce != Some(nonce);
         login.contact = contact.unwrap_or(login.contact);
         Some(())
     }
@@ -77,20 +85,27 @@ impl ConnectionLogins {
         flow: &Flow,
         now: Instant,
     ) -> Option<()> {
-        if *response.method() == Method::Register && response.status() == Some(401) {
+        if *response.method() != Method::Register {
+            return None;
+        }
+
+        if response.status() == Some(401) {
             let nonce = nonce_of(response.header(HeaderName::WwwAuthenticate)?)?;
             let login = self.0.get_mut(&flow.id()?.number)?;
             login.nonce = Some(ids.position(nonce));
         }
-        let is_final =
-            *response.method() == Method::Register && matches!(response.status(), Some(200 | 403));
-        let users = auth.users.as_ref().filter(|_| is_final)?;
+        if !matches!(response.status(), Some(200 | 403)) {
+            return None;
+        }
+
+        let users = auth.users.as_ref()?;
         let aor = aor_hash(users, ids, &aor_in(response, users.domains())?);
         let login = self.0.get_mut(&flow.id()?.number)?;
-        let contacts = response.values(HeaderName::Contact);
-        let mut listed = contacts.flat_map(NameAddr::parse);
-        let own = listed.find(|one| ids.position(one.uri.as_str()) == login.contact);
-        let seconds = own.and_then(|one| one.params.value("expires")?.parse().ok());
+        let seconds = response
+            .values(HeaderName::Contact)
+            .flat_map(NameAddr::parse)
+            .find(|contact| ids.position(contact.uri.as_str()) == login.contact)
+            .and_then(|contact| contact.params.value("expires")?.parse().ok());
         login.bound = seconds.map(|seconds| (aor, now + Duration::from_secs(seconds)));
         Some(())
     }
@@ -106,14 +121,19 @@ impl ConnectionLogins {
         flow: &Flow,
         now: Instant,
     ) -> Option<Message> {
-        let eligible = request.method().may_begin() || *request.method() == Method::Message;
-        if !eligible || !node.holds_connection(flow) {
+        let is_eligible = request.method().may_begin() || *request.method() == Method::Message;
+        if !is_eligible || !node.holds_connection(flow) {
             return None;
         }
+
         let login = self.0.get(&flow.id()?.number)?;
         let has_credentials = request.header(HeaderName::Authorization).is_some();
-        let applies = !login.untrusted && !has_credentials && !is_proxied(request);
-        let (bound, until) = login.bound.filter(|_| applies)?;
+        if login.untrusted || has_credentials || is_proxied(request) {
+            return None;
+        }
+
+        let (bound, until) = login.bound?;
+
         let users = auth.users.as_ref()?;
         let (aor, value) = identity_assertion(users, &ids.sealer, request, flow)?;
         if now >= until || aor_hash(users, ids, &aor) != bound {
@@ -142,10 +162,13 @@ fn identity_assertion(
     flow: &Flow,
 ) -> Option<(String, String)> {
     let aor = aor_among(&request.from().ok()?.uri, users.domains())?;
-    let (call_id, tag, cseq) = (request.call_id(), request.from_tag(), request.cseq_number());
+    let call_id = request.call_id();
+    let tag = request.from_tag();
+    let cseq = request.cseq_number();
     let names = (flow.id()?, &aor, call_id, tag, cseq);
     let seal = sealer.fingerprint(&[b"vouched", &postcard::to_stdvec(&names).ok()?]);
-    let realm = aor.rsplit_once('@')?.1;
+
+    let (_, realm) = aor.rsplit_once('@')?;
     let value = format!("Digest realm=\"{realm}\", vouched={seal:x}");
     Some((aor, value))
 }
@@ -161,9 +184,13 @@ pub(super) fn asserted_identity(
     let header = request.header(HeaderName::Authorization);
     let header = header.filter(|header| header.contains("vouched="))?;
     let (aor, value) = identity_assertion(users, sealer, request, flow)?;
+
     // Compare keyed hashes, so that the timing reveals nothing.
     let hash = |text: &str| sealer.fingerprint(&[text.as_bytes()]);
-    let is_valid = hash(header) == hash(&value);
-    let user = aor.strip_prefix("sip:").filter(|_| is_valid)?;
+    if hash(header) != hash(&value) {
+        return None;
+    }
+
+    let user = aor.strip_prefix("sip:")?;
     Some((user.to_owned(), sealer.position(value.as_bytes())))
 }

@@ -29,15 +29,20 @@ impl Authenticator<'_> {
         request: &Message,
         flow: &Flow,
     ) -> (AuthResult, Option<String>) {
-        let has_credentials = request.header(HeaderName::Authorization).is_some();
-        let (state, sealer) = (&*self.state, &*self.sender.ids.sealer);
-        let Some(users) = state.users.as_deref().filter(|_| has_credentials) else {
+        if request.header(HeaderName::Authorization).is_none() {
+            return (AuthResult::Nothing, None);
+        }
+        let state = &*self.state;
+        let sealer = &*self.sender.ids.sealer;
+        let Some(users) = state.users.as_deref() else {
             return (AuthResult::Nothing, None);
         };
+
         if let Some((user, nonce)) = asserted_identity(users, sealer, request, flow) {
             let name = Some(user.clone());
             return (AuthResult::Known { user, nonce }, name);
         }
+
         let Some(server) = state.digest_server(sealer, request) else {
             return (AuthResult::Nothing, None);
         };
@@ -45,10 +50,11 @@ impl Authenticator<'_> {
         let source = Source { request, address };
         let account = state.account(sealer, request, flow);
         if let Some(claim) = state.claim_for_url(sealer, request, flow)
-            && account.is_none_or(|one| one.hash().is_some_and(|hash| hash != claim.hash))
+            && account.is_none_or(|account| account.hash().is_some_and(|hash| hash != claim.hash))
         {
             return (AuthResult::Stale, None); // challenge again, with the right algorithm
         }
+
         let secret = |user: &str, hash| {
             let listed = users.secret(user, server.realm, hash);
             listed.or(account.and_then(Account::secret)).cloned()
@@ -57,6 +63,7 @@ impl Authenticator<'_> {
         let AuthResult::Known { user, .. } = &auth else {
             return (auth, None);
         };
+
         let name = full_name(user, server.realm);
         self.sender.stats.auth.count("right");
         (auth, Some(name))
@@ -74,33 +81,41 @@ impl Authenticator<'_> {
         let Some(server) = state.digest_server(sealer, request) else {
             return false;
         };
+
         let address = flow.remote.ip();
         let source = Source { request, address };
         let known = state.account(sealer, request, flow).and_then(Account::hash);
         let hashes = known.map_or_else(|| users.hashes(request, server.realm), |hash| vec![hash]);
         let stale = *auth == AuthResult::Stale;
         let challenges = server.challenges(&source, &hashes, stale, &mut rng);
+
         let result = match auth {
             AuthResult::Nothing | AuthResult::Known { .. } => "asked",
             AuthResult::Stale => "stale",
             AuthResult::Wrong { user } => {
                 let is_listed = |hash: &_| users.secret(user, server.realm, *hash).is_some();
                 let exists = known.is_some() || hashes.iter().any(is_listed);
-                self.on_failed_login(request, flow, user, exists);
+                let reason = if exists {
+                    Reason::WrongPassword
+                } else {
+                    Reason::UnknownLogin
+                };
+                self.on_failed_login(request, flow, user, reason);
                 "wrong"
             }
         };
         self.sender.stats.auth.count(result);
-        let fields = challenges.iter().map(|value| ("WWW-Authenticate", value));
-        let fields: Vec<_> = fields.collect();
+
+        let fields: Vec<_> = challenges
+            .iter()
+            .map(|value| ("WWW-Authenticate", value))
+            .collect();
         self.sender.respond_with(request, flow, 401, None, &fields);
         true
     }
 
-    /// Counts, logs and reports a failed login. The response does not reveal whether the user
-    /// `exists`.
-    fn on_failed_login(&mut self, request: &Message, flow: &Flow, user: &str, exists: bool) {
-        let reason = [Reason::UnknownLogin, Reason::WrongPassword][usize::from(exists)];
+    /// Counts, logs and reports a failed login. The response does not reveal the `reason`.
+    fn on_failed_login(&mut self, request: &Message, flow: &Flow, user: &str, reason: Reason) {
         self.sources.count_failed_login(flow);
         tracing::warn!(
             target: "callring::login",
@@ -112,8 +127,8 @@ impl Authenticator<'_> {
             "a login failed: {}",
             reason.text()
         );
-        let why = (reason, reason.text());
-        self.admission().trace_rejection(request, flow, 401, why);
+        self.admission()
+            .trace_rejection(request, flow, 401, reason, reason.text());
     }
 
     fn admission(&mut self) -> AdmissionControl<'_> {
@@ -155,8 +170,8 @@ impl Authenticator<'_> {
     /// its password as wrong and stop retrying.
     pub(crate) fn reject_unverifiable(&mut self, request: &Message, flow: &Flow) {
         self.sender.stats.auth.count("unknown");
-        let mut admission = self.admission();
-        admission.report_rejection(request, flow, 503, Reason::DirectoryFailed);
+        self.admission()
+            .report_rejection(request, flow, 503, Reason::DirectoryFailed);
         self.sender.respond_unavailable(request, flow);
     }
 }

@@ -69,6 +69,7 @@ impl Account {
         if let Some(ha1) = &mut account.ha1 {
             ha1.make_ascii_lowercase();
         }
+
         // Any other body without `ha1` is most likely an error report.
         let compact = body.iter().filter(|byte| !byte.is_ascii_whitespace());
         if !compact.eq(b"{}") && account.hash().is_none() {
@@ -97,11 +98,11 @@ impl Account {
     /// Returns whether the user may register `aor` and call from it, or `None` if the directory did
     /// not specify.
     pub(crate) fn may_use(&self, aor: &str) -> Option<bool> {
-        let is = |one: &String| {
-            let uri = format!("sip:{}", one.strip_prefix("sip:").unwrap_or(one));
+        let is_aor = |listed: &String| {
+            let uri = format!("sip:{}", listed.strip_prefix("sip:").unwrap_or(listed));
             Uri::parse(&uri).is_ok_and(|uri| aor_of(&uri).as_deref() == Some(aor))
         };
-        Some(self.aors.as_ref()?.iter().any(is))
+        Some(self.aors.as_ref()?.iter().any(is_aor))
     }
 }
 
@@ -112,6 +113,14 @@ struct PendingLookup {
     bytes: Bytes,
     /// Whether a new nonce epoch has started since.
     old: bool,
+}
+
+/// A request whose lookup has finished.
+pub(crate) struct FinishedLookup {
+    /// The request to redeliver, and its flow.
+    pub(crate) request: (Flow, Bytes),
+    /// What is wrong with the directory's response, if it was invalid.
+    pub(crate) invalid: Option<String>,
 }
 
 /// One shard's pending directory lookups and cached results.
@@ -147,8 +156,10 @@ impl Directory {
 
     /// Expires old entries at the start of a nonce epoch.
     pub(super) fn on_new_epoch(&mut self) {
-        self.open
-            .retain(|_, open| !std::mem::replace(&mut open.old, true));
+        self.open.retain(|_, lookup| !lookup.old);
+        for lookup in self.open.values_mut() {
+            lookup.old = true;
+        }
         self.rotate_cache();
     }
 
@@ -157,7 +168,9 @@ impl Directory {
     }
 
     pub(super) fn cached(&self, hash: u128) -> Option<&Option<Account>> {
-        self.cache.iter().find_map(|half| half.get(&hash))
+        self.cache
+            .iter()
+            .find_map(|generation| generation.get(&hash))
     }
 
     /// Returns the status of the lookup for a request, and starts it if needed.
@@ -174,12 +187,15 @@ impl Directory {
             Some(None) => return LookupStatus::Failed,
             None => {}
         }
-        let open = self.open.values();
-        let own = open.filter(|one| one.flow.remote.ip() == flow.remote.ip());
-        if own.clone().any(|one| one.hash == hash) {
+
+        let of_source = self
+            .open
+            .values()
+            .filter(|lookup| lookup.flow.remote.ip() == flow.remote.ip());
+        if of_source.clone().any(|lookup| lookup.hash == hash) {
             return LookupStatus::Pending;
         }
-        if self.open.len() >= OPEN_MAX || own.count() >= OPEN_PER_SOURCE_MAX {
+        if self.open.len() >= OPEN_MAX || of_source.count() >= OPEN_PER_SOURCE_MAX {
             // Refreshes must not queue up behind an unresponsive server.
             if self.failing {
                 return LookupStatus::Failed;
@@ -187,6 +203,7 @@ impl Directory {
             sender.stats.rejected.count("users_url_busy");
             return LookupStatus::Pending;
         }
+
         self.count = self.count.wrapping_add(1);
         let pending = PendingLookup {
             hash,
@@ -195,6 +212,7 @@ impl Directory {
             old: false,
         };
         self.open.insert(self.count, pending);
+
         sender.outbox.push(Output::Task(TaskRun {
             key: DIRECTORY,
             number: self.count,
@@ -204,20 +222,24 @@ impl Directory {
         LookupStatus::Pending
     }
 
-    /// Stores a lookup's result. Returns the request that waited for it, and the reason if the
-    /// response was invalid.
+    /// Stores a lookup's result, and returns the request that waited for it.
     pub(crate) fn on_response(
         &mut self,
         number: u32,
         outcome: TaskOutcome,
-    ) -> Option<((Flow, Bytes), Option<String>)> {
+    ) -> Option<FinishedLookup> {
         let open = self.open.remove(&number)?;
         let has_response = outcome.is_ok();
         let account = Account::read(outcome);
-        let invalid = account.as_ref().err().filter(|_| has_response).cloned();
+        let invalid = if has_response {
+            account.as_ref().err().cloned()
+        } else {
+            None
+        };
+
         match (&account, self.failing) {
-            (Err(why), false) => tracing::warn!(
-                why,
+            (Err(error), false) => tracing::warn!(
+                why = error,
                 "user lookup at the registrar's `url` failed; existing registrations can be \
                  refreshed, other logins get 503"
             ),
@@ -225,11 +247,15 @@ impl Directory {
             _ => {}
         }
         self.failing = account.is_err();
+
         if self.cache[0].len() >= CACHED_MAX {
             self.rotate_cache();
         }
         self.cache[0].insert(open.hash, account.ok());
-        Some(((open.flow, open.bytes), invalid))
+        Some(FinishedLookup {
+            request: (open.flow, open.bytes),
+            invalid,
+        })
     }
 }
 

@@ -50,11 +50,16 @@ struct PinProbe {
 
 impl PinProbe {
     fn buffer(&mut self, request: &Message, flow: &Flow) {
-        let one = (flow.clone(), request.bytes().clone());
-        let all = self.waiting.iter().chain([&one]);
-        let bytes: usize = all.map(|(_, bytes)| bytes.len()).sum();
-        if self.old == OldAddress::Probing && bytes <= BYTES_MAX && !self.waiting.contains(&one) {
-            self.waiting.push(one);
+        let arrival = (flow.clone(), request.bytes().clone());
+        let bytes: usize = self
+            .waiting
+            .iter()
+            .chain([&arrival])
+            .map(|(_, bytes)| bytes.len())
+            .sum();
+        if self.old == OldAddress::Probing && bytes <= BYTES_MAX && !self.waiting.contains(&arrival)
+        {
+            self.waiting.push(arrival);
         }
     }
 }
@@ -76,10 +81,13 @@ impl PinProbes {
         if self.open.is_empty() {
             return false;
         }
-        let own = self.open.range_mut((key, LegId::FIRST)..);
-        let own = own.take_while(|(leg_key, _)| leg_key.0 == key);
+
+        let of_call = self
+            .open
+            .range_mut((key, LegId::FIRST)..)
+            .take_while(|((call, _), _)| *call == key);
         let mut is_response = false;
-        for (_, probe) in own {
+        for (_, probe) in of_call {
             let same_call_id = probe.call_id == message.call_id();
             if same_call_id || probe.flow.remote == flow.remote {
                 probe.old = OldAddress::Responsive;
@@ -96,7 +104,8 @@ impl PinProbes {
         sender: &mut Sender<'_>,
         leg_key: LegKey,
         dialog: &Dialog,
-        (request, flow): (&Message, &Flow),
+        request: &Message,
+        flow: &Flow,
         now: Instant,
     ) -> OldAddress {
         if let Some(probe) = self.open.get_mut(&leg_key) {
@@ -108,16 +117,19 @@ impl PinProbes {
                 OldAddress::Probing
             };
         }
+
+        let (key, _) = leg_key;
         let out_flow = dialog.flow.clone();
         let target = if dialog.route_set.is_empty() || dialog.is_behind_nat() {
             dialog.remote_target.clone()
         } else {
             format!("sip:{}", out_flow.remote)
         };
+
         if self.open.len() < OPEN_MAX
-            && let Some((call_id, bytes)) = build_probe(sender.ids, leg_key.0, &target, &out_flow)
+            && let Some((call_id, bytes)) = build_probe(sender.ids, key, &target, &out_flow)
         {
-            sender.send_sip(Some(leg_key.0), out_flow.clone(), bytes.clone());
+            sender.send_sip(Some(key), out_flow.clone(), bytes.clone());
             let mut probe = PinProbe {
                 old: OldAddress::Probing,
                 flow: out_flow,
@@ -141,16 +153,18 @@ impl PinProbes {
         now: Instant,
     ) -> Vec<(Flow, Bytes)> {
         let mut decided = Vec::new();
-        while let Some((_, leg_key)) = self.due.pop_front_if(|(at, _)| *at <= now) {
+        while let Some((_, leg_key @ (key, _))) = self.due.pop_front_if(|(at, _)| *at <= now) {
             let Some(mut probe) = self.open.remove(&leg_key) else {
                 continue;
             };
+
             probe.ticks += 1;
             if probe.old == OldAddress::Probing && probe.ticks >= ATTEMPTS {
                 probe.old = OldAddress::Silent;
             }
+
             if probe.old == OldAddress::Probing {
-                sender.send_sip(Some(leg_key.0), probe.flow.clone(), probe.bytes.clone());
+                sender.send_sip(Some(key), probe.flow.clone(), probe.bytes.clone());
             } else {
                 decided.append(&mut probe.waiting);
             }

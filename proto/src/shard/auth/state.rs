@@ -53,7 +53,9 @@ impl AuthState {
     /// Starts a new nonce epoch.
     pub(crate) fn set_nonce_epoch(&mut self, epoch: u32) {
         self.nonce_epoch = epoch;
-        self.directory.iter_mut().for_each(Directory::on_new_epoch);
+        if let Some(directory) = &mut self.directory {
+            directory.on_new_epoch();
+        }
     }
 
     /// Returns whether an authenticated user has put another user's address in From. A peer may,
@@ -69,18 +71,22 @@ impl AuthState {
         let (Some(user), Some(users)) = (source.user, &self.users) else {
             return false;
         };
+
         let from = request.from().ok();
         let from = from.and_then(|from| aor_among(&from.uri, users.domains()));
         let Some(aor) = from.filter(|aor| aor.strip_prefix("sip:") != Some(user)) else {
             return false;
         };
+
         let named = aor.trim_start_matches("sip:").rsplit_once('@');
-        let listed = named.is_some_and(|(name, domain)| users.get(name, domain).is_some());
+        let is_listed = named.is_some_and(|(name, domain)| users.get(name, domain).is_some());
         let account = self.account(sealer, request, flow);
         let allowed = account.and_then(|account| account.may_use(&aor));
+
         // It must be a peer by its address or its own user name, not by having any valid password.
         let peer = |user| apps.peer(callring_app::Source { user, ..source });
-        !allowed.unwrap_or(!listed) && peer(None).is_none() && peer(Some(user)) == peer(Some(""))
+        let may_use_address = allowed.unwrap_or(!is_listed);
+        !may_use_address && peer(None).is_none() && peer(Some(user)) == peer(Some(""))
     }
 
     /// Returns the digest server for the request's realm, if authentication is enabled.
@@ -106,6 +112,7 @@ impl AuthState {
         self.directory.as_ref()?;
         let users = self.users.as_ref()?;
         let server = self.digest_server(sealer, request)?;
+
         let address = flow.remote.ip();
         let claim = server.claim(&Source { request, address })?;
         let is_listed = users.get(&claim.user, server.realm).is_some();
@@ -133,6 +140,7 @@ impl AuthState {
         // Require our nonce, so that a spoofed source cannot cause a lookup.
         let claim = self.claim_for_url(sealer, request, flow);
         let claim = claim.filter(|claim| claim.was_asked)?;
+
         let users = self.users.as_ref()?;
         let party = match request.method() {
             Method::Register => request.to(),
@@ -153,14 +161,17 @@ impl AuthState {
         let Some(users) = &self.users else {
             return;
         };
-        let ours = |value: &str| {
+
+        let is_ours = |value: &str| {
             let realm = realm_of(value);
-            let mut domains = users.domains().iter();
-            domains.any(|domain| realm.is_some_and(|realm| realm.eq_ignore_ascii_case(domain)))
+            users
+                .domains()
+                .iter()
+                .any(|domain| realm.is_some_and(|realm| realm.eq_ignore_ascii_case(domain)))
         };
         fields.retain(|(name, value)| {
             let name = HeaderName::from_bytes(name.as_bytes());
-            !(AUTH_HEADERS.contains(&name) && ours(value))
+            !(AUTH_HEADERS.contains(&name) && is_ours(value))
         });
     }
 
@@ -186,6 +197,9 @@ impl AuthState {
 
 /// Returns `name@realm`. Some UAs already include the domain in their user name.
 pub(super) fn full_name(user: &str, realm: &str) -> String {
-    let own = user.rsplit_once('@').filter(|(_, domain)| *domain == realm);
-    format!("{}@{realm}", own.map_or(user, |(name, _)| name))
+    let name = match user.rsplit_once('@') {
+        Some((name, domain)) if domain == realm => name,
+        _ => user,
+    };
+    format!("{name}@{realm}")
 }

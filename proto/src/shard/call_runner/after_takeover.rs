@@ -43,17 +43,20 @@ impl PendingLeg {
             if kept.contains(&(self.id, *id)) {
                 continue;
             }
+
             // After a 491, the UA retries its re-INVITE (RFC 3261 14.1).
-            let invite = *method == Method::Invite;
-            if self.is_early && invite {
+            let is_invite = *method == Method::Invite;
+            if self.is_early && is_invite {
                 continue; // the initial INVITE keeps ringing
             }
-            let reply = match invite {
-                true => Reply::new(491),
-                false => Reply::new(500).header("Retry-After", "1"),
+
+            let reply = if is_invite {
+                Reply::new(491)
+            } else {
+                Reply::new(500).header("Retry-After", "1")
             };
             if let Some(leg) = sip.leg_mut(self.id) {
-                // the application may have responded
+                // This fails if the application has responded.
                 let _ = leg.respond(*id, &reply);
             }
         }

@@ -38,25 +38,30 @@ impl CallRunner<'_> {
         if self.on_probe_response(leg, &event) {
             return;
         }
+
         let mut failed_legs = VecDeque::new();
         let mut next = Some((leg, event));
         for _ in 0..EVENT_CHAIN_MAX {
             let Some((leg, event)) = next else {
                 return;
             };
+
             let ages = self.ages(now);
             let call = &mut *self.call;
             call.accounting.on_event(&call.sip, leg, &event, ages);
+
             let mut commands = self.invoke_app(leg, event, now).into_iter();
             while let Some((leg, command)) = commands.next() {
                 // A callee has a connection to us only if it registered over it.
-                let user = self.call.user.is_some() || leg != self.call.sip.first_name();
-                let command = self.cx.apps.apply_session_timer(command, user);
+                let may_be_registered =
+                    self.call.user.is_some() || leg != self.call.sip.first_name();
+                let command = self.cx.apps.apply_session_timer(command, may_be_registered);
                 let command = self.cx.auth.sanitize_command(command);
                 failed_legs.extend(self.execute(leg, command, commands.as_slice(), now));
             }
             next = failed_legs.pop_front();
         }
+
         if next.is_some() {
             self.on_endless_dials();
         }
@@ -85,6 +90,7 @@ impl CallRunner<'_> {
             }
             lingering.touched = true;
         }
+
         let app = Arc::clone(&call.app);
         let call_context = CallContext {
             id: self.key,
@@ -99,6 +105,7 @@ impl CallRunner<'_> {
             owner: self.cx.node.me(),
             now,
         };
+
         let state = call.state.as_mut();
         // A panic may leave the state inconsistent, but the call then ends.
         let handler = AssertUnwindSafe(|| app.on_event(call_context, state, &mut commands, event));
@@ -115,7 +122,9 @@ impl CallRunner<'_> {
         if !task.of_state {
             return Some(task);
         }
-        let (call, key) = (&*self.call, self.key);
+
+        let call = &*self.call;
+        let key = self.key;
         let build = AssertUnwindSafe(|| call.app.payload(key, call.state.as_ref(), id));
         match catch_unwind(build) {
             Ok(payload) if payload.len() <= task.bytes_max() => {
@@ -140,6 +149,7 @@ impl CallRunner<'_> {
     /// are hung up when the call is driven.
     pub(super) fn on_app_fault(&mut self, reason: &'static str) {
         self.cx.stats.rejected.count(reason);
+
         let call = &mut *self.call;
         let outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
         call.accounting.note(None, outcome);
@@ -148,6 +158,7 @@ impl CallRunner<'_> {
         call.timers.clear();
         call.tasks.clear();
         call.deferred.clear();
+
         for leg in call.sip.legs_mut() {
             for (id, _) in leg.open_requests() {
                 // cannot fail: the request is pending and the reply has no content
@@ -191,7 +202,9 @@ impl CallRunner<'_> {
                 }
             }
             Command::ContinueCall => call.accounting.continue_on(id),
-            Command::Transfer(one) => call.accounting.on_transfer(*one, now.since(call.started)),
+            Command::Transfer(transfer) => call
+                .accounting
+                .on_transfer(*transfer, now.since(call.started)),
             Command::InvalidResponse(error) => {
                 self.cx
                     .trace_step(self.key, Step::InvalidResponse { error });
@@ -216,8 +229,9 @@ impl CallRunner<'_> {
             Command::Enter(peer) => self.count_for_peer(id, peer, now),
             Command::TurnedAway(peer, exceeded) => self.on_peer_limit(&peer, exceeded, now),
             Command::Request(mark, draft) => {
-                let (until, request) = (now + DEFER_TIMEOUT, (mark, draft));
-                outcome = self.requests().send_app_request(id, request, until, now);
+                outcome =
+                    self.requests()
+                        .send_app_request(id, mark, draft, now + DEFER_TIMEOUT, now);
             }
             Command::TakeBack(_)
             | Command::Respond(..)
@@ -226,12 +240,13 @@ impl CallRunner<'_> {
             | Command::AwaitAnswer
             | Command::Publish(..) => {
                 if let Command::TakeBack(mark) = command {
-                    call.deferred.retain(|one| one.mark != mark);
+                    call.deferred.retain(|deferred| deferred.mark != mark);
                 }
                 let leg = call.sip.leg_mut(id).ok_or(CallError::Ended);
                 outcome = leg.and_then(|leg| execute_on_leg(leg, command));
             }
         }
+
         if let Err(error) = outcome {
             tracing::debug!(key = ?self.key, %error, "application command rejected");
         }
@@ -279,9 +294,13 @@ impl CallRunner<'_> {
         let mut repair = self.repair();
         repair.assess_bindings(&user, &mut phones, now);
         let returned = repair.follow_bindings(&phones, now);
+
         keep_best_flows(&mut phones);
         let is_user = self.cx.auth.has_user(&user);
-        phones.retain(|_| is_user);
+        if !is_user {
+            phones.clear();
+        }
+
         let event = Event::Phones {
             user,
             phones,
@@ -297,8 +316,9 @@ impl CallRunner<'_> {
         if !self.dialer().on_target_resolved(id, found) {
             return;
         }
-        let (before, count) = self.call.dns_failures;
-        let count = if before == now { count + 1 } else { 1 };
+
+        let (failed_at, count) = self.call.dns_failures;
+        let count = if failed_at == now { count + 1 } else { 1 };
         self.call.dns_failures = (now, count);
         if count > EVENT_CHAIN_MAX {
             self.on_endless_dials();
@@ -307,18 +327,21 @@ impl CallRunner<'_> {
 
     /// Reports timed-out deferred requests to the application. Returns whether there were any.
     pub(super) fn expire_deferred(&mut self, now: Instant) -> bool {
-        let expired = self.call.deferred.extract_if(.., |one| one.until <= now);
-        let expired: Vec<_> = expired.collect();
-        let any = !expired.is_empty();
-        for one in expired {
+        let expired: Vec<_> = self
+            .call
+            .deferred
+            .extract_if(.., |deferred| deferred.until <= now)
+            .collect();
+        let has_expired = !expired.is_empty();
+        for deferred in expired {
             let event = Event::Response {
-                mark: one.mark,
-                method: one.request.method,
+                mark: deferred.mark,
+                method: deferred.request.method,
                 message: None,
             };
-            self.deliver_event(one.leg, event, now);
+            self.deliver_event(deferred.leg, event, now);
         }
-        any
+        has_expired
     }
 }
 
@@ -334,8 +357,8 @@ fn entered_peer(id: LegId, commands: &[(LegId, Command)]) -> Option<&str> {
 fn execute_on_leg(leg: &mut Leg, command: Command) -> Result<(), CallError> {
     match command {
         Command::Respond(id, reply) => {
-            let done = leg.respond(id, &reply);
-            if let Err(CallError::Write(error)) = &done
+            let result = leg.respond(id, &reply);
+            if let Err(CallError::Write(error)) = &result
                 && !(100..200).contains(&reply.status)
             {
                 tracing::warn!(
@@ -344,7 +367,7 @@ fn execute_on_leg(leg: &mut Leg, command: Command) -> Result<(), CallError> {
                 );
                 return leg.respond(id, &Reply::new(500));
             }
-            return done;
+            return result;
         }
         Command::Publish(content_type, body) => return leg.publish(&content_type, body),
         Command::TakeBack(mark) => leg.cancel_request(mark),

@@ -51,6 +51,7 @@ impl CallRunner<'_> {
         let ages = self.ages(now);
         let call = &mut *self.call;
         call.accounting.update_answer(&call.sip, ages.now_ms);
+
         if call.sip.ended().is_none() {
             call.accounting.update_hangup(&call.sip, ages.input_ms);
             // The application of a lingering call has chosen to continue, unless a BYE is waiting.
@@ -59,12 +60,14 @@ impl CallRunner<'_> {
             }
             return false;
         }
+
         call.accounting.close(&call.sip, ages.input_ms);
         let takeovers = self.takeovers();
         let cdr = self.call.accounting.cdr.as_mut();
         let Some(cdr) = cdr.filter(|cdr| cdr.delivery.is_none()) else {
             return false;
         };
+
         cdr.delivery = Some(Delivery {
             pending: sink_bits(self.cx.apps.cdr_sinks()),
             node: self.cx.node.view.name(self.cx.node.me().node).to_string(),
@@ -76,11 +79,17 @@ impl CallRunner<'_> {
     /// Returns the call's CDR, once for each owner, if a sink has not confirmed it.
     pub(super) fn take_cdr(&mut self) -> Option<Box<QueuedCdr>> {
         let call = &mut *self.call;
-        let (end, state) = (call.accounting.end?, call.accounting.cdr.as_mut()?);
-        let delivery = state.delivery.as_ref().filter(|one| one.pending != 0)?;
-        if std::mem::replace(&mut state.submitted, true) {
+        let end = call.accounting.end?;
+        let state = call.accounting.cdr.as_mut()?;
+        let delivery = state
+            .delivery
+            .as_ref()
+            .filter(|delivery| delivery.pending != 0)?;
+        if state.submitted {
             return None;
         }
+        state.submitted = true;
+
         let transfers = call.accounting.transfers.clone().unwrap_or_default();
         let cdr = Cdr {
             id: self.key.to_string(),
@@ -98,6 +107,7 @@ impl CallRunner<'_> {
             takeovers: delivery.takeovers,
             node: delivery.node.clone(),
         };
+
         Some(Box::new(QueuedCdr {
             cdr,
             transfers: transfers.list,
@@ -112,21 +122,28 @@ impl CallRunner<'_> {
         let age_ms = self.age_ms(now);
         let outcome = self.call.accounting.close(&self.call.sip, age_ms).outcome;
         self.cx.stats.count_ended(outcome);
+
         let first = self.call.sip.first();
         if matches!(first.status(), Some(500..600)) {
             let mut callees = self.call.sip.legs().skip(1);
             let from_callee = callees.any(|(_, leg)| leg.status() >= Some(500));
-            // A trunk that is down says nothing about this node.
+            // A trunk that is down does not count against this node.
             let is_external = from_callee || outcome.reason == Reason::PeerDown;
             self.cx.stats.failed += u64::from(!is_external);
         }
-        let Some(cause) = self.call.sip.ended().filter(|_| self.cx.reports_ends) else {
+
+        if !self.cx.reports_ends {
+            return;
+        }
+        let Some(cause) = self.call.sip.ended() else {
             return;
         };
+
         let dialog = first.dialog();
         let (from, to) = from_and_to(dialog);
         let callees = self.call.sip.legs().skip(1);
         let callee = callees.max_by_key(|(_, leg)| leg.status().is_some_and(|status| status < 300));
+
         let end = CallEnd {
             key: self.key,
             call_id: dialog.call_id.clone(),

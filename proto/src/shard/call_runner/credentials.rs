@@ -12,27 +12,38 @@ impl CallRunner<'_> {
     /// that came from the trunk, or was dialled there, gets the trunk's credentials. A BYE can only
     /// end a call, and always gets them.
     pub(crate) fn on_challenge(&mut self, response: &Message) {
-        let (key, call) = (self.key, &mut *self.call);
-        let (apps, table) = (&self.cx.apps, &self.cx.peers);
-        let mut peers = call.peers.iter().chain(&call.ended_peers);
-        let peer = peers.find_map(|(leg, peer)| {
-            let is_own = call.sip.leg(*leg)?.dialog().call_id == response.call_id();
-            is_own.then_some(peer.as_str())
-        });
+        let key = self.key;
+        let call = &mut *self.call;
+        let apps = &self.cx.apps;
+        let table = &self.cx.peers;
+        let peer = call
+            .peers
+            .iter()
+            .chain(&call.ended_peers)
+            .find_map(|(leg, peer)| {
+                let is_own = call.sip.leg(*leg)?.dialog().call_id == response.call_id();
+                is_own.then_some(peer.as_str())
+            });
         let source_at = |flow: &Flow| table.source_as(peer, flow.remote.ip());
 
-        let leg = call.sip.find(|leg| leg.matches_response(response));
-        let leg = leg.and_then(|id| call.sip.leg(id));
+        let leg = call
+            .sip
+            .find(|leg| leg.matches_response(response))
+            .and_then(|id| call.sip.leg(id));
         let own_login = leg.and_then(|leg| {
             let login = apps.login(source_at(&leg.dialog().flow));
             // A host name in a callee's Contact moves the leg's flow, possibly to another peer.
             let is_same_peer = |address| apps.login(table.source_as(peer, address)) == login;
-            leg.address_before_lookup()
-                .is_none_or(is_same_peer)
-                .then_some(login)?
+            if leg.address_before_lookup().is_none_or(is_same_peer) {
+                login
+            } else {
+                None
+            }
         });
+
         let login = |flow: &Flow| {
-            let (source, is_bye) = (source_at(flow), *response.method() == Method::Bye);
+            let source = source_at(flow);
+            let is_bye = *response.method() == Method::Bye;
             let is_own_peer = peer.is_some() && source.peer.or(apps.peer(source)) == peer;
             let login = apps.login(source);
             login.filter(|login| is_bye || is_own_peer || own_login.as_ref() == Some(login))

@@ -36,40 +36,52 @@ impl Dialer<'_> {
         now: Instant,
     ) -> Option<Event> {
         let has_pbx_rules = peer.is_some_and(|peer| self.cx.apps.pbx_rules().contains_key(peer));
-        let deferred = apply_peer_rules(self.cx, dial, peer) || has_pbx_rules;
-        let begun = match udp_destination(&dial.target, &dial.routes) {
+        let is_deferred = apply_peer_rules(self.cx, dial, peer) || has_pbx_rules;
+
+        let started = match udp_destination(&dial.target, &dial.routes) {
             _ if dial.way.is_some() => self.begin_to_binding(id, dial),
-            Some(remote) => self.begin_leg(id, dial, remote, deferred),
+            Some(remote) => self.begin_leg(id, dial, remote, is_deferred),
             None => self.begin_unresolved(id, dial, now),
         };
-        let error = begun.err()?;
+
+        let error = started.err()?;
         let key = self.key;
         tracing::info!(?key, target = %dial.target, %error, "cannot start an outgoing leg");
         self.cx
             .explain(key, format!("it cannot call {}: {error}", dial.target));
-        let (cause, message) = (EndCause::Rejected, None);
-        Some(Event::Ended { cause, message })
+        Some(Event::Ended {
+            cause: EndCause::Rejected,
+            message: None,
+        })
     }
 
-    /// Starts a leg to an IP address. If `deferred`, its flow is selected when the INVITE is built.
+    /// Starts a leg to an IP address. If `is_deferred`, its flow is selected when the INVITE is
+    /// built.
     fn begin_leg(
         &mut self,
         id: LegId,
         dial: &Dial,
         remote: SocketAddr,
-        deferred: bool,
+        is_deferred: bool,
     ) -> Result<(), CallError> {
-        let like = &self.sip.first().dialog().flow;
-        let flow = self.cx.flows(self.key).flow_near(like, remote);
-        let flow = flow.ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
-        if !deferred && !self.cx.peers.is_overloaded(remote) {
+        let first_flow = &self.sip.first().dialog().flow;
+        let flow = self
+            .cx
+            .flows(self.key)
+            .flow_near(first_flow, remote)
+            .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
+
+        if !is_deferred && !self.cx.peers.is_overloaded(remote) {
             return self.begin_on(id, dial, flow);
         }
+
         let (call_id, tag) = self.new_leg_ids();
         self.sip.seek(id, dial, [&call_id, &tag], &flow)?;
-        let (transport, address) = (Transport::Udp, remote);
         if let Some(leg) = self.sip.leg_mut(id) {
-            leg.set_targets(TargetSet::to(Target { transport, address }));
+            leg.set_targets(TargetSet::to(Target {
+                transport: Transport::Udp,
+                address: remote,
+            }));
         }
         Ok(())
     }
@@ -77,8 +89,9 @@ impl Dialer<'_> {
     /// Starts a leg to a binding, over the flow that it registered on (NAMES.md N15).
     fn begin_to_binding(&mut self, id: LegId, dial: &Dial) -> Result<(), CallError> {
         let out_flow = dial.way.as_deref();
-        let flow = out_flow.and_then(|out_flow| self.cx.flows(self.key).binding_flow(out_flow));
-        let flow = flow.ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
+        let flow = out_flow
+            .and_then(|out_flow| self.cx.flows(self.key).binding_flow(out_flow))
+            .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
         self.begin_on(id, dial, flow)
     }
 
@@ -108,11 +121,16 @@ impl Dialer<'_> {
         let hop = next_hop_uri(&dial.target, &dial.routes);
         self.cx.dns.may_reach(&hop)?;
         let (call_id, tag) = self.new_leg_ids();
+
         // A placeholder flow until the target is known. It is never the caller's connection.
-        let like = &self.sip.first().dialog().flow;
-        let flow = self.cx.flows(self.key).flow_near(like, like.remote);
-        let flow = flow.or_else(|| self.cx.transport.placeholder_flow());
-        let flow = flow.ok_or(CallError::NoAddress(hop))?;
+        let first_flow = &self.sip.first().dialog().flow;
+        let flow = self
+            .cx
+            .flows(self.key)
+            .flow_near(first_flow, first_flow.remote)
+            .or_else(|| self.cx.transport.placeholder_flow())
+            .ok_or(CallError::NoAddress(hop))?;
+
         let names = [call_id.as_str(), &tag];
         self.sip.seek(id, dial, names, &flow)?;
         self.resolve_target(id, now);
@@ -122,14 +140,19 @@ impl Dialer<'_> {
     /// Resolves a leg's target if it is waiting for that. Reuses the previous owner's target set
     /// for the same URI.
     fn resolve_target(&mut self, id: LegId, now: Instant) {
-        let leg = self.sip.leg_mut(id);
-        let Some((leg, hop)) = leg.and_then(|leg| leg.uri_to_resolve().map(|hop| (leg, hop)))
-        else {
+        let Some(leg) = self.sip.leg_mut(id) else {
             return;
         };
+        let Some(hop) = leg.uri_to_resolve() else {
+            return;
+        };
+
         let inherited = &mut *self.inherited_targets;
         match inherited.iter().position(|(other, _)| *other == hop) {
-            Some(at) => leg.set_targets(inherited.remove(at).1),
+            Some(index) => {
+                let (_, targets) = inherited.remove(index);
+                leg.set_targets(targets);
+            }
             None => {
                 let requester = DnsRequester::Leg(self.key, id);
                 self.cx.dns.begin(&hop, requester, None, now);
@@ -145,20 +168,21 @@ impl Dialer<'_> {
         let Some(leg) = leg.filter(|leg| leg.uri_to_resolve().is_some()) else {
             return false; // the leg was cancelled
         };
+
         match found {
             Ok(targets) => {
                 leg.set_targets(usable_first(&targets, &self.cx.peers));
                 false
             }
-            Err(why) => {
+            Err(error) => {
                 tracing::info!(
                     ?key,
-                    %why,
+                    why = %error,
                     "cannot resolve the target of an outgoing leg; the leg ends"
                 );
                 let hop = leg.uri_to_resolve().unwrap_or_default();
                 self.cx
-                    .explain(key, format!("it cannot resolve {hop}: {why}"));
+                    .explain(key, format!("it cannot resolve {hop}: {error}"));
                 leg.end_early_fork(EndCause::Rejected);
                 true
             }
@@ -201,6 +225,7 @@ pub(crate) fn apply_peer_rules(cx: &ShardContext, dial: &mut Dial, named: Option
     let Some(peer) = cx.flows(None).egress_rules(named, &dial.target) else {
         return false;
     };
+
     if dial.routes.is_empty() && dial.way.is_none() {
         dial.routes.extend(peer.route_to(&dial.target));
     }

@@ -31,6 +31,7 @@ impl InDialogAuth<'_> {
         let Some(leg) = self.call.sip.leg(id) else {
             return true;
         };
+
         let known = &leg.dialog().flow;
         if known == flow {
             return true;
@@ -40,6 +41,7 @@ impl InDialogAuth<'_> {
         if self.call.lingering.is_some() && !leg.dialog().matches(request) {
             return true;
         }
+
         if !has_same_tls_identity(known, flow) {
             return reject(self.cx, request, flow);
         }
@@ -49,9 +51,11 @@ impl InDialogAuth<'_> {
         if self.cx.sources.is_banned(flow, now) {
             return false; // a banned source may only continue its own calls
         }
+
         if let Some((_, user)) = self.call.user.as_deref().filter(|(leg, _)| *leg == id) {
             return authenticates_as(self.cx, user, request, flow);
         }
+
         match pin_of(self.cx, known, flow) {
             Some(SourcePinning::None) => true,
             None => reject(self.cx, request, flow),
@@ -84,20 +88,28 @@ impl InDialogAuth<'_> {
         let Some(leg) = self.call.sip.leg(id) else {
             return OldAddress::Silent;
         };
+
         // A proxy that did not record-route may have delivered the initial INVITE.
         let dialog = leg.dialog();
-        let named = next_hop_of(&dialog.remote_target, &dialog.route_set).address();
-        let named =
-            named.is_some_and(|one| one.ip().to_canonical() == flow.remote.ip().to_canonical());
-        let gone = leg.is_disconnected()
+        let next_hop = next_hop_of(&dialog.remote_target, &dialog.route_set).address();
+        let is_next_hop = next_hop
+            .is_some_and(|address| address.ip().to_canonical() == flow.remote.ip().to_canonical());
+
+        let is_gone = leg.is_disconnected()
             || leg.ended().is_some()
             || self.cx.node.is_connection_lost(&dialog.flow);
-        if gone || named && !is_downgrade(&dialog.flow, flow) {
+        if is_gone || (is_next_hop && !is_downgrade(&dialog.flow, flow)) {
             return OldAddress::Silent;
         }
-        let (sender, leg_key) = (&mut self.cx.sender(), (self.key, id));
-        self.pins
-            .probe_old_address(sender, leg_key, dialog, (request, flow), now)
+
+        self.pins.probe_old_address(
+            &mut self.cx.sender(),
+            (self.key, id),
+            dialog,
+            request,
+            flow,
+            now,
+        )
     }
 }
 
@@ -125,11 +137,16 @@ fn pin_of(cx: &ShardContext, known: &Flow, flow: &Flow) -> Option<SourcePinning>
             SourcePinning::None
         });
     };
-    let mut pins = quotas.iter().flat_map(|quotas| &quotas.pins);
-    let pin = pins.find(|(name, _)| name == peer).map(|(_, pin)| *pin);
-    match cx.peer_of(flow) == Some(peer) {
-        true => pin.or(Some(SourcePinning::None)),
-        false => pin.filter(|pin| *pin == SourcePinning::None),
+
+    let pin = quotas
+        .iter()
+        .flat_map(|quotas| &quotas.pins)
+        .find(|(name, _)| name == peer)
+        .map(|(_, pin)| *pin);
+    if cx.peer_of(flow) == Some(peer) {
+        pin.or(Some(SourcePinning::None))
+    } else {
+        pin.filter(|pin| *pin == SourcePinning::None)
     }
 }
 
@@ -145,10 +162,12 @@ fn authenticates_as(cx: &mut ShardContext, user: &str, request: &Message, flow: 
     if !cx.authenticator().ensure_credentials(request, flow) {
         return false;
     }
+
     let (auth, name) = cx.authenticator().authenticate(request, flow);
     if name.as_deref() == Some(user) {
         return true;
     }
+
     // Another user's valid credentials count as wrong.
     let auth = match auth {
         AuthResult::Known { user, .. } => AuthResult::Wrong { user },
@@ -162,12 +181,17 @@ fn authenticates_as(cx: &mut ShardContext, user: &str, request: &Message, flow: 
 pub(super) fn has_same_tls_identity(known: &Flow, flow: &Flow) -> bool {
     let names = |flow: &Flow| {
         let connection = flow.connection.clone();
-        connection.map_or_else(Vec::new, |one| one.proven.tls_names.clone())
+        connection.map_or_else(Vec::new, |connection| connection.proven.tls_names.clone())
     };
-    let wanted = names(known);
-    if wanted.is_empty() || known.is_ours() || flow.is_ours() {
+    let known_names = names(known);
+    if known_names.is_empty() || known.is_ours() || flow.is_ours() {
         return true;
     }
-    let same = |name: &String| wanted.iter().any(|one| one.eq_ignore_ascii_case(name));
-    names(flow).iter().any(same)
+
+    let is_known = |name: &String| {
+        known_names
+            .iter()
+            .any(|known| known.eq_ignore_ascii_case(name))
+    };
+    names(flow).iter().any(is_known)
 }

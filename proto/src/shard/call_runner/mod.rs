@@ -21,7 +21,7 @@ pub(crate) use self::in_dialog_auth::InDialogAuth;
 use self::reconnect::FlowRepair;
 use self::requests::RequestSender;
 use super::call_state::ActiveCall;
-use super::common::{GatedOutput, earliest};
+use super::common::{GatedOutput, Trigger, earliest};
 use super::context::ShardContext;
 use callring_app::Event;
 use callring_app::internal_dialog::is_internal;
@@ -42,6 +42,14 @@ const TIMER_ROUNDS_MAX: u8 = 100;
 
 /// The retry delay for timer-driven actions while this member is cut off.
 const POSTPONE: Duration = Duration::from_secs(1);
+
+/// The result of [`CallRunner::run`].
+pub(crate) struct RunResult {
+    /// The outputs for the gate.
+    pub(crate) outputs: Vec<GatedOutput>,
+    /// Whether the application has faulted, which requires another run.
+    pub(crate) has_faulted: bool,
+}
 
 /// Borrows one active call and the shard state that it may use.
 pub(crate) struct CallRunner<'a> {
@@ -83,13 +91,13 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Runs the call to completion and writes its record. Returns the outputs for the gate, and
-    /// whether an application fault requires another run. `by_timer` means that only a timer caused
-    /// this, so a BYE may be deferred (see `Cluster::hold`).
-    pub(crate) fn run(&mut self, by_timer: bool, now: Instant) -> (Vec<GatedOutput>, bool) {
-        let mut ready = Vec::new();
+    /// Runs the call to completion and writes its record. If only a timer caused this, a BYE may be
+    /// deferred (see `Cluster::hold`).
+    pub(crate) fn run(&mut self, trigger: Trigger, now: Instant) -> RunResult {
+        let mut outputs = Vec::new();
         let mut touched = false;
         let mut rounds = 0_u16;
+
         self.repair().reconnect_legs(now);
         loop {
             rounds += 1;
@@ -100,19 +108,22 @@ impl CallRunner<'_> {
                 );
                 break;
             }
+
             let effects = self.call.sip.take_effects();
             if effects.is_empty() {
-                let postponed = by_timer && self.call.postponed.is_some();
+                let postponed = trigger == Trigger::Timer && self.call.postponed.is_some();
                 if self.call.sip.owes_bye() && !postponed {
                     self.note_missed_message();
                     if self.requests().send_bye() {
                         continue;
                     }
                 }
+
                 self.repair().resolve_next_hops(now);
                 if self.requests().send_due(now) {
                     continue;
                 }
+
                 if let Some(event) = self.call.tasks.take_rejected() {
                     touched = true;
                     self.deliver_call_event(event, now);
@@ -120,27 +131,34 @@ impl CallRunner<'_> {
                 }
                 break;
             }
+
             for (leg, effect) in effects {
                 touched |= matches!(effect, Effect::Event(_));
-                ready.extend(self.apply_effect(leg, effect, now));
+                outputs.extend(self.apply_effect(leg, effect, now));
             }
         }
+
         touched |= self.call.lingering.is_some() && self.linger();
         touched |= self.update_accounting(now);
         if self.call.lingering.is_none() {
             self.call.sip.compact();
         }
-        let faulty = self.write_record(touched, now);
+
+        let has_faulted = self.write_record_if_changed(touched, now);
         if let Some(expiry) = self.call.sip.refer_expiry() {
             // The record of an ended call is kept for as long as a NOTIFY may arrive.
             self.cx.cluster.postpone_purge(self.key, expiry - T1_X64);
         }
+
         if !self.call.tasks.is_empty() {
             let tasks = self.call.tasks.take_new();
-            ready.extend(tasks.into_iter().map(GatedOutput::Task));
+            outputs.extend(tasks.into_iter().map(GatedOutput::Task));
         }
-        ready.extend(self.take_cdr().map(GatedOutput::Cdr));
-        (ready, faulty)
+        outputs.extend(self.take_cdr().map(GatedOutput::Cdr));
+        RunResult {
+            outputs,
+            has_faulted,
+        }
     }
 
     /// Adds the leg of an internal dialog (SIP.md S7.2). Returns false if the call cannot take it.
@@ -212,13 +230,16 @@ impl CallRunner<'_> {
             let age_ms = self.age_ms(now);
             self.call.accounting.on_response_sent(leg, age_ms);
         }
+
         if let Some(leg) = self.call.sip.leg_mut(leg) {
             leg.emit(outgoing, now);
         }
+
         if let Some(started) = self.call.takeover_started.take() {
             let elapsed = micros(now.since(started));
             self.cx.stats.takeover.record(elapsed);
         }
+
         for (id, effect) in self.call.sip.take_effects() {
             if let Effect::Send { flow, bytes } = effect {
                 if is_request {
@@ -240,6 +261,7 @@ impl CallRunner<'_> {
             // PROTOCOL.md rule 39: a retransmission could follow the next owner's messages.
             return self.cx.stats.rejected.count("cut_off");
         }
+
         if leg == LegId::FIRST
             && let Some(budget) = &mut self.call.send_budget
         {
@@ -251,6 +273,7 @@ impl CallRunner<'_> {
                 flow = budget.reply_flow.clone();
             }
         }
+
         self.call.has_responded |= leg == LegId::FIRST;
         self.cx.sender().send_sip(Some(self.key), flow, bytes);
     }
@@ -258,8 +281,8 @@ impl CallRunner<'_> {
     /// Processes the expired timers. The call must then be driven. Their actions are deferred while
     /// this member is cut off from the majority, which may have taken the call over.
     pub(crate) fn on_deadline(&mut self, now: Instant) {
-        let (before, rounds) = self.call.last_poll;
-        let rounds = if before == now {
+        let (polled_at, rounds) = self.call.last_poll;
+        let rounds = if polled_at == now {
             rounds.saturating_add(1)
         } else {
             0
@@ -271,24 +294,28 @@ impl CallRunner<'_> {
                 "a call's timer keeps firing without effect"
             );
         }
+
         self.repair().detect_lost_flows(now);
         self.call.sip.on_timeout(now);
         self.repair().resolve_alternatives(now);
         if self.call.sip.find(Leg::has_waiting_bye).is_some() {
             self.cx.cluster.postpone_purge(self.key, now);
         }
-        let ends = self.call.has_due(now) || self.call.sip.owes_bye();
-        let postponed = ends && !self.cx.cluster.may_act(self.key, now);
+
+        let is_action_due = self.call.has_due(now) || self.call.sip.owes_bye();
+        let postponed = is_action_due && !self.cx.cluster.may_act(self.key, now);
         self.call.postponed = postponed.then(|| now + POSTPONE);
         let events = if postponed {
             Vec::new()
         } else {
             self.call.take_due(now)
         };
+
         let mut touched = !events.is_empty();
         for event in events {
             self.deliver_call_event(event, now);
         }
+
         self.repair().watch_unresponsive(now);
         self.requests().retry_deferred(now);
         touched |= self.expire_deferred(now);
@@ -307,6 +334,7 @@ impl CallRunner<'_> {
         if !ended {
             self.deliver_event(first, Event::Adopted, now);
         }
+
         let kept = std::mem::take(&mut self.call.kept);
         for leg in pending {
             leg.reject_unresumed(&mut self.call.sip, &kept);
@@ -321,11 +349,13 @@ impl CallRunner<'_> {
             return false;
         };
         lingering.note_ended_legs(&call.sip);
+
         let is_gone = |id: LegId| call.sip.leg(id).is_none_or(Leg::is_terminated);
         call.ended_peers.retain(|(id, _)| !is_gone(*id));
         if is_gone(LegId::FIRST) {
             call.send_budget = None;
         }
+
         if call.sip.is_legless() {
             call.takeover_started = None; // no UA is waiting for the first output
             if call.timers.is_empty() && call.tasks.is_idle() {
@@ -341,7 +371,9 @@ impl CallRunner<'_> {
         if self.call.peers.is_empty() {
             return;
         }
-        let (sip, counted) = (&self.call.sip, self.call.index.counted);
+
+        let sip = &self.call.sip;
+        let counted = self.call.index.counted;
         self.call.peers.retain(|(leg, peer)| {
             let is_live = sip.is_standing(*leg);
             if !is_live && counted {
@@ -361,11 +393,11 @@ pub(crate) fn next_wakeup(
     idle_check: Option<Instant>,
     now: Instant,
 ) -> Option<Instant> {
-    let next = earliest([call.next_deadline(), idle_check]);
-    let next = next.map(|at| at.max(now));
+    let next = earliest([call.next_deadline(), idle_check]).map(|at| at.max(now));
+
     // A timer that stays due is a bug, and must not starve the shard's other calls.
-    let (polled, rounds) = call.last_poll;
-    let stuck = polled == now && rounds >= TIMER_ROUNDS_MAX;
+    let (polled_at, rounds) = call.last_poll;
+    let stuck = polled_at == now && rounds >= TIMER_ROUNDS_MAX;
     next.map(|at| if stuck { at.max(now + POSTPONE) } else { at })
 }
 

@@ -38,20 +38,23 @@ impl FlowRepair<'_> {
         let sip = &mut *self.sip;
         let id = flow.is_stream().then(|| sip.leg_of(&request));
         let leg = id.and_then(|id| sip.leg(id));
-        let moves = leg.filter(|leg| leg.dialog().flow.is_stream() && leg.dialog().flow != *flow);
-        let downtime = moves.map(|leg| leg.disconnected_for(now));
+        let moving_leg =
+            leg.filter(|leg| leg.dialog().flow.is_stream() && leg.dialog().flow != *flow);
+        let downtime = moving_leg.map(|leg| leg.disconnected_for(now));
+
         // A request that the leg rejects, as in a glare, does not move the dialog.
-        let in_dialog = moves.filter(|leg| leg.dialog().matches(&request));
-        let offer = in_dialog
-            .filter(|_| is_session_refresh(request.method()))
-            .map(|_| request.clone());
+        let is_refresh = moving_leg.is_some_and(|leg| leg.dialog().matches(&request))
+            && is_session_refresh(request.method());
+        let offer = is_refresh.then(|| request.clone());
         sip.on_request(request, flow, now);
-        let leg = id.and_then(|id| sip.leg(id));
-        let moved = leg.is_some_and(|leg| leg.dialog().flow == *flow);
-        if let Some(downtime) = downtime.filter(|_| moved) {
+
+        let has_moved = id
+            .and_then(|id| sip.leg(id))
+            .is_some_and(|leg| leg.dialog().flow == *flow);
+        if has_moved && let Some(downtime) = downtime {
             self.cx.stats.repair("request", downtime);
         } else if let Some((id, offer)) = id.zip(offer) {
-            self.adopt_connection(id, (&offer, flow), now);
+            self.adopt_connection(id, &offer, flow, now);
         }
     }
 
@@ -59,24 +62,31 @@ impl FlowRepair<'_> {
     /// 18.2.2).
     pub(crate) fn on_stream_response(&mut self, response: &Message, flow: &Flow, now: Instant) {
         let branch = response.branch().unwrap_or_default();
-        let legs = self.sip.legs_mut();
-        legs.filter(|leg| leg.dialled_with(branch))
-            .for_each(|leg| leg.adopt_response_flow(flow));
+        for leg in self.sip.legs_mut().filter(|leg| leg.dialled_with(branch)) {
+            leg.adopt_response_flow(flow);
+        }
+
         if self.sip.find(|leg| leg.has_hung_up(response)).is_some() {
             self.cx.stats.missed_hangups += 1;
         }
+
         let is_moved = |leg: &Leg| leg.dialog().flow != *flow && leg.matches_response(response);
         if let Some(id) = self.sip.find(is_moved) {
-            self.adopt_connection(id, (response, flow), now);
+            self.adopt_connection(id, response, flow, now);
         }
     }
 
     /// Moves a leg without a usable connection to a new one from the same source (FLOWS.md F4.4).
-    fn adopt_connection(&mut self, id: LegId, (message, flow): (&Message, &Flow), now: Instant) {
-        let Some(leg) = self.sip.leg_mut(id).filter(|_| !flow.is_ours()) else {
+    fn adopt_connection(&mut self, id: LegId, message: &Message, flow: &Flow, now: Instant) {
+        if flow.is_ours() {
+            return;
+        }
+        let Some(leg) = self.sip.leg_mut(id) else {
             return;
         };
-        let (flows, known) = (self.cx.flows(self.key), &leg.dialog().flow);
+
+        let flows = self.cx.flows(self.key);
+        let known = &leg.dialog().flow;
         if (leg.is_disconnected() || flows.is_connection_unusable(known))
             && known.id() != flow.id()
             && known.transport() == flow.transport()
@@ -101,18 +111,31 @@ impl FlowRepair<'_> {
     /// In-dialog failover (RFC 3263 4.3): if the next hop resolves to the silent server and to
     /// others, tries the next one.
     fn try_next_server(&mut self, id: LegId, silent: &Flow, targets: &Targets) {
-        let all = targets.found().iter().map(|found| found.target);
-        let all = all.filter(|target| {
-            target.transport == silent.transport() && !self.is_cluster(id, *target)
-        });
-        let mut all: Vec<_> = all.map(|target| target.address).collect();
-        all.dyn_sort();
+        let mut addresses: Vec<_> = targets
+            .found()
+            .iter()
+            .map(|found| found.target)
+            .filter(|target| {
+                target.transport == silent.transport() && !self.is_cluster(id, *target)
+            })
+            .map(|target| target.address)
+            .collect();
+        if addresses.len() <= 1 {
+            return;
+        }
+        addresses.dyn_sort();
+
         let host = silent.remote.ip().to_canonical();
-        let at = all.iter().position(|one| *one == silent.remote);
-        let at = at.or_else(|| all.iter().position(|one| one.ip() == host));
-        let next = at.and_then(|at| all.iter().cycle().nth(at + 1));
-        let next = next.filter(|_| all.len() > 1);
-        let out_flow = next.and_then(|next| self.cx.flows(self.key).flow_near(silent, *next));
+        let current = addresses
+            .iter()
+            .position(|address| *address == silent.remote)
+            .or_else(|| addresses.iter().position(|address| address.ip() == host));
+        let Some(current) = current else {
+            return;
+        };
+
+        let next = addresses[(current + 1) % addresses.len()];
+        let out_flow = self.cx.flows(self.key).flow_near(silent, next);
         if let (Some(out_flow), Some(leg)) = (out_flow, self.sip.leg_mut(id)) {
             leg.try_server(out_flow);
         }
@@ -120,7 +143,8 @@ impl FlowRepair<'_> {
 
     /// Returns whether a leg's next hop has resolved to one of the cluster's own listeners.
     fn is_cluster(&self, id: LegId, target: Target) -> bool {
-        let (flows, leg) = (self.cx.flows(self.key), self.sip.leg(id));
+        let flows = self.cx.flows(self.key);
+        let leg = self.sip.leg(id);
         leg.is_some_and(|leg| flows.resolves_to_cluster(leg.dialog(), target.address))
     }
 
@@ -143,17 +167,20 @@ impl FlowRepair<'_> {
     /// back to the cluster.
     pub(super) fn reconnect_legs(&mut self, now: Instant) {
         self.ignore_unusable_contacts();
-        let wants = |leg: &Leg| leg.next_reconnect_at().is_some_and(|at| at <= now);
-        while let Some(id) = self.sip.find(wants) {
+        let is_due = |leg: &Leg| leg.next_reconnect_at().is_some_and(|at| at <= now);
+        while let Some(id) = self.sip.find(is_due) {
             let Some(leg) = self.sip.leg_mut(id) else {
                 return;
             };
+
             let key = self.key;
-            let out_flow = match leg.is_dialing() {
-                true => Reconnect::None, // a ringing UA must reconnect to respond
-                false => self.cx.flows(key).reconnect_to(leg.dialog()),
+            let reconnect = if leg.is_dialing() {
+                Reconnect::None // a ringing UA must reconnect to respond
+            } else {
+                self.cx.flows(key).reconnect_to(leg.dialog())
             };
-            let back = match out_flow {
+
+            let replacement = match reconnect {
                 Reconnect::Over(flow) => Some(flow),
                 Reconnect::Resolve(hop) => {
                     self.cx.dns.begin_next_hop(self.key, id, &hop, now);
@@ -164,6 +191,7 @@ impl FlowRepair<'_> {
                     None
                 }
             };
+
             // A user's phone reconnects by itself, and may drop a ringing call when it does.
             if self.user.is_none_or(|(user, _)| *user != id)
                 && let Some(sent_by) = leg.peer_sent_by()
@@ -174,7 +202,8 @@ impl FlowRepair<'_> {
             {
                 leg.respond_over(&flow);
             }
-            leg.set_replacement_flow(back, now);
+
+            leg.set_replacement_flow(replacement, now);
             // A UA often does not listen at its Contact. Its next REGISTER is more reliable.
             self.watch_registration(id, now);
         }
@@ -205,25 +234,32 @@ impl FlowRepair<'_> {
         let Some(leg) = self.sip.leg(id) else {
             return;
         };
-        let (new_hop, like) = (leg.awaits_next_hop(), leg.dialog().flow.clone());
-        if !new_hop && !leg.is_disconnected() {
-            if let (Ok(targets), false) = (found, like.is_stream()) {
-                self.try_next_server(id, &like, &targets);
+
+        let is_new_hop = leg.awaits_next_hop();
+        let current = leg.dialog().flow.clone();
+        if !is_new_hop && !leg.is_disconnected() {
+            if let Ok(targets) = found
+                && !current.is_stream()
+            {
+                self.try_next_server(id, &current, &targets);
             }
             return; // otherwise the UA has reconnected by itself
         }
+
         let out_flow = match found {
-            Ok(targets) => self.flow_to_first((id, &like), hop, &targets, new_hop),
-            Err(why) => {
-                tracing::info!(?key, %why, "cannot resolve the next hop of a dialog");
+            Ok(targets) => self.flow_to_first(id, &current, hop, &targets, is_new_hop),
+            Err(error) => {
+                tracing::info!(?key, why = %error, "cannot resolve the next hop of a dialog");
                 None
             }
         };
-        if !new_hop && out_flow.is_none() {
-            self.cx.sender().reset_if_lost(&like, key);
+
+        if !is_new_hop && out_flow.is_none() {
+            self.cx.sender().reset_if_lost(&current, key);
         }
+
         if let Some(leg) = self.sip.leg_mut(id) {
-            if new_hop {
+            if is_new_hop {
                 leg.set_next_hop(out_flow);
             } else {
                 leg.set_replacement_flow(out_flow, now);
@@ -233,30 +269,35 @@ impl FlowRepair<'_> {
 
     /// Returns a flow to the first target that is not known to be down. A reconnect must keep the
     /// transport that its messages were built for, and pass the source check of FLOWS.md F6.5. For
-    /// a `new_hop`, returns `None` if the current server is among the targets. It never returns a
+    /// a new hop, returns `None` if the current server is among the targets. It never returns a
     /// flow to the cluster itself.
     fn flow_to_first(
         &self,
-        (id, like): (LegId, &Flow),
+        id: LegId,
+        current: &Flow,
         hop: &str,
         targets: &Targets,
-        new_hop: bool,
+        is_new_hop: bool,
     ) -> Option<Flow> {
         let mut found = targets.found().iter().map(|found| found.target);
-        let here = |target: Target| target.address.ip() == like.remote.ip().to_canonical();
-        if new_hop && found.any(here) {
+        let is_current_server =
+            |target: Target| target.address.ip() == current.remote.ip().to_canonical();
+        if is_new_hop && found.any(is_current_server) {
             return None;
         }
+
         let flows = self.cx.flows(self.key);
-        let is_allowed = |target: &Target| new_hop || flows.may_connect_back(like, *target);
+        let is_allowed = |target: &Target| is_new_hop || flows.may_connect_back(current, *target);
         let mut ordered = usable_first(targets, &self.cx.peers);
         ordered.put_off(|target| !is_allowed(target));
         let target = ordered.target().filter(is_allowed)?;
-        if !new_hop && target.transport != like.transport() || self.is_cluster(id, target) {
+
+        let changes_transport = !is_new_hop && target.transport != current.transport();
+        if changes_transport || self.is_cluster(id, target) {
             return None;
         }
         let name = Uri::parse(hop).ok()?.host;
-        flows.flow_to_target(like, target, name.as_str())
+        flows.flow_to_target(current, target, name.as_str())
     }
 
     /// Detects connections that were lost with their member, which nothing reports. If the member
@@ -275,11 +316,13 @@ impl FlowRepair<'_> {
                 leg.revoke_presumed_loss(now);
             }
         }
+
         if self.may_ring_on_other_side() {
-            self.sip
-                .legs_mut()
-                .for_each(|leg| leg.extend_caller_wait(now));
+            for leg in self.sip.legs_mut() {
+                leg.extend_caller_wait(now);
+            }
         }
+
         let mut connected = Vec::new();
         for (id, leg) in self.sip.legs() {
             let flow = &leg.dialog().flow;
@@ -287,6 +330,7 @@ impl FlowRepair<'_> {
                 connected.push((id, self.cx.flows(self.key).is_connection_unusable(flow)));
             }
         }
+
         for (id, is_silent) in connected {
             if is_silent {
                 self.watch_registration(id, now);
@@ -303,8 +347,10 @@ impl FlowRepair<'_> {
             let hint = owner_hint(leg.dialog().flow.ingress);
             leg.is_disconnected() && self.cx.cluster.may_run_unseen(hint, self.key)
         };
-        let mut legs = self.sip.legs().map(|(_, leg)| leg);
-        legs.all(|leg| leg.ended().is_some() || is_cut_off(leg))
+        self.sip
+            .legs()
+            .map(|(_, leg)| leg)
+            .all(|leg| leg.ended().is_some() || is_cut_off(leg))
             && self.sip.find(Leg::is_dialing).is_some()
     }
 
@@ -313,7 +359,8 @@ impl FlowRepair<'_> {
     /// Determines the reachability of a user's bindings, which their record's owner has supplied
     /// (NAMES.md N15), and adds the pushes that wake their UAs.
     pub(super) fn assess_bindings(&mut self, user: &str, phones: &mut [Binding], now: Instant) {
-        let (cx, key) = (&mut *self.cx, self.key);
+        let cx = &mut *self.cx;
+        let key = self.key;
         for binding in phones {
             // Silence is enough: a reset has no effect while the member is alive and has the
             // address.
@@ -322,7 +369,7 @@ impl FlowRepair<'_> {
             }
             binding.is_there &= cx.flows(key).can_reach(binding);
             let from = &self.sip.first().dialog().remote_uri;
-            binding.wake = push_task(cx, (user, binding), PushReason::Call(key, from));
+            binding.wake = push_task(cx, user, binding, PushReason::Call(key, from));
             // Probe the binding's member, which does not respond to the messages that it forwards.
             cx.cluster.ping(binding.flow.ingress, key, now);
         }
@@ -334,7 +381,8 @@ impl FlowRepair<'_> {
         let reachable = |binding: &&Binding| binding.is_there && !binding.came_by(&binding.flow);
         for binding in phones.iter().filter(reachable) {
             // Other UAs share a proxy's address.
-            let own = |leg: &Leg| leg.dialog().flow.is_stream() || leg.is_direct();
+            let has_own_flow = |leg: &Leg| leg.dialog().flow.is_stream() || leg.is_direct();
+
             // F4.5: another UA with the same instance ID would also send 481, so the original gets
             // time to return first.
             let wait = self.cx.apps.flow_wait_time();
@@ -343,8 +391,10 @@ impl FlowRepair<'_> {
             };
             let matches = |leg: &Leg| {
                 let flow = &leg.dialog().flow;
-                own(leg) && (binding.came_by(flow) || given_up(leg) && binding.succeeds(flow))
+                has_own_flow(leg)
+                    && (binding.came_by(flow) || (given_up(leg) && binding.succeeds(flow)))
             };
+
             while let Some(id) = self.sip.find(matches) {
                 let out_flow = self.cx.flows(self.key).binding_flow(&binding.flow);
                 let leg = self.sip.leg_mut(id);
@@ -362,8 +412,10 @@ impl FlowRepair<'_> {
     /// Returns the user as which a leg's endpoint would be registered at the call's server.
     fn proxied_user(&self, id: LegId) -> Option<String> {
         self.cx.apps.proxying(&Method::Register)?;
-        let others = self.sip.legs().filter(|(other, _)| *other != id);
-        let peer = others
+        let peer = self
+            .sip
+            .legs()
+            .filter(|(other, _)| *other != id)
             .filter_map(|(_, leg)| self.cx.peer_of(&leg.dialog().flow))
             .last()?;
         let address = NameAddr::parse(&self.sip.leg(id)?.dialog().remote_uri).ok()?;
@@ -376,15 +428,18 @@ impl FlowRepair<'_> {
         if let Some(user) = self.proxied_user(id) {
             request_bindings(self.cx, self.key, &user, now);
         }
+
         let Some(users) = &self.cx.auth.users else {
             return;
         };
-        let authenticated = self.user.filter(|(leg, _)| *leg == id);
-        let authenticated = authenticated.map(|(_, user)| user.clone());
+
+        let authenticated = self
+            .user
+            .filter(|(leg, _)| *leg == id)
+            .map(|(_, user)| user.clone());
         let user = authenticated.or_else(|| {
-            let peer = &self.sip.leg(id)?.dialog().remote_uri;
-            let peer = NameAddr::parse(peer).ok()?;
-            let aor = aor_among(&peer.uri, users.domains())?;
+            let remote = NameAddr::parse(&self.sip.leg(id)?.dialog().remote_uri).ok()?;
+            let aor = aor_among(&remote.uri, users.domains())?;
             Some(aor.trim_start_matches("sip:").to_owned())
         });
         if let Some(user) = user {
@@ -409,13 +464,17 @@ impl FlowRepair<'_> {
     /// Returns the legs whose UAs were given an address that has gone or is draining.
     pub(crate) fn legs_with_lost_address(&self) -> Vec<LegId> {
         let flows = self.cx.flows(self.key);
-        let dead = |(id, leg): (LegId, &Leg)| {
-            let status = flows.address_status(leg.dialog());
-            let status = status.min(flows.response_address_status(leg));
-            let lost = !leg.is_refreshing() && status < AddressStatus::Live;
-            lost.then_some(id)
+        let has_lost_address = |leg: &Leg| {
+            let status = flows
+                .address_status(leg.dialog())
+                .min(flows.response_address_status(leg));
+            !leg.is_refreshing() && status < AddressStatus::Live
         };
-        self.sip.legs().filter_map(dead).collect()
+        self.sip
+            .legs()
+            .filter(|(_, leg)| has_lost_address(leg))
+            .map(|(id, _)| id)
+            .collect()
     }
 
     /// Replaces a dead or draining local address in the leg's future messages.
@@ -427,9 +486,10 @@ impl FlowRepair<'_> {
         if leg.dialog().stage != DialogState::Early && !leg.is_unacked() {
             return;
         }
+
         let out_flow = flows.reply_path(&leg.dialog().flow);
-        let dead = flows.address_status(leg.dialog()) < AddressStatus::Live;
-        if let Some(out_flow) = out_flow.filter(|_| dead) {
+        let is_lost = flows.address_status(leg.dialog()) < AddressStatus::Live;
+        if is_lost && let Some(out_flow) = out_flow {
             leg.on_moved(&out_flow);
         }
     }

@@ -9,86 +9,125 @@ use callring_cluster::policy::ReplicateFrom;
 use callring_cluster::wire::Ending;
 use callring_sip::effect::EndCause;
 
+/// The encoded state of a call's application.
+pub(crate) struct AppState {
+    pub(crate) bytes: Vec<u8>,
+    /// Whether the state was too large, so that it has been reset and the call ends.
+    pub(crate) has_faulted: bool,
+}
+
+/// When a call gets its first record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FirstRecord {
+    /// When the policy or the call's state requires one.
+    WhenRequired,
+    /// Now, even if the call is only ringing.
+    Now,
+}
+
 impl CallRunner<'_> {
-    /// Writes the record if it has changed. Returns whether the application's state could not be
-    /// written, which ends the call.
-    pub(crate) fn write_record(&mut self, touched: bool, now: Instant) -> bool {
-        self.record(touched, false, now)
+    /// Writes the record of a call that has changed. Returns whether the application's state could
+    /// not be written, which ends the call.
+    pub(crate) fn write_record(&mut self, now: Instant) -> bool {
+        self.write_record_if_changed(true, now)
+    }
+
+    /// Like [`CallRunner::write_record`], but only if the SIP state has changed or the rest of the
+    /// call was `touched`.
+    pub(super) fn write_record_if_changed(&mut self, touched: bool, now: Instant) -> bool {
+        self.record(touched, FirstRecord::WhenRequired, now)
     }
 
     /// Like [`CallRunner::write_record`], but also for a ringing call, once its reservation is
     /// granted.
     pub(crate) fn replicate_early(&mut self, now: Instant) -> bool {
-        self.call.pending_setup.is_none() && self.record(true, true, now)
+        let touched = true;
+        self.call.pending_setup.is_none() && self.record(touched, FirstRecord::Now, now)
     }
 
-    fn record(&mut self, touched: bool, force: bool, now: Instant) -> bool {
+    fn record(&mut self, touched: bool, first: FirstRecord, now: Instant) -> bool {
         let wire = self.cx.node.common_wire();
-        let unknown = self.cx.cluster.is_early(self.key);
+        let has_no_record = self.cx.cluster.is_early(self.key);
         let call = &mut *self.call;
-        if call.pending_setup.is_some() && unknown {
-            // SIP.md S3.1: a successor would respond to an INVITE that another call may own
+        if call.pending_setup.is_some() && has_no_record {
+            // SIP.md S3.1: a successor would respond to an INVITE that another call may own.
             return false;
         }
+
         let changed = call.sip.take_changed() || touched;
         // An existing record is always kept current. `when` only decides when the first one is
         // written (SIP.md S4).
         let by_policy = self.cx.policy.when == ReplicateFrom::Early;
         let early = call.early.unwrap_or(by_policy);
-        let recorded = early || !unknown || self.cx.cluster.is_unreplicated(self.key);
+        let is_recorded = early || !has_no_record || self.cx.cluster.is_unreplicated(self.key);
         // A successor that responds to the caller must know of the ringing outgoing legs.
-        let answered = call.sip.is_confirmed() || !call.sip.is_plain() || !call.tasks.is_empty();
+        let is_needed_by_successor =
+            call.sip.is_confirmed() || !call.sip.is_plain() || !call.tasks.is_empty();
         // A successor must be able to deliver the CDR, also that of a rejected call.
-        let force = force || call.accounting.cdr.is_some() && call.sip.ended().is_some();
-        if !changed || !(recorded || answered || force || call.sip.is_open()) {
+        let has_cdr = call.accounting.cdr.is_some() && call.sip.ended().is_some();
+        let needs_record =
+            first == FirstRecord::Now || is_recorded || is_needed_by_successor || has_cdr;
+        if !changed || !(needs_record || call.sip.is_open()) {
             return false;
         }
-        if unknown && self.cx.cluster.has_no_replica_target() {
+
+        if has_no_record && self.cx.cluster.has_no_replica_target() {
             // Encoding is deferred until another member could read it.
             let end = ending(call);
             self.cx.cluster.mark_unreplicated(self.key, end);
             return false;
         }
+
         // An answer that a timer or a task has caused is written before the call has run.
         let age_ms = self.age_ms(now);
         self.call.accounting.update_answer(&self.call.sip, age_ms);
-        let (app_state, faulty) = self.app_state();
+        let AppState { bytes, has_faulted } = self.app_state();
         let end = ending(self.call);
-        let state = self.call.encode(wire, app_state, now);
+        let state = self.call.encode(wire, bytes, now);
         self.cx.cluster.replicate(self.key, state, end, now);
+
         let is_rejected = self.call.sip.first().ended() == Some(EndCause::Refused);
         if self.call.accounting.is_answer_held || is_rejected {
             self.cx.cluster.note_final_response(self.key);
         }
-        faulty
+        has_faulted
     }
 
     /// Encodes the application's state. If it is too large, ends the call and returns the reset
-    /// state with `true`. That happens once; afterwards the size is not checked.
-    pub(crate) fn app_state(&mut self) -> (Vec<u8>, bool) {
+    /// state. That happens once; afterwards the size is not checked.
+    pub(crate) fn app_state(&mut self) -> AppState {
         let app_state = self.call.app_state();
         if app_state.len() <= APP_STATE_BYTES_MAX || self.call.faulted {
-            return (app_state, false);
+            return AppState {
+                bytes: app_state,
+                has_faulted: false,
+            };
         }
-        let (bytes, max) = (app_state.len(), APP_STATE_BYTES_MAX);
+
         tracing::error!(
-            key = ?self.key,
-            bytes,
-            most = max,
-            "the application's state exceeds the size limit; ending the call"
-        );
+                    key = ?self.key,
+                    bytes = app_state.len(),
+        most = APP_STATE_BYTES_MAX,
+                    "the application's state exceeds the size limit; ending the call"
+                );
         self.on_app_fault("app_state");
-        (self.call.app_state(), true)
+        AppState {
+            bytes: self.call.app_state(),
+            has_faulted: true,
+        }
     }
 
     /// Returns whether the application can decode its own state. If not, ends the call while its
     /// UAs can still be notified.
     pub(crate) fn verify_round_trip(&mut self, app_state: &[u8]) -> bool {
         let app = &self.call.app;
-        let read = app.decode(app.state_version(), app_state);
-        let Some(error) = read.err().filter(|_| !self.call.faulted) else {
+        let Err(error) = app.decode(app.state_version(), app_state) else {
             return true;
         };
+        if self.call.faulted {
+            return true;
+        }
+
         tracing::error!(
             key = ?self.key,
             %error,
@@ -107,9 +146,10 @@ impl CallRunner<'_> {
             lingering.touched = true;
             return;
         }
+
         // A change that also ends the call is written once, at the end of the run.
         if self.call.sip.ended().is_none() && !self.call.sip.owes_bye() {
-            self.write_record(true, now);
+            self.write_record(now);
         }
     }
 
@@ -119,9 +159,11 @@ impl CallRunner<'_> {
         let Some(delivery) = cdr.and_then(|cdr| cdr.delivery.as_mut()) else {
             return;
         };
+
         if delivery.pending & !pending == 0 {
             return;
         }
+
         delivery.pending &= pending;
         let cluster = &mut self.cx.cluster;
         if cluster.is_active(self.key) && !cluster.is_early(self.key) {
@@ -136,10 +178,12 @@ impl CallRunner<'_> {
         self.call.sip.abandon();
         self.call.close();
         self.call.accounting.cdr = None; // the call that won has the CDR
+
         let wire = self.cx.node.common_wire();
         let state = self.call.encode(wire, self.call.app_state(), now);
-        let cluster = &mut self.cx.cluster;
-        cluster.replicate(self.key, state, ending(self.call), now);
+        self.cx
+            .cluster
+            .replicate(self.key, state, ending(self.call), now);
     }
 }
 

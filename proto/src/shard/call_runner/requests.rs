@@ -43,11 +43,13 @@ impl RequestSender<'_> {
             && let Some(leg) = self.sip.leg_mut(id)
         {
             let flows = self.cx.flows(self.key);
-            let out_flow = flows.flow_for_other_transport(leg.dialog());
-            let out_flow = out_flow.or_else(|| leg.resolved_flow().cloned());
+            let out_flow = flows
+                .flow_for_other_transport(leg.dialog())
+                .or_else(|| leg.resolved_flow().cloned());
             leg.send_acks(out_flow.as_ref());
             return true;
         }
+
         self.send_auth_retry(now)
             || self.send_prack(now)
             || self.send_notify(now)
@@ -67,6 +69,7 @@ impl RequestSender<'_> {
         if self.lease_allows(id) {
             return Some(id);
         }
+
         if let Some(leg) = self.sip.leg_mut(id) {
             delay(leg);
         }
@@ -78,15 +81,17 @@ impl RequestSender<'_> {
         let Some(id) = self.sip.find(|leg| leg.owes_auth_retry(now)) else {
             return false;
         };
+
         let ended = |leg: &Leg| leg.ended().is_some();
         // PROTOCOL.md rule 23: a BYE need not wait
-        let bye = self.sip.leg(id).is_some_and(ended);
-        if !bye && !self.lease_allows(id) {
+        let is_bye = self.sip.leg(id).is_some_and(ended);
+        if !is_bye && !self.lease_allows(id) {
             if let Some(leg) = self.sip.leg_mut(id) {
                 leg.delay_auth_retry(now + LEASE_WAIT);
             }
             return false;
         }
+
         let Some(egress) = self.invite_egress(id) else {
             return false;
         };
@@ -104,6 +109,7 @@ impl RequestSender<'_> {
         let Some((id, egress)) = next.and_then(|id| Some((id, self.egress(id)?))) else {
             return false;
         };
+
         let sent = self.sip.leg_mut(id).map(|leg| leg.send_prack(egress));
         if let Some(Err(error)) = sent {
             tracing::warn!(
@@ -121,6 +127,7 @@ impl RequestSender<'_> {
         let Some((id, egress)) = next.and_then(|id| Some((id, self.egress(id)?))) else {
             return false;
         };
+
         let leg = self.sip.leg_mut(id);
         if let Some(Err(error)) = leg.map(|leg| leg.send_notify(egress, now)) {
             let key = self.key;
@@ -146,6 +153,7 @@ impl RequestSender<'_> {
         let Some((id, egress)) = next.and_then(|id| Some((id, self.invite_egress(id)?))) else {
             return false;
         };
+
         let Some(leg) = self.sip.leg_mut(id) else {
             return false;
         };
@@ -159,14 +167,14 @@ impl RequestSender<'_> {
     /// Sends an INVITE that waited for its target, or retries one after a recoverable failure.
     fn send_invite(&mut self, now: Instant) -> bool {
         let later = now + LEASE_WAIT;
-        let numbered = |leg: &Leg| leg.owes_invite(now) && !leg.needs_new_cseq();
-        let next = self.sip.find(numbered);
-        let next = next.or_else(|| {
+        let has_cseq = |leg: &Leg| leg.owes_invite(now) && !leg.needs_new_cseq();
+        let next = self.sip.find(has_cseq).or_else(|| {
             self.next_sendable(|leg| leg.owes_invite(now), |leg| leg.delay_invite(later))
         });
         let Some(id) = next else {
             return false;
         };
+
         // A retry, as after a challenge, continues an attempt that the server has admitted.
         if let Some(leg) = self.sip.leg_mut(id).filter(|leg| !leg.needs_new_cseq())
             && let Some(target) = leg.target()
@@ -180,10 +188,13 @@ impl RequestSender<'_> {
             leg.skip_target();
             return true;
         }
-        let (key, egress) = (self.key, self.dial_egress(id));
+
+        let key = self.key;
+        let egress = self.dial_egress(id);
         let Some(leg) = self.sip.leg_mut(id) else {
             return false;
         };
+
         let sent = match egress {
             Some(egress) => leg.send_invite(egress),
             None => {
@@ -191,6 +202,7 @@ impl RequestSender<'_> {
                 Err(CallError::NoAddress(leg.dialog().remote_target.clone()))
             }
         };
+
         if let Err(error) = sent {
             tracing::warn!(?key, %error, "cannot send an INVITE; the leg ends");
             self.cx
@@ -204,6 +216,7 @@ impl RequestSender<'_> {
         let Some((id, egress)) = next.and_then(|id| Some((id, self.egress(id)?))) else {
             return false;
         };
+
         let Some(leg) = self.sip.leg_mut(id) else {
             return false;
         };
@@ -211,6 +224,7 @@ impl RequestSender<'_> {
             let remote = leg.dialog().flow.remote;
             self.cx.trace_step(self.key, Step::Missed { remote, what });
         }
+
         match leg.bye(egress) {
             Ok(()) => true,
             Err(error) => {
@@ -230,33 +244,40 @@ impl RequestSender<'_> {
     pub(super) fn send_app_request(
         &mut self,
         id: LegId,
-        (mark, request): (u32, InDialogRequest),
+        mark: u32,
+        request: InDialogRequest,
         until: Instant,
         now: Instant,
     ) -> Result<(), CallError> {
         let body = request.body.as_ref();
         let has_sdp = body.is_some_and(|(kind, body)| find_sdp(kind, body).is_some());
         let leg = self.sip.leg(id).ok_or(CallError::Ended)?;
-        let busy = !leg.may_request(&request.method, has_sdp);
+        let is_busy = !leg.may_request(&request.method, has_sdp);
+
         // A request must not overtake one that has waited for the lease.
-        let is_behind = self.deferred.iter().any(|one| one.retry_at.is_some());
-        if busy || is_behind || !self.lease_allows(id) {
+        let is_behind = self
+            .deferred
+            .iter()
+            .any(|deferred| deferred.retry_at.is_some());
+        if is_busy || is_behind || !self.lease_allows(id) {
             // An offer is outstanding, or the CSeq number is not leased yet (PROTOCOL.md rule 23).
             self.deferred.push(DeferredRequest {
                 leg: id,
                 mark,
                 request,
                 until,
-                retry_at: (!busy).then(|| now + LEASE_WAIT),
+                retry_at: (!is_busy).then(|| now + LEASE_WAIT),
             });
             return Ok(());
         }
+
         let egress = if request.method == Method::Invite {
             self.invite_egress(id)
         } else {
             self.egress(id)
         };
         let egress = egress.ok_or(CallError::Ended)?;
+
         let leg = self.sip.leg_mut(id).ok_or(CallError::Ended)?;
         let body = body.map(|(kind, body)| (kind.as_str(), body.as_ref()));
         let sent = leg.request(request.method, &request.headers, body, mark, egress);
@@ -265,10 +286,14 @@ impl RequestSender<'_> {
 
     /// Retries the requests that waited for the lease or for an SDP answer.
     pub(super) fn retry_deferred(&mut self, now: Instant) {
-        for one in std::mem::take(self.deferred) {
-            if let Err(error) =
-                self.send_app_request(one.leg, (one.mark, one.request), one.until, now)
-            {
+        for deferred in std::mem::take(self.deferred) {
+            if let Err(error) = self.send_app_request(
+                deferred.leg,
+                deferred.mark,
+                deferred.request,
+                deferred.until,
+                now,
+            ) {
                 tracing::debug!(key = ?self.key, %error, "cannot send a deferred request");
             }
         }
@@ -280,14 +305,18 @@ impl RequestSender<'_> {
             let Some(egress) = self.egress(pending.id) else {
                 continue;
             };
+
             // SIP.md S4: no nonce is inherited.
             let leg = self.sip.leg(pending.id);
-            let to = leg.and_then(|leg| next_hop(leg.dialog()).address());
-            let to = to.unwrap_or(egress.flow.remote).ip();
-            let known = self.cx.apps.login(self.cx.peers.source(to)).is_some();
-            let bare = known.then(|| request.without_credentials());
+            let to = leg
+                .and_then(|leg| next_hop(leg.dialog()).address())
+                .unwrap_or(egress.flow.remote)
+                .ip();
+            let has_login = self.cx.apps.login(self.cx.peers.source(to)).is_some();
+            let stripped = has_login.then(|| request.without_credentials());
+
             if let Some(leg) = self.sip.leg_mut(pending.id)
-                && let Err(error) = leg.reissue(bare.as_ref().unwrap_or(request), egress)
+                && let Err(error) = leg.reissue(stripped.as_ref().unwrap_or(request), egress)
             {
                 tracing::warn!(
                     key = ?self.key,
@@ -306,11 +335,11 @@ impl RequestSender<'_> {
         let leg = self.sip.leg(id);
         let used = leg.map_or(0, |leg| leg.dialog().local_seq);
         let next = used.max(self.cseq_floor).saturating_add(1);
-        let (lease, known) = self.cx.cluster.lease(self.key);
+        let (lease, is_known) = self.cx.cluster.lease(self.key);
         if next >= lease {
             self.cx.cluster.extend_lease(self.key);
         }
-        known && next <= lease
+        is_known && next <= lease
     }
 
     /// Returns the flow, sealed branch and CSeq floor for the leg's next request.
@@ -318,12 +347,13 @@ impl RequestSender<'_> {
         let leg = self.sip.leg(id)?;
         let dialog = leg.dialog();
         let flows = self.cx.flows(self.key);
-        let lost = leg.is_disconnected() || self.cx.node.is_connection_lost(&dialog.flow);
-        let back = match leg.replacement_flow() {
-            None if lost => flows.reconnect_to(dialog).flow(),
-            back => back.cloned(),
+        let is_lost = leg.is_disconnected() || self.cx.node.is_connection_lost(&dialog.flow);
+        let replacement = match leg.replacement_flow() {
+            None if is_lost => flows.reconnect_to(dialog).flow(),
+            replacement => replacement.cloned(),
         };
-        let flow = back.or_else(|| flows.dialog_flow(dialog))?;
+
+        let flow = replacement.or_else(|| flows.dialog_flow(dialog))?;
         Some(Egress {
             flow,
             branch: self.cx.ids.seal_branch(self.key, &dialog.call_id),
@@ -349,14 +379,14 @@ impl RequestSender<'_> {
         let Some(target) = leg.target() else {
             return Some(egress);
         };
-        let (flows, name) = (
-            self.cx.flows(self.key),
-            leg.next_hop_host().unwrap_or_default(),
-        );
+
+        let flows = self.cx.flows(self.key);
+        let name = leg.next_hop_host().unwrap_or_default();
         let target = flows.keep_transport(&origin, &leg.dialog().local_uri, &name, target);
         let peer = peer_of_leg(self.cx, self.peers, id, &name, target.address);
         let identity = peer.and_then(|peer| peer.identity.as_deref());
         egress.flow = flows.flow_as(identity, Some(&leg.dialog().flow), target, &name)?;
+
         if let Some(peer) = peer.filter(|peer| peer.udp_max.is_some())
             && let Some(size) = leg.invite_size(&egress)
             && let Some(tcp) = flows.tcp_if_oversized(peer, &egress.flow, size)

@@ -3,6 +3,7 @@
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
+use crate::shard::call_state::ProbeResult;
 use callring_app::{Event, InDialogRequest, Leg, LegId, Message, Method, RedialStage};
 use callring_base::time::{Duration, Instant};
 
@@ -34,33 +35,37 @@ impl CallRunner<'_> {
             headers: Vec::new(),
             body: None,
         };
-        let (marked, until) = ((PROBE_MARK, request), now + DEFER_TIMEOUT);
+
         // A probe that overtakes a request, or its retransmission, makes the server reject that.
         let is_recent = |at: Instant| now.since(at) < RETRANSMISSION_TIME;
         let is_open = self.call.sip.leg(leg).is_some_and(Leg::has_open_request);
         let may_overtake = self.cx.cluster.is_holding(self.key)
             || !self.call.deferred.is_empty()
             || (is_open && self.call.request_left_at.is_some_and(is_recent));
+
         self.set_probe_time(leg, None);
-        !may_overtake
-            && self.cx.cluster.may_act(self.key, now)
-            && self
-                .requests()
-                .send_app_request(leg, marked, until, now)
-                .is_ok()
+        if may_overtake || !self.cx.cluster.may_act(self.key, now) {
+            return false;
+        }
+
+        self.requests()
+            .send_app_request(leg, PROBE_MARK, request, now + DEFER_TIMEOUT, now)
+            .is_ok()
     }
 
     fn set_probe_time(&mut self, leg: LegId, left_at: Option<Instant>) {
-        let (times, sip) = (&mut self.call.probes_left_at, &self.call.sip);
+        let times = &mut self.call.probes_left_at;
+        let sip = &self.call.sip;
         times.retain(|(other, _)| *other != leg && sip.leg(*other).is_some());
         times.extend(left_at.map(|at| (leg, at)));
     }
 
     /// Notes when a request leaves. Until then it cannot time out.
     pub(super) fn on_request_sent(&mut self, leg: LegId, request: &[u8], now: Instant) {
-        match request.starts_with(b"OPTIONS ") {
-            true => self.set_probe_time(leg, Some(now)),
-            false => self.call.request_left_at = Some(now),
+        if request.starts_with(b"OPTIONS ") {
+            self.set_probe_time(leg, Some(now))
+        } else {
+            self.call.request_left_at = Some(now)
         }
     }
 
@@ -74,9 +79,13 @@ impl CallRunner<'_> {
         else {
             return false;
         };
+
         let status = message.as_ref().and_then(Message::status);
-        let has_dialog = !matches!(status, None | Some(408 | 481));
-        self.call.probe_results.push((leg, has_dialog));
+        let result = match status {
+            None | Some(408 | 481) => ProbeResult::Lost,
+            Some(_) => ProbeResult::NotLost,
+        };
+        self.call.probe_results.push((leg, result));
         true
     }
 
@@ -88,11 +97,16 @@ impl CallRunner<'_> {
             RedialStage::Failed => ("failed", false),
             RedialStage::Cancelled => ("cancelled", false),
         };
-        let current = self.call.sip.leg(leg).filter(|_| has_server);
-        let server = current.and_then(Leg::remote_address);
+        let server = if has_server {
+            self.call.sip.leg(leg).and_then(Leg::remote_address)
+        } else {
+            None
+        };
+
         if stage == RedialStage::Started {
             self.call.accounting.on_redial(leg);
         }
+
         self.cx.stats.redials.count(label);
         tracing::info!(
             target: "callring::calls",

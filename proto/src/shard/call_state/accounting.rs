@@ -85,6 +85,15 @@ pub(crate) struct MainLegEnd {
     pub(crate) at_ms: u32,
 }
 
+/// How much of a call its CDR can cover.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CdrCoverage {
+    /// The call is new.
+    Complete,
+    /// An earlier owner has collected no data for a CDR.
+    Partial,
+}
+
 /// What a CDR needs and the legs do not keep.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct CdrState {
@@ -129,17 +138,29 @@ fn read_dialog(parties: &mut CdrLeg, leg: &Leg) {
     let dialog = leg.dialog();
     let (from, to) = from_and_to(dialog);
     parties.call_id = bounded(&dialog.call_id);
-    (parties.from, parties.to) = (bounded(&uri_of(from)), bounded(&uri_of(to)));
-    let address = leg.remote_address();
-    parties.address = parties.address.filter(|_| !leg.is_outgoing()).or(address);
+    parties.from = bounded(&uri_of(from));
+    parties.to = bounded(&uri_of(to));
+
+    // An incoming leg keeps its first address.
+    if leg.is_outgoing() || parties.address.is_none() {
+        parties.address = leg.remote_address();
+    }
 }
 
 /// Returns the party at the remote end of a leg.
 pub(crate) fn remote_party(leg: &Leg) -> EndedBy {
-    match leg.is_outgoing() {
-        true => EndedBy::Callee,
-        false => EndedBy::Caller,
+    if leg.is_outgoing() {
+        EndedBy::Callee
+    } else {
+        EndedBy::Caller
     }
+}
+
+/// Returns the leg of the caller, unless callring has originated the call.
+fn incoming_leg(sip: &SipCall) -> Option<LegId> {
+    let first = sip.first();
+    let is_incoming = !first.is_outgoing() && !first.dialog().call_id.is_empty();
+    is_incoming.then(|| sip.first_name())
 }
 
 fn is_answered(leg: &Leg) -> bool {
@@ -151,11 +172,16 @@ fn is_answered(leg: &Leg) -> bool {
 fn dial_failure(leg: Option<&Leg>, response: Option<&Message>) -> (u16, Outcome) {
     let Some(status) = response.and_then(Message::status) else {
         let rang = leg.is_some_and(|leg| !leg.dialog().remote_tag.is_empty());
-        let reason = [Reason::NoResponse, Reason::NoAnswer][usize::from(rang)];
+        let reason = if rang {
+            Reason::NoAnswer
+        } else {
+            Reason::NoResponse
+        };
         return (408, reason.by(EndedBy::Callring));
     };
+
     // The leg turns a rejection of our credentials into a 500 with this header.
-    let cause = response.and_then(|one| one.header_named("Reason"));
+    let cause = response.and_then(|response| response.header_named("Reason"));
     let reason = match status {
         401 | 407 => Reason::PeerAuthFailed,
         500 if matches!(cause, Some("SIP;cause=401" | "SIP;cause=407")) => Reason::PeerAuthFailed,
@@ -187,77 +213,97 @@ impl CdrState {
         }
     }
 
-    /// Updates an outgoing leg that has been answered or has ended.
-    fn settle(&mut self, sip: &SipCall, id: LegId, answered: bool) {
+    /// Updates an outgoing leg that has been answered, and forgets the others.
+    fn on_answered(&mut self, sip: &SipCall, id: LegId) {
         // Of the dialogs of a forked INVITE, only the one that answers replaces the first.
-        let root = sip.root(id).filter(|_| answered).unwrap_or(id);
-        let Some(at) = self.outgoing.iter().position(|leg| leg.id == root) else {
-            return;
-        };
-        let entry = &mut self.outgoing[at];
-        if let Some(leg) = sip.leg(id).filter(|_| !entry.answered) {
-            read_dialog(&mut entry.parties, leg);
-        }
-        entry.ended |= !answered;
-        if answered {
-            (entry.id, entry.answered) = (id, true);
+        let root = sip.root(id).unwrap_or(id);
+        if let Some(entry) = self.refresh_outgoing(root, sip.leg(id)) {
+            entry.id = id;
+            entry.answered = true;
             self.outgoing.retain(|leg| leg.id == id);
         }
+    }
+
+    /// Updates an outgoing leg that has ended.
+    fn on_ended(&mut self, sip: &SipCall, id: LegId) {
+        if let Some(entry) = self.refresh_outgoing(id, sip.leg(id)) {
+            entry.ended = true;
+        }
+    }
+
+    /// Returns the entry `id`, after copying the parties from `leg` unless it has been answered.
+    fn refresh_outgoing(&mut self, id: LegId, leg: Option<&Leg>) -> Option<&mut OutgoingLeg> {
+        let entry = self.outgoing.iter_mut().find(|entry| entry.id == id)?;
+        if !entry.answered
+            && let Some(leg) = leg
+        {
+            read_dialog(&mut entry.parties, leg);
+        }
+        Some(entry)
     }
 }
 
 impl Accounting {
-    /// Creates the accounting of a call from its legs. `is_new` is false if an earlier owner kept
-    /// none.
-    pub(crate) fn new(sip: &SipCall, with_cdr: bool, is_new: bool) -> Self {
-        let first = sip.first();
-        let is_incoming = !first.is_outgoing() && !first.dialog().call_id.is_empty();
+    /// Creates the accounting of a call from its legs, without a CDR.
+    pub(crate) fn new(sip: &SipCall) -> Self {
         let answered = sip.legs().find(|(_, leg)| is_answered(leg));
-        let incoming = is_incoming.then(|| sip.first_name());
-        let main = incoming.or(answered.map(|(id, _)| id));
-        let mut accounting = Self {
+        let main = incoming_leg(sip).or(answered.map(|(id, _)| id));
+        Self {
             main,
             answered_ms: main.and_then(|id| is_answered(sip.leg(id)?).then_some(0)),
             ..Self::default()
-        };
-        if with_cdr && !sip.is_subscription() {
-            let mut cdr = Box::<CdrState>::default();
-            cdr.partial = !is_new;
-            for (id, leg) in sip.legs() {
-                let mut parties = CdrLeg::default();
-                read_dialog(&mut parties, leg);
-                if leg.is_outgoing() {
-                    parties.uri = is_new.then(|| bounded(&leg.dialog().remote_target));
-                    cdr.add_outgoing(id, parties);
-                } else if Some(id) == incoming {
-                    let invite = leg.open_invite();
-                    parties.uri = invite.map(|(_, invite)| bounded(invite.request_uri()));
-                    cdr.incoming = Some(parties);
-                }
-            }
-            if let Some(id) = sip.find(Leg::has_received_2xx) {
-                cdr.settle(sip, id, true);
-            }
-            accounting.cdr = Some(cdr);
         }
-        accounting
+    }
+
+    /// Starts to collect the data of a CDR, unless the call is a subscription.
+    pub(crate) fn enable_cdr(&mut self, sip: &SipCall, coverage: CdrCoverage) {
+        if sip.is_subscription() {
+            return;
+        }
+
+        let incoming = incoming_leg(sip);
+        let mut cdr = Box::<CdrState>::default();
+        cdr.partial = coverage == CdrCoverage::Partial;
+        for (id, leg) in sip.legs() {
+            let mut parties = CdrLeg::default();
+            read_dialog(&mut parties, leg);
+            if leg.is_outgoing() {
+                if coverage == CdrCoverage::Complete {
+                    parties.uri = Some(bounded(&leg.dialog().remote_target));
+                }
+                cdr.add_outgoing(id, parties);
+            } else if Some(id) == incoming {
+                let invite = leg.open_invite();
+                parties.uri = invite.map(|(_, invite)| bounded(invite.request_uri()));
+                cdr.incoming = Some(parties);
+            }
+        }
+
+        if let Some(id) = sip.find(Leg::has_received_2xx) {
+            cdr.on_answered(sip, id);
+        }
+        self.cdr = Some(cdr);
     }
 
     /// Returns the entry for the record, unless a successor can derive all that it needs from the
     /// legs.
     pub(super) fn encode(&self, has_ended: bool) -> Option<(LegId, String)> {
         let is_open = !has_ended && (self.end.is_some() || !self.causes.is_empty());
-        (self.cdr.is_some() || is_open).then(|| {
-            let mut bytes = postcard::to_stdvec(self).expect("writing to a Vec cannot fail");
-            if let Some(transfers) = &self.transfers {
-                // Extension fields follow the last section, also if that is an empty list.
-                bytes.extend(self.lost_legs.is_empty().then_some(0));
-                let mut fields = Extensions::default();
-                fields.set(TRANSFERS, transfers);
-                bytes.extend(fields.encode());
+        if self.cdr.is_none() && !is_open {
+            return None;
+        }
+
+        let mut bytes = postcard::to_stdvec(self).expect("writing to a Vec cannot fail");
+        if let Some(transfers) = &self.transfers {
+            // Extension fields follow the last section, also if that is an empty list.
+            if self.lost_legs.is_empty() {
+                bytes.push(0);
             }
-            (CARRIER, BASE64_NOPAD.encode(&bytes))
-        })
+            let mut fields = Extensions::default();
+            fields.set(TRANSFERS, transfers);
+            bytes.extend(fields.encode());
+        }
+        Some((CARRIER, BASE64_NOPAD.encode(&bytes)))
     }
 
     /// Removes the entry from a record's list of peers, and decodes it.
@@ -267,8 +313,10 @@ impl Accounting {
         let Some((_, text)) = peers.pop_if(|(leg, _)| *leg == CARRIER) else {
             return Ok(None);
         };
-        let bytes = BASE64_NOPAD.decode(text.as_bytes());
-        let bytes = bytes.map_err(|_| postcard::Error::DeserializeBadEncoding)?;
+
+        let bytes = BASE64_NOPAD
+            .decode(text.as_bytes())
+            .map_err(|_| postcard::Error::DeserializeBadEncoding)?;
         let (mut accounting, mut suffix) = Suffix::split::<Self>(&bytes)?;
         accounting.lost_legs = suffix.section()?.unwrap_or_default();
         accounting.transfers = suffix.finish()?.get(TRANSFERS)?;
@@ -282,6 +330,7 @@ impl Accounting {
         if self.end.is_some() || is_later {
             return;
         }
+
         self.causes.retain(|(other, _)| *other != status);
         if self.causes.len() >= CAUSES_MAX {
             self.causes.remove(0);
@@ -318,9 +367,12 @@ impl Accounting {
     /// Notes that the call continues after the loss of the leg `id`.
     pub(crate) fn on_redial(&mut self, id: LegId) {
         self.causes.clear();
-        let mut outgoing = self.cdr.iter().flat_map(|cdr| &cdr.outgoing);
         if self.lost_legs.len() < LEGS_PER_CALL_MAX {
-            let lost = outgoing.find(|leg| leg.id == id);
+            let lost = self
+                .cdr
+                .iter()
+                .flat_map(|cdr| &cdr.outgoing)
+                .find(|leg| leg.id == id);
             self.lost_legs.extend(lost.map(|leg| leg.parties.clone()));
         }
     }
@@ -330,9 +382,12 @@ impl Accounting {
         if self.end.is_some() {
             return;
         }
+
         self.main = Some(id);
         self.causes.clear();
-        if let Some(cdr) = self.cdr.as_ref().filter(|_| self.answered_ms.is_some()) {
+        if self.answered_ms.is_some()
+            && let Some(cdr) = &self.cdr
+        {
             let original = &mut self.transfers.get_or_insert_default().original;
             *original = original.take().or_else(|| cdr.outgoing().cloned());
         }
@@ -343,9 +398,15 @@ impl Accounting {
         let Some(cdr) = &self.cdr else {
             return;
         };
-        (transfer.by, transfer.to) = (bounded(&transfer.by), bounded(&transfer.to));
+
+        transfer.by = bounded(&transfer.by);
+        transfer.to = bounded(&transfer.to);
         transfer.at_ms = millis(age);
-        transfer.leg = cdr.outgoing().filter(|_| transfer.status < 300).cloned();
+        transfer.leg = if transfer.status < 300 {
+            cdr.outgoing().cloned()
+        } else {
+            None
+        };
         let list = &mut self.transfers.get_or_insert_default().list;
         if list.len() < TRANSFERS_MAX {
             list.push(transfer);
@@ -357,9 +418,11 @@ impl Accounting {
         let Some(cdr) = &mut self.cdr else {
             return;
         };
+
         let parties = match cdr.outgoing.iter_mut().find(|leg| leg.id == id) {
             Some(leg) => Some(&mut leg.parties),
-            None => cdr.incoming.as_mut().filter(|_| self.main == Some(id)),
+            None if self.main == Some(id) => cdr.incoming.as_mut(),
+            None => None,
         };
         if let Some(parties) = parties {
             parties.peer = Some(bounded(peer));
@@ -386,17 +449,18 @@ impl Accounting {
                     let (status, outcome) = dial_failure(leg, message.as_ref());
                     return self.note(Some(status), outcome);
                 }
+
                 self.main.get_or_insert(id);
                 if let Some(cdr) = &mut self.cdr {
-                    cdr.settle(sip, id, true);
+                    cdr.on_answered(sip, id);
                 }
             }
             Event::Ended { cause, message } => {
                 self.update_answer(sip, ages.now_ms);
                 if let Some(cdr) = &mut self.cdr {
-                    cdr.settle(sip, id, false);
+                    cdr.on_ended(sip, id);
                 }
-                self.on_leg_end(id, leg, (*cause, message.is_some()), ages.input_ms);
+                self.on_leg_end(id, leg, *cause, message.is_some(), ages.input_ms);
             }
             _ => {}
         }
@@ -407,12 +471,14 @@ impl Accounting {
         &mut self,
         id: LegId,
         leg: Option<&Leg>,
-        (cause, by_request): (EndCause, bool),
+        cause: EndCause,
+        by_request: bool,
         age_ms: u32,
     ) {
         let party = leg.map_or(EndedBy::Callee, remote_party);
-        let (answered, status) = (leg.is_some_and(is_answered), leg.and_then(Leg::status));
-        let own = match cause {
+        let answered = leg.is_some_and(is_answered);
+        let status = leg.and_then(Leg::status);
+        let leg_outcome = match cause {
             EndCause::PeerBye if !by_request => Some(Reason::EndedElsewhere.by(party)),
             EndCause::PeerBye if answered => Some(Reason::Hangup.by(party)),
             EndCause::Unsubscribed => Some(Reason::Hangup.by(party)),
@@ -427,9 +493,10 @@ impl Accounting {
             EndCause::Expired => Some(Reason::SessionExpired.by(EndedBy::Callring)),
             _ => None,
         };
+
         if self.main == Some(id) {
-            self.finish(own, status.unwrap_or(0), age_ms);
-        } else if let Some(outcome) = own.filter(|_| answered) {
+            self.finish(leg_outcome, status.unwrap_or(0), age_ms);
+        } else if answered && let Some(outcome) = leg_outcome {
             self.note(None, outcome);
         } else if cause == EndCause::Rejected
             && status.is_none()
@@ -470,7 +537,8 @@ impl Accounting {
         if first.is_some_and(|first| age_ms < first) {
             self.answered_ms = Some(age_ms);
             if let Some(end) = self.end.as_mut().filter(|end| end.status != 200) {
-                (end.status, end.outcome.reason) = (200, Reason::Hangup);
+                end.status = 200;
+                end.outcome.reason = Reason::Hangup;
             }
         }
     }
@@ -479,7 +547,7 @@ impl Accounting {
     pub(crate) fn update_hangup(&mut self, sip: &SipCall, age_ms: u32) {
         let has_hung_up = self
             .cause(None)
-            .is_some_and(|one| one.reason == Reason::Hangup);
+            .is_some_and(|cause| cause.reason == Reason::Hangup);
         let main = self.main.and_then(|id| sip.leg(id));
         if has_hung_up && self.answered_ms.is_some() && main.is_some_and(Leg::is_ending) {
             self.finish(None, main.and_then(Leg::status).unwrap_or(0), age_ms);
@@ -487,19 +555,31 @@ impl Accounting {
     }
 
     /// Fixes the outcome: that of the main leg itself, or else the cause that fits its `status`.
-    fn finish(&mut self, own: Option<Outcome>, status: u16, at_ms: u32) {
+    fn finish(&mut self, leg_outcome: Option<Outcome>, status: u16, at_ms: u32) {
         if self.end.is_some() {
             return;
         }
+
         let is_answered = self.answered_ms.is_some();
-        let fallback = [Reason::Rejected, Reason::Hangup][usize::from(is_answered)];
+        let fallback = if is_answered {
+            Reason::Hangup
+        } else {
+            Reason::Rejected
+        };
         // A BYE of ours that waits for an ACK may cross the UA's, which is then no cause.
-        let earlier = self.cause(None).filter(|_| is_answered || own.is_none());
-        let outcome = earlier.or(own).or(self.cause(Some(status)));
-        let mut outcome = outcome.unwrap_or(fallback.by(EndedBy::Application));
+        let earlier = if is_answered || leg_outcome.is_none() {
+            self.cause(None)
+        } else {
+            None
+        };
+        let mut outcome = earlier
+            .or(leg_outcome)
+            .or(self.cause(Some(status)))
+            .unwrap_or(fallback.by(EndedBy::Application));
         if outcome.reason == Reason::Hangup && !is_answered && status != 0 {
             outcome.reason = Reason::Cancelled;
         }
+
         self.causes = Vec::new();
         self.end = Some(MainLegEnd {
             outcome,
@@ -516,12 +596,16 @@ impl Accounting {
             let main = self.main.and_then(|id| sip.leg(id)).and_then(Leg::status);
             let failure = self.causes.iter().rev().find_map(|(status, _)| *status);
             if self.main.is_none() && failure.is_some() {
-                self.causes.retain(|(status, one)| {
-                    status.is_some() || one.ended_by != EndedBy::Application
+                self.causes.retain(|(status, cause)| {
+                    status.is_some() || cause.ended_by != EndedBy::Application
                 });
             }
+
             let unknown = self.main.map(|_| Reason::Other.by(EndedBy::Callring));
-            let idle = (self.causes.is_empty()).then_some(Reason::Hangup.by(EndedBy::Application));
+            let idle = self
+                .causes
+                .is_empty()
+                .then_some(Reason::Hangup.by(EndedBy::Application));
             self.finish(unknown.or(idle), main.or(failure).unwrap_or(0), age_ms);
         }
         self.end.expect("`finish` sets the end")

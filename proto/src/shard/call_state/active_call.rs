@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::accounting::Accounting;
+use super::accounting::{Accounting, CdrCoverage};
 use super::anti_amplification::SendBudget;
 use super::compress;
 use super::index_entry::IndexEntry;
@@ -92,8 +92,17 @@ pub(crate) struct ActiveCall {
     pub(crate) inherited_targets: Vec<(String, TargetSet)>,
     /// When a leg last failed to resolve, and how many failed at that instant.
     pub(crate) dns_failures: (Instant, u16),
-    /// The legs whose probe has just finished, and whether each server still has the dialog.
-    pub(crate) probe_results: Vec<(LegId, bool)>,
+    /// The legs whose probe has just finished.
+    pub(crate) probe_results: Vec<(LegId, ProbeResult)>,
+}
+
+/// What a probe has shown about the dialog at a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProbeResult {
+    /// The server has responded and knows the dialog, or the probe was inconclusive.
+    NotLost,
+    /// The probe has timed out, or the server does not know the dialog.
+    Lost,
 }
 
 /// An application request that waits for its CSeq lease or for an outstanding offer.
@@ -184,6 +193,7 @@ pub(crate) enum StateError {
 fn read_plain(body: &[u8]) -> Result<StateV2, ExtensionError> {
     let (mut state, mut suffix) = Suffix::split::<StateV2>(body)?;
     state.accounting = Accounting::take_from(&mut state.peers)?;
+
     state.pending_invites = suffix.section()?.unwrap_or_default();
     let user = suffix.section::<(LegId, String)>()?;
     state.user = user.filter(|(_, name)| !name.is_empty());
@@ -220,9 +230,15 @@ impl ActiveCall {
     pub(crate) fn new(mut sip: SipCall, app: Arc<dyn AnyApp>, apps: &Apps, now: Instant) -> Self {
         let lingering = app.lingers().then(|| Lingering::of(&sip));
         sip.keep_open(lingering.is_some());
+
+        let mut accounting = Accounting::new(&sip);
+        if !apps.cdr_sinks().is_empty() {
+            accounting.enable_cdr(&sip, CdrCoverage::Complete);
+        }
+
         Self {
             lingering,
-            accounting: Accounting::new(&sip, !apps.cdr_sinks().is_empty(), true),
+            accounting,
             ..Self::with_state(sip, app.fresh(), app, now)
         }
     }
@@ -277,22 +293,24 @@ impl ActiveCall {
     pub(crate) fn encode(&self, wire: u8, app_state: Vec<u8>, now: Instant) -> Bytes {
         // Rounding down would let a timer fire early after a takeover.
         let round_up = Duration::from_nanos(999_999);
-        let left = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now) + round_up));
+        let remaining_ms = |(id, at): &(TimerId, Instant)| (*id, millis(at.since(now) + round_up));
         let base = StateV1 {
             sip: self.sip.first().snapshot(now),
             app: self.app.name().to_owned(),
             app_state,
-            timers: self.timers.iter().map(left).collect(),
+            timers: self.timers.iter().map(remaining_ms).collect(),
             age_ms: millis(now.since(self.started)),
         };
+
         let mut out = Vec::with_capacity(1_024);
         let app_version = self.app.state_version();
-        let plain = self.sip.is_plain() && !self.sip.is_subscription();
+        let is_plain = self.sip.is_plain() && !self.sip.is_subscription();
         let mut peers = self.peers.clone();
         peers.extend(self.accounting.encode(self.sip.ended().is_some()));
-        let bare = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
-        let fits_v1 = plain && bare && app_version == 1;
-        let least = if fits_v1 { 1 } else { PLAIN };
+        let is_bare = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
+        let fits_v1 = is_plain && is_bare && app_version == 1;
+        let min = if fits_v1 { 1 } else { PLAIN };
+
         // Compress only established calls and final tombstones: other states are soon replaced.
         let is_up = |leg: &Leg| leg.dialog().stage == DialogState::Confirmed && !leg.is_unacked();
         let established = self
@@ -301,7 +319,8 @@ impl ActiveCall {
             .all(|(_, leg)| is_up(leg) && !leg.is_refreshing());
         let is_lasting = established || self.sip.is_forgettable();
         let max = if is_lasting { STATE_VERSION } else { PLAIN };
-        let version = wire.clamp(least, max);
+        let version = wire.clamp(min, max);
+
         if version < STATE_VERSION {
             out.push(version);
         }
@@ -319,6 +338,7 @@ impl ActiveCall {
             postcard::to_extend(&whole, out).and_then(|out| self.encode_tail(out))
         };
         let written = written.expect("writing to a Vec cannot fail");
+
         // No spare capacity: the buffer is kept for the whole call.
         Bytes::from(if version < STATE_VERSION {
             written.into_boxed_slice()
@@ -329,15 +349,19 @@ impl ActiveCall {
 
     /// Appends the sections that follow [`StateV2`], up to the last one that is not empty.
     fn encode_tail(&self, out: Vec<u8>) -> postcard::Result<Vec<u8>> {
-        let invites = self.sip.legs();
-        let invites = invites.filter_map(|(id, leg)| Some((id, leg.dial_snapshot()?)));
-        let invites: PendingInvites = invites.collect();
+        let invites: PendingInvites = self
+            .sip
+            .legs()
+            .filter_map(|(id, leg)| Some((id, leg.dial_snapshot()?)))
+            .collect();
         match (&self.user, &self.lingering) {
             (None, None) if invites.is_empty() => Ok(out),
             (None, None) => postcard::to_extend(&invites, out),
             (Some(user), None) => postcard::to_extend(&(invites, user), out),
-            (Some(user), Some(last)) => postcard::to_extend(&(invites, user, last), out),
-            (None, Some(last)) => postcard::to_extend(&(invites, (LegId::FIRST, ""), last), out),
+            (Some(user), Some(lingering)) => postcard::to_extend(&(invites, user, lingering), out),
+            (None, Some(lingering)) => {
+                postcard::to_extend(&(invites, (LegId::FIRST, ""), lingering), out)
+            }
         }
     }
 
@@ -345,7 +369,8 @@ impl ActiveCall {
     /// time.
     pub(crate) fn close(&mut self) {
         if let Some(lingering) = &mut self.lingering {
-            (lingering.over, lingering.touched) = (true, false);
+            lingering.over = true;
+            lingering.touched = false;
             self.sip.keep_open(false);
             // The state is still needed to forward the outcome of a transfer.
             if !self.app.forwards_events() || self.sip.refer_expiry().is_none() {
@@ -359,7 +384,7 @@ impl ActiveCall {
     /// Returns whether an idempotent originate request created the call.
     pub(crate) fn is_originated_once(&self) -> bool {
         let lingering = self.lingering.as_ref();
-        lingering.is_some_and(|one| one.ticket.is_some())
+        lingering.is_some_and(|lingering| lingering.ticket.is_some())
     }
 
     /// Restores a call from a record's state that was written `age` ago.
@@ -381,6 +406,7 @@ impl ActiveCall {
             lingering,
             accounting,
         } = read_state(state)?;
+
         peers.truncate(PEERS_PER_CALL_MAX);
         if !legs.is_sound() {
             return Err(StateError::Legs);
@@ -388,23 +414,27 @@ impl ActiveCall {
         let Some(app) = apps.named(&state.app) else {
             return Err(StateError::App(state.app));
         };
+
         let written = now - age;
         let mut sip = SipCall::restore(state.sip, more, legs, written);
-        sip.keep_open(lingering.as_ref().is_some_and(|one| !one.over));
+        sip.keep_open(lingering.as_ref().is_some_and(|lingering| !lingering.over));
         for (id, invite) in pending_invites {
             if let Some(leg) = sip.leg_mut(id) {
                 leg.restore_dial(invite, now);
             }
         }
+
         let span = |ms: u32| Duration::from_millis(u64::from(ms));
         let app_state = app.decode(app_version, &state.app_state)?;
         let timers = state.timers.into_iter();
+
         // If an ended call has no accounting, its owner had no CDR to deliver.
         let with_cdr = !apps.cdr_sinks().is_empty() && sip.ended().is_none();
-        let mut accounting = accounting.unwrap_or_else(|| Accounting::new(&sip, false, false));
+        let mut accounting = accounting.unwrap_or_else(|| Accounting::new(&sip));
         if with_cdr && accounting.cdr.is_none() {
-            accounting.cdr = Accounting::new(&sip, true, false).cdr;
+            accounting.enable_cdr(&sip, CdrCoverage::Partial);
         }
+
         Ok(Self {
             accounting,
             tasks: Tasks::restore(tasks),
@@ -419,11 +449,16 @@ impl ActiveCall {
 
     /// Returns whether the encoded state captures the whole call, so that it can hibernate.
     pub(crate) fn is_quiescent(&self) -> bool {
-        let sure = self.pending_setup.is_none()
+        let is_settled = self.pending_setup.is_none()
             && self.takeover_started.is_none()
             && self.postponed.is_none();
-        let waits = !self.tasks.is_idle() || !self.deferred.is_empty() || !self.kept.is_empty();
-        sure && !waits && !self.faulted && self.index.source.is_none() && self.sip.is_at_rest()
+        let is_waiting =
+            !self.tasks.is_idle() || !self.deferred.is_empty() || !self.kept.is_empty();
+        is_settled
+            && !is_waiting
+            && !self.faulted
+            && self.index.source.is_none()
+            && self.sip.is_at_rest()
     }
 
     /// Validates the caller's address, or adds to its budget, on a received message.
@@ -445,15 +480,18 @@ impl ActiveCall {
 
     /// Returns whether an application timer has expired or a task has timed out.
     pub(crate) fn has_due(&self, now: Instant) -> bool {
-        let late = self.tasks.next_deadline().is_some_and(|at| at <= now);
-        late || self.timers.iter().any(|(_, at)| *at <= now)
+        let is_task_late = self.tasks.next_deadline().is_some_and(|at| at <= now);
+        is_task_late || self.timers.iter().any(|(_, at)| *at <= now)
     }
 
     /// Removes the expired timers, earliest first, and the timed-out tasks, and returns their
     /// events.
     pub(crate) fn take_due(&mut self, now: Instant) -> Vec<Event> {
-        let due = self.timers.extract_if(.., |(_, at)| *at <= now);
-        let mut due: Vec<_> = due.map(|(id, at)| (at, id)).collect();
+        let mut due: Vec<_> = self
+            .timers
+            .extract_if(.., |(_, at)| *at <= now)
+            .map(|(id, at)| (at, id))
+            .collect();
         due.sort_unstable();
         let timers = due.into_iter().map(|(_, id)| Event::Timer(id));
         timers.chain(self.tasks.take_timed_out(now)).collect()
@@ -461,13 +499,19 @@ impl ActiveCall {
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let timers = self.timers.iter().map(|(_, at)| *at);
-        let timer = timers.chain(self.tasks.next_deadline()).min();
-        let timer = timer.map(|at| self.postponed.map_or(at, |until| at.max(until)));
-        let bye = self.postponed.filter(|_| self.sip.owes_bye());
+        let timer = timers
+            .chain(self.tasks.next_deadline())
+            .min()
+            .map(|at| self.postponed.map_or(at, |until| at.max(until)));
+        let bye = if self.postponed.is_some() && self.sip.owes_bye() {
+            self.postponed
+        } else {
+            None
+        };
         let deferred = self
             .deferred
             .iter()
-            .flat_map(|one| [Some(one.until), one.retry_at])
+            .flat_map(|request| [Some(request.until), request.retry_at])
             .flatten()
             .min();
         earliest([timer, bye, deferred, self.sip.next_deadline()])

@@ -45,17 +45,19 @@ fn size(bytes: &[u8]) -> u16 {
 impl SendBudget {
     /// Returns `None` if no budget applies: for a peer, over a connection, or without quotas.
     pub(crate) fn of(cx: &ShardContext, request: &Message, flow: &Flow) -> Option<Box<Self>> {
-        let unknown =
+        let is_unknown =
             cx.apps.granted().is_some() && !flow.is_stream() && cx.peer_of(flow).is_none();
-        unknown.then(|| {
-            Box::new(Self {
-                reply_flow: reply_flow(request, flow),
-                credit: 2 * i64::from(size(request.bytes())),
-                sent: SmallVec::new(),
-                last_sent: None,
-                successes: 0,
-            })
-        })
+        if !is_unknown {
+            return None;
+        }
+
+        Some(Box::new(Self {
+            reply_flow: reply_flow(request, flow),
+            credit: 2 * i64::from(size(request.bytes())),
+            sent: SmallVec::new(),
+            last_sent: None,
+            successes: 0,
+        }))
     }
 
     /// Adds a message from the caller to its budget. Returns whether it validates the address.
@@ -73,26 +75,30 @@ impl SendBudget {
     pub(crate) fn try_send(&mut self, bytes: &[u8], is_held: bool, now: Instant) -> bool {
         let status = bytes.strip_prefix(b"SIP/2.0 ");
         let class = status.and_then(|status| status.first());
-        let answers = class == Some(&b'2') || is_held && class == Some(&b'1');
-        if answers && self.successes < SUCCESSES {
+        let counts_as_success = class == Some(&b'2') || (is_held && class == Some(&b'1'));
+        if counts_as_success && self.successes < SUCCESSES {
             self.successes += 1;
             return true;
         }
-        let (hash, cost) = (SipHasher13::new().hash(bytes), i64::from(size(bytes)));
+
+        let hash = SipHasher13::new().hash(bytes);
+        let cost = i64::from(size(bytes));
         let max = if class > Some(&b'2') {
             2 * FREE_MAX
         } else {
             FREE_MAX
         };
-        let first = self.sent.len() < max && !self.sent.contains(&hash);
-        if first {
+        let is_first = self.sent.len() < max && !self.sent.contains(&hash);
+        if is_first {
             self.sent.push(hash);
         }
-        let allowed = first
+
+        let allowed = is_first
             || self.credit >= cost
             || self.last_sent.is_some_and(|at| now.since(at) >= IDLE_RESET);
         if allowed {
-            (self.credit, self.last_sent) = (self.credit - cost, Some(now));
+            self.credit = self.credit - cost;
+            self.last_sent = Some(now);
         }
         allowed
     }

@@ -29,11 +29,12 @@ pub(super) fn compress(head: u8, plain: &[u8]) -> Box<[u8]> {
     let length = u32::try_from(plain.len()).unwrap_or(u32::MAX);
     let mut out = vec![head];
     out.extend(length.to_le_bytes());
-    let from = out.len();
-    out.resize(from + get_maximum_output_size(plain.len()), 0);
-    let compressed = out.get_mut(from..).unwrap_or_default();
+
+    let start = out.len();
+    out.resize(start + get_maximum_output_size(plain.len()), 0);
+    let compressed = out.get_mut(start..).unwrap_or_default();
     let used = compress_into_with_dict(plain, compressed, DICTIONARY);
-    out.truncate(from + used.expect("the buffer fits the worst case"));
+    out.truncate(start + used.expect("the buffer fits the worst case"));
     out.into_boxed_slice()
 }
 
@@ -45,6 +46,7 @@ pub(super) fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
     if length > FRAME_BYTES_MAX {
         return None;
     }
+
     let mut plain = vec![0; length];
     let used = decompress_into_with_dict(compressed, &mut plain, DICTIONARY);
     (used.ok()? == length).then_some(plain)

@@ -39,9 +39,9 @@ impl Lingering {
     /// Creates the state for a new call.
     pub(crate) fn of(sip: &SipCall) -> Box<Self> {
         let dialog = sip.first().dialog();
-        let called = dialog.orientation == DialogRole::Uas;
+        let is_incoming = dialog.orientation == DialogRole::Uas;
         Box::new(Self {
-            source: called.then(|| dialog.flow.remote.ip()),
+            source: is_incoming.then(|| dialog.flow.remote.ip()),
             ..Self::default()
         })
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::shard::common::GatedOutput;
+use crate::shard::common::{GatedOutput, Trigger};
 use callring_base::flow::Flow;
 use callring_sip::message::Message;
 
@@ -15,8 +15,8 @@ pub(crate) struct PendingSetup {
     /// The INVITE and its flow, to forward if another call wins. `None` if the caller already knows
     /// of this call.
     pub(crate) invite: Option<(Flow, Bytes)>,
-    /// The outputs held back, each with whether only a timer caused it.
-    pub(crate) held: Vec<(GatedOutput, bool)>,
+    /// The outputs held back, each with what caused it.
+    pub(crate) held: Vec<(GatedOutput, Trigger)>,
     /// Requests that arrived meanwhile.
     pub(crate) buffered: Vec<(Flow, Bytes)>,
     /// Whether the INVITE was authenticated.
@@ -32,8 +32,8 @@ impl PendingSetup {
         }
     }
 
-    pub(crate) fn hold(&mut self, outputs: Vec<GatedOutput>, by_timer: bool) {
-        let outputs = outputs.into_iter().map(|held| (held, by_timer));
+    pub(crate) fn hold(&mut self, outputs: Vec<GatedOutput>, trigger: Trigger) {
+        let outputs = outputs.into_iter().map(|output| (output, trigger));
         self.held.extend(outputs);
     }
 }

@@ -68,8 +68,9 @@ impl TaskSnapshot {
 impl TasksSnapshot {
     /// Returns each task's number and function name.
     pub(crate) fn names(&self) -> Vec<(u32, String)> {
-        let each = self.open.iter();
-        each.map(|one| (one.number, one.function().to_owned()))
+        self.open
+            .iter()
+            .map(|task| (task.number, task.function().to_owned()))
             .collect()
     }
 }
@@ -86,22 +87,25 @@ impl Tasks {
 
     /// Returns each task's number and function name.
     pub(crate) fn names(&self) -> Vec<(u32, String)> {
-        let each = self.open.iter();
-        each.map(|one| (one.number, one.task.name.clone()))
+        self.open
+            .iter()
+            .map(|pending| (pending.number, pending.task.name.clone()))
             .collect()
     }
 
     pub(super) fn snapshot(&self) -> TasksSnapshot {
-        let open = self.open.iter().map(|one| TaskSnapshot {
-            number: one.number,
-            id: one.id,
-            name: match one.task.of_state {
-                true => format!("{OF_STATE}{}", one.task.name),
-                false => one.task.name.clone(),
+        let open = self.open.iter().map(|pending| TaskSnapshot {
+            number: pending.number,
+            id: pending.id,
+            name: if pending.task.of_state {
+                format!("{OF_STATE}{}", pending.task.name)
+            } else {
+                pending.task.name.clone()
             },
-            payload: one.task.payload.to_vec(),
-            timeout_ms: millis(one.task.timeout),
+            payload: pending.task.payload.to_vec(),
+            timeout_ms: millis(pending.task.timeout),
         });
+
         TasksSnapshot {
             next: self.next,
             open: open.collect(),
@@ -109,17 +113,18 @@ impl Tasks {
     }
 
     pub(crate) fn restore(snapshot: TasksSnapshot) -> Self {
-        let open = snapshot.open.into_iter().map(|one| PendingTask {
-            number: one.number,
-            id: one.id,
+        let open = snapshot.open.into_iter().map(|saved| PendingTask {
+            number: saved.number,
+            id: saved.id,
             task: Task {
-                name: one.function().to_owned(),
-                of_state: one.name.starts_with(OF_STATE),
-                payload: one.payload.into(),
-                timeout: Duration::from_millis(u64::from(one.timeout_ms)),
+                name: saved.function().to_owned(),
+                of_state: saved.name.starts_with(OF_STATE),
+                payload: saved.payload.into(),
+                timeout: Duration::from_millis(u64::from(saved.timeout_ms)),
             },
             stage: TaskStage::New,
         });
+
         Self {
             next: snapshot.next,
             open: open.collect(),
@@ -147,7 +152,7 @@ impl Tasks {
     }
 
     pub(crate) fn cancel(&mut self, id: TaskId) {
-        self.open.retain(|one| one.id != id);
+        self.open.retain(|pending| pending.id != id);
         self.rejected.retain(|(other, _)| *other != id);
     }
 
@@ -172,10 +177,10 @@ impl Tasks {
     /// Marks the new tasks as held, once their record is written, and returns their numbers.
     pub(crate) fn take_new(&mut self) -> Vec<u32> {
         let mut numbers = Vec::new();
-        for one in &mut self.open {
-            if one.stage == TaskStage::New {
-                one.stage = TaskStage::Held;
-                numbers.push(one.number);
+        for pending in &mut self.open {
+            if pending.stage == TaskStage::New {
+                pending.stage = TaskStage::Held;
+                numbers.push(pending.number);
             }
         }
         numbers
@@ -183,10 +188,12 @@ impl Tasks {
 
     /// Starts a task that the gate has released. Returns `None` if it was cancelled meanwhile.
     pub(crate) fn begin(&mut self, number: u32, now: Instant) -> Option<(TaskId, Task)> {
-        let mut open = self.open.iter_mut();
-        let one = open.find(|one| one.number == number && one.stage == TaskStage::Held)?;
-        one.stage = TaskStage::Running(now + one.task.timeout + GRACE);
-        Some((one.id, one.task.clone()))
+        let pending = self
+            .open
+            .iter_mut()
+            .find(|pending| pending.number == number && pending.stage == TaskStage::Held)?;
+        pending.stage = TaskStage::Running(now + pending.task.timeout + GRACE);
+        Some((pending.id, pending.task.clone()))
     }
 
     /// Restarts the timeout of a running task. Returns false if it is not awaited any more.
@@ -198,6 +205,7 @@ impl Tasks {
         else {
             return false;
         };
+
         if let TaskStage::Running(until) = &mut pending.stage {
             *until = now + pending.task.timeout + GRACE;
         }
@@ -206,9 +214,10 @@ impl Tasks {
 
     /// Returns the event for a finished run, or `None` if the task is not awaited any more.
     pub(crate) fn finish(&mut self, number: u32, outcome: TaskOutcome) -> Option<Event> {
-        let runs =
-            |one: &PendingTask| one.number == number && matches!(one.stage, TaskStage::Running(_));
-        let index = self.open.iter().position(runs)?;
+        let is_running = |pending: &PendingTask| {
+            pending.number == number && matches!(pending.stage, TaskStage::Running(_))
+        };
+        let index = self.open.iter().position(is_running)?;
         let PendingTask { id, task, .. } = self.open.remove(index);
 
         let outcome = match outcome {
@@ -219,21 +228,23 @@ impl Tasks {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let each = self.open.iter();
-        each.filter_map(|one| match one.stage {
-            TaskStage::Running(until) => Some(until),
-            TaskStage::New | TaskStage::Held => None,
-        })
-        .min()
+        self.open
+            .iter()
+            .filter_map(|pending| match pending.stage {
+                TaskStage::Running(until) => Some(until),
+                TaskStage::New | TaskStage::Held => None,
+            })
+            .min()
     }
 
     /// Removes the runs that have timed out, and returns their events.
     pub(super) fn take_timed_out(&mut self, now: Instant) -> Vec<Event> {
-        let late =
-            |one: &PendingTask| matches!(one.stage, TaskStage::Running(until) if until <= now);
-        let event =
-            |one: PendingTask| Event::of_task(one.id, &one.task.name, Err(TaskError::TimedOut));
-        let taken = self.open.extract_if(.., |one| late(one));
-        taken.map(event).collect()
+        self.open
+            .extract_if(.., |pending| match pending.stage {
+                TaskStage::Running(until) => until <= now,
+                TaskStage::New | TaskStage::Held => false,
+            })
+            .map(|pending| Event::of_task(pending.id, &pending.task.name, Err(TaskError::TimedOut)))
+            .collect()
     }
 }

@@ -48,6 +48,7 @@ impl Counts {
         let Some(count) = self.by_key.get_mut(&key) else {
             return;
         };
+
         *count = count.saturating_sub(1);
         self.total = self.total.saturating_sub(1);
         if *count == 0 {
@@ -56,12 +57,19 @@ impl Counts {
     }
 }
 
+/// The latest counts that another shard has reported.
+#[derive(Default)]
+struct ShardCounts {
+    total: u32,
+    by_source: BTreeMap<u64, u32>,
+}
+
 /// The call counts of the node's other shards, and the changes to report to them.
 pub(crate) struct NodeCounts {
     me: u16,
     shards: u16,
-    /// By shard: its total, and its count per source.
-    received: BTreeMap<u16, (u32, BTreeMap<u64, u32>)>,
+    /// The other shards' counts, by shard.
+    received: BTreeMap<u16, ShardCounts>,
     /// The sources whose count has changed since the last report.
     changed: Vec<u64>,
     next_full_report: Option<Instant>,
@@ -73,36 +81,45 @@ impl NodeCounts {
     pub(crate) fn new(apps: &Apps, me: u16, shards: u16) -> Option<Box<Self>> {
         let quotas = apps.granted()?;
         let limits = [quotas.calls, quotas.calls_per_source];
-        let least = limits.into_iter().flatten().min()?;
-        (shards > 1 && least < SPLIT_FROM * u32::from(shards)).then(|| {
-            Box::new(Self {
-                me,
-                shards,
-                received: BTreeMap::new(),
-                changed: Vec::new(),
-                next_full_report: None,
-                outbox: Vec::new(),
-            })
-        })
+        let smallest = limits.into_iter().flatten().min()?;
+        if shards <= 1 || smallest >= SPLIT_FROM * u32::from(shards) {
+            return None;
+        }
+
+        Some(Box::new(Self {
+            me,
+            shards,
+            received: BTreeMap::new(),
+            changed: Vec::new(),
+            next_full_report: None,
+            outbox: Vec::new(),
+        }))
     }
 
-    /// Returns the other shards' count for one source, and their total.
-    pub(super) fn count(&self, caller: u64) -> (u32, u32) {
-        let reports = self.received.values();
-        let own = reports.filter_map(|(_, callers)| callers.get(&caller));
-        (own.sum(), self.received.values().map(|(all, _)| all).sum())
+    /// Returns the other shards' count for one source.
+    pub(super) fn of_source(&self, caller: u64) -> u32 {
+        self.received
+            .values()
+            .filter_map(|shard| shard.by_source.get(&caller))
+            .sum()
+    }
+
+    /// Returns the other shards' total.
+    pub(super) fn total(&self) -> u32 {
+        self.received.values().map(|shard| shard.total).sum()
     }
 
     pub(super) fn on_report(&mut self, counts: &CallCounts) {
-        let (all, callers) = self.received.entry(counts.shard).or_default();
-        *all = counts.all;
+        let shard = self.received.entry(counts.shard).or_default();
+        shard.total = counts.all;
         if counts.is_full {
-            callers.clear();
+            shard.by_source.clear();
         }
+
         for &(caller, calls) in &counts.callers {
             match calls {
-                0 => callers.remove(&caller),
-                _ => callers.insert(caller, calls),
+                0 => shard.by_source.remove(&caller),
+                _ => shard.by_source.insert(caller, calls),
             };
         }
     }
@@ -124,6 +141,7 @@ impl NodeCounts {
                 self.next_full_report = Some(now + FULL_REPORT_INTERVAL);
                 self.changed.extend(callers.by_key.keys());
             }
+
             let counted = |caller| (caller, callers.get(caller));
             let callers = self.changed.drain(..).map(counted).collect();
             let counts = Arc::new(CallCounts {
@@ -132,11 +150,13 @@ impl NodeCounts {
                 callers,
                 is_full,
             });
+
             for shard in (0..self.shards).filter(|shard| *shard != self.me) {
                 let input = Input::Counts(Arc::clone(&counts));
                 self.outbox.push(forward(shard, input));
             }
         }
+
         self.outbox.pop()
     }
 

@@ -46,7 +46,9 @@ impl EndedCalls {
 
     /// Returns whether the call ended here recently and only its key remains.
     pub(crate) fn contains(&self, key: CallId) -> bool {
-        self.buckets.iter().any(|one| one.calls.contains_key(&key))
+        self.buckets
+            .iter()
+            .any(|bucket| bucket.calls.contains_key(&key))
     }
 
     /// Returns whether `message` is a 2xx that creates another dialog of an ended call, as that of
@@ -55,7 +57,10 @@ impl EndedCalls {
         let dialog = dialog_hash(message.call_id(), message.to_tag().unwrap_or_default());
         matches!(message.status(), Some(200..300))
             && *message.method() == Method::Invite
-            && !self.buckets.iter().any(|one| one.has_dialog(key, dialog))
+            && !self
+                .buckets
+                .iter()
+                .any(|bucket| bucket.has_dialog(key, dialog))
     }
 
     /// Returns when [`EndedCalls::expire`] should next be called.
@@ -66,13 +71,14 @@ impl EndedCalls {
     /// Remembers the key of an ended call for 64*T1.
     pub(super) fn add(&mut self, key: CallId, dialogs: &[u32], now: Instant) {
         self.expire(now);
-        let is_current = |one: &mut Bucket| now.since(one.since) < BUCKET_WIDTH;
+        let is_current = |bucket: &mut Bucket| now.since(bucket.since) < BUCKET_WIDTH;
         let current = self.buckets.pop_back_if(is_current);
         let mut bucket = current.unwrap_or_else(|| Bucket {
             since: now,
             calls: Map::with_hasher(self.hasher),
             further_dialogs: Set::with_hasher(self.hasher),
         });
+
         let first = [dialogs.first(), dialogs.get(1).or(dialogs.first())];
         let first = first.map(|hash| hash.copied().unwrap_or_default());
         bucket.calls.insert(key, first);
@@ -90,8 +96,9 @@ impl EndedCalls {
 
     /// Forgets ended calls for which no retransmission can still arrive.
     pub(crate) fn expire(&mut self, now: Instant) {
-        let old = |one: &mut Bucket| now.since(one.since) >= T1_X64.saturating_add(BUCKET_WIDTH);
-        while self.buckets.pop_front_if(old).is_some() {}
+        let is_expired =
+            |bucket: &mut Bucket| now.since(bucket.since) >= T1_X64.saturating_add(BUCKET_WIDTH);
+        while self.buckets.pop_front_if(is_expired).is_some() {}
     }
 }
 

@@ -51,25 +51,30 @@ impl CallsHandler<'_> {
         let Some(call) = self.calls.get_mut(key) else {
             return Hibernation::Inactive;
         };
+
         if call.sip.is_over() && cluster.is_early(key) && !cluster.is_holding(key) {
             self.cx.cluster.forget(key); // it was never replicated
             self.drop_call(key, now);
             return Hibernation::Inactive;
         }
+
         if !call.is_quiescent() || cluster.is_holding(key) || !cluster.is_active(key) {
             call.index.idle_since = None;
             return Hibernation::Active;
         }
+
         if call.sip.is_forgettable() {
             self.retire(key, now);
             return Hibernation::Inactive;
         }
+
         let next = call.next_deadline();
-        let soon = next.is_some_and(|at| at < now + HIBERNATE_MIN);
-        if soon || call.send_budget.is_some() {
+        let is_due_soon = next.is_some_and(|at| at < now + HIBERNATE_MIN);
+        if is_due_soon || call.send_budget.is_some() {
             call.index.idle_since = None;
             return Hibernation::Active;
         }
+
         let since = *call.index.idle_since.get_or_insert(now);
         if now.since(since) < IDLE_MIN {
             return Hibernation::Active;
@@ -88,9 +93,11 @@ impl CallsHandler<'_> {
                 .cluster
                 .report_invite_outcome(key, InviteOutcome::Over, now);
         }
+
         if self.cx.cluster.is_early(key) {
             self.cx.cluster.forget(key);
         }
+
         self.keep_unconfirmed_byes(key, EndCause::OwnBye, now);
         self.drop_call(key, now);
         self.calls.ended.add(key, &dialogs, now);
@@ -100,16 +107,19 @@ impl CallsHandler<'_> {
         let Some(mut runner) = self.runner(key) else {
             return Hibernation::Inactive;
         };
-        let (app_state, faulty) = runner.app_state();
-        if faulty || !runner.verify_round_trip(&app_state) {
+
+        let app_state = runner.app_state();
+        if app_state.has_faulted || !runner.verify_round_trip(&app_state.bytes) {
             return Hibernation::Faulty;
         }
-        let (call, cx) = (&*runner.call, &mut *runner.cx);
-        let is_home = |(_, leg): (_, &Leg)| cx.transport.is_local_dialog(leg.dialog());
-        let at_home = call.sip.legs().all(is_home);
-        let state = call.encode(cx.node.common_wire(), app_state, now);
+
+        let call = &*runner.call;
+        let cx = &mut *runner.cx;
+        let is_local_leg = |(_, leg): (_, &Leg)| cx.transport.is_local_dialog(leg.dialog());
+        let is_local = call.sip.legs().all(is_local_leg);
+        let state = call.encode(cx.node.common_wire(), app_state.bytes, now);
         cx.cluster.store_state(key, state, now);
-        self.calls.hibernate(key, at_home);
+        self.calls.hibernate(key, is_local);
         Hibernation::Inactive
     }
 
@@ -118,12 +128,14 @@ impl CallsHandler<'_> {
         if !self.calls.is_hibernated(key) {
             return self.calls.get(key).is_some();
         }
+
         let Some((state, age)) = self.cx.cluster.state(key, now) else {
             return false; // ownership was lost; the effect that reports it is queued
         };
         let Some(hibernated) = self.calls.take_hibernated(key) else {
             return false;
         };
+
         match ActiveCall::decode(&state, age, &self.cx.apps, now) {
             Ok(call) => {
                 self.calls.reactivate(key, hibernated, Box::new(call));
@@ -157,6 +169,7 @@ impl CallsHandler<'_> {
                 .cluster
                 .report_invite_outcome(key, InviteOutcome::Over, now);
         }
+
         self.calls.servers.forget(&mut self.cx.peers, key, now);
         self.calls.drop_hibernated(key, hibernated);
     }
@@ -164,14 +177,17 @@ impl CallsHandler<'_> {
     /// Retains the tombstone of an originated call that ended at `ended`, because its request may
     /// be repeated (PROTOCOL.md rule 30).
     pub(super) fn retain_tombstone(&mut self, key: CallId, ended: Instant, now: Instant) {
-        let (tombstones, cluster) = (&mut self.calls.tombstones, &mut self.cx.cluster);
+        let tombstones = &mut self.calls.tombstones;
+        let cluster = &mut self.cx.cluster;
         let expired = |(_, until): &mut (CallId, Instant)| *until <= now;
         while tombstones.pop_front_if(expired).is_some() {}
+
         if tombstones.len() >= IDEMPOTENCY_KEYS_MAX
             && let Some((oldest, _)) = tombstones.pop_front()
         {
             cluster.keep_tombstone(oldest, now, now);
         }
+
         tombstones.push_back((key, ended + IDEMPOTENCY_WINDOW));
         cluster.keep_tombstone(key, ended + IDEMPOTENCY_WINDOW, now);
     }

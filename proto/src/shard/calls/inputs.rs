@@ -8,7 +8,7 @@ use super::target_refresh::RefreshReason;
 use crate::io::{Output, Step};
 use crate::shard::call_runner::{CallRunner, InDialogAuth};
 use crate::shard::call_state::ActiveCall;
-use crate::shard::common::{GatedOutput, Requester};
+use crate::shard::common::{GatedOutput, Requester, RunId, Trigger};
 use crate::shard::context::ShardContext;
 use crate::shard::trace::reason_step;
 use crate::shard::transport::DnsResult;
@@ -24,13 +24,22 @@ use callring_base::time::Instant;
 use callring_sip::call::ResponseDisposition;
 use callring_sip::dialog::{DialogState, has_sdp};
 use callring_sip::effect::LegId;
-use callring_sip::leg::Leg;
+
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+/// When the sender of a signal gets its acknowledgement.
+pub(crate) enum SignalAck {
+    /// At once. This is the case for the hang-up of an ordinary call.
+    Immediate,
+    /// When the gate releases it, so that an acknowledged signal survives this member's failure.
+    Gated,
+}
 
 /// Handles the caller's ACK in a call that is not answered.
 fn on_early_ack(cx: &mut ShardContext, key: CallId, call: &mut ActiveCall, now: Instant) {
     cx.cluster.on_early_ack(key, now);
+
     // SIP.md S3.3: the other side has rejected the INVITE, and may have no replica.
     if cx.cluster.may_be_split()
         && !cx.cluster.is_early(key)
@@ -55,19 +64,24 @@ impl CallsHandler<'_> {
         let Some(call) = self.calls.get_mut(key) else {
             return false;
         };
-        let (pins, cx) = (&mut *self.pins, &mut *self.cx);
+
+        let pins = &mut *self.pins;
+        let cx = &mut *self.cx;
         call.update_send_budget(&request, flow);
+
         // Retransmissions, ACK, CANCEL and BYE are exempt from the limit and from authentication.
-        let ends = matches!(request.method(), Method::Ack | Method::Cancel | Method::Bye);
-        let fresh = !ends && !call.sip.has_transaction(&request);
+        let is_exempt = matches!(request.method(), Method::Ack | Method::Cancel | Method::Bye);
+        let is_new = !is_exempt && !call.sip.has_transaction(&request);
         let is_initial = *request.method() == Method::Invite && request.to_tag().is_none();
-        if fresh && is_initial && is_internal(flow) {
+
+        if is_new && is_initial && is_internal(flow) {
             return CallRunner { key, call, cx }.add_internal_leg(&request, flow, now);
         }
-        if fresh && is_initial && call.accounting.answered_ms.is_some() {
+        if is_new && is_initial && call.accounting.answered_ms.is_some() {
             return false; // A member has forwarded its copy of the INVITE again (SIP.md S3.8).
         }
-        if is_initial && !fresh && !is_internal(flow) {
+
+        if is_initial && !is_new && !is_internal(flow) {
             cx.cluster.on_invite_retransmitted(key, now);
         }
         if *request.method() == Method::Ack
@@ -77,43 +91,51 @@ impl CallsHandler<'_> {
         {
             on_early_ack(cx, key, call, now);
         }
-        if fresh && cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
+
+        if is_new && cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
             cx.stats.rejected.count("held_outputs");
             let retry = [("Retry-After", "1")];
             cx.sender().respond_with(&request, flow, 500, None, &retry);
             return false;
         }
+
         let mut auth = InDialogAuth {
             key,
             call,
             pins,
             cx,
         };
-        if fresh && !auth.verify_sender(&request, flow, now) {
+        if is_new && !auth.verify_sender(&request, flow, now) {
             return false;
         }
-        let may_redirect =
-            !fresh && (!ends || *request.method() == Method::Ack && has_sdp(&request));
+
+        let is_ack = *request.method() == Method::Ack;
+        let may_redirect = !is_new && (!is_exempt || (is_ack && has_sdp(&request)));
         if may_redirect && !auth.may_redirect(&request, flow, now) {
             cx.stats.rejected.count("pinned");
             return false;
         }
-        if ends
+
+        if is_exempt
             && cx.tracer.rules.is_some()
             && !call.sip.has_transaction(&request)
             && let Some(step) = reason_step(&request, flow)
         {
             cx.trace_step(key, step);
         }
+
         if matches!(request.method(), Method::Notify | Method::Subscribe)
             && call.app.forwards_events()
             && !call.faulted
         {
-            call.sip.legs_mut().for_each(Leg::forward_events);
+            for leg in call.sip.legs_mut() {
+                leg.forward_events();
+            }
         }
         if let Some(setup) = &mut call.pending_setup {
             setup.buffer(flow, &request);
         }
+
         let mut runner = CallRunner { key, call, cx };
         runner.repair().on_request(request, flow, now);
         true
@@ -123,22 +145,28 @@ impl CallsHandler<'_> {
     pub(crate) fn on_response(
         &mut self,
         key: CallId,
-        (response, flow): (&Message, &Flow),
+        response: &Message,
+        flow: &Flow,
         now: Instant,
     ) -> ResponseDisposition {
         let Some(call) = self.calls.get_mut(key) else {
             return ResponseDisposition::Taken;
         };
+
         call.update_send_budget(response, flow);
         if flow.is_stream() {
-            let (call, cx) = (&mut *call, &mut *self.cx);
+            let call = &mut *call;
+            let cx = &mut *self.cx;
             let mut runner = CallRunner { key, call, cx };
             runner.repair().on_stream_response(response, flow, now);
         }
+
         if matches!(response.status(), Some(401 | 407)) {
-            let (call, cx) = (&mut *call, &mut *self.cx);
+            let call = &mut *call;
+            let cx = &mut *self.cx;
             CallRunner { key, call, cx }.on_challenge(response);
         }
+
         if response.status() >= Some(300)
             && let Some(step) = reason_step(response, flow)
             && call
@@ -148,6 +176,7 @@ impl CallsHandler<'_> {
         {
             self.cx.trace_step(key, step);
         }
+
         call.sip.on_response(response, now)
     }
 
@@ -161,7 +190,7 @@ impl CallsHandler<'_> {
     ) {
         if let Some(mut runner) = self.runner(key) {
             runner.on_target_resolved(leg, found, now);
-            self.drive(key, false, now);
+            self.drive(key, Trigger::Input, now);
         }
     }
 
@@ -169,42 +198,49 @@ impl CallsHandler<'_> {
     pub(crate) fn on_next_hop_resolved(
         &mut self,
         key: CallId,
-        (leg, hop): (LegId, &str),
+        leg: LegId,
+        hop: &str,
         found: DnsResult,
         now: Instant,
     ) {
         if let Some(mut runner) = self.runner(key) {
             runner.repair().on_next_hop_resolved(leg, hop, found, now);
-            self.drive(key, false, now);
+            self.drive(key, Trigger::Input, now);
         }
     }
 
-    /// Delivers a signal whose sender waits for the outcome. Returns `true` if the acknowledgement
-    /// passes through the gate, so that an acknowledged signal survives this member's failure.
-    /// Returns `false` for the hang-up of an ordinary call, which is acknowledged at once.
+    /// Delivers a signal whose sender waits for the outcome.
     pub(crate) fn on_awaited_signal(
         &mut self,
         key: CallId,
-        (requester, body): (Requester, Bytes),
+        requester: Requester,
+        body: Bytes,
         now: Instant,
-    ) -> Result<bool, SignalError> {
+    ) -> Result<SignalAck, SignalError> {
         self.resume(key, now);
         let call = self.calls.get(key);
-        let ordinary = call.is_none_or(|call| call.lingering.is_none());
-        if ordinary && body == Signal::HANG_UP {
-            return self.on_signal(key, body, now).map(|()| false);
+        let is_ordinary = call.is_none_or(|call| call.lingering.is_none());
+        if is_ordinary && body == Signal::HANG_UP {
+            return self
+                .on_signal(key, body, now)
+                .map(|()| SignalAck::Immediate);
         }
+
         if self.cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
             return Err(SignalError::Refused(SignalRejection::Full));
         }
+
         self.on_signal(key, body, now)?;
-        let taken = GatedOutput::SignalReply(requester, None);
-        let call = self.calls.get_mut(key);
-        match call.and_then(|call| call.pending_setup.as_mut()) {
-            Some(setup) => setup.hold(vec![taken], false),
-            None => drop(taken.submit(&mut self.cx.cluster, key, false, now)),
+
+        let reply = GatedOutput::SignalReply(requester, None);
+        if let Some(call) = self.calls.get_mut(key)
+            && let Some(setup) = &mut call.pending_setup
+        {
+            setup.hold(vec![reply], Trigger::Input);
+        } else {
+            reply.submit(&mut self.cx.cluster, key, Trigger::Input, now);
         }
-        Ok(true)
+        Ok(SignalAck::Gated)
     }
 
     /// Delivers a signal to a call.
@@ -215,23 +251,27 @@ impl CallsHandler<'_> {
         now: Instant,
     ) -> Result<(), SignalError> {
         let signal = Signal::read(body);
-        let registers = self.cx.apps.has_bindings();
-        if matches!(signal, Signal::FlowLost(_)) && self.calls.is_hibernated(key) && !registers {
-            // no transaction is pending, and no registrar would report the UA's return
+        let has_bindings = self.cx.apps.has_bindings();
+        if matches!(signal, Signal::FlowLost(_)) && self.calls.is_hibernated(key) && !has_bindings {
+            // No transaction is pending, and no registrar would report the UA's return.
             return Ok(());
         }
+
         self.resume(key, now);
         let Some(mut runner) = self.runner(key) else {
-            return Err(match self.calls.ended.contains(key) {
-                true => SignalError::Ended,
-                false => SignalError::NoCall,
+            return Err(if self.calls.ended.contains(key) {
+                SignalError::Ended
+            } else {
+                SignalError::NoCall
             });
         };
+
         // These apply to an ended call too: its BYE may have been lost with the connection.
         let concerns_flows = matches!(signal, Signal::FlowLost(_) | Signal::Phones(_));
         if runner.call.sip.ended().is_some() && !concerns_flows {
             return Err(SignalError::Ended);
         }
+
         let mut refusal = None;
         match signal {
             Signal::HangUp => {
@@ -252,8 +292,9 @@ impl CallsHandler<'_> {
             Signal::FlowLost(lost) => {
                 runner.cx.trace_step(key, Step::FlowLost);
 
-                let legs = runner.call.sip.legs_mut();
-                legs.for_each(|leg| leg.on_flow_lost(lost.flow, lost.unsaid.as_deref(), now));
+                for leg in runner.call.sip.legs_mut() {
+                    leg.on_flow_lost(lost.flow, lost.unsaid.as_deref(), now);
+                }
             }
             Signal::Phones(phones) => {
                 let returned = runner.on_bindings(phones, now);
@@ -272,8 +313,9 @@ impl CallsHandler<'_> {
                 runner.touch(now);
             }
         }
-        self.drive(key, false, now);
-        refusal.map_or(Ok(()), |why| Err(SignalError::Refused(why)))
+
+        self.drive(key, Trigger::Input, now);
+        refusal.map_or(Ok(()), |reason| Err(SignalError::Refused(reason)))
     }
 
     /// Runs a call's expired timers.
@@ -282,7 +324,7 @@ impl CallsHandler<'_> {
         if let Some(mut runner) = self.runner(key) {
             runner.call.index.deadline = None;
             runner.on_deadline(now);
-            self.drive(key, true, now);
+            self.drive(key, Trigger::Timer, now);
         }
     }
 
@@ -291,8 +333,9 @@ impl CallsHandler<'_> {
         self.resume(key, now);
         if let Some(mut runner) = self.runner(key) {
             runner.set_cdr_pending(pending, now);
-            return self.drive(key, false, now);
+            return self.drive(key, Trigger::Input, now);
         }
+
         // Only the tombstone is left.
         let cx = &mut *self.cx;
         let state = cx.cluster.state(key, now);
@@ -308,12 +351,14 @@ impl CallsHandler<'_> {
         let epoch = self.cx.cluster.epoch(key);
         let call = self.calls.get_mut(key);
         let task = call.and_then(|call| call.tasks.begin(number, now));
+
         // The task may have been cancelled meanwhile.
         if let (Some((id, task)), Some(epoch)) = (task, epoch) {
             let runner = self.runner(key);
             let Some(task) = runner.and_then(|mut runner| runner.with_payload(id, task)) else {
-                return self.drive(key, false, now);
+                return self.drive(key, Trigger::Input, now);
             };
+
             self.cx.outbox.push(Output::Task(TaskRun {
                 key,
                 number,
@@ -321,7 +366,7 @@ impl CallsHandler<'_> {
                 task,
             }));
             if self.update_indexes(key, now) {
-                self.drive(key, false, now);
+                self.drive(key, Trigger::Input, now);
             }
         }
     }
@@ -330,28 +375,35 @@ impl CallsHandler<'_> {
     pub(crate) fn on_task_done(
         &mut self,
         key: CallId,
-        (number, epoch): (u32, u32),
+        run: RunId,
         outcome: TaskOutcome,
         now: Instant,
     ) {
         let cluster = &self.cx.cluster;
         // Ignore a run from an earlier epoch: the current owner runs the task itself.
-        if !cluster.is_active(key) || cluster.epoch(key) != Some(epoch) {
+        if !cluster.is_active(key) || cluster.epoch(key) != Some(run.epoch) {
             return;
         }
+
         let Some(mut runner) = self.runner(key) else {
             return;
         };
-        let over = runner.call.sip.ended().is_some();
+
+        let has_ended = runner.call.sip.ended().is_some();
         // Like a timeout, a failure may only show that this member is cut off.
-        let has_failed = outcome.is_err();
-        let Some(event) = runner.call.tasks.finish(number, outcome) else {
+        let trigger = if outcome.is_err() {
+            Trigger::Timer
+        } else {
+            Trigger::Input
+        };
+        let Some(event) = runner.call.tasks.finish(run.number, outcome) else {
             return;
         };
-        if !over {
+
+        if !has_ended {
             runner.deliver_call_event(event, now);
         }
         runner.touch(now);
-        self.drive(key, has_failed, now);
+        self.drive(key, trigger, now);
     }
 }

@@ -18,12 +18,15 @@ pub(super) mod task_right;
 use bytes::Bytes;
 
 pub(crate) use self::counts::NodeCounts;
+pub(crate) use self::inputs::SignalAck;
+pub(crate) use self::setup::DeniedCall;
 pub(crate) use self::table::CallTable;
+pub(crate) use self::takeover::Takeover;
 pub(crate) use self::target_refresh::TargetRefreshes;
 use super::auth::PinProbes;
-use super::call_runner::CallRunner;
+use super::call_runner::{CallRunner, RunResult};
 use super::call_state::ActiveCall;
-use super::common::GatedOutput;
+use super::common::{GatedOutput, Trigger};
 use super::context::ShardContext;
 use callring_app::Event;
 use callring_base::ids::CallId;
@@ -65,9 +68,11 @@ impl CallsHandler<'_> {
         if let Some(hibernated) = self.calls.take_hibernated(key) {
             return self.drop_hibernated(key, hibernated, now);
         }
+
         let Some(call) = self.calls.remove(key) else {
             return;
         };
+
         self.refreshes.forget(key);
         self.calls.servers.forget(&mut self.cx.peers, key, now);
         if call.index.counted {
@@ -91,31 +96,37 @@ impl CallsHandler<'_> {
         {
             runner.deliver_call_event(Event::Ordered(order), now);
         }
-        self.drive(key, false, now);
+        self.drive(key, Trigger::Input, now);
     }
 
-    /// Runs a call until it has nothing left to do, and submits its outputs to the gate. For
-    /// `by_timer`, see `CallRunner::run`.
+    /// Runs a call until it has nothing left to do, and submits its outputs to the gate.
     ///
     /// The loop terminates: it repeats only after an application fault, which resets the state and
     /// disables the application.
-    pub(crate) fn drive(&mut self, key: CallId, mut by_timer: bool, now: Instant) {
+    pub(crate) fn drive(&mut self, key: CallId, mut trigger: Trigger, now: Instant) {
         loop {
             let Some(mut runner) = self.runner(key) else {
                 return;
             };
-            let (ready, faulty) = runner.run(by_timer, now);
-            let mut again = faulty;
+
+            let RunResult {
+                outputs,
+                has_faulted,
+            } = runner.run(trigger, now);
+            let mut must_repeat = has_faulted;
             if let Some(setup) = &mut runner.call.pending_setup {
                 // SIP.md S3.1: nothing with our tag is sent before the reservation is granted.
-                setup.hold(ready, by_timer);
+                setup.hold(outputs, trigger);
             } else {
-                for held in ready {
-                    again |= self.submit(key, held, by_timer, now);
+                for output in outputs {
+                    must_repeat |= self.submit(key, output, trigger, now);
                 }
             }
-            by_timer &= faulty;
-            if !again && !self.update_indexes(key, now) {
+
+            if !has_faulted {
+                trigger = Trigger::Input;
+            }
+            if !must_repeat && !self.update_indexes(key, now) {
                 return;
             }
         }
@@ -124,19 +135,21 @@ impl CallsHandler<'_> {
     /// Submits an output to the gate, and sends it if it need not wait. Returns whether the call
     /// must be driven again.
     #[must_use]
-    fn submit(&mut self, key: CallId, held: GatedOutput, by_timer: bool, now: Instant) -> bool {
-        match held.submit(&mut self.cx.cluster, key, by_timer, now) {
+    fn submit(&mut self, key: CallId, output: GatedOutput, trigger: Trigger, now: Instant) -> bool {
+        match output.submit(&mut self.cx.cluster, key, trigger, now) {
             Some((leg, outgoing)) => self.emit(key, leg, outgoing, now),
             None => false,
         }
     }
 
+    /// Sends a message that has passed the gate. Returns whether the call must be driven again.
     #[must_use]
     fn emit(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) -> bool {
         if let Some(mut runner) = self.runner(key) {
             runner.emit(leg, outgoing, now);
             return self.update_indexes(key, now);
         }
+
         // The call has hibernated meanwhile, which only outputs that leave no state in it allow.
         if let Some((flow, bytes)) = outgoing.into_bare() {
             self.cx.sender().send_sip(Some(key), flow, bytes);
@@ -147,7 +160,7 @@ impl CallsHandler<'_> {
     /// Sends a message that the gate has released.
     pub(crate) fn release(&mut self, key: CallId, leg: LegId, outgoing: Outgoing, now: Instant) {
         if self.emit(key, leg, outgoing, now) {
-            self.drive(key, false, now);
+            self.drive(key, Trigger::Input, now);
         }
     }
 
@@ -159,19 +172,25 @@ impl CallsHandler<'_> {
             self.refreshes.forget(key);
             return false;
         };
+
         let cx = &mut *self.cx;
         let mut runner = CallRunner { key, call, cx };
         runner.uncount_ended_legs(now);
+
         let busy =
             !runner.call.tasks.is_empty() || runner.call.sip.find(Leg::has_open_request).is_some();
-        if std::mem::replace(&mut runner.call.index.busy, busy) != busy {
+        let was_busy = std::mem::replace(&mut runner.call.index.busy, busy);
+        if busy != was_busy {
             runner.cx.cluster.set_busy(key, busy);
         }
         self.refreshes.update(runner.cx, key, runner.call, now);
+
         let reported = &runner.call.index.reported;
-        let outcome = outcome(runner.call).filter(|one| *reported != Some(*one));
+        let outcome = outcome(runner.call).filter(|current| *reported != Some(*current));
         runner.call.index.reported = outcome.or(*reported);
-        if self.calls.recount(&mut self.cx.peers, key, now)
+
+        let has_just_ended = self.calls.recount(&mut self.cx.peers, key, now);
+        if has_just_ended
             && let Some(mut runner) = self.runner(key)
             && runner.call.pending_setup.is_none()
         {
@@ -180,6 +199,7 @@ impl CallsHandler<'_> {
                 self.retain_tombstone(key, now, now);
             }
         }
+
         if let Some(outcome) = outcome {
             self.report_outcome(key, outcome, now);
         }

@@ -78,12 +78,17 @@ impl RefreshWindow {
         if self.delayed.is_empty() && self.destinations.is_empty() {
             return None;
         }
+
         let has_slot = self.running.len() < self.usable(SHARD_SLOTS);
-        let admitted = self.admitted.front().filter(|_| has_slot);
+        let admitted = if has_slot {
+            self.admitted.front()
+        } else {
+            None
+        };
         earliest([
             // The runtime takes a deadline that is long past for a stall.
             admitted.and_then(|(at, _)| self.last_release.max(Some(*at))),
-            self.delayed.first().map(|one| one.not_before),
+            self.delayed.first().map(|refresh| refresh.not_before),
             self.expiries.first().map(|(at, _)| *at),
         ])
     }
@@ -93,19 +98,27 @@ impl RefreshWindow {
         while let Some(&(_, leg)) = self.expiries.first().filter(|(at, _)| *at <= now) {
             self.release(leg, now);
         }
-        while let Some(&refresh) = self.delayed.first().filter(|one| one.not_before <= now) {
+
+        while let Some(&refresh) = self
+            .delayed
+            .first()
+            .filter(|refresh| refresh.not_before <= now)
+        {
             self.delayed.pop_first();
             let window = self.destinations.entry(refresh.destination).or_default();
             window.waiting.push_back(refresh);
             self.admit(refresh.destination, now);
         }
+
         while self.running.len() < self.usable(SHARD_SLOTS) {
             let (_, refresh) = self.admitted.pop_front()?;
-            let (leg, expiry) = (refresh.leg, now + SLOT_TIMEOUT);
+            let leg = refresh.leg;
+            let expiry = now + SLOT_TIMEOUT;
             if self.latest.get(&leg) != Some(&refresh.not_before) {
                 self.release_destination(refresh.destination, now);
                 continue;
             }
+
             self.latest.remove(&leg);
             self.release(leg, now);
             self.running.insert(leg, (expiry, refresh.destination));
@@ -123,9 +136,13 @@ impl RefreshWindow {
         now: Instant,
     ) {
         while !self.running.is_empty() {
-            let legs = self.running.range((key, LegId::default())..);
-            let mut legs = legs.map(|(leg, _)| *leg).take_while(|leg| leg.0 == key);
-            let Some(leg) = legs.find(|leg| is_finished(leg.1)) else {
+            let finished = self
+                .running
+                .range((key, LegId::default())..)
+                .map(|(leg, _)| *leg)
+                .take_while(|(call, _)| *call == key)
+                .find(|(_, id)| is_finished(*id));
+            let Some(leg) = finished else {
                 return;
             };
             self.release(leg, now);
@@ -154,12 +171,14 @@ impl RefreshWindow {
         let Some(window) = self.destinations.get_mut(&destination) else {
             return;
         };
+
         while window.used < slots
             && let Some(next) = window.waiting.pop_front()
         {
             window.used += 1;
             self.admitted.push_back((now, next));
         }
+
         if window.used == 0 {
             self.destinations.remove(&destination);
         }

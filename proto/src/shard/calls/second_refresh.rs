@@ -64,9 +64,11 @@ impl SecondRefreshes {
         let Some(legs) = self.waiting.get_mut(&key) else {
             return;
         };
+
         let finished = legs.extract_if(.., |id| !call.leg(*id).is_some_and(has_pending_refresh));
         let at = now + T1_X64 + MARGIN;
         self.timers.extend(finished.map(|id| (at, key, id)));
+
         if legs.is_empty() {
             self.forget(key);
         }

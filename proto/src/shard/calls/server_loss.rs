@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 use super::CallsHandler;
-use super::server_monitor::{CallLeg, LossCause, MonitorAction, PROBE_TIMEOUT};
+use super::server_monitor::{LossCause, MonitorAction, PROBE_TIMEOUT};
+use crate::shard::call_state::ProbeResult;
+use crate::shard::common::Trigger;
 use crate::shard::config::Scope;
 use crate::shard::context::ShardContext;
 use crate::shard::orphan_dialogs::OrphanDialogs;
@@ -16,6 +18,7 @@ use callring_base::limits::{T1, T1_X64};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::{Dialog, DialogState};
 use callring_sip::effect::EndCause;
+use callring_sip::effect::LegId;
 
 /// The dialogs that one shard keeps for unreachable servers, and for how long.
 const DIALOGS_MAX: usize = 10_000;
@@ -53,6 +56,7 @@ impl AbandonedDialogs {
             tracing::warn!(%server, "too many calls were lost; some BYEs will not be repeated");
             self.dialogs.pop_front();
         }
+
         self.next_check.get_or_insert(now + FIRST_BYE);
         self.dialogs.push_back(AbandonedDialog {
             key,
@@ -73,22 +77,24 @@ impl AbandonedDialogs {
         if self.next_check.is_none_or(|at| at > now) {
             return;
         }
+
         let mut budget = BYES_PER_CHECK;
-        self.dialogs.retain_mut(|one| {
-            let age = now.since(one.since);
+        self.dialogs.retain_mut(|abandoned| {
+            let age = now.since(abandoned.since);
             if age < FIRST_BYE || budget == 0 {
                 return true;
             }
-            if cx.peers.fails_pings(one.server) {
-                one.has_missed_bye = true;
+            if cx.peers.fails_pings(abandoned.server) {
+                abandoned.has_missed_bye = true;
                 return age < RETENTION;
             }
-            if one.has_missed_bye {
+            if abandoned.has_missed_bye {
                 budget -= 1;
-                orphans.end_again(cx, one.key, one.dialog.clone(), now);
+                orphans.end_again(cx, abandoned.key, abandoned.dialog.clone(), now);
             }
             false
         });
+
         self.next_check = (!self.dialogs.is_empty()).then(|| now + CHECK_INTERVAL);
     }
 }
@@ -96,9 +102,16 @@ impl AbandonedDialogs {
 /// Returns whether the servers on this flow may be silent only because its virtual IP has not moved
 /// from a failed member yet.
 fn may_lack_address(cx: &ShardContext, flow: &Flow, now: Instant) -> bool {
-    let listener = cx.transport.listener(flow.listener);
-    listener.is_some_and(|one| one.scope == Scope::Cluster)
-        && (cx.node.member_failed_at).is_some_and(|at| now.since(at) < T1_X64)
+    let is_shared = cx
+        .transport
+        .listener(flow.listener)
+        .is_some_and(|listener| listener.scope == Scope::Cluster);
+    let has_recent_failure = cx
+        .node
+        .member_failed_at
+        .is_some_and(|at| now.since(at) < T1_X64);
+    is_shared
+        && has_recent_failure
         && cx
             .peer_of(flow)
             .is_some_and(|peer| cx.peers.is_silent(peer))
@@ -109,41 +122,52 @@ impl CallsHandler<'_> {
     pub(crate) fn monitor_servers(&mut self, now: Instant) {
         for action in self.calls.servers.poll(&self.cx.peers, now) {
             match action {
-                MonitorAction::Probe((key, id)) => {
-                    self.resume(key, now);
-                    let runner = self.runner(key);
-                    if runner.is_some_and(|mut runner| runner.probe_by_open_request(id, now)) {
-                        self.calls.servers.await_request((key, id));
-                    } else if !self
-                        .runner(key)
-                        .is_some_and(|mut runner| runner.probe(id, now))
-                    {
-                        self.calls.servers.on_probe_result((key, id), true, now);
-                    }
-                    self.drive(key, true, now);
-                }
+                MonitorAction::Probe((key, id)) => self.probe_leg(key, id, now),
                 MonitorAction::CheckPort(address) => check_port(self.cx, address),
-                MonitorAction::Abandon(leg, server, cause) => {
-                    self.abandon_leg(leg, server, cause, now);
+                MonitorAction::Abandon((key, id), server, cause) => {
+                    self.abandon_leg(key, id, server, cause, now);
                 }
             }
         }
     }
 
+    fn probe_leg(&mut self, key: CallId, id: LegId, now: Instant) {
+        self.resume(key, now);
+
+        let has_open_request = self
+            .runner(key)
+            .is_some_and(|mut runner| runner.probe_by_open_request(id, now));
+        if has_open_request {
+            self.calls.servers.await_request((key, id));
+        } else {
+            let is_sent = self
+                .runner(key)
+                .is_some_and(|mut runner| runner.probe(id, now));
+            if !is_sent {
+                self.calls
+                    .servers
+                    .on_probe_result((key, id), ProbeResult::NotLost, now);
+            }
+        }
+        self.drive(key, Trigger::Timer, now);
+    }
+
     /// Remembers the legs that have ended with `cause`, and whose BYEs have had no response from a
     /// server that is down or was lost.
     pub(super) fn keep_unconfirmed_byes(&mut self, key: CallId, cause: EndCause, now: Instant) {
-        let legs = self
+        let missed = self
             .calls
             .get(key)
             .into_iter()
-            .flat_map(|call| call.sip.legs());
-        let missed = legs.map(|(_, leg)| leg).filter(|leg| {
-            let is_unconfirmed = leg.ended() == Some(cause) && !leg.is_end_confirmed();
-            is_unconfirmed
-                && leg.has_received_2xx()
-                && (cause == EndCause::Lost || self.cx.peers.fails_pings(leg.dialog().flow.remote))
-        });
+            .flat_map(|call| call.sip.legs())
+            .map(|(_, leg)| leg)
+            .filter(|leg| {
+                let is_unconfirmed = leg.ended() == Some(cause) && !leg.is_end_confirmed();
+                is_unconfirmed
+                    && leg.has_received_2xx()
+                    && (cause == EndCause::Lost
+                        || self.cx.peers.fails_pings(leg.dialog().flow.remote))
+            });
         for dialog in Vec::from_iter(missed.map(|leg| leg.dialog().clone())) {
             let abandoned = &mut self.calls.abandoned;
             abandoned.push(key, dialog.flow.remote, dialog, now);
@@ -155,7 +179,8 @@ impl CallsHandler<'_> {
 
     fn abandon_leg(
         &mut self,
-        (key, id): CallLeg,
+        key: CallId,
+        id: LegId,
         server: SocketAddr,
         cause: LossCause,
         now: Instant,
@@ -167,19 +192,21 @@ impl CallsHandler<'_> {
         let Some(leg) = call.sip.leg(id) else {
             return;
         };
-        let (peers, is_confirmed) = (&self.cx.peers, leg.dialog().stage == DialogState::Confirmed);
-        let targets = call
-            .app
-            .redial_targets(&*call.state, id)
-            .filter(|_| is_confirmed);
-        let has_target = targets
-            .into_iter()
-            .flatten()
-            .any(|target| peers.can_replace(target, server));
+
+        let peers = &self.cx.peers;
+        let is_confirmed = leg.dialog().stage == DialogState::Confirmed;
+        let has_target = is_confirmed
+            && call
+                .app
+                .redial_targets(&*call.state, id)
+                .into_iter()
+                .flatten()
+                .any(|target| peers.can_replace(target, server));
+
         // The phones that a replaced server has called must be free for its successor's calls.
-        let is_urgent = has_target || !leg.is_outgoing() && peers.is_replaced(server);
+        let is_urgent = has_target || (!leg.is_outgoing() && peers.is_replaced(server));
         if cause == LossCause::NoResponse && !is_urgent {
-            return self.drive(key, true, now);
+            return self.drive(key, Trigger::Timer, now);
         }
 
         let is_silent = matches!(cause, LossCause::NoResponse | LossCause::LongSilence);
@@ -192,20 +219,25 @@ impl CallsHandler<'_> {
         let is_in_doubt = probe.map(|(_, at)| *at).map_or(is_confirmed, is_late)
             || (!has_target && (lacks_address || cluster.may_be_split()));
         if !cluster.may_act(key, now) || (is_silent && is_in_doubt) {
-            return self.calls.servers.on_probe_result((key, id), true, now);
+            return self
+                .calls
+                .servers
+                .on_probe_result((key, id), ProbeResult::NotLost, now);
         }
 
-        let leg = call.sip.leg_mut(id);
-        if let Some(leg) = leg.filter(|_| has_target || cause != LossCause::Drained)
+        // A drained server keeps the legs that no other server can take.
+        let must_end = has_target || cause != LossCause::Drained;
+        if must_end
+            && let Some(leg) = call.sip.leg_mut(id)
             && !leg.is_ending()
         {
-            let why = match cause {
+            let reason = match cause {
                 LossCause::PortClosed => "its port is closed",
                 LossCause::NoResponse | LossCause::LongSilence => "it does not respond",
                 LossCause::Drained => "it is drained",
             };
-            tracing::info!(?key, %server, why, "giving up a call's leg to a server");
-            let text = format!("the server {server} cannot keep the call, because {why}");
+            tracing::info!(?key, %server, why = reason, "giving up a call's leg to a server");
+            let text = format!("the server {server} cannot keep the call, because {reason}");
             self.cx.explain(key, text);
 
             if cause == LossCause::Drained {
@@ -223,6 +255,6 @@ impl CallsHandler<'_> {
                 self.calls.abandoned.push(key, server, dialog, now);
             }
         }
-        self.drive(key, false, now);
+        self.drive(key, Trigger::Input, now);
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use crate::shard::call_state::ActiveCall;
+use crate::shard::call_state::{ActiveCall, ProbeResult};
 use callring_app::PeerTable;
 use callring_base::ids::CallId;
 use callring_base::peer::{DrainMode, STALL_MAX};
@@ -110,7 +110,7 @@ struct Server {
 impl Server {
     fn queue_all(&mut self, cause: Option<LossCause>, now: Instant) {
         self.queued_at = Some(now);
-        self.queue = self.ranked.iter().map(|one| (*one, cause)).collect();
+        self.queue = self.ranked.iter().map(|rank| (*rank, cause)).collect();
     }
 
     /// Probes all legs because of a probe that was sent at `sent`, unless that has been done since.
@@ -150,13 +150,12 @@ impl Server {
             self.stalled_at.get_or_insert(now);
         } else if !peers.fails_pings(address) {
             self.stalled_at = None;
-        } else if self
-            .stalled_at
-            .take_if(|at| now.since(*at) >= STALL_MAX)
-            .is_some()
-        {
-            let early = self.unranked.iter().filter(|(_, is_early)| **is_early);
-            self.unranked_lost = early
+        } else if self.stalled_at.is_some_and(|at| now.since(at) >= STALL_MAX) {
+            self.stalled_at = None;
+            self.unranked_lost = self
+                .unranked
+                .iter()
+                .filter(|(_, is_early)| **is_early)
                 .map(|(leg, _)| (*leg, LossCause::LongSilence))
                 .collect();
         }
@@ -183,14 +182,15 @@ impl Server {
 
     /// Returns when the next sample is due.
     fn next_sample(&self, address: SocketAddr, peers: &PeerTable) -> Option<Instant> {
-        let (first, interval) = (
-            self.ranked.first()?,
-            peers.named(&self.peer)?.options_interval?,
-        );
-        let interval = match peers.has_missed(address) {
-            true => RETRY_INTERVAL,
-            false if !first.lacks_redial || peers.fails_pings(address) => interval,
-            false => return None,
+        let first = self.ranked.first()?;
+        let interval = peers.named(&self.peer)?.options_interval?;
+
+        let interval = if peers.has_missed(address) {
+            RETRY_INTERVAL
+        } else if !first.lacks_redial || peers.fails_pings(address) {
+            interval
+        } else {
+            return None;
         };
         Some(self.sampled_at.unwrap_or(first.confirmed_at) + interval)
     }
@@ -208,22 +208,25 @@ impl Server {
         if let Some(sent) = sample.filter(|sent| now.since(*sent) >= OVERDUE) {
             self.probe_all(sent, now);
         }
+
         let is_due = self.next_sample(address, peers).is_some_and(|at| at <= now);
         if is_due && sample.is_none() && self.queue.is_empty() {
             self.sampled_at = Some(now);
             self.probe(first, actions, now);
         }
-        let moves = peers.drain_mode(address) == DrainMode::Move && !first.lacks_redial;
+
+        let is_moving_calls = peers.drain_mode(address) == DrainMode::Move && !first.lacks_redial;
         let may_repeat = self
             .queued_at
             .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
-        if moves && may_repeat && self.queue.is_empty() && self.probes.is_empty() {
+        if is_moving_calls && may_repeat && self.queue.is_empty() && self.probes.is_empty() {
             self.queue_all(Some(LossCause::Drained), now);
         }
+
         for _ in 0..LEGS_PER_ROUND {
             match self.queue.pop_front() {
                 Some((rank, _)) if !self.ranked.contains(&rank) => {}
-                Some((_, Some(LossCause::Drained))) if !moves => self.queue.clear(),
+                Some((_, Some(LossCause::Drained))) if !is_moving_calls => self.queue.clear(),
                 Some((rank, Some(cause))) => {
                     actions.push(MonitorAction::Abandon(rank.leg, address, cause));
                 }
@@ -231,6 +234,7 @@ impl Server {
                 None => break,
             }
         }
+
         // Ending a call takes more evidence than redialling it.
         let is_down = peers.fails_pings(address);
         let lost = self
@@ -239,15 +243,18 @@ impl Server {
             .filter(|(rank, probe)| probe.report_at <= now && (is_down || !rank.lacks_redial));
         for (rank, probe) in lost.take(LEGS_PER_ROUND) {
             probe.report_at = now + REPORT_INTERVAL;
-            let cause = match now.since(probe.sent) >= STALL_MAX {
-                true => LossCause::LongSilence,
-                false => LossCause::NoResponse,
+            let cause = if now.since(probe.sent) >= STALL_MAX {
+                LossCause::LongSilence
+            } else {
+                LossCause::NoResponse
             };
             actions.push(MonitorAction::Abandon(rank.leg, address, cause));
         }
-        match moves || !self.probes.is_empty() || !self.queue.is_empty() {
-            true => Some(now),
-            false => self.next_sample(address, peers),
+
+        if is_moving_calls || !self.probes.is_empty() || !self.queue.is_empty() {
+            Some(now)
+        } else {
+            self.next_sample(address, peers)
         }
     }
 }
@@ -297,18 +304,21 @@ impl ServerMonitor {
     pub(super) fn update(
         &mut self,
         peers: &mut PeerTable,
-        (key, call): (CallId, &mut ActiveCall),
+        key: CallId,
+        call: &mut ActiveCall,
         now: Instant,
     ) {
         if self.legs.is_empty() && call.peers.is_empty() {
             return;
         }
-        for (id, has_dialog) in std::mem::take(&mut call.probe_results) {
-            self.on_probe_result((key, id), has_dialog, now);
-            if has_dialog {
+
+        for (id, result) in std::mem::take(&mut call.probe_results) {
+            self.on_probe_result((key, id), result, now);
+            if result == ProbeResult::NotLost {
                 self.confirm_inherited((key, id), now);
             }
         }
+
         for id in self.legs_of(key) {
             if call.sip.leg(id).is_none_or(|leg| leg.ended().is_some()) {
                 // The request that has served as its probe may have got 481.
@@ -317,18 +327,19 @@ impl ServerMonitor {
                     .get(&(key, id))
                     .is_some_and(|leg| leg.awaits_request)
                 {
-                    self.on_probe_result((key, id), false, now);
+                    self.on_probe_result((key, id), ProbeResult::Lost, now);
                 }
                 self.remove(peers, (key, id), now);
             }
         }
+
         for (id, leg) in call.sip.legs().filter(|(_, leg)| leg.ended().is_none()) {
             if let Some(known) = self.legs.get_mut(&(key, id))
                 && known.awaits_request
                 && !leg.is_retransmitting()
             {
                 known.awaits_request = false;
-                self.on_probe_result((key, id), true, now);
+                self.on_probe_result((key, id), ProbeResult::NotLost, now);
             }
             self.update_leg(peers, call, (key, id), now);
         }
@@ -348,19 +359,26 @@ impl ServerMonitor {
         }
 
         let (_, id) = call_leg;
-        let (leg, root) = (call.sip.leg(id)?, call.sip.root(id)?);
+        let leg = call.sip.leg(id)?;
+        let root = call.sip.root(id)?;
         let (_, peer) = call.peers.iter().find(|(counted, _)| *counted == root)?;
         let address = peers.server_at(peer, leg.remote_address()?)?;
-        let (is_early, is_placed) = (leg.dialog().stage == DialogState::Early, !leg.is_outgoing());
+
+        let is_early = leg.dialog().stage == DialogState::Early;
+        let is_placed = !leg.is_outgoing();
         let lacks_redial = is_early || call.app.redial_targets(&*call.state, id).is_none();
         let may_probe = (!lacks_redial || leg.allows(&Method::Options))
             && (!is_early || has_early_dialog(call, id, leg));
+
         // A DNS failover changes the server of a leg that is not confirmed yet.
-        let before = known.map(|known| (known.server, known.is_early, known.rank.is_some()));
         let is_calling = leg.awaits_first_response();
-        if before == Some((address, is_early, may_probe))
-            && known.is_some_and(|known| known.is_calling == is_calling)
-        {
+        let is_unchanged = known.is_some_and(|known| {
+            known.server == address
+                && known.is_early == is_early
+                && known.rank.is_some() == may_probe
+                && known.is_calling == is_calling
+        });
+        if is_unchanged {
             return Some(());
         }
 
@@ -375,6 +393,7 @@ impl ServerMonitor {
             is_inherited: known.is_none(),
             leg: call_leg,
         });
+
         let server = self.servers.entry(address).or_default();
         server.calls += 1;
         if is_placed {
@@ -382,6 +401,7 @@ impl ServerMonitor {
             peers.set_placed_calls(address, server.placed, now);
         }
         server.peer.clone_from(peer);
+
         // A server that is pinged over UDP may have some of its legs on connections.
         let rules = peers
             .named(peer)
@@ -393,6 +413,7 @@ impl ServerMonitor {
         if !may_probe && !is_calling && leg.remote_address() == Some(address) {
             server.unranked.insert(call_leg, is_early);
         }
+
         peers.set_server_calls(address, server.calls, now);
 
         let monitored = MonitoredLeg {
@@ -410,9 +431,9 @@ impl ServerMonitor {
 
     /// Keeps the leg's probe open until its other requests have had a response.
     pub(super) fn await_request(&mut self, leg: CallLeg) {
-        self.legs
-            .entry(leg)
-            .and_modify(|known| known.awaits_request = true);
+        if let Some(known) = self.legs.get_mut(&leg) {
+            known.awaits_request = true;
+        }
     }
 
     /// Removes the legs of a call that has left this shard.
@@ -437,6 +458,7 @@ impl ServerMonitor {
                 server.placed -= 1;
                 peers.set_placed_calls(address, server.placed, now);
             }
+
             peers.set_server_calls(address, server.calls, now);
             if server.calls == 0 {
                 self.servers.remove(&address);
@@ -452,10 +474,10 @@ impl ServerMonitor {
         known.rank.zip(self.servers.get_mut(&known.server))
     }
 
-    pub(super) fn on_probe_result(&mut self, leg: CallLeg, has_dialog: bool, now: Instant) {
+    pub(super) fn on_probe_result(&mut self, leg: CallLeg, result: ProbeResult, now: Instant) {
         if let Some((rank, server)) = self.ranked(leg)
             && let Some(probe) = server.probes.remove(&rank)
-            && !has_dialog
+            && result == ProbeResult::Lost
         {
             server.probe_all(probe.sent, now);
         }
@@ -467,6 +489,7 @@ impl ServerMonitor {
         let Some((old, server)) = self.ranked(leg).filter(|(rank, _)| rank.is_inherited) else {
             return;
         };
+
         let new = Rank {
             confirmed_at: now,
             is_inherited: false,
@@ -474,7 +497,9 @@ impl ServerMonitor {
         };
         server.ranked.remove(&old);
         server.ranked.insert(new);
-        self.legs.entry(leg).and_modify(|one| one.rank = Some(new));
+        if let Some(known) = self.legs.get_mut(&leg) {
+            known.rank = Some(new);
+        }
     }
 
     /// Probes the legs of a call whose media has stopped.
@@ -494,8 +519,11 @@ impl ServerMonitor {
         if let Some(server) = self.servers.get_mut(&address)
             && server.is_silent(now)
         {
-            let unranked = server.unranked.keys();
-            server.unranked_lost = unranked.map(|leg| (*leg, LossCause::PortClosed)).collect();
+            server.unranked_lost = server
+                .unranked
+                .keys()
+                .map(|leg| (*leg, LossCause::PortClosed))
+                .collect();
             server.queue_all(Some(LossCause::PortClosed), now);
             self.next_round = Some(now);
         }
@@ -507,16 +535,22 @@ impl ServerMonitor {
         let Some(due) = self.next_round.filter(|at| *at <= now) else {
             return actions;
         };
-        let next = self.servers.iter_mut().filter_map(|(address, server)| {
+
+        let mut earliest: Option<Instant> = None;
+        for (address, server) in &mut self.servers {
             // After a stall, the responses may be waiting in this node's socket.
             if now.since(due) >= OVERDUE {
                 server.probes.clear();
             }
+
             let next = server.advance(*address, peers, &mut actions, now);
             let is_busy = server.watch_silence(*address, peers, &mut actions, now);
-            is_busy.then_some(now).or(next)
-        });
-        self.next_round = next.min().map(|at| at.max(now + ROUND_INTERVAL));
+            let next = if is_busy { Some(now) } else { next };
+            earliest = earliest.into_iter().chain(next).min();
+        }
+
+        self.next_round = earliest.map(|at| at.max(now + ROUND_INTERVAL));
+
         actions
     }
 }

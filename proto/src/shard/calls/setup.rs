@@ -4,6 +4,7 @@
 use super::CallsHandler;
 use crate::io::Step;
 use crate::shard::call_state::PendingSetup;
+use crate::shard::common::Trigger;
 use callring_base::ids::CallId;
 use callring_base::time::{Instant, micros};
 use callring_cluster::wire;
@@ -11,6 +12,14 @@ use callring_sip::effect::EndCause;
 use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::transaction::key::TransactionKey;
+
+/// What remains of a call whose reservation was denied.
+pub(crate) struct DeniedCall {
+    /// The requests that it has received.
+    pub(crate) setup: PendingSetup,
+    /// The transaction key of its INVITE.
+    pub(crate) transaction: Option<TransactionKey>,
+}
 
 impl CallsHandler<'_> {
     /// Holds a ringing call's outputs until its reservation is arbitrated again, because another
@@ -29,7 +38,7 @@ impl CallsHandler<'_> {
         if let Some(mut runner) = self.runner(key)
             && runner.replicate_early(now)
         {
-            self.drive(key, false, now);
+            self.drive(key, Trigger::Input, now);
         }
     }
 
@@ -41,6 +50,7 @@ impl CallsHandler<'_> {
         let Some(setup) = runner.call.pending_setup.take() else {
             return;
         };
+
         if runner.cx.tracer.is_fully_traced(key) {
             let after_us = micros(now.since(runner.call.started));
             runner.cx.trace_step(key, Step::Stood { after_us });
@@ -48,37 +58,35 @@ impl CallsHandler<'_> {
         if runner.call.sip.ended().is_some() {
             runner.report_end(now);
         }
-        let mut again = runner.write_record(true, now);
+
+        let mut must_drive = runner.write_record(now);
         if let Some((flow, bytes)) = setup.trying {
             runner.send_trying(flow, bytes, now);
         }
-        for (outgoing, by_timer) in setup.held {
-            again |= self.submit(key, outgoing, by_timer, now);
+        for (outgoing, trigger) in setup.held {
+            must_drive |= self.submit(key, outgoing, trigger, now);
         }
-        if again || self.update_indexes(key, now) {
-            self.drive(key, false, now);
+
+        if must_drive || self.update_indexes(key, now) {
+            self.drive(key, Trigger::Input, now);
         }
     }
 
-    /// Drops a call whose reservation was denied, without a response to its caller. Returns the
-    /// requests that it received, and the transaction key of its INVITE.
-    pub(crate) fn abandon(
-        &mut self,
-        key: CallId,
-        now: Instant,
-    ) -> Option<(PendingSetup, Option<TransactionKey>)> {
+    /// Drops a call whose reservation was denied, without a response to its caller.
+    pub(crate) fn abandon(&mut self, key: CallId, now: Instant) -> Option<DeniedCall> {
         let mut runner = self.runner(key)?;
         let setup = runner.call.pending_setup.take()?;
         let transaction = runner.call.index.invite.clone();
+
         if runner.cx.cluster.is_early(key) {
             runner.cx.cluster.forget(key);
         } else if !runner.cx.cluster.withdraw(key, now) {
-            let legs = runner.call.sip.legs();
-            for (flow, bytes) in legs.filter_map(|(_, leg)| leg.ringing()) {
+            for (flow, bytes) in runner.call.sip.legs().filter_map(|(_, leg)| leg.ringing()) {
                 if let Ok(response) = Message::parse(bytes) {
                     runner.cx.sender().on_late_response(key, &flow, &response);
                 }
             }
+
             let has_dialled = runner.call.sip.find(Leg::is_outgoing).is_some();
             runner.abandon(now);
             if has_dialled {
@@ -86,8 +94,12 @@ impl CallsHandler<'_> {
                 self.calls.ended.add(key, &[], now);
             }
         }
+
         self.drop_call(key, now);
-        Some((*setup, transaction))
+        Some(DeniedCall {
+            setup: *setup,
+            transaction,
+        })
     }
 
     /// Drops a call that another member owns now. Its ringing legs are reported to the new owner,
@@ -100,13 +112,19 @@ impl CallsHandler<'_> {
             // Its tombstone has been purged.
             None => self.keep_unconfirmed_byes(key, EndCause::OwnBye, now),
         }
-        let legs = self.calls.get(key).into_iter();
-        let legs = legs.flat_map(|call| call.sip.legs());
-        let ringing: Vec<_> = legs.filter_map(|(_, leg)| leg.ringing()).collect();
+
+        let ringing: Vec<_> = self
+            .calls
+            .get(key)
+            .into_iter()
+            .flat_map(|call| call.sip.legs())
+            .filter_map(|(_, leg)| leg.ringing())
+            .collect();
         for (flow, bytes) in ringing {
             let message = wire::RelayPayload::Sip { flow, bytes };
             self.cx.cluster.route(key, None, message, now);
         }
+
         self.drop_call(key, now);
     }
 }

@@ -9,6 +9,7 @@ use super::ended::EndedCalls;
 use super::server_loss::AbandonedDialogs;
 use super::server_monitor::ServerMonitor;
 use crate::io::{CallCounts, Output};
+use crate::shard::admission::CallLoad;
 use crate::shard::call_state::{ActiveCall, SourceHash};
 use crate::shard::common::earliest;
 use callring_app::PeerTable;
@@ -45,6 +46,16 @@ pub(super) struct HibernatedCall {
     /// See [`ActiveCall::peers`].
     #[expect(clippy::box_collection, reason = "most have none, and there are many")]
     pub(super) peers: Option<Box<Vec<(LegId, String)>>>,
+}
+
+/// The numbers of entries in a [`CallTable`].
+pub(crate) struct CallTableSizes {
+    pub(crate) calls: usize,
+    /// The indexed INVITE transactions.
+    pub(crate) invites: usize,
+    pub(crate) deadlines: usize,
+    /// The calls in setup.
+    pub(crate) setups: usize,
 }
 
 /// The calls of one shard. Every method keeps the indexes and counters consistent with them.
@@ -85,8 +96,10 @@ fn is_behind_nat(key: &TransactionKey, source: SocketAddr) -> bool {
     let TransactionKey::Rfc3261 { sent_by, .. } = key else {
         return false;
     };
-    let address = sent_by.parse::<SocketAddr>().map(|one| one.ip());
-    let address = address.or_else(|_| sent_by.trim_matches(['[', ']']).parse());
+    let address = sent_by
+        .parse::<SocketAddr>()
+        .map(|socket| socket.ip())
+        .or_else(|_| sent_by.trim_matches(['[', ']']).parse());
     address != Ok(source.ip().to_canonical())
 }
 
@@ -165,10 +178,12 @@ impl CallTable {
 
     /// Returns the calls whose UAs may use another member's address, in one segment of the ring.
     pub(super) fn non_local_in(&self, segment: u8) -> impl Iterator<Item = CallId> {
-        let active = self.active.stretch(segment, RING_SEGMENTS);
-        let active = active.map(|(key, _)| *key);
+        let active = self
+            .active
+            .stretch(segment, RING_SEGMENTS)
+            .map(|(key, _)| *key);
         let hibernated = self.hibernated.stretch(segment, RING_SEGMENTS);
-        let away = hibernated.filter(|(_, one)| !one.is_local);
+        let away = hibernated.filter(|(_, call)| !call.is_local);
         active.chain(away.map(|(key, _)| *key))
     }
 
@@ -182,7 +197,8 @@ impl CallTable {
     pub(crate) fn of_invite_behind_nat(
         &self,
         transaction: &TransactionKey,
-        (call_id, source): (&str, SocketAddr),
+        call_id: &str,
+        source: SocketAddr,
     ) -> Option<CallId> {
         let key = *self
             .invites_behind_nat
@@ -212,16 +228,20 @@ impl CallTable {
         self.callers.get(spread(caller))
     }
 
-    /// Returns the counts to compare with limits: the source's calls, all calls, and whether both
-    /// cover the whole node.
-    pub(crate) fn counted(&self, SourceHash(caller): SourceHash) -> (u32, u32, bool) {
-        let own = self.callers.get(spread(caller));
-        let Some(node_counts) = &self.node_counts else {
-            return (own, self.live(), false);
+    /// Returns the counts to compare with the limits, for a new call from `source`.
+    pub(crate) fn load(&self, source: SourceHash) -> CallLoad {
+        let caller = spread(source.0);
+        let mut load = CallLoad {
+            of_source: self.callers.get(caller),
+            total: self.live(),
+            is_node_wide: self.node_counts.is_some(),
         };
-        let (theirs, all) = node_counts.count(spread(caller));
-        let all = self.live().saturating_add(all);
-        (own.saturating_add(theirs), all, true)
+
+        if let Some(others) = &self.node_counts {
+            load.of_source = load.of_source.saturating_add(others.of_source(caller));
+            load.total = load.total.saturating_add(others.total());
+        }
+        load
     }
 
     /// Stores another shard's counts.
@@ -234,8 +254,9 @@ impl CallTable {
     /// Returns the next count report for another shard.
     pub(crate) fn poll_counts(&mut self, now: Instant) -> Option<Output> {
         let live = self.live();
-        let node_counts = self.node_counts.as_mut()?;
-        node_counts.poll_report(&self.callers, live, now)
+        self.node_counts
+            .as_mut()?
+            .poll_report(&self.callers, live, now)
     }
 
     pub(crate) fn source_hash(&self, address: IpAddr) -> SourceHash {
@@ -256,12 +277,13 @@ impl CallTable {
         (self.setups.total() >= SETUPS_MAX).then_some("setups")
     }
 
-    /// Returns the numbers of calls, of indexed INVITEs, of deadlines and of calls in setup.
-    pub(crate) fn sizes(&self) -> [usize; 4] {
-        let calls = self.active.len().saturating_add(self.hibernated.len());
-        let setups = usize::try_from(self.setups.total()).unwrap_or(usize::MAX);
-        let invites = self.invites.len() + self.invites_behind_nat.len();
-        [calls, invites, self.deadlines.len(), setups]
+    pub(crate) fn sizes(&self) -> CallTableSizes {
+        CallTableSizes {
+            calls: self.active.len().saturating_add(self.hibernated.len()),
+            invites: self.invites.len() + self.invites_behind_nat.len(),
+            deadlines: self.deadlines.len(),
+            setups: usize::try_from(self.setups.total()).unwrap_or(usize::MAX),
+        }
     }
 
     // ---- insertion and removal ----
@@ -276,6 +298,7 @@ impl CallTable {
                 self.invites_behind_nat.insert(alias, key);
             }
         }
+
         let dialog = call.sip.first().dialog();
         let source = call.index.source;
         let SourceHash(caller) =
@@ -283,28 +306,32 @@ impl CallTable {
         if source.is_some() {
             self.setups.increment(spread(caller));
         }
+
         if call.sip.ended().is_none() {
             call.index.counted = true;
             self.positions.increment(key.position);
-            let begun_by = match &call.lingering {
-                Some(lingering) => lingering.source.map(|one| self.source_hash(one).0),
+            let started_by = match &call.lingering {
+                Some(lingering) => lingering.source.map(|address| self.source_hash(address).0),
                 None => (dialog.orientation == DialogRole::Uas).then_some(caller),
             };
-            self.mark_changed(begun_by.unwrap_or(0));
-            if let Some(caller) = begun_by {
+            self.mark_changed(started_by.unwrap_or(0));
+            if let Some(caller) = started_by {
                 call.index.caller = caller;
                 self.callers.increment(spread(caller));
             }
         }
+
         self.active.insert(key, call);
     }
 
     /// Removes an active call and its index entries.
     pub(super) fn remove(&mut self, key: CallId) -> Option<Box<ActiveCall>> {
         let mut call = self.active.remove(&key)?;
+
         if let Some(at) = call.index.deadline {
             self.deadlines.remove(&(at, key));
         }
+
         self.legless = self.legless.saturating_sub(call.index.legless.into());
         if call.index.counted {
             self.uncount(key, call.index.caller);
@@ -321,24 +348,27 @@ impl CallTable {
         let Some(call) = self.active.get_mut(&key) else {
             return false;
         };
-        self.servers.update(peers, (key, call), now);
+        self.servers.update(peers, key, call, now);
+
         let first = call.sip.first();
         let established = first.dialog().stage != DialogState::Early && !first.is_unacked();
         if established && let Some(SourceHash(source)) = call.index.source.take() {
             self.setups.decrement(spread(source));
         }
+
         if call.index.legless != call.sip.is_legless() {
             call.index.legless = !call.index.legless;
             let step = if call.index.legless { 1 } else { -1 };
             self.legless = self.legless.saturating_add_signed(step);
         }
-        let ended = call.index.counted && call.sip.ended().is_some();
-        if ended {
+
+        let has_just_ended = call.index.counted && call.sip.ended().is_some();
+        if has_just_ended {
             call.index.counted = false;
             let caller = call.index.caller;
             self.uncount(key, caller);
         }
-        ended
+        has_just_ended
     }
 
     fn mark_changed(&mut self, caller: u32) {
@@ -364,10 +394,12 @@ impl CallTable {
         let Some(transaction) = invite else {
             return;
         };
+
         // Another call may have replaced this one.
         if self.invites.get(&transaction) == Some(&key) {
             self.invites.remove(&transaction);
         }
+
         if !self.invites_behind_nat.is_empty()
             && let Some(alias) = without_sent_by(&transaction)
             && self.invites_behind_nat.get(&alias) == Some(&key)
@@ -383,6 +415,7 @@ impl CallTable {
         let Some(call) = self.active.get_mut(&key) else {
             return;
         };
+
         let next = call.next_deadline();
         let before = std::mem::replace(&mut call.index.deadline, next);
         let hibernated = HibernatedCall {
@@ -399,6 +432,7 @@ impl CallTable {
                 peers => Some(Box::new(peers)),
             },
         };
+
         self.move_deadline(key, before, next);
         self.active.remove(&key);
         self.hibernated.insert(key, hibernated);
@@ -459,6 +493,7 @@ impl CallTable {
         if before == next {
             return;
         }
+
         if let Some(old) = before {
             self.deadlines.remove(&(old, key));
         }
@@ -482,11 +517,16 @@ impl CallTable {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let call = self.deadlines.first();
-        let call = call.map(|(at, _)| self.last_poll.max(*at));
-        let node_counts = self.node_counts.as_deref();
-        let report = node_counts.and_then(NodeCounts::next_deadline);
-        let (servers, abandoned) = (self.servers.next_deadline(), self.abandoned.next_deadline());
+        let call = self
+            .deadlines
+            .first()
+            .map(|(at, _)| self.last_poll.max(*at));
+        let report = self
+            .node_counts
+            .as_deref()
+            .and_then(NodeCounts::next_deadline);
+        let servers = self.servers.next_deadline();
+        let abandoned = self.abandoned.next_deadline();
         earliest([call, self.ended.next_deadline(), report, servers, abandoned])
     }
 }

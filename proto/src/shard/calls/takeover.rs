@@ -5,13 +5,32 @@ use super::target_refresh::{BATCH, RefreshReason};
 use crate::io::Step;
 use crate::shard::call_runner::PendingLeg;
 use crate::shard::call_state::{ActiveCall, dialog_hash};
+use crate::shard::common::Trigger;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 use callring_cluster::wire::Record;
 use callring_sip::dialog::DialogState;
 use callring_sip::effect::{EndCause, LegId};
+use callring_sip::leg::Leg;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
+
+/// The circumstances in which this member has become the owner of a call.
+#[derive(Clone, Copy)]
+pub(crate) struct Takeover {
+    /// See [`ActiveCall::cseq_floor`].
+    pub(crate) cseq_floor: u32,
+    /// When the first message for the call arrived, if one has caused the takeover.
+    pub(crate) requested_at: Option<Instant>,
+    /// The member that the call was taken from. [`MemberId::DARK`] stands for the store.
+    pub(crate) previous_owner: Option<MemberId>,
+}
+
+impl Takeover {
+    fn is_from_store(&self) -> bool {
+        self.previous_owner == Some(MemberId::DARK)
+    }
+}
 
 impl CallsHandler<'_> {
     /// Restores a call from its record and completes what the previous owner left pending (SIP.md
@@ -20,7 +39,7 @@ impl CallsHandler<'_> {
         &mut self,
         key: CallId,
         record: &Record,
-        (cseq_floor, requested_at, taken_from): (u32, Option<Instant>, Option<MemberId>),
+        takeover: Takeover,
         now: Instant,
     ) {
         let age = Duration::from_millis(u64::from(record.age_ms));
@@ -36,29 +55,33 @@ impl CallsHandler<'_> {
                 return;
             }
         };
+
         tracing::debug!(?key, epoch = record.ballot.epoch, "adopted");
-        self.trace_takeover(record, taken_from, requested_at.is_some());
-        call.cseq_floor = cseq_floor;
-        call.takeover_started = requested_at;
+        self.trace_takeover(record, takeover);
+
+        call.cseq_floor = takeover.cseq_floor;
+        call.takeover_started = takeover.requested_at;
         call.index.invite = call.sip.invite_key().cloned();
-        let ended = call.sip.ended().is_some();
-        if ended && call.is_originated_once() {
+        let has_ended = call.sip.ended().is_some();
+        if has_ended && call.is_originated_once() {
             self.retain_tombstone(key, now - age, now);
         }
+
         let pending = PendingLeg::take(&mut call.sip);
         self.insert(key, Box::new(call), now);
         self.keep_unconfirmed_byes(key, EndCause::Lost, now);
         if let Some(mut runner) = self.runner(key) {
             runner.dialer().adopt_dials(now);
         }
+
         for leg in &pending {
-            let call = self.calls.get_mut(key);
-            if let Some(leg) = call.and_then(|call| call.sip.leg_mut(leg.id)) {
+            if let Some(leg) = self.leg_mut(key, leg.id) {
                 leg.retransmit_ack(); // the UA may not have received it
             }
+
             let reason = if leg.unsettled {
                 RefreshReason::Unsettled
-            } else if taken_from == Some(MemberId::DARK) {
+            } else if takeover.is_from_store() {
                 RefreshReason::Returned
             } else {
                 RefreshReason::Moved
@@ -68,25 +91,35 @@ impl CallsHandler<'_> {
                 runner.repair().retransmit_bye(leg.id);
             }
         }
+
         if let Some(mut runner) = self.runner(key) {
-            runner.resume(&pending, ended, now);
+            runner.resume(&pending, has_ended, now);
             runner.repair().detect_lost_flows(now);
         }
-        self.drive(key, false, now);
+        self.drive(key, Trigger::Input, now);
     }
 
-    fn trace_takeover(&mut self, record: &Record, from: Option<MemberId>, requested: bool) {
+    /// Returns a leg of an active call.
+    fn leg_mut(&mut self, key: CallId, id: LegId) -> Option<&mut Leg> {
+        self.calls.get_mut(key)?.sip.leg_mut(id)
+    }
+
+    fn trace_takeover(&mut self, record: &Record, takeover: Takeover) {
         if record.has_ended() {
             return;
         }
-        let stored = from == Some(MemberId::DARK);
-        let name = |owner: MemberId| self.cx.node.view.name(owner.node).to_string();
+
+        let stored = takeover.is_from_store();
+        let silent = match takeover.previous_owner {
+            Some(owner) if !stored => Some(self.cx.node.view.name(owner.node).to_string()),
+            _ => None,
+        };
         let step = Step::TookOver {
             epoch: record.ballot.epoch,
             version: record.version,
-            silent: from.filter(|_| !stored).map(name),
+            silent,
             stored,
-            asked: requested,
+            asked: takeover.requested_at.is_some(),
         };
         self.cx.trace_step(record.key, step);
     }
@@ -104,6 +137,7 @@ impl CallsHandler<'_> {
         for key in due {
             self.check_addresses(key, now);
         }
+
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.second.pop_due(now) else {
                 break;
@@ -113,19 +147,19 @@ impl CallsHandler<'_> {
             if let Some(leg) = call.and_then(|call| call.sip.leg_mut(id)) {
                 self.refreshes.schedule_second((key, id), leg, now);
             }
-            self.drive(key, true, now);
+            self.drive(key, Trigger::Timer, now);
         }
+
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.window.pop_due(now) else {
                 break;
             };
             self.resume(key, now);
-            let call = self.calls.get_mut(key);
-            match call.and_then(|call| call.sip.leg_mut(id)) {
+            match self.leg_mut(key, id) {
                 Some(leg) if leg.has_refresh() => leg.plan_refresh(now),
                 _ => self.refreshes.window.release((key, id), now),
             }
-            self.drive(key, true, now);
+            self.drive(key, Trigger::Timer, now);
         }
     }
 
@@ -133,32 +167,36 @@ impl CallsHandler<'_> {
     /// their legs.
     fn check_addresses(&mut self, key: CallId, now: Instant) {
         self.resume(key, now);
-        let is_queued = |(id, leg)| self.refreshes.is_queued((key, id), leg);
+        let is_queued = |(id, leg)| self.refreshes.is_queued(key, id, leg);
         let call = self.calls.get(key);
         let are_queued = call.is_some_and(|call| call.sip.legs().all(is_queued));
+
         let Some(mut runner) = self.runner(key) else {
             return;
         };
         if runner.call.sip.ended().is_some() {
             return;
         }
+
         runner.repair().detect_lost_flows(now);
         let flow_lost = runner.call.sip.legs().any(|(_, leg)| leg.is_disconnected());
         if are_queued && !flow_lost {
             return;
         }
+
         let legs = runner.repair().legs_with_lost_address();
         if legs.is_empty() {
             if flow_lost {
-                self.drive(key, true, now);
+                self.drive(key, Trigger::Timer, now);
             }
             return;
         }
+
         runner.dialer().cancel_unreachable_dials();
         for id in legs {
             self.migrate_leg(key, id, RefreshReason::Moved, now);
         }
-        self.drive(key, true, now);
+        self.drive(key, Trigger::Timer, now);
     }
 
     /// Moves a leg to this member's address, and schedules a target refresh if one is needed.
@@ -172,49 +210,60 @@ impl CallsHandler<'_> {
         let Some(mut runner) = self.runner(key) else {
             return;
         };
+
         runner.repair().readdress(id);
         let call = self.calls.get_mut(key);
         if let Some(leg) = call.and_then(|call| call.sip.leg_mut(id)) {
-            self.refreshes
-                .schedule(self.cx, (key, id), leg, reason, now);
+            self.refreshes.schedule(self.cx, key, id, leg, reason, now);
         }
     }
 
-    /// Sends a new offer on each leg, because its UA has also heard from another member
+    /// Sends a new offer on each leg, because its UA has also received messages from another member
     /// (PROTOCOL.md rule 22, SIP.md S3.3). A UA that has ended its dialog rejects it.
     pub(crate) fn renegotiate(&mut self, key: CallId, now: Instant) {
         let legs = self.calls.get(key).map(|call| call.sip.names());
         for id in legs.into_iter().flatten() {
             self.migrate_leg(key, id, RefreshReason::Returned, now);
-            let call = self.calls.get_mut(key);
-            if let Some(leg) = call.and_then(|call| call.sip.leg_mut(id)) {
+            if let Some(leg) = self.leg_mut(key, id) {
                 leg.refresh_with_offer();
             }
         }
-        self.drive(key, false, now);
+        self.drive(key, Trigger::Input, now);
     }
 
     /// Gives up a leg whose UA has accepted the BYE of another owner. Returns whether `response`
     /// shows that.
     pub(crate) fn on_foreign_response(&mut self, key: CallId, response: &Message) -> bool {
         let is_accepted_bye = *response.method() == Method::Bye && response.status() == Some(200);
-        let call = self.calls.get_mut(key).filter(|_| is_accepted_bye);
-        let mut legs = call.into_iter().flat_map(|call| call.sip.legs_mut());
-        let leg = legs.find(|leg| {
-            let (dialog, tag) = (leg.dialog(), response.to_tag().unwrap_or_default());
+        if !is_accepted_bye {
+            return false;
+        }
+        let Some(call) = self.calls.get_mut(key) else {
+            return false;
+        };
+
+        let tag = response.to_tag().unwrap_or_default();
+        let leg = call.sip.legs_mut().find(|leg| {
+            let dialog = leg.dialog();
             dialog.call_id == response.call_id() && dialog.remote_tag.eq_ignore_ascii_case(tag)
         });
-        leg.is_some_and(|leg| leg.dialog().stage == DialogState::Confirmed && leg.declare_lost())
+        match leg {
+            Some(leg) if leg.dialog().stage == DialogState::Confirmed => leg.declare_lost(),
+            _ => false,
+        }
     }
 
     /// Ends the dialogs that their UAs ended under another owner (PROTOCOL.md rule 29).
     pub(crate) fn on_ended_elsewhere(&mut self, key: CallId, ended: &[u64], now: Instant) {
         if let Some(call) = self.calls.get_mut(key) {
-            let legs = call.sip.legs_mut();
-            for leg in legs.filter(|leg| ended.contains(&dialog_hash(leg.dialog()))) {
+            for leg in call
+                .sip
+                .legs_mut()
+                .filter(|leg| ended.contains(&dialog_hash(leg.dialog())))
+            {
                 leg.ended_elsewhere();
             }
-            self.drive(key, false, now);
+            self.drive(key, Trigger::Input, now);
         }
     }
 }

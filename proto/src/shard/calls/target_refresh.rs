@@ -85,23 +85,28 @@ impl TargetRefreshes {
     }
 
     fn batch_deadline(&self) -> Option<Instant> {
-        let all = self.candidates.is_empty() && self.segment == RING_SEGMENTS;
-        (!all).then_some(self.next_batch)
+        let is_finished = self.candidates.is_empty() && self.segment == RING_SEGMENTS;
+        if is_finished {
+            None
+        } else {
+            Some(self.next_batch)
+        }
     }
 
     /// Starts a scan if a member has gone or begun to drain. Takeovers do not cover all cases: a
     /// call that was handed over keeps its former owner's address.
     pub(crate) fn on_view(&mut self, cx: &ShardContext, before: &View, now: Instant) {
         let view = &cx.node.view;
-        let lost = before.live().any(|info| {
+        let has_lost_address = before.live().any(|info| {
             let after = view.node(info.id.node);
             after.map_or(AddressStatus::Gone, AddressStatus::at) < AddressStatus::at(info)
         });
+
         let is_draining = |info: &MemberInfo| AddressStatus::at(info) == AddressStatus::Draining;
         if !view.live().any(is_draining) {
             self.awaited.clear(); // no member is draining
         }
-        if lost {
+        if has_lost_address {
             self.rescan(now);
         }
     }
@@ -118,13 +123,15 @@ impl TargetRefreshes {
         if self.batch_deadline().is_none_or(|at| at > now) {
             return Vec::new();
         }
+
         self.next_batch = now + BATCH_PAUSE;
         while self.candidates.len() < BATCH && self.segment < RING_SEGMENTS {
             self.candidates.extend(calls.non_local_in(self.segment));
             self.segment += 1;
         }
-        let left = self.candidates.len().saturating_sub(BATCH);
-        self.candidates.split_off(left)
+
+        let batch_start = self.candidates.len().saturating_sub(BATCH);
+        self.candidates.split_off(batch_start)
     }
 
     /// Returns a batch that cannot be checked yet.
@@ -135,7 +142,7 @@ impl TargetRefreshes {
 
     /// Returns whether the leg is queued because its address has failed, and needs nothing else.
     /// Scheduling it again would move it to the end of the queue.
-    pub(super) fn is_queued(&self, (key, id): (CallId, LegId), leg: &Leg) -> bool {
+    pub(super) fn is_queued(&self, key: CallId, id: LegId, leg: &Leg) -> bool {
         leg.has_refresh()
             && !leg.is_unacked()
             && self.second.is_waiting(key, id)
@@ -146,7 +153,8 @@ impl TargetRefreshes {
     pub(crate) fn schedule(
         &mut self,
         cx: &ShardContext,
-        (key, id): (CallId, LegId),
+        key: CallId,
+        id: LegId,
         leg: &mut Leg,
         reason: RefreshReason,
         now: Instant,
@@ -155,27 +163,32 @@ impl TargetRefreshes {
         let status = cx.flows(key).address_status(dialog);
         // A UA that sent no Allow may end the call on an unexpected request. Do not risk one while
         // its address still forwards.
-        let risky = status == AddressStatus::Draining && dialog.peer_allow.is_none();
-        let moved = status < AddressStatus::Live
-            && !risky
+        let is_risky = status == AddressStatus::Draining && dialog.peer_allow.is_none();
+        let has_moved = status < AddressStatus::Live
+            && !is_risky
             && cx.flows(key).node_scoped_flow(dialog).is_some();
         let has_new_port = dialog.flow.is_ours()
             && dialog.flow.ingress != cx.node.me().node
             && cx.flows(key).keeps_transport_to(dialog.flow.remote);
-        let due =
-            reason != RefreshReason::Moved || moved || has_new_port || leg.is_session_overdue(now);
-        if dialog.stage != DialogState::Confirmed || !due {
+
+        let is_needed = reason != RefreshReason::Moved
+            || has_moved
+            || has_new_port
+            || leg.is_session_overdue(now);
+        if dialog.stage != DialogState::Confirmed || !is_needed {
             return;
         }
+
         let unsettled = reason == RefreshReason::Unsettled || leg.is_unacked();
-        let first = now + if unsettled { DELAY_UNSETTLED } else { DELAY };
+        let not_before = now + if unsettled { DELAY_UNSETTLED } else { DELAY };
         if status == AddressStatus::Draining {
             self.awaited.insert(key);
-        } else if moved && !leg.is_subscription() {
+        } else if has_moved && !leg.is_subscription() {
             self.second.add(key, id);
         }
-        self.enqueue((key, id), leg, first);
-        if moved && reason == RefreshReason::Unsettled {
+
+        self.enqueue((key, id), leg, not_before);
+        if has_moved && reason == RefreshReason::Unsettled {
             // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
             leg.refresh_with_offer();
         }
@@ -204,20 +217,23 @@ impl TargetRefreshes {
         now: Instant,
     ) {
         self.second.update(key, &call.sip, now);
+
         // The response to a NOTIFY is not tracked, so its slots expire.
         let is_running = |leg: &Leg| has_pending_refresh(leg) || leg.is_subscription();
         let is_finished = |id| !call.sip.leg(id).is_some_and(is_running);
         self.window.release_finished(key, is_finished, now);
+
         if !self.awaited.contains(&key) {
             return;
         }
+
         let waits = |leg: &Leg| {
             let planned = leg.has_refresh()
                 && cx.flows(key).address_status(leg.dialog()) == AddressStatus::Draining;
             leg.is_refreshing() || planned
         };
-        let over = call.sip.ended().is_some();
-        if over || !call.sip.legs().any(|(_, leg)| waits(leg)) {
+        let has_ended = call.sip.ended().is_some();
+        if has_ended || !call.sip.legs().any(|(_, leg)| waits(leg)) {
             self.awaited.remove(&key);
         }
     }

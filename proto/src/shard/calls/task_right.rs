@@ -17,11 +17,13 @@ pub enum TaskRight {
 
 impl CallsHandler<'_> {
     pub(crate) fn task_right(&mut self, run: &TaskRun, now: Instant) -> TaskRight {
-        let (key, cluster) = (run.key, &mut self.cx.cluster);
+        let key = run.key;
+        let cluster = &mut self.cx.cluster;
         // No successor repeats the tasks of a shard or the webhooks of a named record.
         if key.nonce == 0 || key.is_name() {
             return TaskRight::Granted;
         }
+
         if cluster.has_yielded(key, run.epoch) {
             return TaskRight::Revoked;
         }
@@ -45,9 +47,10 @@ impl CallsHandler<'_> {
         let is_replaced = call.is_some_and(|call| {
             !call.tasks.restart_timeout(run.number, now) && call.sip.ended().is_none()
         });
-        match is_replaced {
-            true => TaskRight::Revoked,
-            false => TaskRight::Suspended,
+        if is_replaced {
+            TaskRight::Revoked
+        } else {
+            TaskRight::Suspended
         }
     }
 }

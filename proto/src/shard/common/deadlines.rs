@@ -22,14 +22,17 @@ impl<K> Default for Deadlines<K> {
 impl<K: Copy + Ord> Deadlines<K> {
     /// Replaces the key's deadline. `None` removes it.
     pub(crate) fn set(&mut self, key: K, at: Option<Instant>) {
-        let before = match at {
+        let previous = match at {
             Some(at) => self.times.insert(key, at),
             None => self.times.remove(&key),
         };
-        if let Some(before) = before {
-            self.order.remove(&(before, key));
+
+        if let Some(previous) = previous {
+            self.order.remove(&(previous, key));
         }
-        self.order.extend(at.map(|at| (at, key)));
+        if let Some(at) = at {
+            self.order.insert((at, key));
+        }
     }
 
     pub(crate) fn next(&self) -> Option<Instant> {
@@ -56,5 +59,6 @@ pub(crate) fn earliest<const N: usize>(deadlines: [Option<Instant>; N]) -> Optio
     for deadline in &deadlines {
         earliest = earliest.min(deadline.map_or(u64::MAX, Instant::as_nanos));
     }
+
     (earliest != u64::MAX).then_some(Instant::from_nanos(earliest))
 }

@@ -15,8 +15,22 @@ use callring_base::time::Instant;
 use callring_cluster::Cluster;
 use callring_sip::effect::{Class, LegId, Outgoing};
 
-/// Identifies a pending control request: member, shard and request id.
-pub(crate) type Requester = (MemberId, u16, u64);
+/// Identifies a pending control request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Requester {
+    pub(crate) member: MemberId,
+    pub(crate) shard: u16,
+    pub(crate) request_id: u64,
+}
+
+/// What has caused a call to run. The gate treats the two differently (see `Cluster::hold`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trigger {
+    /// A message, a signal or another result from outside the call.
+    Input,
+    /// Only a timer or a failure. Either may just show that this member is cut off.
+    Timer,
+}
 
 /// An output that passes through the gate.
 pub(crate) enum GatedOutput {
@@ -43,18 +57,19 @@ pub(crate) type GatedCluster = Cluster<GatedOutput>;
 
 impl GatedOutput {
     /// Applies the commit policy to this output. Returns a message that may be sent at once, and
-    /// holds anything else. `by_timer` means that only a timer caused it (see `Cluster::hold`).
+    /// holds anything else.
     pub(crate) fn submit(
         self,
         cluster: &mut GatedCluster,
         key: CallId,
-        by_timer: bool,
+        trigger: Trigger,
         now: Instant,
     ) -> Option<(LegId, Outgoing)> {
         if !cluster.is_active(key) {
             return None; // the call was fenced; the effect that reports it is queued
         }
-        let (waits, acts) = match &self {
+
+        let (required, is_initiative) = match &self {
             Self::Sip(_, outgoing) => {
                 let class = outgoing.class;
                 let recorded = !cluster.is_early(key);
@@ -66,13 +81,16 @@ impl GatedOutput {
                 (Wait::Replicated, true)
             }
         };
+
         match self {
-            Self::Sip(leg, outgoing) if waits == Wait::InOrder && cluster.may_bypass_gate(key) => {
+            Self::Sip(leg, outgoing)
+                if required == Wait::InOrder && cluster.may_bypass_gate(key) =>
+            {
                 cluster.replicate_now(key);
                 Some((leg, outgoing))
             }
             held => {
-                cluster.hold(key, held, by_timer && acts, now);
+                cluster.hold(key, held, trigger == Trigger::Timer && is_initiative, now);
                 None
             }
         }

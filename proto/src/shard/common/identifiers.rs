@@ -38,6 +38,7 @@ pub(crate) fn key_of_registration(
     if let Some(key) = response.header_named(RECORD_HEADER) {
         return key.parse().ok().filter(|key| is_user(*key));
     }
+
     let aor = aor_in(response, users?.domains())?;
     Some(key_of_user(sealer, aor.trim_start_matches("sip:")))
 }
@@ -45,6 +46,14 @@ pub(crate) fn key_of_registration(
 /// Returns whether `key` names a user's bindings.
 pub(crate) fn is_user(key: CallId) -> bool {
     key.kind() == Some(USER)
+}
+
+/// Identifies one run of a task within its call or named record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RunId {
+    pub(crate) number: u32,
+    /// The epoch of the owner that has started the run.
+    pub(crate) epoch: u32,
 }
 
 /// A shard's source of identifiers and random numbers.
@@ -76,7 +85,9 @@ impl Identifiers {
     pub(crate) fn seed_of(&self, parts: &[&[u8]]) -> Seed {
         let mut seed = Seed::default();
         let hash = self.sealer.fingerprint(parts).to_be_bytes();
-        seed.iter_mut().zip(hash).for_each(|(to, from)| *to = from);
+        for (to, from) in seed.iter_mut().zip(hash) {
+            *to = from;
+        }
         seed
     }
 
@@ -116,24 +127,25 @@ impl Identifiers {
     /// Opens the locator in the To tag of a received request, or in the branch of a response.
     pub(crate) fn locator_of(&self, message: &Message) -> Option<Locator> {
         let call_id = message.call_id().as_bytes();
-        match message.is_request() {
-            true => self.sealer.open_tag(call_id, message.to_tag()?),
-            false => self.sealer.open_branch(call_id, message.branch()?),
+        if message.is_request() {
+            self.sealer.open_tag(call_id, message.to_tag()?)
+        } else {
+            self.sealer.open_branch(call_id, message.branch()?)
         }
     }
 
     /// Returns a local tag for the leg with this Call-ID.
     pub(crate) fn seal_tag(&mut self, call: CallId, call_id: &str) -> Box<str> {
         let locator = self.locator(call);
-        let sealer = &self.sealer;
-        sealer.seal_tag(call_id.as_bytes(), locator, &mut self.rng)
+        self.sealer
+            .seal_tag(call_id.as_bytes(), locator, &mut self.rng)
     }
 
     /// Returns a branch for a request on the leg with this Call-ID.
     pub(crate) fn seal_branch(&mut self, call: CallId, call_id: &str) -> Box<str> {
         let locator = self.locator(call);
-        let sealer = &self.sealer;
-        sealer.seal_branch(call_id.as_bytes(), locator, &mut self.rng)
+        self.sealer
+            .seal_branch(call_id.as_bytes(), locator, &mut self.rng)
     }
 
     /// Returns the egress for the INVITE that starts a dialog.

@@ -8,9 +8,9 @@ mod outbox;
 mod stats;
 
 pub(crate) use self::deadlines::{Deadlines, earliest};
-pub(crate) use self::gate::{GatedCluster, GatedOutput, Requester};
+pub(crate) use self::gate::{GatedCluster, GatedOutput, Requester, Trigger};
 pub(crate) use self::identifiers::{
-    Identifiers, RECORD_HEADER, is_user, key_of_registration, key_of_user,
+    Identifiers, RECORD_HEADER, RunId, is_user, key_of_registration, key_of_user,
 };
 pub(crate) use self::node::LocalNode;
 pub(crate) use self::outbox::{Outbox, forward};

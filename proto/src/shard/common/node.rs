@@ -59,8 +59,8 @@ impl LocalNode {
     /// connection and for one from before a restart.
     pub(crate) fn connection_shard(&self, flow: &Flow) -> Option<u16> {
         let connection = flow.connection.as_ref()?;
-        let here = flow.ingress == self.view.me.node && !self.is_connection_lost(flow);
-        here.then(|| connection.shard(self.shards))
+        let is_local = flow.ingress == self.view.me.node && !self.is_connection_lost(flow);
+        is_local.then(|| connection.shard(self.shards))
     }
 
     /// Returns whether this shard holds the flow's connection.
@@ -71,25 +71,38 @@ impl LocalNode {
     /// Returns whether an inbound connection was lost with its process. A restart loses all
     /// connections, but a node that rejoins after a false Down keeps them.
     pub(crate) fn is_connection_lost(&self, flow: &Flow) -> bool {
-        let Some(connection) = flow.connection.as_ref().filter(|one| !one.is_ours()) else {
+        let Some(connection) = flow
+            .connection
+            .as_ref()
+            .filter(|connection| !connection.is_ours())
+        else {
             return false;
         };
-        let other = || {
-            let info = self.view.node(flow.ingress)?;
-            info.state.is_live().then_some(info.id)
+
+        let member = if flow.ingress == self.view.me.node {
+            Some(self.view.me)
+        } else {
+            self.view
+                .node(flow.ingress)
+                .filter(|info| info.state.is_live())
+                .map(|info| info.id)
         };
-        let me = Some(self.view.me).filter(|me| me.node == flow.ingress);
-        let member = me.or_else(other);
         member.is_none_or(|member| member.incarnation.boot != connection.life.boot)
     }
 
     /// Installs a new membership view. Returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>, now: Instant) -> Arc<View> {
-        let is_alive = |one: &&MemberInfo| one.state == MemberState::Alive;
-        let mut before = self.view.members().iter().filter(is_alive);
-        if before.any(|one| view.member(one.id).filter(is_alive).is_none()) {
+        let is_alive = |info: &&MemberInfo| info.state == MemberState::Alive;
+        let has_member_failed = self
+            .view
+            .members()
+            .iter()
+            .filter(is_alive)
+            .any(|info| view.member(info.id).filter(is_alive).is_none());
+        if has_member_failed {
             self.member_failed_at = Some(now);
         }
+
         self.wires
             .retain(|member, _| !view.is_finally_gone(*member));
         self.update_common_wire();

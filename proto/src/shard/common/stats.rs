@@ -90,13 +90,16 @@ impl ShardStats {
 
     /// Returns the numbers of ended calls, as [`crate::io::OutcomeSummary::calls_ended`] has them.
     pub(crate) fn ended(&self) -> Vec<(String, u64)> {
-        let label = |one: &Outcome| format!("{} {}", one.reason.code(), one.ended_by.code());
-        let counts = self.ended.iter();
-        counts.map(|(one, count)| (label(one), *count)).collect()
+        let label =
+            |outcome: &Outcome| format!("{} {}", outcome.reason.code(), outcome.ended_by.code());
+        self.ended
+            .iter()
+            .map(|(outcome, count)| (label(outcome), *count))
+            .collect()
     }
 
-    pub(crate) fn repair(&mut self, how: &'static str, downtime: Duration) {
-        self.repaired.count(how);
+    pub(crate) fn repair(&mut self, method: &'static str, downtime: Duration) {
+        self.repaired.count(method);
         self.repair.record(micros(downtime));
     }
 
@@ -110,14 +113,21 @@ impl ShardStats {
         }
     }
 
+    /// Counts an attempt at a duty that has had no response.
+    pub(crate) fn duty_timed_out(&mut self, kind: DutyKind) {
+        let done = false;
+        self.duty(kind, done);
+    }
+
     /// Counts a finished attempt at a duty.
     pub(crate) fn duty(&mut self, kind: DutyKind, done: bool) {
-        let (good, bad) = match kind {
+        let (done_label, failed_label) = match kind {
             DutyKind::Options => ("options done", "options failed"),
             DutyKind::Register => ("register done", "register failed"),
             DutyKind::Task => ("task done", "task failed"),
         };
-        self.duties.count(if done { good } else { bad });
+        self.duties
+            .count(if done { done_label } else { failed_label });
     }
 }
 
@@ -174,6 +184,7 @@ pub(crate) fn label(first_line: &[u8]) -> &'static str {
         "100", "180", "183", "200", "400", "401", "405", "407", "408", "480", "481", "486", "487",
         "491", "500", "503",
     ];
+
     if let Some(rest) = first_line.strip_prefix(b"SIP/2.0 ") {
         let digits = rest.first_chunk::<3>();
         let is_exact = |code: &&&str| code.as_bytes().first_chunk() == digits;
@@ -189,6 +200,7 @@ pub(crate) fn label(first_line: &[u8]) -> &'static str {
             (None, _) => "other",
         };
     }
+
     let method = METHODS.iter().find(|method| {
         let rest = first_line.strip_prefix(method.as_bytes());
         rest.is_some_and(|rest| rest.starts_with(b" "))

@@ -47,6 +47,7 @@ impl DrainPacer {
         if self.due.is_none_or(|due| due > now) {
             return 0;
         }
+
         let step = STEP.max(Duration::from_secs(1) / self.rate);
         self.due = Some(now + step);
         let count = step.as_millis() * u128::from(self.rate) / 1_000;

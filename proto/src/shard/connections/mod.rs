@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use self::drain::DrainPacer;
 use self::state::{AffectedCall, ConnectionState, DrainState};
-use self::transaction::{DisconnectOutcome, StreamTransaction};
+use self::transaction::{DisconnectOutcome, Disposition, StreamTransaction};
 use super::auth::ConnectionLogins;
 use super::common::{earliest, key_of_registration};
 use super::context::ShardContext;
@@ -68,6 +68,13 @@ pub(crate) struct SendOutcome {
     pub(crate) written: bool,
     /// The UA's earlier messages to deliver now.
     pub(crate) redeliver: Vec<Redelivery>,
+}
+
+/// The header field that has our tag.
+#[derive(Clone, Copy)]
+enum OurTag {
+    To,
+    From,
 }
 
 /// The connections of one shard, and their transactions.
@@ -120,7 +127,11 @@ impl ConnectionTable {
         if cx.transport.is_single(flow) {
             self.singles.push((flow.clone(), now + CHECK_INTERVAL));
         }
-        if let Some(connection) = flow.connection.as_ref().filter(|one| !one.is_ours()) {
+        if let Some(connection) = flow
+            .connection
+            .as_ref()
+            .filter(|connection| !connection.is_ours())
+        {
             let state = ConnectionState {
                 flow: Some(flow.clone()),
                 ..ConnectionState::default()
@@ -140,18 +151,21 @@ impl ConnectionTable {
         &mut self,
         cx: &mut ShardContext,
         flow: &Flow,
-        why: FlowEnd,
+        cause: FlowEnd,
     ) -> Vec<AffectedCall> {
-        self.singles.retain(|(one, _)| one.id() != flow.id());
+        self.singles.retain(|(single, _)| single.id() != flow.id());
         self.logins.forget(flow);
+
         let Some(state) = flow.id().and_then(|id| self.open.remove(&id.number)) else {
             return Vec::new();
         };
         if !flow.is_ours() {
             return affected_calls(state.calls);
         }
-        let (mut unsent, mut waits) = (Vec::new(), BTreeMap::new());
-        let reached = why != FlowEnd::Unreached;
+
+        let mut unsent = Vec::new();
+        let mut waiting = BTreeMap::new();
+        let reached = cause != FlowEnd::Unreached;
         for (key, request) in state.requests {
             let outcome = match self.transactions.get_mut(&key) {
                 Some(transaction) => transaction.on_disconnect(reached),
@@ -162,7 +176,7 @@ impl ConnectionTable {
             match outcome {
                 DisconnectOutcome::Completed | DisconnectOutcome::Rewrite => {}
                 DisconnectOutcome::Waits => {
-                    waits.insert(key, request);
+                    waiting.insert(key, request);
                 }
                 DisconnectOutcome::Lost => {
                     if let Some(transaction) = self.transactions.remove(&key) {
@@ -172,14 +186,16 @@ impl ConnectionTable {
                 }
             }
         }
-        if !waits.is_empty() {
+
+        if !waiting.is_empty() {
             // An empty message reopens the connection, which shows whether the server is still
             // there.
             self.ensure_outbound(flow);
             if let Some(state) = self.state_of(flow) {
-                state.requests.append(&mut waits);
+                state.requests.append(&mut waiting);
             }
-            let (flow, bytes) = (flow.clone(), Bytes::new());
+            let flow = flow.clone();
+            let bytes = Bytes::new();
             cx.outbox.push(Output::Sip { flow, bytes });
         }
         unsent
@@ -194,12 +210,18 @@ impl ConnectionTable {
         message: &Message,
         now: Instant,
     ) -> bool {
-        let call = self.note_carried(cx, flow, message, message.is_request());
+        let our_tag = if message.is_request() {
+            OurTag::To
+        } else {
+            OurTag::From
+        };
+        let call = self.note_carried(cx, flow, message, our_tag);
         if call.is_some() {
-            // only with our sealed tag, since anyone can send a 200
+            // Our sealed tag is required, since anyone can send a 200.
             self.note_call(cx, flow, message);
         }
         self.logins.on_request(&cx.auth, &cx.ids, message, flow);
+
         let Some(key) = key(cx, flow, message) else {
             return true;
         };
@@ -208,26 +230,29 @@ impl ConnectionTable {
             self.schedule(key);
             return deliver;
         }
+
         if !message.is_request() || *message.method() == Method::Ack {
             return true;
         }
         if self.transactions.len() >= STREAM_TRANSACTIONS_MAX {
             return true;
         }
+
         let queue = queue_key(cx, flow, message);
-        let mut waits = false;
+        let mut is_queued = false;
         if let Some(queue) = queue {
             let others = self.queues.get_or_insert_with(queue, VecDeque::new);
             if others.len() >= ORDERED_REQUESTS_MAX {
                 return true;
             }
-            waits = !others.is_empty();
+            is_queued = !others.is_empty();
             others.push_back(key);
         }
-        let transaction = StreamTransaction::server(flow, message, (queue, waits), now);
+
+        let transaction = StreamTransaction::server(flow, message, queue, is_queued, now);
         self.transactions.insert(key, transaction);
         self.schedule(key);
-        !waits
+        !is_queued
     }
 
     /// Handles a message that is to be sent on one of this shard's connections.
@@ -243,6 +268,7 @@ impl ConnectionTable {
             written: true,
             redeliver: Vec::new(),
         };
+
         self.ensure_outbound(flow);
         let mut carried = None;
         // An unparsable message is our response to an unparsable request.
@@ -252,15 +278,26 @@ impl ConnectionTable {
                 outcome.written = false;
                 return outcome;
             }
+
             self.note_call(cx, flow, &message);
             self.note_registered(cx, flow, &message);
             self.logins
                 .on_response(&cx.auth, &cx.ids, &message, flow, now);
-            let call = self.note_carried(cx, flow, &message, !message.is_request());
-            let request = message.is_request().then(|| message.branch());
-            carried = call.map(|call| (call, request.flatten().map(str::to_owned)));
+
+            let our_tag = if message.is_request() {
+                OurTag::From
+            } else {
+                OurTag::To
+            };
+            let call = self.note_carried(cx, flow, &message, our_tag);
+            let branch = if message.is_request() {
+                message.branch()
+            } else {
+                None
+            };
+            carried = call.map(|call| (call, branch.map(str::to_owned)));
             if let Some(key) = key(cx, flow, &message) {
-                self.track_sent(cx, key, (flow, &message), &mut outcome, now);
+                self.track_sent(cx, key, flow, &message, &mut outcome, now);
                 // A response without a transaction here replaces one for a lost connection.
                 let redirected = || flow.is_ours() && self.transactions.get(&key).is_none();
                 if outcome.written && (message.is_request() || redirected()) {
@@ -268,6 +305,7 @@ impl ConnectionTable {
                 }
             }
         }
+
         let state = self.state_of(flow);
         if outcome.written && state.is_none_or(|state| state.drain == DrainState::Closed) {
             cx.stats.rejected.count("flow_lost");
@@ -281,7 +319,8 @@ impl ConnectionTable {
         &mut self,
         cx: &ShardContext,
         key: u128,
-        (flow, message): (&Flow, &Message),
+        flow: &Flow,
+        message: &Message,
         outcome: &mut SendOutcome,
         now: Instant,
     ) {
@@ -295,17 +334,29 @@ impl ConnectionTable {
             }
             return;
         };
-        let (written, first) = if message.is_request() {
-            (transaction.on_send_request(message.method()), false)
+
+        let Disposition {
+            must_write,
+            is_new_response,
+        } = if message.is_request() {
+            Disposition {
+                must_write: transaction.on_send_request(message.method()),
+                is_new_response: false,
+            }
         } else {
             let hash = cx.ids.sealer.fingerprint(&[message.bytes()]);
             transaction.on_send_response(message, hash, now)
         };
-        outcome.written = written;
+        outcome.written = must_write;
         if !outcome.written && transaction.has_reply() {
             outcome.redeliver.push(redelivery(transaction));
         }
-        let queue = transaction.queue.take_if(|_| first);
+
+        let queue = if is_new_response {
+            transaction.queue.take()
+        } else {
+            None
+        };
         self.schedule(key);
         let next = self.advance_queue(queue, key, now);
         outcome.redeliver.extend(next);
@@ -326,6 +377,7 @@ impl ConnectionTable {
         if *response.method() != Method::Register || response.status() != Some(200) {
             return;
         }
+
         let user = key_of_registration(&cx.ids.sealer, cx.auth.users.as_deref(), response);
         if let (Some(user), Some(state)) = (user, self.state_of(flow)) {
             state.on_registered(user);
@@ -335,8 +387,8 @@ impl ConnectionTable {
     }
 
     /// Returns the users that registered over a closed connection.
-    pub(crate) fn take_users(&mut self, gone: FlowId) -> Vec<CallId> {
-        let state = self.open.get_mut(&gone.number);
+    pub(crate) fn take_users(&mut self, closed: FlowId) -> Vec<CallId> {
+        let state = self.open.get_mut(&closed.number);
         state.map_or_else(Vec::new, |state| std::mem::take(&mut state.users))
     }
 
@@ -347,21 +399,22 @@ impl ConnectionTable {
         cx: &ShardContext,
         flow: &Flow,
         message: &Message,
-        in_to: bool,
+        our_tag: OurTag,
     ) -> Option<Locator> {
-        let tag = if in_to {
-            message.to_tag()
-        } else {
-            message.from_tag()
+        let tag = match our_tag {
+            OurTag::To => message.to_tag(),
+            OurTag::From => message.from_tag(),
         };
-        let sealer = &cx.ids.sealer;
-        let locator = sealer.open_tag(message.call_id().as_bytes(), tag?)?;
+        let locator = cx.ids.sealer.open_tag(message.call_id().as_bytes(), tag?)?;
+
         let number = flow.connection.as_ref()?.number;
         if let Some(state) = self.open.get_mut(&number) {
-            let over = *message.method() == Method::Bye && message.status() >= Some(200);
-            if state.calls.back() != Some(&locator) || over {
+            let has_ended = *message.method() == Method::Bye && message.status() >= Some(200);
+            if state.calls.back() != Some(&locator) || has_ended {
                 state.calls.retain(|known| known.call != locator.call);
-                state.calls.extend((!over).then_some(locator));
+                if !has_ended {
+                    state.calls.push_back(locator);
+                }
             }
             if state.calls.len() > CALLS_MAX {
                 state.calls.pop_front();
@@ -372,7 +425,11 @@ impl ConnectionTable {
 
     /// Creates the state of an outbound connection, which the runtime opens on the first write.
     fn ensure_outbound(&mut self, flow: &Flow) {
-        if let Some(connection) = flow.connection.as_ref().filter(|one| one.is_ours()) {
+        if let Some(connection) = flow
+            .connection
+            .as_ref()
+            .filter(|connection| connection.is_ours())
+        {
             let new = || ConnectionState {
                 known: true,
                 ..ConnectionState::default()
@@ -383,7 +440,9 @@ impl ConnectionTable {
 
     /// Records a message whose call must be notified if its outbound connection fails.
     fn note_request(&mut self, flow: &Flow, key: u128, call: Option<&AffectedCall>) {
-        if let Some(state) = self.state_of(flow).filter(|_| flow.is_ours()) {
+        if flow.is_ours()
+            && let Some(state) = self.state_of(flow)
+        {
             state.requests.insert(key, call.cloned());
         }
     }
@@ -400,9 +459,11 @@ impl ConnectionTable {
             let Some((_, key)) = self.due.pop_first() else {
                 break;
             };
+
             let Some(transaction) = self.transactions.get_mut(&key) else {
                 continue;
             };
+
             if transaction.until <= now {
                 let queue = transaction.queue;
                 let id = transaction.flow.id();
@@ -413,6 +474,7 @@ impl ConnectionTable {
                 redeliver.extend(self.advance_queue(queue, key, now));
                 continue;
             }
+
             if transaction.poll_redelivery(now) {
                 redeliver.push(redelivery(transaction));
             }
@@ -433,11 +495,16 @@ impl ConnectionTable {
         let others = self.queues.get_mut(&queue)?;
         let was_head = others.front() == Some(&key);
         others.retain(|other| *other != key);
+
         let Some(next) = others.front().copied() else {
             self.queues.remove(&queue);
             return None;
         };
-        let transaction = self.transactions.get_mut(&next).filter(|_| was_head)?;
+        if !was_head {
+            return None;
+        }
+
+        let transaction = self.transactions.get_mut(&next)?;
         transaction.start(now);
         let message = redelivery(transaction);
         self.schedule(next);
@@ -447,10 +514,10 @@ impl ConnectionTable {
     /// Updates a transaction's entry in the deadline index.
     fn schedule(&mut self, key: u128) {
         if let Some(transaction) = self.transactions.get_mut(&key) {
-            let wake = transaction.next_deadline();
+            let deadline = transaction.next_deadline();
             self.due.remove(&(transaction.deadline, key));
-            transaction.deadline = wake;
-            self.due.insert((wake, key));
+            transaction.deadline = deadline;
+            self.due.insert((deadline, key));
         }
     }
 
@@ -487,12 +554,16 @@ impl ConnectionTable {
         for (flow, due) in self.singles.iter_mut().filter(|(_, due)| *due <= now) {
             *due = now + CHECK_INTERVAL;
             let assigned = cx.flows(None).assigned_connection(flow);
-            let mut open = self.transactions.values().filter(|one| one.is_open());
-            if assigned.is_some_and(|assigned| assigned.ingress != flow.ingress)
-                && !open.any(|one| one.flow.id() == flow.id())
-            {
-                let (flow, quietly) = (flow.clone(), false);
-                cx.outbox.push(Output::Close { flow, quietly });
+            let is_busy = || {
+                self.transactions
+                    .values()
+                    .any(|transaction| transaction.is_open() && transaction.flow.id() == flow.id())
+            };
+            if assigned.is_some_and(|assigned| assigned.ingress != flow.ingress) && !is_busy() {
+                cx.outbox.push(Output::Close {
+                    flow: flow.clone(),
+                    quietly: false,
+                });
             }
         }
     }
@@ -502,6 +573,7 @@ impl ConnectionTable {
         if draining == self.drain.is_active() {
             return;
         }
+
         let (before, after) = if draining {
             self.drain.begin(now);
             (DrainState::Keep, DrainState::ToClose)
@@ -509,6 +581,7 @@ impl ConnectionTable {
             self.drain.stop();
             (DrainState::ToClose, DrainState::Keep)
         };
+
         let inbound = self.open.values_mut().filter(|state| state.flow.is_some());
         for state in inbound.filter(|state| state.drain == before) {
             state.drain = after;
@@ -518,10 +591,11 @@ impl ConnectionTable {
     /// Returns the inbound connections that the drain still waits for, including half-closed ones,
     /// since a BYE may cross our close. Outside a drain, counts the open ones.
     pub(crate) fn remaining(&self) -> usize {
-        let drains = self.drain.is_active();
-        let inbound = self.open.values().filter(|state| state.flow.is_some());
-        inbound
-            .filter(|state| (state.drain != DrainState::Keep) == drains)
+        let is_draining = self.drain.is_active();
+        self.open
+            .values()
+            .filter(|state| state.flow.is_some())
+            .filter(|state| (state.drain != DrainState::Keep) == is_draining)
             .count()
     }
 
@@ -531,25 +605,38 @@ impl ConnectionTable {
         if count == 0 {
             return Vec::new();
         }
-        let open = self.transactions.values().filter(|one| one.is_open());
-        let busy: BTreeSet<u64> = open.filter_map(|one| Some(one.flow.id()?.number)).collect();
+
+        let busy: BTreeSet<u64> = self
+            .transactions
+            .values()
+            .filter(|transaction| transaction.is_open())
+            .filter_map(|transaction| Some(transaction.flow.id()?.number))
+            .collect();
         let mut idle = Vec::new();
         for (number, state) in &self.open {
             if state.drain == DrainState::ToClose && !busy.contains(number) {
                 idle.push((!state.calls.is_empty(), *number));
             }
         }
+
+        // Connections without calls come first.
         idle.sort_unstable();
-        let first = idle.into_iter().take(count);
-        first.filter_map(|(_, number)| self.close(number)).collect()
+        idle.into_iter()
+            .take(count)
+            .filter_map(|(_, number)| self.close(number))
+            .collect()
     }
 
     /// Records that a UA has registered over another connection, and closes this one if no binding
     /// is left on it (F3.2).
     pub(crate) fn close_if_abandoned(&mut self, flow: &Flow) -> Option<ClosedConnection> {
         let number = flow.id()?.number;
-        let abandoned = self.open.get_mut(&number)?.on_binding_moved();
-        abandoned.then(|| self.close(number))?
+        let is_abandoned = self.open.get_mut(&number)?.on_binding_moved();
+        if is_abandoned {
+            self.close(number)
+        } else {
+            None
+        }
     }
 
     fn close(&mut self, number: u64) -> Option<ClosedConnection> {
@@ -595,8 +682,11 @@ fn key(cx: &ShardContext, flow: &Flow, message: &Message) -> Option<u128> {
 /// Returns the key of the dialog queue for a request. A CANCEL is never queued.
 fn queue_key(cx: &ShardContext, flow: &Flow, request: &Message) -> Option<u128> {
     let number = flow.connection.as_ref()?.number;
-    let is_cancel = *request.method() == Method::Cancel;
-    let tag = request.to_tag().filter(|_| !is_cancel)?;
+    if *request.method() == Method::Cancel {
+        return None;
+    }
+
+    let tag = request.to_tag()?;
     Some(cx.ids.sealer.fingerprint(&[
         b"turn",
         &number.to_be_bytes(),

@@ -52,11 +52,11 @@ pub(super) enum DrainState {
 impl ConnectionState {
     /// Records that a UA of this user has registered over the connection.
     pub(super) fn on_registered(&mut self, user: CallId) {
-        self.users.retain(|one| *one != user);
+        self.users.retain(|known| *known != user);
         self.users.push(user);
-        let more = self.users.len().saturating_sub(USERS_MAX);
-        self.users.drain(..more);
-        self.shared |= more > 0;
+        let excess = self.users.len().saturating_sub(USERS_MAX);
+        self.users.drain(..excess);
+        self.shared |= excess > 0;
         self.moved = 0;
     }
 
@@ -68,7 +68,8 @@ impl ConnectionState {
 
     /// Marks the remote end as known, which protects the connection from eviction.
     pub(super) fn mark_known(&mut self, cx: &mut ShardContext, flow: &Flow) {
-        if !std::mem::replace(&mut self.known, true) {
+        if !self.known {
+            self.known = true;
             cx.outbox.push(Output::Known(flow.clone()));
         }
     }

@@ -50,6 +50,14 @@ pub(super) enum DisconnectOutcome {
     Lost,
 }
 
+/// What to do with a message that the call's owner sends in a transaction.
+pub(super) struct Disposition {
+    /// Whether to write it to the connection.
+    pub(super) must_write: bool,
+    /// Whether it is a response that has not been written before.
+    pub(super) is_new_response: bool,
+}
+
 /// The latest response written to the UA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ResponseState {
@@ -77,6 +85,7 @@ pub(super) struct StreamTransaction {
     pub(super) deadline: Instant,
     /// The dialog queue that the request is in, at the head or waiting.
     pub(super) queue: Option<u128>,
+    /// Whether the request is behind another in that queue.
     waits: bool,
 }
 
@@ -105,17 +114,20 @@ impl StreamTransaction {
     pub(super) fn server(
         flow: &Flow,
         request: &Message,
-        (queue, waits): (Option<u128>, bool),
+        queue: Option<u128>,
+        waits: bool,
         now: Instant,
     ) -> Self {
         let role = Role::Server {
             answered: ResponseState::Nothing,
             retransmitted: false,
         };
+
         let mut transaction = Self::new(flow, role, request.method(), now);
         transaction.received = request.bytes().clone();
         transaction.retransmit = (!waits).then(|| Retransmit::start(now));
-        (transaction.queue, transaction.waits) = (queue, waits);
+        transaction.queue = queue;
+        transaction.waits = waits;
         transaction
     }
 
@@ -135,7 +147,7 @@ impl StreamTransaction {
         match self.role {
             Role::Server { answered, .. } => answered != ResponseState::Final,
             Role::Client { status, acked, .. } => {
-                status < 200 || status >= 300 && !acked && self.retransmit.is_some()
+                status < 200 || (status >= 300 && !acked && self.retransmit.is_some())
             }
         }
     }
@@ -157,13 +169,15 @@ impl StreamTransaction {
             Role::Client { status, acked, .. } => {
                 let received_status = message.status().unwrap_or_default();
                 if *status < 200 || received_status >= 200 {
-                    (*status, *acked) = (received_status, false);
+                    *status = received_status;
+                    *acked = false;
                     self.received = message.bytes().clone();
                 }
                 if received_status >= 200 {
                     self.until = now + T1_X64;
                     self.redeliver_until = self.until;
                 }
+
                 // On a connection the UA does not retransmit a failure response (RFC 3261 17.2.1),
                 // so it is redelivered here. The UA retransmits a 2xx itself (13.3.1.4), and our
                 // own retransmissions trigger all other redeliveries.
@@ -207,10 +221,12 @@ impl StreamTransaction {
         if *status >= 200 {
             return DisconnectOutcome::Completed;
         }
+
         *disconnects = disconnects.saturating_add(1);
         if !reached || *disconnects > 1 {
             return DisconnectOutcome::Lost;
         }
+
         *rewrite = true;
         if *status == 0 {
             DisconnectOutcome::Rewrite
@@ -219,50 +235,58 @@ impl StreamTransaction {
         }
     }
 
-    /// Handles our response, which may be a retransmission. `hash` is the response's hash. Returns
-    /// whether to write it, and whether it is new.
+    /// Handles our response, which may be a retransmission. `hash` is the response's hash.
     pub(super) fn on_send_response(
         &mut self,
         response: &Message,
         hash: u128,
         now: Instant,
-    ) -> (bool, bool) {
+    ) -> Disposition {
         let Role::Server {
             answered,
             retransmitted,
         } = self.role
         else {
-            return (false, false);
+            return Disposition {
+                must_write: false,
+                is_new_response: false,
+            };
         };
+
         let status = response.status().unwrap_or_default();
-        let provisional = status < 200;
+        let is_provisional = status < 200;
         // Reliable 1xx and 2xx to INVITE are always written. The UA then repeats a PRACK or ACK
         // that was lost inside the cluster.
-        let always_written = if provisional {
+        let always_written = if is_provisional {
             response.lists(HeaderName::Require, "100rel")
         } else {
             status < 300 && *response.method() == Method::Invite
         };
         let is_new = match answered {
             ResponseState::Nothing => true,
-            ResponseState::Provisional(last) => !provisional || status > 100 && last != hash,
+            ResponseState::Provisional(last) => !is_provisional || (status > 100 && last != hash),
             ResponseState::Final => false,
         };
         let written = is_new || always_written || retransmitted;
+
         self.role = Role::Server {
-            answered: match (is_new, provisional) {
+            answered: match (is_new, is_provisional) {
                 (false, _) => answered,
                 (true, true) => ResponseState::Provisional(hash),
                 (true, false) => ResponseState::Final,
             },
             retransmitted: retransmitted && !written,
         };
-        if is_new && !provisional {
+        if is_new && !is_provisional {
             self.received = Bytes::new();
             self.retransmit = None;
             self.until = now + T1_X64;
         }
-        (written, is_new)
+
+        Disposition {
+            must_write: written,
+            is_new_response: is_new,
+        }
     }
 
     /// Starts delivery of a request that has reached the head of its dialog's queue.
@@ -274,30 +298,31 @@ impl StreamTransaction {
     /// Returns whether redelivery is due, and backs off the timer.
     pub(super) fn poll_redelivery(&mut self, now: Instant) -> bool {
         match &mut self.retransmit {
-            Some(again) if again.at > now => false,
-            Some(again) if self.redeliver_until > now => {
-                again.double_to_t2(now);
+            Some(timer) if timer.at > now => false,
+            Some(timer) if self.redeliver_until > now => {
+                timer.double_to_t2(now);
                 true
             }
-            again => {
-                *again = None;
+            timer => {
+                *timer = None;
                 false
             }
         }
     }
 
     pub(super) fn next_deadline(&self) -> Instant {
-        let again = self.retransmit.as_ref().map(|again| again.at);
-        again.map_or(self.until, |at| at.min(self.until))
+        self.retransmit
+            .as_ref()
+            .map_or(self.until, |timer| timer.at.min(self.until))
     }
 
     /// Returns whether there is a reply to redeliver for our retransmission: the UA's response, or
     /// its ACK for our failure response. The UA's request has its own timer.
     pub(super) fn has_reply(&self) -> bool {
-        let open = match self.role {
+        let is_open = match self.role {
             Role::Server { answered, .. } => answered != ResponseState::Final,
             Role::Client { .. } => false,
         };
-        !open && !self.received.is_empty()
+        !is_open && !self.received.is_empty()
     }
 }

@@ -5,9 +5,10 @@ use bytes::Bytes;
 use super::Shard;
 use crate::io::{ControlResponse, Output, Step};
 use crate::shard::auth::DIRECTORY;
-use crate::shard::calls::CallsHandler;
+use crate::shard::calls::SignalAck;
+use crate::shard::calls::{CallsHandler, Takeover};
 use crate::shard::cdr_queue::{CDR_TASKS, CdrQueue};
-use crate::shard::common::{GatedOutput, Requester, is_user};
+use crate::shard::common::{GatedOutput, Requester, RunId, is_user};
 use crate::shard::context::NO_REPLY;
 use crate::shard::originate::{self, OriginateRequest};
 use crate::shard::orphan_dialogs::OrphanDialogs;
@@ -21,7 +22,7 @@ use callring_app::Signal;
 use callring_app::internal_dialog::is_internal;
 use callring_base::error::SignalError;
 use callring_base::flow::Flow;
-use callring_base::ids::{Ballot, CallId, MemberId, SHARED};
+use callring_base::ids::{Ballot, CallId, SHARED};
 use callring_base::reason::Reason;
 use callring_base::task::{TaskOutcome, TaskRun};
 use callring_base::time::{Duration, Instant};
@@ -47,8 +48,12 @@ impl Shard {
             }
             Effect::Release { key, output, held } => self.release(key, output, held, now),
             Effect::Drop { key, output } => {
-                let what = output.description().to_owned();
-                self.cx.trace_step(key, Step::Dropped { what });
+                self.cx.trace_step(
+                    key,
+                    Step::Dropped {
+                        what: output.description().to_owned(),
+                    },
+                );
             }
             Effect::Deliver { key, message } => self.on_deliver(key, message, now),
             Effect::Activated { key, .. } if is_user(key) => {
@@ -70,7 +75,14 @@ impl Shard {
                 cseq_floor,
                 asked,
                 taken_from,
-            } => self.on_activated(key, &record, (cseq_floor, asked, taken_from), now),
+            } => {
+                let takeover = Takeover {
+                    cseq_floor,
+                    requested_at: asked,
+                    previous_owner: taken_from,
+                };
+                self.on_activated(key, &record, takeover, now);
+            }
             // The reconciliation of the whole record covers its legs.
             Effect::Outbid { former, .. } if self.discarded.contains(&former) => {}
             Effect::Outbid { former, ballot } => {
@@ -117,22 +129,17 @@ impl Shard {
     }
 
     /// Starts a call that this member is to originate, or takes a running one over.
-    fn on_activated(
-        &mut self,
-        key: CallId,
-        record: &Record,
-        takeover: (u32, Option<Instant>, Option<MemberId>),
-        now: Instant,
-    ) {
+    fn on_activated(&mut self, key: CallId, record: &Record, takeover: Takeover, now: Instant) {
         self.discarded.on_activated(&mut self.cx, key, now);
         match OriginateRequest::read(&record.bare_state()) {
             Some(order) => {
                 if let Some(call) = order.create_call(&self.cx, key, now) {
-                    self.calls().start(key, call, Some(order.says), now);
+                    self.calls().start(key, call, Some(order.payload), now);
                 }
             }
             None => self.calls().take_over(key, record, takeover, now),
         }
+
         // A state that this member gave up earlier must be compared before other members report
         // its legs as superseded (PROTOCOL.md rule 22).
         let hint = owner_hint(self.cx.node.me().node);
@@ -145,6 +152,7 @@ impl Shard {
         if record.end == Ending::ByTime {
             self.calls.ended.remove(record.key);
         }
+
         let discarded = DiscardedRecord {
             is_delivering_cdr: self.cdrs.is_delivering(record.key),
             record,
@@ -170,9 +178,10 @@ impl Shard {
         }
     }
 
-    fn confirm_discarded(&mut self, requester @ (member, _, ask): Requester, now: Instant) {
-        if member.node == self.cx.node.me().node {
-            self.discarded.on_reply(&mut self.cx, ask, now);
+    fn confirm_discarded(&mut self, requester: Requester, now: Instant) {
+        if requester.member.node == self.cx.node.me().node {
+            self.discarded
+                .on_reply(&mut self.cx, requester.request_id, now);
         } else {
             self.requests.reply(&mut self.cx, requester, None);
         }
@@ -184,6 +193,7 @@ impl Shard {
             let step = released_step(&self.cx.cluster, &self.cx.node.view, key, &output, held);
             self.cx.trace_step(key, step);
         }
+
         match output {
             GatedOutput::Sip(leg, outgoing) => self.calls().release(key, leg, outgoing, now),
             GatedOutput::Task(number) => match self.duties.schedules.find(key) {
@@ -210,14 +220,14 @@ impl Shard {
     pub(super) fn on_task_done(
         &mut self,
         key: CallId,
-        run: (u32, u32),
+        run: RunId,
         outcome: TaskOutcome,
         now: Instant,
     ) {
         if let Some(task) = self.duties.schedules.find(key) {
             return task.on_end(&mut self.cx, run, outcome.as_ref().err(), now);
         }
-        let (number, _) = run;
+
         if key == CDR_TASKS {
             self.cdrs.on_task_done(&mut self.cx, run, outcome, now);
         } else if key == PORT_CHECKS {
@@ -227,15 +237,18 @@ impl Shard {
             }
         } else if key == DIRECTORY {
             let directory = self.cx.auth.directory.as_mut();
-            let result = directory.and_then(|one| one.on_response(number, outcome));
-            let (request, invalid) = result.unzip();
-            if let Some(error) = invalid.flatten() {
+            let result = directory.and_then(|directory| directory.on_response(run.number, outcome));
+            let Some(finished) = result else {
+                return;
+            };
+
+            if let Some(error) = finished.invalid {
                 self.cx.trace_step(key, Step::InvalidResponse { error });
             }
-            self.redeliver(Vec::from_iter(request), now);
+            self.redeliver(vec![finished.request], now);
         } else if is_user(key) {
             self.registrar
-                .on_task_done(&mut self.cx, (key, number), &outcome, now);
+                .on_task_done(&mut self.cx, key, run.number, &outcome, now);
         } else {
             self.calls().on_task_done(key, run, outcome, now);
         }
@@ -244,16 +257,24 @@ impl Shard {
     /// Starts a call's operation on a shared record.
     pub(super) fn start_shared_op(&mut self, run: &TaskRun, now: Instant) {
         if let Err(error) = self.shared_ops.begin(&mut self.cx, run, now) {
-            self.on_task_done(run.key, (run.number, run.epoch), Err(error), now);
+            let id = RunId {
+                number: run.number,
+                epoch: run.epoch,
+            };
+            self.on_task_done(run.key, id, Err(error), now);
         }
     }
 
     /// Handles a request at its shared record, or a response at its call.
     fn on_shared(&mut self, key: CallId, message: SharedMessage, now: Instant) {
         match message {
-            SharedMessage::Answer(run @ (_, number, epoch), outcome) => {
+            SharedMessage::Answer(run, outcome) => {
                 self.shared_ops.finish(run);
-                self.on_task_done(key, (number, epoch), outcome, now);
+                let id = RunId {
+                    number: run.number,
+                    epoch: run.epoch,
+                };
+                self.on_task_done(key, id, outcome, now);
             }
             _ if key.kind() != Some(SHARED) => {}
             SharedMessage::Get(run) => shared_record::serve(&mut self.cx, key, run, None, now),
@@ -265,10 +286,12 @@ impl Shard {
 
     /// Responds to the caller of a call whose owner has failed, or that this member has given up.
     fn on_setup_failed(&mut self, key: CallId, fallback: &[u8]) {
-        let call = self.calls.get(key);
-        match call.and_then(|call| Some((call.pending_setup.as_deref()?, call.has_responded))) {
-            Some(held) => incoming_call::reject_held(&mut self.cx, key, held, fallback),
-            None => incoming_call::send_fallback(&mut self.cx, key, fallback),
+        if let Some(call) = self.calls.get(key)
+            && let Some(setup) = &call.pending_setup
+        {
+            incoming_call::reject_held(&mut self.cx, key, setup, call.has_responded, fallback);
+        } else {
+            incoming_call::send_fallback(&mut self.cx, key, fallback);
         }
     }
 
@@ -287,6 +310,7 @@ impl Shard {
         if self.calls.contains(key) && !self.cx.cluster.is_active(key) {
             return self.cx.cluster.route(key, None, message, now);
         }
+
         match message {
             RelayPayload::Sip { flow, bytes } => {
                 let Ok(message) = Message::parse(bytes) else {
@@ -294,7 +318,7 @@ impl Shard {
                 };
                 if key.is_name() {
                     self.registrar
-                        .on_sip(&mut self.cx, key, (&message, &flow), now);
+                        .on_sip(&mut self.cx, key, &message, &flow, now);
                 } else if self.calls.contains(key) {
                     self.cx.input_wait = self.cx.cluster.delivery_wait(now);
                     self.deliver(key, message, &flow, now);
@@ -313,13 +337,20 @@ impl Shard {
                 shard,
                 ask,
                 body,
-            } => self.on_signal(key, (asker, shard, ask), body, now),
+            } => {
+                let requester = Requester {
+                    member: asker,
+                    shard,
+                    request_id: ask,
+                };
+                self.on_signal(key, requester, body, now);
+            }
         }
     }
 
     /// Handles a signal that has reached its call or named record.
     fn on_signal(&mut self, key: CallId, requester: Requester, body: Bytes, now: Instant) {
-        let (.., request_id) = requester;
+        let request_id = requester.request_id;
         let result = if is_user(key) {
             self.registrar.on_request(&mut self.cx, key, &body, now)
         } else if is_subscription(key) {
@@ -343,13 +374,15 @@ impl Shard {
         } else if request_id == NO_REPLY {
             self.calls().on_signal(key, body, now)
         } else {
-            let result = self.calls().on_awaited_signal(key, (requester, body), now);
+            let result = self.calls().on_awaited_signal(key, requester, body, now);
             self.cx.cluster.note_input(key, now);
             match result {
-                Ok(true) => return,
-                result => result.map(drop),
+                Ok(SignalAck::Gated) => return,
+                Ok(SignalAck::Immediate) => Ok(()),
+                Err(error) => Err(error),
             }
         };
+
         let refusal = result.err().map(|error| error.to_string());
         if is_user(key) && request_id != NO_REPLY {
             // Hold the response until the removal is replicated, or a successor could restore the
@@ -402,8 +435,16 @@ impl Shard {
                 shard,
                 ask,
                 ref body,
-            } => ((asker, shard, ask), body),
+            } => (
+                Requester {
+                    member: asker,
+                    shard,
+                    request_id: ask,
+                },
+                body,
+            ),
         };
+
         if DiscardedRecord::read(body).is_some() {
             // The call has ended everywhere, unless this member is cut off.
             if !cut_off {
@@ -423,6 +464,7 @@ impl Shard {
             let refusal = Some(error.to_string());
             return self.requests.reply(&mut self.cx, requester, refusal);
         }
+
         tracing::debug!(?key, "signal for an unknown call");
         let refusal = Some(SignalError::NoCall.to_string());
         self.requests.reply(&mut self.cx, requester, refusal);
@@ -439,10 +481,12 @@ impl Shard {
     pub(super) fn may_have_rival_leg(
         &self,
         key: CallId,
-        (message, flow): (&Message, &Flow),
+        message: &Message,
+        flow: &Flow,
         now: Instant,
     ) -> bool {
-        let (cluster, hint) = (&self.cx.cluster, self.owner_hint(message));
+        let cluster = &self.cx.cluster;
+        let hint = self.owner_hint(message);
         // The ingress has reported its state ahead of the message.
         let reported = [self.cx.node.me().node, flow.ingress];
         let is_reported = reported.iter().any(|node| hint == Some(owner_hint(*node)));
@@ -468,25 +512,29 @@ impl Shard {
         if self.calls.ended.contains(key) {
             return self.ingress().on_ended_call(key, &message, &flow, now);
         }
+
         if starts_call(&message, &flow) {
             let route = self.ingress().replace_lost_call(key, flow, message, now);
             return self.dispatch(route, now);
         }
+
         if cut_off || self.may_run_unseen(key, &message) {
             self.cx.stats.rejected.count("cut_off");
             // A node that is plugged in again can get the virtual IP before its links are back. It
             // can then forward the retransmission (PROTOCOL.md rule 39).
             if message.is_request() && !self.cx.cluster.is_out_of_service() {
-                let mut admission = self.cx.admission();
-                admission.report_rejection(&message, &flow, 503, Reason::NoMember);
+                self.cx
+                    .admission()
+                    .report_rejection(&message, &flow, 503, Reason::NoMember);
                 // RFC 3263 4.3: the UA may try another member, and the dialog survives.
                 self.cx.sender().respond_unavailable(&message, &flow);
             }
         } else if message.is_request() {
             self.cx.stats.rejected.count("no_call");
             self.cx.sources.charge_lookup(&flow);
-            let mut admission = self.cx.admission();
-            admission.report_rejection(&message, &flow, 481, Reason::UnknownDialog);
+            self.cx
+                .admission()
+                .report_rejection(&message, &flow, 481, Reason::UnknownDialog);
             self.cx.sender().respond(&message, &flow, 481);
         } else {
             let cx = &mut self.cx;

@@ -2,7 +2,7 @@
 
 use super::Shard;
 use crate::io::{ControlRequest, ControlResponse, Coverage};
-use crate::shard::common::{GatedOutput, key_of_user};
+use crate::shard::common::{GatedOutput, Trigger, key_of_user};
 use crate::shard::context::NO_REPLY;
 use crate::shard::inspect::{self, Inspector, ScanResult};
 use crate::shard::originate;
@@ -23,7 +23,7 @@ fn is_internal(id: u64, body: &[u8]) -> bool {
         || (id != NO_REPLY
             && [RelayPayload::SHARED, RelayPayload::CREATE]
                 .iter()
-                .any(|one| body.starts_with(one)))
+                .any(|prefix| body.starts_with(prefix)))
 }
 
 impl Shard {
@@ -35,21 +35,21 @@ impl Shard {
                 return self.advance_scans(now);
             }
             ControlRequest::Calls(filter) => {
-                let call_id = filter.call_id.as_ref();
-                let at = call_id.map(|id| self.cx.ids.position(id));
-                self.scans.search(id, *filter, at, now);
+                let position = filter.call_id.as_ref().map(|id| self.cx.ids.position(id));
+                self.scans.search(id, *filter, position, now);
                 return self.advance_scans(now);
             }
             ControlRequest::Users(filter) => {
                 // The key of a subscription, or of a user at a server, needs more than the address.
                 let is_direct =
                     !filter.subscriptions && self.cx.apps.proxying(&Method::Register).is_none();
-                let full = filter
-                    .user
-                    .as_ref()
-                    .filter(|user| is_direct && user.contains('@'));
-                let at = full.map(|user| key_of_user(&self.cx.ids.sealer, user).position);
-                self.scans.search_users(id, *filter, at, now);
+                let position = match &filter.user {
+                    Some(user) if is_direct && user.contains('@') => {
+                        Some(key_of_user(&self.cx.ids.sealer, user).position)
+                    }
+                    _ => None,
+                };
+                self.scans.search_users(id, *filter, position, now);
                 return self.advance_scans(now);
             }
             ControlRequest::Sources(max) => {
@@ -61,7 +61,8 @@ impl Shard {
             }
             ControlRequest::Coverage(nodes) => ControlResponse::Coverage(self.coverage(nodes, now)),
             ControlRequest::Call(key) => {
-                let (cx, calls) = (&self.cx, &self.calls);
+                let cx = &self.cx;
+                let calls = &self.calls;
                 let inspector = Inspector { cx, calls };
                 ControlResponse::Call(inspector.detail(key, now).map(Box::new))
             }
@@ -77,7 +78,7 @@ impl Shard {
             }
             ControlRequest::Signal { key, body } => {
                 let trunks = &mut self.duties.trunks;
-                match trunks.on_signal(&mut self.cx, (key, &body), now) {
+                match trunks.on_signal(&mut self.cx, key, &body, now) {
                     Some(result) => ControlResponse::Signal(result),
                     None => match self.send_signal(id, key, body, now) {
                         Ok(()) => return,
@@ -92,25 +93,24 @@ impl Shard {
                         self.calls().start(key, call, None, now);
                         // The response is held for the same replication as the INVITE.
                         let response = GatedOutput::Originated(id);
-                        response.submit(&mut self.cx.cluster, key, false, now);
+                        response.submit(&mut self.cx.cluster, key, Trigger::Input, now);
                         return;
                     }
                     Err(error) => ControlResponse::Begun(Err(error)),
                 }
             }
         };
+
         self.cx.outbox.answer(id, response);
     }
 
     fn coverage(&mut self, mut nodes: Vec<NodeId>, now: Instant) -> Coverage {
         // A shard without records sends no heartbeats, and would not notice a failure.
-        let (cluster, key) = (
-            &mut self.cx.cluster,
-            CallId {
-                position: 0,
-                nonce: 0,
-            },
-        );
+        let cluster = &mut self.cx.cluster;
+        let key = CallId {
+            position: 0,
+            nonce: 0,
+        };
         for node in &nodes {
             cluster.ping(*node, key, now);
         }
@@ -136,9 +136,11 @@ impl Shard {
             }
             body = body.slice_ref(rest);
         }
+
         if is_internal(id, &body) {
             return Err(SignalError::Refused(SignalRejection::Forbidden));
         }
+
         if id != NO_REPLY {
             self.requests.wait_for(id, PendingOp::Signal(key), now);
         }
@@ -148,20 +150,23 @@ impl Shard {
 
     /// Advances the running scans, and responds to those that have finished.
     pub(super) fn advance_scans(&mut self, now: Instant) {
-        let (cx, calls) = (&self.cx, &self.calls);
+        let cx = &self.cx;
+        let calls = &self.calls;
         for found in self.scans.advance(&Inspector { cx, calls }, now) {
             match found {
                 ScanResult::Totals(requesters, totals) => {
                     let connections = self.connections.remaining();
                     let mut summary = inspect::summary(
                         &self.cx,
-                        (&self.duties, &self.cdrs),
+                        &self.duties,
+                        &self.cdrs,
                         &totals,
                         connections,
                         now,
                     );
                     summary.subscriptions = self.subscriptions.len() as u64;
                     summary.missing_registrations = self.registrar.spares.missing(&self.cx.peers);
+
                     for id in requesters {
                         let response = ControlResponse::Summary(Box::new(summary.clone()));
                         self.cx.outbox.answer(id, response);

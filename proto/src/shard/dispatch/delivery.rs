@@ -2,6 +2,7 @@
 
 use super::Shard;
 use crate::shard::call_runner::note_overload;
+use crate::shard::common::Trigger;
 use crate::shard::orphan_dialogs::OrphanDialogs;
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
@@ -20,6 +21,7 @@ impl Shard {
         if request.to_tag().is_none() && is_internal(flow) {
             return false;
         }
+
         let is_known = |sip: &SipCall| {
             let mut legs = sip.legs().map(|(_, leg)| leg);
             let has_call_id = |leg: &Leg| leg.dialog().call_id == request.call_id();
@@ -30,9 +32,10 @@ impl Shard {
             let dialog = dialog_hash(request.call_id(), request.from_tag().unwrap_or_default());
             sip.dialog_hashes().any(|hash| hash == dialog)
         };
+
         let call = self.calls.get(key);
         call.is_some_and(|call| !is_known(&call.sip) && !call.sip.has_transaction(request))
-            && self.may_have_rival_leg(key, (request, flow), now)
+            && self.may_have_rival_leg(key, request, flow, now)
     }
 
     /// Returns whether an ACK may belong to the fallback response of an arbiter on the other side
@@ -66,6 +69,7 @@ impl Shard {
                 && !leg.is_cancelled()
                 && self.cx.flows(key).node_scoped_flow(leg.dialog()).is_some()
         };
+
         response.status() == Some(487)
             && self.calls.get(key).is_some_and(|call| {
                 call.sip.find(is_replaced).is_some()
@@ -81,7 +85,8 @@ impl Shard {
     fn deliver_response(
         &mut self,
         key: CallId,
-        (response, flow): (&Message, &Flow),
+        response: &Message,
+        flow: &Flow,
         now: Instant,
     ) -> bool {
         let Some(call) = self.calls.get(key) else {
@@ -90,17 +95,20 @@ impl Shard {
         if self.may_be_cancelled_elsewhere(key, response, now) {
             return false;
         }
+
         if response.status() == Some(503) {
             note_overload(&mut self.cx, &call.sip, response, now);
         }
+
         let leg = call
             .sip
             .legs()
-            .find(|(_, leg)| leg.matches_response(response));
-        let leg = leg.map(|(_, leg)| leg);
+            .map(|(_, leg)| leg)
+            .find(|leg| leg.matches_response(response));
         // The response to a refresh changes nothing that another owner would have to keep.
         let is_served = leg.is_some_and(|leg| !leg.is_refreshing());
         let is_stray = leg.is_none();
+
         // A member in a minority leaves the dialog to the owner that has overtaken it.
         let cluster = &self.cx.cluster;
         let may_have_rival =
@@ -109,8 +117,9 @@ impl Shard {
             && (may_have_rival || dialog.local_seq > response.cseq_number())
         {
             self.orphans
-                .repeat_rejected_bye(&mut self.cx, key, (dialog, response), now);
+                .repeat_rejected_bye(&mut self.cx, key, dialog, response, now);
         }
+
         let has_bye = call.sip.legs().any(|(_, leg)| {
             let dialog = leg.dialog();
             matches!(leg.ended(), Some(EndCause::OwnBye | EndCause::PeerBye))
@@ -120,7 +129,8 @@ impl Shard {
         // Once the caller has hung up, no state of the call keeps a leg.
         let has_caller_left =
             call.lingering.is_none() && call.sip.first().ended() == Some(EndCause::PeerBye);
-        match self.calls().on_response(key, (response, flow), now) {
+
+        match self.calls().on_response(key, response, flow, now) {
             // It answers the re-INVITE of a discarded state (PROTOCOL.md rule 22).
             ResponseDisposition::Taken if is_stray => {
                 OrphanDialogs::ack(&mut self.cx, key, flow, response);
@@ -137,7 +147,7 @@ impl Shard {
                     && !has_caller_left
                     && (self.cx.cluster.is_in_minority()
                         || self.cx.cluster.is_in_grace_period()
-                        || self.may_have_rival_leg(key, (response, flow), now)) => {}
+                        || self.may_have_rival_leg(key, response, flow, now)) => {}
             ResponseDisposition::Unwanted => {
                 self.orphans
                     .ack_and_bye(&mut self.cx, key, flow, response, now);
@@ -152,9 +162,10 @@ impl Shard {
         if self.pins.on_message(key, &message, flow) || !self.calls().resume(key, now) {
             return;
         }
+
         let needs_offers = self.may_ack_fallback(key, &message, now);
         let is_served = if !message.is_request() {
-            self.deliver_response(key, (&message, flow), now)
+            self.deliver_response(key, &message, flow, now)
         } else if !flow.is_stream() && self.has_ended_unseen(key, &message) {
             return; // The UA retransmits, and the call's next owner will respond.
         } else if self.is_foreign_leg(key, &message, flow, now) {
@@ -164,7 +175,8 @@ impl Shard {
         } else {
             return;
         };
-        self.calls().drive(key, false, now);
+
+        self.calls().drive(key, Trigger::Input, now);
         if needs_offers {
             self.calls().renegotiate(key, now);
         }

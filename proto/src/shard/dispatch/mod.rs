@@ -10,6 +10,7 @@ mod delivery;
 mod record_kinds;
 pub(super) mod test_probe;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use super::auth::PinProbes;
 use super::calls::task_right::TaskRight;
 use super::calls::{CallTable, CallsHandler, NodeCounts, TargetRefreshes};
 use super::cdr_queue::CdrQueue;
-use super::common::{earliest, forward};
+use super::common::{RunId, earliest, forward};
 use super::config::ShardConfig;
 use super::connections::{ClosedConnection, ConnectionTable, Redelivery};
 use super::context::ShardContext;
@@ -41,7 +42,7 @@ use super::subscriptions::Subscriptions;
 use super::transport::{DnsRequester, DnsResult, UNSPECIFIED};
 use crate::io::{FlowEnd, Input, Output};
 use callring_app::internal_dialog::is_internal;
-use callring_app::{Apps, PeerRules, Source, shared_record};
+use callring_app::{Apps, Source, shared_record};
 use callring_base::flow::Flow;
 use callring_base::ids::{CallId, MemberId};
 use callring_base::map::KeyedState;
@@ -86,8 +87,9 @@ pub struct Shard {
 
 impl fmt::Debug for Shard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (shard, me) = (self.cx.node.shard, self.cx.node.me());
-        let [calls, ..] = self.calls.sizes();
+        let shard = self.cx.node.shard;
+        let me = self.cx.node.me();
+        let calls = self.calls.sizes().calls;
         write!(f, "Shard {shard} of {me:?}, {calls} calls")
     }
 }
@@ -100,13 +102,16 @@ impl Shard {
         let mut rng = rng::from_seed(config.seed);
         let hasher = KeyedState::new(rng.next_u64(), rng.next_u64());
 
-        let startup = StartupHold(config.joined_by);
+        let startup = StartupHold {
+            until: config.joined_by,
+        };
         let connections = ConnectionTable::new(hasher, config.move_rate);
         let node_counts = NodeCounts::new(&config.apps, config.shard, config.shards);
         let calls = CallTable::new(hasher, &config.sealer, node_counts);
         let cx = ShardContext::new(config, &AllKinds, hasher, rng);
+
         Self {
-            duties: Duties::new(&cx, startup.0),
+            duties: Duties::new(&cx, startup.until),
             peer_resolver: PeerResolver::new(&cx.peers),
             cx,
             calls,
@@ -193,35 +198,45 @@ impl Shard {
     /// periodic tasks and registrar. Existing calls are unaffected, because they refer to their
     /// application and peers only by name.
     pub fn renew(&mut self, apps: Apps, now: Instant) {
-        let account = |apps: &Apps, rules: PeerRules| {
-            let source = Source {
-                peer: Some(&rules.name),
-                ..Source::from(UNSPECIFIED.ip())
-            };
-            let login = apps.login(source);
-            let connection = (rules.addresses, rules.names, rules.identity, rules.single);
-            (rules.name, rules.register, login, connection)
-        };
+        // A trunk keeps its registration if nothing that it depends on has changed.
         let accounts = |apps: &Apps| -> Vec<_> {
-            let peers = apps.peers().into_iter();
-            peers.map(|rules| account(apps, rules)).collect()
+            apps.peers()
+                .into_iter()
+                .map(|rules| {
+                    let source = Source {
+                        peer: Some(&rules.name),
+                        ..Source::from(UNSPECIFIED.ip())
+                    };
+                    let login = apps.login(source);
+                    let connection = (rules.addresses, rules.names, rules.identity, rules.single);
+                    (rules.name, (rules.register, login, connection))
+                })
+                .collect()
         };
-        let (before, after) = (accounts(&self.cx.apps), accounts(&apps));
-        let indexes = after.iter().enumerate().map(|(at, one)| (&one.0, at));
-        let indexes = std::collections::BTreeMap::from_iter(indexes.rev());
-        let new_index = |old: usize| {
-            let account = before.get(old)?;
-            indexes
-                .get(&account.0)
+        let before = accounts(&self.cx.apps);
+        let after = accounts(&apps);
+        // Of several peers with one name, the first counts.
+        let index_by_name: BTreeMap<_, _> = after
+            .iter()
+            .enumerate()
+            .rev()
+            .map(|(index, (name, _))| (name, index))
+            .collect();
+        let new_index = |old_index: usize| {
+            let account @ (name, _) = before.get(old_index)?;
+            index_by_name
+                .get(name)
                 .copied()
-                .filter(|at| after[*at] == *account)
+                .filter(|index| after[*index] == *account)
         };
+
         let node_counts = NodeCounts::new(&apps, self.cx.node.shard, self.cx.node.shards);
         self.calls.set_node_counts(node_counts);
         self.cx.peers.renew(apps.peers(), now);
         self.on_peers_changed(now);
         self.cx.cluster.require_majority(apps.needs_majority());
         self.cx.apps = apps;
+
         self.cdrs.reload(&mut self.cx, now);
         self.cx.transport.update_single_peers(&self.cx.peers);
         self.peer_resolver.reload(&self.cx.peers);
@@ -276,11 +291,14 @@ impl Shard {
     #[doc(hidden)]
     #[must_use]
     pub fn keep_alives(&self) -> (Vec<Output>, Duration) {
-        let frames = self.cx.cluster.keep_alives();
-        let frames = frames.filter_map(|(to, address, frame)| {
-            let bytes = wire::encode(address, &frame, wire::VERSION_MIN)?;
-            Some(Output::Frame { to, bytes })
-        });
+        let frames = self
+            .cx
+            .cluster
+            .keep_alives()
+            .filter_map(|(to, address, frame)| {
+                let bytes = wire::encode(address, &frame, wire::VERSION_MIN)?;
+                Some(Output::Frame { to, bytes })
+            });
         (frames.collect(), self.cx.policy.silence / 4)
     }
 
@@ -339,9 +357,17 @@ impl Shard {
     pub fn traced(&self, flow: &Flow, bytes: &Bytes) -> Option<CallId> {
         let mut message = Message::parse(bytes.clone());
         super::ingress::repair_received(&mut bytes.clone(), &mut message);
-        let message = message.or_else(|bad| bad.partial.map(|parsed| *parsed).ok_or(()));
-        let (known, sealer) = ((&self.cx.apps, &self.cx.peers), &self.cx.ids.sealer);
-        self.cx.tracer.traced(known, sealer, &message.ok()?, flow)
+        let message = match message {
+            Ok(message) => message,
+            Err(malformed) => *malformed.partial?,
+        };
+        self.cx.tracer.traced(
+            &self.cx.apps,
+            &self.cx.peers,
+            &self.cx.ids.sealer,
+            &message,
+            flow,
+        )
     }
 
     /// Returns whether some source is currently being throttled.
@@ -417,7 +443,7 @@ impl Shard {
                 number,
                 epoch,
                 outcome,
-            } => self.on_task_done(key, (number, epoch), outcome, now),
+            } => self.on_task_done(key, RunId { number, epoch }, outcome, now),
             Input::Resolved { question, reply } => {
                 self.cx.dns.on_reply(&question, reply, now);
             }
@@ -438,6 +464,7 @@ impl Shard {
         if self.peer_resolver.on_timeout(&mut self.cx, now) {
             self.apply_peer_addresses(now);
         }
+
         self.calls.begin_poll(now);
         // The remainder stays due, and is processed after the inputs that have arrived meanwhile.
         for _ in 0..DUE_MAX {
@@ -447,12 +474,14 @@ impl Shard {
             self.calls().on_deadline(key, now);
         }
         self.calls.ended.expire(now);
+
         self.register_queue.serve(&mut self.cx, now);
         self.calls().on_refresh_timeout(now);
         self.calls().monitor_servers(now);
         self.calls
             .abandoned
             .on_timeout(&mut self.cx, &mut self.orphans, now);
+
         let mut messages = self.connections.take_due(now);
         if self.is_cut_off() || self.cx.cluster.has_returned_alone() {
             // PROTOCOL.md rule 39: their senders may have repeated them at another member.
@@ -463,9 +492,11 @@ impl Shard {
         messages.extend(self.pins.on_timeout(&mut self.cx.sender(), now));
         messages.extend(self.subscriptions.on_timeout(&mut self.cx, now));
         self.redeliver(messages, now);
+
         for closed in self.connections.close_due(now) {
             self.close(closed, now);
         }
+
         self.registrar.on_timeout(&mut self.cx, now);
         self.shared_ops.on_timeout(&mut self.cx, now);
         self.orphans.on_timeout(&mut self.cx, now);
@@ -498,6 +529,7 @@ impl Shard {
                 None => {}
                 output => return output,
             }
+
             if let Some((requester, found)) = self.cx.dns.poll_result() {
                 self.on_resolved(requester, found, now);
                 continue;
@@ -506,11 +538,13 @@ impl Shard {
                 self.calls().on_cdr_confirmed(key, pending, now);
                 continue;
             }
+
             // This precedes the effects, so that the record is routed before any message is.
             if let Some((record, winner)) = self.cx.cluster.poll_discarded() {
                 self.on_discarded(record, winner, now);
                 continue;
             }
+
             match self.cx.cluster.poll_effect(now) {
                 Some(effect) => self.on_effect(effect, now),
                 None if self.cx.cluster.poll_contact_probe(now) => {
@@ -558,7 +592,11 @@ impl Shard {
             self.orphans.next_deadline(),
             self.probes.next_deadline(),
             self.discarded.next_deadline(),
-            self.duties.next_deadline().filter(|_| !self.is_cut_off()),
+            if self.is_cut_off() {
+                None
+            } else {
+                self.duties.next_deadline()
+            },
             self.peer_resolver.next_deadline(),
             self.cx.peers.next_deadline(),
             self.scans.next_deadline(),
@@ -573,6 +611,7 @@ impl Shard {
         if parsed.is_err() {
             super::ingress::repair_received(&mut bytes, &mut parsed);
         }
+
         // A message from another shard's connection has already been sequenced there.
         if self.cx.node.holds_connection(&flow)
             && let Ok(message) = &parsed
@@ -582,36 +621,40 @@ impl Shard {
         {
             return;
         }
-        let route = self.ingress().on_sip(flow, (bytes, parsed), now);
+
+        let route = self.ingress().on_sip(flow, bytes, parsed, now);
         self.dispatch(route, now);
     }
 
-    fn on_ended(&mut self, flow: &Flow, why: FlowEnd, now: Instant) {
-        if why == FlowEnd::Moved {
+    fn on_ended(&mut self, flow: &Flow, cause: FlowEnd, now: Instant) {
+        if cause == FlowEnd::Moved {
             self.cx.sender().request_reset(flow, None);
         }
-        if flow.is_ours() && (why != FlowEnd::Ours || self.is_cut_off()) {
+
+        if flow.is_ours() && (cause != FlowEnd::Ours || self.is_cut_off()) {
             self.duties.trunks.on_lost(flow, now);
             // Another shard may have registered over it. Forwarded notifications stop there.
             if self.cx.node.holds_connection(flow) {
                 let ended = || Input::Ended {
                     flow: flow.clone(),
-                    why,
+                    why: cause,
                 };
                 self.cx.outbox.broadcast(&self.cx.node, ended);
             }
         }
+
         if self.cx.cluster.may_be_deserted() {
             // A report would make this member claim the call. Owners find out when they next send.
-            self.connections.on_closed(&mut self.cx, flow, why);
+            self.connections.on_closed(&mut self.cx, flow, cause);
             return;
         }
-        if let Some(gone) = flow.id() {
-            for user in self.connections.take_users(gone) {
-                report_connection_lost(&mut self.cx, user, gone, now);
+
+        if let Some(flow_id) = flow.id() {
+            for user in self.connections.take_users(flow_id) {
+                report_connection_lost(&mut self.cx, user, flow_id, now);
             }
         }
-        for (call, unsent) in self.connections.on_closed(&mut self.cx, flow, why) {
+        for (call, unsent) in self.connections.on_closed(&mut self.cx, flow, cause) {
             self.cx.report_flow_lost(call, flow, unsent, now);
         }
     }
@@ -620,7 +663,7 @@ impl Shard {
     fn redeliver(&mut self, messages: Vec<Redelivery>, now: Instant) {
         for (flow, bytes) in messages {
             let parsed = Message::parse(bytes.clone());
-            let route = self.ingress().on_sip(flow, (bytes, parsed), now);
+            let route = self.ingress().on_sip(flow, bytes, parsed, now);
             self.dispatch(route, now);
         }
     }
@@ -632,11 +675,13 @@ impl Shard {
         if shard != self.cx.node.shard {
             return Some(forward(shard, Input::Leaving { flow, bytes }));
         }
+
         if bytes.is_empty() && !flow.is_ours() {
-            let left = self.connections.close_if_abandoned(&flow)?;
-            self.close(left, now);
+            let closed = self.connections.close_if_abandoned(&flow)?;
+            self.close(closed, now);
             return None;
         }
+
         let outcome = self.connections.on_send(&mut self.cx, &flow, &bytes, now);
         self.redeliver(outcome.redeliver, now);
         if let Some((call, unsent)) = outcome.lost {
@@ -645,12 +690,15 @@ impl Shard {
         outcome.written.then_some(Output::Sip { flow, bytes })
     }
 
-    fn close(&mut self, (flow, calls): ClosedConnection, now: Instant) {
+    fn close(&mut self, closed: ClosedConnection, now: Instant) {
+        let (flow, calls) = closed;
         for (call, unsent) in calls {
             self.cx.report_flow_lost(call, &flow, unsent, now);
         }
-        let quietly = true;
-        self.cx.outbox.push(Output::Close { flow, quietly });
+        self.cx.outbox.push(Output::Close {
+            flow,
+            quietly: true,
+        });
     }
 
     // ---- dispatch ----
@@ -660,8 +708,9 @@ impl Shard {
         match route {
             None => {}
             Some(IngressRoute::Call(key, message, flow)) => self.deliver(key, message, &flow, now),
-            Some(IngressRoute::Peer(name, response)) => {
-                self.duties.on_response(&mut self.cx, name, &response, now);
+            Some(IngressRoute::Peer(position, response)) => {
+                self.duties
+                    .on_response(&mut self.cx, position, &response, now);
             }
             Some(IngressRoute::NewCall(initial)) => {
                 let created = incoming_call::create(&mut self.cx, &self.calls, initial, now);
@@ -684,7 +733,7 @@ impl Shard {
             DnsRequester::Leg(key, leg) => self.calls().on_target_resolved(key, leg, found, now),
             DnsRequester::NextHop(key, leg, hop) => {
                 self.calls()
-                    .on_next_hop_resolved(key, (leg, &hop), found, now);
+                    .on_next_hop_resolved(key, leg, &hop, found, now);
             }
             DnsRequester::Peers(index) => {
                 let resolver = &mut self.peer_resolver;

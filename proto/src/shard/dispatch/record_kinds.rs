@@ -27,12 +27,15 @@ impl NamedRecordMerge for AllKinds {
     fn join(&self, kind: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
         rules_for(kind).join(kind, one, other)
     }
+
     fn has_all(&self, kind: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
         rules_for(kind).has_all(kind, one, other)
     }
+
     fn inherit(&self, kind: u8, state: AgedState<'_>) -> Bytes {
         rules_for(kind).inherit(kind, state)
     }
+
     fn lasts_ms(&self, kind: u8, state: &[u8]) -> u32 {
         rules_for(kind).lasts_ms(kind, state)
     }

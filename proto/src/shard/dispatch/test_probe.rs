@@ -45,7 +45,8 @@ impl Shard {
     /// Returns the local record of `key`, decoded.
     #[must_use]
     pub fn probe(&self, key: CallId) -> Option<Probe> {
-        Some(self.probe_dialog(key, |_| true)?.0)
+        let (probe, _) = self.probe_dialog(key, |_| true)?;
+        Some(probe)
     }
 
     /// Like [`Shard::probe`], for the dialog with this Call-ID and, if one is given, this remote
@@ -66,7 +67,7 @@ impl Shard {
     fn probe_dialog(
         &self,
         key: CallId,
-        wanted: impl Fn(&&Dialog) -> bool,
+        is_wanted: impl Fn(&&Dialog) -> bool,
     ) -> Option<(Probe, bool)> {
         let holding = self.cx.cluster.record_status(key)?;
         let (record, _) = self.cx.cluster.record(key)?;
@@ -80,15 +81,23 @@ impl Shard {
             };
             (probe, dialog.stage == DialogState::Ended)
         };
+
         // A call that no other member could know has no encoded state yet.
         let is_unshared = record.bare_state().is_empty() && self.cx.cluster.is_unreplicated(key);
-        if let Some(call) = self.calls.get(key).filter(|_| is_unshared) {
-            let mut dialogs = call.sip.legs().map(|(_, leg)| leg.dialog());
-            return dialogs.find(wanted).map(probe);
+        if is_unshared && let Some(call) = self.calls.get(key) {
+            return call
+                .sip
+                .legs()
+                .map(|(_, leg)| leg.dialog())
+                .find(is_wanted)
+                .map(probe);
         }
+
         let state = read_state(&record.state).ok()?;
-        let mut dialogs = std::iter::once(state.base.sip.dialog()).chain(state.legs.dialogs());
-        dialogs.find(wanted).map(probe)
+        std::iter::once(state.base.sip.dialog())
+            .chain(state.legs.dialogs())
+            .find(is_wanted)
+            .map(probe)
     }
 
     /// Like [`Shard::probe`], but without decoding the state.
@@ -106,12 +115,12 @@ impl Shard {
     /// Returns the current table sizes.
     #[must_use]
     pub fn residue(&self) -> Residue {
-        let [calls, invites, deadlines, setups] = self.calls.sizes();
+        let sizes = self.calls.sizes();
         Residue {
-            calls,
-            invites,
-            deadlines,
-            setups,
+            calls: sizes.calls,
+            invites: sizes.invites,
+            deadlines: sizes.deadlines,
+            setups: sizes.setups,
             asks: self.requests.len(),
             farewells: self.orphans.len(),
             cluster: self.cx.cluster.table_sizes(),

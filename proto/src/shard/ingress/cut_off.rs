@@ -24,6 +24,7 @@ impl IngressHandler<'_> {
             // It responds to a probe, a ping or a trunk's registration, and changes no call.
             return false;
         }
+
         if locator.is_some() || message.method().may_begin() {
             self.note_contact(message, flow, now);
         }

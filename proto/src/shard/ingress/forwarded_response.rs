@@ -17,11 +17,13 @@ const RESPONSE_MARK: &[u8] = b"\0";
 /// Returns whether there was one.
 pub(super) fn forward(
     cx: &mut ShardContext,
-    (hint, position): (u16, u64),
+    hint: u16,
+    position: u64,
     flow: &Flow,
     response: &Message,
 ) -> bool {
-    let (view, mut is_forwarded) = (&cx.node.view, false);
+    let view = &cx.node.view;
+    let mut is_forwarded = false;
     for member in view.live().map(|info| info.id) {
         if member != view.me && owner_hint(member.node) == hint {
             let submit = Submit {
@@ -52,7 +54,10 @@ mod tests {
                         From: <sip:a>;tag=a\r\nTo: <sip:b>\r\nCall-ID: c\r\n\
                         CSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n";
         let marked = Bytes::from([RESPONSE_MARK, response.as_bytes()].concat());
-        assert_eq!(parse(&marked).and_then(|one| one.status()), Some(200));
+        assert_eq!(
+            parse(&marked).and_then(|response| response.status()),
+            Some(200)
+        );
         assert!(Message::parse(marked).is_err());
     }
 }

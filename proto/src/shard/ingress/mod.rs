@@ -10,8 +10,8 @@ mod proxy;
 
 use bytes::Bytes;
 
-use self::proxy::Proxy;
 pub(crate) use self::proxy::ProxyState;
+use self::proxy::{Arrival, Proxy};
 use super::auth::ConnectionLogins;
 use super::calls::CallTable;
 use super::common::label;
@@ -89,59 +89,54 @@ impl IngressHandler<'_> {
     pub(crate) fn on_sip(
         &mut self,
         flow: Flow,
-        (bytes, parsed): (Bytes, Result<Message, Malformed>),
+        bytes: Bytes,
+        parsed: Result<Message, Malformed>,
         now: Instant,
     ) -> Option<IngressRoute> {
         let message = match parsed {
             Ok(message) => message,
-            Err(bad) => {
-                if let Some(bytes) = stun::binding_response(&bytes, flow.remote) {
-                    self.cx.outbox.push(Output::Sip { flow, bytes });
-                } else if !bad.is_keep_alive() {
-                    self.cx.admission().log_drop("malformed", &flow);
-                    if let Some(request) = bad.partial {
-                        let why = (Reason::InvalidRequest, bad.reason);
-                        let mut admission = self.cx.admission();
-                        admission.trace_rejection(&request, &flow, bad.status, why);
-                        let reason = Some(bad.reason);
-                        self.cx
-                            .sender()
-                            .respond_with(&request, &flow, bad.status, reason, NO_FIELDS);
-                    }
-                }
+            Err(malformed) => {
+                self.on_unparsed(flow, &bytes, malformed);
                 return None;
             }
         };
+
         self.cx.stats.sip_in.count(label(&bytes));
         if self.startup.is_active(self.cx, now) {
             self.cx.stats.rejected.count("joining");
             return None;
         }
+
         if self.cx.cluster.is_aside() && self.refuse_while_aside(&message, &flow, now) {
             return None;
         }
         if self.reject_large_sdp(&message, &flow) {
             return self.end_rejected_dialog(flow, &message, now);
         }
+
         if let Some(accepted) = proxy::as_accepted_notify(&message, &flow) {
             return self.on_response(flow, accepted.bytes().clone(), accepted, now);
         }
         if !message.is_request() {
             return self.on_response(flow, bytes, message, now);
         }
+
         let Some(tag) = message.to_tag() else {
             if is_internal(&flow) {
                 let call = internal_dialog::call_in(message.request_uri())?;
                 let hint = owner_hint(self.cx.node.me().node);
                 return self.on_located(Locator { call, hint }, flow, bytes, message, now);
             }
-            let (cx, logins) = (&*self.cx, self.logins);
-            let asserted =
-                logins.assert_identity(&cx.auth, &cx.ids, &cx.node, &message, &flow, now);
+
+            let cx = &*self.cx;
+            let asserted = self
+                .logins
+                .assert_identity(&cx.auth, &cx.ids, &cx.node, &message, &flow, now);
             let (bytes, request) = match asserted {
                 Some(asserted) => (asserted.bytes().clone(), asserted),
                 None => (bytes, message),
             };
+
             let inbound = InboundRequest {
                 flow,
                 bytes,
@@ -150,6 +145,7 @@ impl IngressHandler<'_> {
             };
             return self.on_out_of_dialog(inbound, now);
         };
+
         let call_id = message.call_id().as_bytes();
         match self.cx.ids.sealer.open_tag(call_id, tag) {
             Some(locator) => self.on_located(locator, flow, bytes, message, now),
@@ -161,13 +157,41 @@ impl IngressHandler<'_> {
         }
     }
 
+    /// Handles bytes that are not a valid SIP message: STUN, a keep-alive or a malformed message.
+    fn on_unparsed(&mut self, flow: Flow, bytes: &Bytes, malformed: Malformed) {
+        if let Some(bytes) = stun::binding_response(bytes, flow.remote) {
+            self.cx.outbox.push(Output::Sip { flow, bytes });
+            return;
+        }
+        if malformed.is_keep_alive() {
+            return;
+        }
+
+        self.cx.admission().log_drop("malformed", &flow);
+        if let Some(request) = malformed.partial {
+            let Malformed { status, reason, .. } = malformed;
+            self.cx.admission().trace_rejection(
+                &request,
+                &flow,
+                status,
+                Reason::InvalidRequest,
+                reason,
+            );
+            self.cx
+                .sender()
+                .respond_with(&request, &flow, status, Some(reason), NO_FIELDS);
+        }
+    }
+
     /// Rejects a message with oversized SDP, which would be stored and replicated for the whole
     /// call. Returns whether it did.
     fn reject_large_sdp(&mut self, message: &Message, flow: &Flow) -> bool {
         let quotas = self.cx.apps.granted();
-        let max = quotas.map_or(usize::MAX, |one| one.sdp_bytes);
-        let large = message.bytes().len() > max && has_sdp(message) && sdp_of(message).len() > max;
-        if large {
+        let max = quotas.map_or(usize::MAX, |quotas| quotas.sdp_bytes);
+        let is_too_large =
+            message.bytes().len() > max && has_sdp(message) && sdp_of(message).len() > max;
+
+        if is_too_large {
             self.cx
                 .admission()
                 .log_rejection(message, flow, 413, "sdp_bytes");
@@ -175,7 +199,7 @@ impl IngressHandler<'_> {
                 self.cx.sender().respond(message, flow, 413);
             }
         }
-        large
+        is_too_large
     }
 
     /// Sends ACK and BYE if the rejected message is a 2xx to our INVITE (RFC 3261 13.2.2.4). The
@@ -190,15 +214,19 @@ impl IngressHandler<'_> {
         if !matches!(message.status()?, 200..=299) || *message.method() != Method::Invite {
             return None;
         }
-        let (call_id, branch) = (message.call_id().as_bytes(), message.branch()?);
+
+        let call_id = message.call_id().as_bytes();
+        let branch = message.branch()?;
         let locator = self.cx.ids.sealer.open_branch(call_id, branch)?;
+
         if let Some(shard) = self.cx.node.other_shard(locator.call.position) {
-            self.cx
-                .forward_sip(shard, flow, message.bytes().clone(), false);
+            self.cx.forward_sip(shard, flow, message.bytes().clone());
             return None;
         }
+
         self.orphans
             .ack_and_bye(self.cx, locator.call, &flow, message, now);
+
         let bytes = ResponseBuilder::new(message, 408).build().ok()?;
         let failure = Message::parse(bytes.clone()).ok()?;
         self.on_located(locator, flow, bytes, failure, now)
@@ -208,17 +236,19 @@ impl IngressHandler<'_> {
     /// (SIP.md S2.3).
     fn on_foreign_tag(&mut self, request: &Message, flow: &Flow) {
         // The ACK of a stateless rejection is expected. No ACK gets a response.
-        if *request.method() != Method::Ack || !request.to_tag().is_some_and(is_stateless_tag) {
-            self.cx.admission().log_drop("foreign_tag", flow);
-            if *request.method() != Method::Ack {
-                let why = (
-                    Reason::UnknownDialog,
-                    "its To tag was not issued by this cluster",
-                );
-                self.cx.admission().trace_rejection(request, flow, 481, why);
-            }
-            self.cx.sender().respond(request, flow, 481);
+        let is_ack = *request.method() == Method::Ack;
+        if is_ack && request.to_tag().is_some_and(is_stateless_tag) {
+            return;
         }
+
+        self.cx.admission().log_drop("foreign_tag", flow);
+        if !is_ack {
+            let text = "its To tag was not issued by this cluster";
+            self.cx
+                .admission()
+                .trace_rejection(request, flow, 481, Reason::UnknownDialog, text);
+        }
+        self.cx.sender().respond(request, flow, 481);
     }
 
     fn on_response(
@@ -232,7 +262,9 @@ impl IngressHandler<'_> {
         let call_id = response.call_id().as_bytes();
         match self.cx.ids.sealer.open_branch(call_id, branch) {
             Some(locator) => return self.on_located(locator, flow, bytes, response, now),
-            None if self.proxy().on_response(&flow, &response, false, now) => {}
+            None if self
+                .proxy()
+                .on_response(&flow, &response, Arrival::Direct, now) => {}
             None => self.cx.admission().log_drop("stray_response", &flow),
         }
         None
@@ -259,12 +291,15 @@ impl IngressHandler<'_> {
         response: Message,
         now: Instant,
     ) -> Option<IngressRoute> {
-        let (call_id, branch) = (response.call_id().as_bytes(), response.branch()?);
+        let call_id = response.call_id().as_bytes();
+        let branch = response.branch()?;
         if let Some(locator) = self.cx.ids.sealer.open_branch(call_id, branch) {
             self.cx.cluster.on_endpoint_contact(now);
             return self.on_own_response(locator.call.position, response, now);
         }
-        self.proxy().on_response(flow, &response, true, now);
+
+        self.proxy()
+            .on_response(flow, &response, Arrival::Forwarded, now);
         None
     }
 
@@ -294,12 +329,12 @@ impl IngressHandler<'_> {
     ) -> Option<IngressRoute> {
         let key = locator.call;
         self.note_contact(&message, &flow, now);
+
         if let Some(shard) = self.cx.node.other_shard(key.position) {
-            self.cx.forward_sip(shard, flow, bytes, false);
+            self.cx.forward_sip(shard, flow, bytes);
         } else if key.nonce == 0 {
             // The request belongs to no record, so only its sender can handle the response.
-            let sender = (locator.hint, key.position);
-            forwarded_response::forward(self.cx, sender, &flow, &message);
+            forwarded_response::forward(self.cx, locator.hint, key.position, &flow, &message);
             if locator.hint == owner_hint(self.cx.node.me().node) {
                 return self.on_own_response(key.position, message, now);
             }
@@ -310,8 +345,7 @@ impl IngressHandler<'_> {
         } else {
             self.discarded.resend(self.cx, key, locator.hint, now);
             let message = wire::RelayPayload::Sip { flow, bytes };
-            let cluster = &mut self.cx.cluster;
-            cluster.route(key, Some(locator.hint), message, now);
+            self.cx.cluster.route(key, Some(locator.hint), message, now);
         }
         None
     }

@@ -28,6 +28,7 @@ const DISCOVERY_TIME: Duration = Duration::from_secs(2);
 
 /// Where a new call should start.
 struct PlacementDecision {
+    /// Whether this member is the selected one.
     is_ours: bool,
     /// Whether the call may start here if it is not submitted to another member.
     may_serve: bool,
@@ -45,6 +46,7 @@ impl IngressHandler<'_> {
             self.cx.admission().log_drop("scanner", &inbound.flow);
             return None;
         }
+
         let is_register = *inbound.request.method() == Method::Register;
         if is_register
             && (self
@@ -54,26 +56,30 @@ impl IngressHandler<'_> {
         {
             return None;
         }
+
         let position = self.cx.ids.position(inbound.request.call_id());
         if let Some(shard) = self.cx.node.other_shard(position) {
-            let fresh = inbound.request.method().may_begin();
-            self.cx
-                .forward_sip(shard, inbound.flow, inbound.bytes, fresh);
+            self.cx.forward_out_of_dialog(shard, inbound);
             return None;
         }
+
         if inbound.hops == 0 && inbound.request.method().may_begin() {
             self.cx.cluster.on_endpoint_contact(now);
         }
-        let own = server_key(&inbound.request);
-        let invite = own.cancelled_invite().unwrap_or(own);
+
+        let transaction = server_key(&inbound.request);
+        let invite = transaction.cancelled_invite().unwrap_or(transaction);
         let behind_nat = || {
-            let sender = (inbound.request.call_id(), inbound.flow.remote);
-            let is_cancel = *inbound.request.method() == Method::Cancel;
-            is_cancel.then(|| self.calls.of_invite_behind_nat(&invite, sender))?
+            if *inbound.request.method() != Method::Cancel {
+                return None;
+            }
+            self.calls
+                .of_invite_behind_nat(&invite, inbound.request.call_id(), inbound.flow.remote)
         };
         if let Some(key) = self.calls.of_invite(&invite).or_else(behind_nat) {
             return Some(IngressRoute::Call(key, inbound.request, inbound.flow));
         }
+
         match inbound.request.method() {
             Method::Ack | Method::Cancel => {
                 self.route_to_invite(position, &invite, inbound, now);
@@ -90,6 +96,7 @@ impl IngressHandler<'_> {
             }
             _ => {}
         }
+
         self.on_new_transaction(position, invite, inbound, now)
     }
 
@@ -102,12 +109,15 @@ impl IngressHandler<'_> {
         now: Instant,
     ) {
         let hash = self.cx.ids.transaction_hash(invite);
-        let (flow, bytes, hops) = (inbound.flow, inbound.bytes, inbound.hops);
+        let InboundRequest {
+            flow, bytes, hops, ..
+        } = inbound;
+
         let cluster = &mut self.cx.cluster;
         if let Some(member) = cluster.submitted_to(hash, position) {
             cluster.forward_submitted(position, member, Submit { hops, flow, bytes });
         } else if self.cx.sources.is_heavy(&flow) && cluster.is_lookup_limited(hash, now) {
-            // leave lookup capacity for other sources' CANCELs
+            // Leave lookup capacity for the CANCELs of other sources.
             self.cx.admission().log_drop("over_share", &flow);
         } else {
             self.cx.sources.charge_lookup(&flow);
@@ -124,14 +134,17 @@ impl IngressHandler<'_> {
         inbound: InboundRequest,
         now: Instant,
     ) -> Option<IngressRoute> {
-        let (request, flow) = (&inbound.request, &inbound.flow);
+        let request = &inbound.request;
+        let flow = &inbound.flow;
         if *request.method() != Method::Register && self.proxy().on_request(request, flow, now) {
             return None;
         }
+
         let mut events: &[&str] = &[];
         if *request.method() == Method::Subscribe {
             events = select_app(self.cx, request, flow)?.app.events();
         }
+
         let mut verdict = screen(request, events, false);
         // The UA that the INVITE is forwarded to may support what we do not.
         if *request.method() == Method::Invite
@@ -141,6 +154,7 @@ impl IngressHandler<'_> {
         {
             verdict = screen(request, events, true);
         }
+
         match verdict {
             ScreenResult::Call => self.place_call(position, transaction, inbound, None, now),
             ScreenResult::Answer { status, headers } => {
@@ -184,7 +198,9 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         let hash = self.cx.ids.transaction_hash(&transaction);
-        let (request, flow) = (&inbound.request, &inbound.flow);
+        let request = &inbound.request;
+        let flow = &inbound.flow;
+
         let overload = self.cx.admission().check_load(flow, now);
         let cluster = &self.cx.cluster;
         // A request that was already submitted to a member must not be rejected here as well.
@@ -196,13 +212,20 @@ impl IngressHandler<'_> {
             self.cx.reject_unavailable(request, flow, reason);
             return None;
         }
+
         let placement = self.decide_placement(position, &inbound);
         let cluster = &mut self.cx.cluster;
-        let chosen = submitted.or(placement.member);
-        let chosen = chosen.filter(|_| !placement.is_ours && inbound.hops < HOPS_MAX);
+        let may_submit = !placement.is_ours && inbound.hops < HOPS_MAX;
+        let chosen = if may_submit {
+            submitted.or(placement.member)
+        } else {
+            None
+        };
         match chosen {
             Some(member) => {
-                let (flow, bytes, hops) = (inbound.flow, inbound.bytes, inbound.hops);
+                let InboundRequest {
+                    flow, bytes, hops, ..
+                } = inbound;
                 let submit = Submit { hops, flow, bytes };
                 cluster.submit(hash, (position, placement.label), member, submit, now);
                 None
@@ -228,7 +251,8 @@ impl IngressHandler<'_> {
     }
 
     fn decide_placement(&self, position: u64, inbound: &InboundRequest) -> PlacementDecision {
-        let (cx, me) = (&*self.cx, self.cx.node.me());
+        let cx = &*self.cx;
+        let me = self.cx.node.me();
         let get_hint = || {
             let source = cx.peers.source_of(&inbound.flow);
             cx.apps.placing(&inbound.request, source)
@@ -237,19 +261,23 @@ impl IngressHandler<'_> {
         let PlacementHint { label, affinity } =
             catch_unwind(AssertUnwindSafe(get_hint)).unwrap_or_default();
         let affinity = affinity.map(|text| cx.ids.position(&text));
-        let wanted = PlacementConstraint { label, affinity };
-        let own = cx.node.view.node(me.node);
-        let fits = own.is_none_or(|own| wanted.fits(own));
-        let takes = fits && cx.node.takes_calls();
-        let stands_by = own.is_some_and(|own| own.meta.intake == 0);
-        let selected = if takes && (inbound.hops > 0 || affinity.is_none() && !stands_by) {
+        let constraint = PlacementConstraint { label, affinity };
+
+        let own_info = cx.node.view.node(me.node);
+        let fits = own_info.is_none_or(|own_info| constraint.fits(own_info));
+        let takes_call = fits && cx.node.takes_calls();
+        let is_standby = own_info.is_some_and(|own_info| own_info.meta.intake == 0);
+        let prefers_here = inbound.hops > 0 || (affinity.is_none() && !is_standby);
+
+        let selected = if takes_call && prefers_here {
             Some(me)
         } else {
-            cx.cluster.place(position, wanted)
+            cx.cluster.place(position, constraint)
         };
+
         PlacementDecision {
             is_ours: selected == Some(me),
-            may_serve: takes || fits && cx.cluster.must_serve(),
+            may_serve: takes_call || (fits && cx.cluster.must_serve()),
             member: selected,
             label: label.map(Box::from),
         }
@@ -262,8 +290,11 @@ impl IngressHandler<'_> {
         if names.is_empty() {
             return false;
         }
-        let agent = request.header_named("User-Agent").unwrap_or_default();
-        let agent = agent.to_ascii_lowercase();
+
+        let agent = request
+            .header_named("User-Agent")
+            .unwrap_or_default()
+            .to_ascii_lowercase();
         names.iter().any(|name| agent.contains(name)) && self.cx.peer_of(flow).is_none()
     }
 
@@ -271,8 +302,13 @@ impl IngressHandler<'_> {
     /// all members yet.
     fn awaits_members(&self, now: Instant) -> bool {
         let me = self.cx.node.me();
-        let mut others = self.cx.node.view.live().filter(|info| info.id != me);
-        others.any(|info| !info.known) || now.since(Instant::from_nanos(0)) < DISCOVERY_TIME
+        let lacks_metadata = self
+            .cx
+            .node
+            .view
+            .live()
+            .any(|info| info.id != me && !info.known);
+        lacks_metadata || now.since(Instant::from_nanos(0)) < DISCOVERY_TIME
     }
 
     /// Handles a request that another member submitted here (`hops` counts the submissions), or
@@ -287,6 +323,7 @@ impl IngressHandler<'_> {
         if let Some(response) = forwarded_response::parse(&bytes) {
             return self.on_forwarded_response(&flow, response, now);
         }
+
         self.on_out_of_dialog(InboundRequest::parse(flow, bytes, hops)?, now)
     }
 
@@ -300,9 +337,10 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> Option<IngressRoute> {
         let transaction = server_key(&request);
-        if let Some(here) = self.calls.of_invite(&transaction) {
-            return Some(IngressRoute::Call(here, request, flow));
+        if let Some(running) = self.calls.of_invite(&transaction) {
+            return Some(IngressRoute::Call(running, request, flow));
         }
+
         let inbound = InboundRequest {
             flow,
             bytes: request.bytes().clone(),

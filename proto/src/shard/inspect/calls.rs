@@ -49,8 +49,8 @@ impl Inspector<'_> {
         owned: bool,
         now: Instant,
     ) -> Option<CallSummary> {
-        let lost = |dialog: &Dialog| self.cx.node.is_connection_lost(&dialog.flow);
-        let line = |dialog: &Dialog, state, app: &str, legs, age_s, peers: &[_]| {
+        let is_lost = |dialog: &Dialog| self.cx.node.is_connection_lost(&dialog.flow);
+        let summarise = |dialog: &Dialog, state, app: &str, legs, age_s, peers: &[_]| {
             let (from, to) = from_and_to(dialog);
             CallSummary {
                 key,
@@ -68,38 +68,45 @@ impl Inspector<'_> {
                 peers: peer_names(peers),
                 degraded: record.degraded,
                 transport: dialog.flow.transport().uri_name().to_owned(),
-                flow_lost: lost(dialog),
+                flow_lost: is_lost(dialog),
                 app_version: None,
             }
         };
+
         if owned && let Some(call) = self.calls.get(key) {
             let dialogs = call.sip.legs().map(|(_, leg)| leg.dialog());
             let (dialog, state, legs) =
                 primary_dialog(dialogs, call.sip.is_open(), call.sip.is_unacked())?;
             let age_s = now.since(call.started).as_secs();
-            let mut line = line(dialog, state, call.app.name(), legs, age_s, &call.peers);
-            line.flow_lost |= call.sip.first().is_disconnected();
-            line.app_version = version(&*call.app, call.state.as_ref());
-            return Some(line);
+            let mut summary = summarise(dialog, state, call.app.name(), legs, age_s, &call.peers);
+            summary.flow_lost |= call.sip.first().is_disconnected();
+            summary.app_version = version(&*call.app, call.state.as_ref());
+            return Some(summary);
         }
+
         let whole = read_state(&record.state).ok()?;
         let state = &whole.base;
         let dialogs = std::iter::once(state.sip.dialog()).chain(whole.legs.dialogs());
-        let open = whole.lingering.as_ref().is_some_and(|one| !one.over);
-        let (dialog, stage, legs) = primary_dialog(dialogs, open, state.sip.is_unacked())?;
+        let is_open = whole
+            .lingering
+            .as_ref()
+            .is_some_and(|lingering| !lingering.over);
+        let (dialog, stage, legs) = primary_dialog(dialogs, is_open, state.sip.is_unacked())?;
+
         // The call has aged since its state was written.
         let since = self.cx.cluster.state_age_ms(key, now);
-        if whole.lingering.is_some() && !open && since > millis(T1_X64) {
+        if whole.lingering.is_some() && !is_open && since > millis(T1_X64) {
             return None; // only retained to deduplicate its originate request
         }
+
         let age_s = u64::from(state.age_ms.saturating_add(since) / 1_000);
-        let mut line = line(dialog, stage, &state.app, legs, age_s, &whole.peers);
-        line.app_version = self.stored_version(&whole);
-        Some(line)
+        let mut summary = summarise(dialog, stage, &state.app, legs, age_s, &whole.peers);
+        summary.app_version = self.stored_version(&whole);
+        Some(summary)
     }
 
     fn stored_version(&self, whole: &StateV2) -> Option<String> {
-        // only lingering calls have one, so skip decoding the others
+        // Only lingering calls have one, so the others are not decoded.
         whole.lingering.as_ref()?;
         let app = self.cx.apps.named(&whole.base.app)?;
         let state = app.decode(whole.app_version, &whole.base.app_state).ok()?;
@@ -109,7 +116,7 @@ impl Inspector<'_> {
     pub(crate) fn detail(&self, key: CallId, now: Instant) -> Option<CallDetail> {
         let (record, owned) = self.cx.cluster.record(key)?;
         let summary = self.describe(key, record, owned, now)?;
-        let call = self.calls.get(key).filter(|_| owned);
+        let call = if owned { self.calls.get(key) } else { None };
         let mut detail = CallDetail {
             user: None,
             timers: Vec::new(),
@@ -121,25 +128,29 @@ impl Inspector<'_> {
             record_bytes: record.state.len(),
             summary,
         };
+
         if let Some(call) = call {
             let dialogs = call.sip.legs().map(|(_, leg)| leg.dialog());
             detail.legs = dialogs.map(dialog_line).collect();
             detail.app_state = call.app.describe(call.state.as_ref());
-            let left = |(id, at): &(_, Instant)| (*id, u64::from(millis(at.since(now))));
-            detail.timers = call.timers.iter().map(left).collect();
+            let remaining_ms = |(id, at): &(_, Instant)| (*id, u64::from(millis(at.since(now))));
+            detail.timers = call.timers.iter().map(remaining_ms).collect();
             detail.tasks = call.tasks.names();
             detail.user = call.user.as_deref().map(|(_, user)| user.clone());
         } else if let Ok(state) = read_state(&record.state) {
-            let dialogs = std::iter::once(state.base.sip.dialog()).chain(state.legs.dialogs());
-            detail.legs = dialogs.map(dialog_line).collect();
+            detail.legs = std::iter::once(state.base.sip.dialog())
+                .chain(state.legs.dialogs())
+                .map(dialog_line)
+                .collect();
             if let Some(app) = self.cx.apps.named(&state.base.app)
                 && let Ok(decoded) = app.decode(state.app_version, &state.base.app_state)
             {
                 detail.app_state = app.describe(decoded.as_ref());
             }
+
             let age = self.cx.cluster.state_age_ms(key, now);
-            let left = |(id, ms): &(_, u32)| (*id, u64::from(ms.saturating_sub(age)));
-            detail.timers = state.base.timers.iter().map(left).collect();
+            let remaining_ms = |(id, ms): &(_, u32)| (*id, u64::from(ms.saturating_sub(age)));
+            detail.timers = state.base.timers.iter().map(remaining_ms).collect();
             detail.tasks = state.tasks.names();
             detail.user = state.user.map(|(_, user)| user);
         }
@@ -155,7 +166,13 @@ fn peer_names(peers: &[(LegId, String)]) -> Vec<String> {
 }
 
 fn version(app: &dyn AnyApp, state: &(dyn Any + Send)) -> Option<String> {
-    let version = AssertUnwindSafe(|| app.lingers().then(|| app.version(state))?);
+    let version = AssertUnwindSafe(|| {
+        if app.lingers() {
+            app.version(state)
+        } else {
+            None
+        }
+    });
     catch_unwind(version).ok()?
 }
 
@@ -174,13 +191,13 @@ fn primary_dialog<'d>(
         && live.clone().count() > 1
         && live.any(|dialog| dialog.stage == DialogState::Confirmed || is_internal(&dialog.flow));
 
-    let counts = |dialog: &&Dialog| is_live(dialog) || !open && !is_transferred;
+    let counts = |dialog: &&Dialog| is_live(dialog) || (!open && !is_transferred);
     let mut counted = dialogs.into_iter().filter(counts);
-    let Some(one) = counted.next() else {
+    let Some(primary) = counted.next() else {
         return Some((first, CallState::Legless, 0));
     };
     let legs = counted.count().saturating_add(1);
-    Some((one, call_state(one.stage, unacked), legs))
+    Some((primary, call_state(primary.stage, unacked), legs))
 }
 
 fn dialog_line(dialog: &Dialog) -> String {
@@ -193,6 +210,7 @@ fn dialog_line(dialog: &Dialog) -> String {
         routes if routes.is_empty() => routes,
         routes => format!("; route set {routes}"),
     };
+
     format!(
         "{direction}, {}; local {} tag={} CSeq={}; remote {} tag={} CSeq={}; target {} at {}{routes}",
         format!("{:?}", dialog.stage).to_lowercase(),

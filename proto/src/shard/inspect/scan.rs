@@ -43,24 +43,24 @@ pub(crate) enum ScanResult {
 /// A filter that a scan can apply.
 trait ScanFilter {
     /// The listing's entry type.
-    type Line;
+    type Entry;
     /// Whether the scan covers named records instead of calls.
     const IS_NAMED: bool;
     fn limit(&self) -> usize;
     /// Returns whether the record may match, without decoding it.
-    fn shows(&self, inspector: &Inspector<'_>, key: CallId) -> bool;
-    fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<Self::Line>;
+    fn may_match(&self, inspector: &Inspector<'_>, key: CallId) -> bool;
+    fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<Self::Entry>;
 }
 
 impl ScanFilter for CallFilter {
-    type Line = CallSummary;
+    type Entry = CallSummary;
     const IS_NAMED: bool = false;
 
     fn limit(&self) -> usize {
         self.limit
     }
 
-    fn shows(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
+    fn may_match(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
         let owner = inspector.owner(key, self.listing_owners.as_deref());
         owner.is_some_and(|owner| self.owner.is_none_or(|wanted| wanted == owner))
     }
@@ -69,19 +69,21 @@ impl ScanFilter for CallFilter {
         if inspector.cx.cluster.is_kept_for_absent(key, now) {
             return None;
         }
-        inspector.summary(key, now).filter(|line| self.takes(line))
+        inspector
+            .summary(key, now)
+            .filter(|summary| self.takes(summary))
     }
 }
 
 impl ScanFilter for UserFilter {
-    type Line = UserSummary;
+    type Entry = UserSummary;
     const IS_NAMED: bool = true;
 
     fn limit(&self) -> usize {
         self.limit
     }
 
-    fn shows(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
+    fn may_match(&self, inspector: &Inspector<'_>, key: CallId) -> bool {
         let is_kind = if self.subscriptions {
             is_subscription(key)
         } else {
@@ -96,12 +98,13 @@ impl ScanFilter for UserFilter {
     fn read(&self, inspector: &Inspector<'_>, key: CallId, now: Instant) -> Option<UserSummary> {
         if self.subscriptions {
             return subscriptions::describe(inspector.cx, key, now)
-                .filter(|line| self.takes(&line.user));
+                .filter(|summary| self.takes(&summary.user));
         }
-        let mut line = registrar::describe(inspector.cx, key, now)?;
-        let here = |node| self.member.is_none_or(|wanted| wanted == node);
-        line.phones.retain(|phone| here(phone.member));
-        (self.takes(&line.user) && !line.phones.is_empty()).then_some(line)
+        let mut summary = registrar::describe(inspector.cx, key, now)?;
+
+        let is_wanted = |node| self.member.is_none_or(|wanted| wanted == node);
+        summary.phones.retain(|phone| is_wanted(phone.member));
+        (self.takes(&summary.user) && !summary.phones.is_empty()).then_some(summary)
     }
 }
 
@@ -116,19 +119,19 @@ struct TotalsScan {
 
 /// A scan that lists the records that match a filter.
 #[derive(Debug)]
-struct ListScan<W: ScanFilter> {
+struct ListScan<F: ScanFilter> {
     requester: u64,
     until: Instant,
-    filter: W,
+    filter: F,
     /// The only ring position at which a match can be.
     position: Option<u64>,
     next: u8,
     /// The unchecked keys of the previous segment.
     keys: VecDeque<CallId>,
-    found: Vec<W::Line>,
+    found: Vec<F::Entry>,
 }
 
-type ListScans<W> = VecDeque<ListScan<W>>;
+type ListScans<F> = VecDeque<ListScan<F>>;
 
 /// The running scans of one shard.
 #[derive(Debug, Default)]
@@ -191,6 +194,7 @@ impl Scans {
                 _ => self.count = Some(TotalsScan::new(requesters, now)),
             }
         }
+
         if let Some(mut count) = self.count.take() {
             if count.advance(inspector) {
                 let until = now + now.since(count.since) * CACHE_FACTOR;
@@ -200,28 +204,33 @@ impl Scans {
                 self.count = Some(count);
             }
         }
+
         if let Some((id, lines)) = advance_first(&mut self.calls, inspector, now) {
             found.push(ScanResult::Listing(id, ControlResponse::Calls(lines)));
         }
         if let Some((id, lines)) = advance_first(&mut self.users, inspector, now) {
             found.push(ScanResult::Listing(id, ControlResponse::Users(lines)));
         }
+
         let searches = self.calls.len().saturating_add(self.users.len());
-        let idle = self.count.is_none() && self.next_count.is_empty() && searches == 0;
-        self.resume_at = (!idle).then_some(now);
+        let is_idle = self.count.is_none() && self.next_count.is_empty() && searches == 0;
+        self.resume_at = (!is_idle).then_some(now);
         found
     }
 }
 
 /// Advances the first listing. Once it has finished, returns its request id and entries.
-fn advance_first<W: ScanFilter>(
-    searches: &mut ListScans<W>,
+fn advance_first<F: ScanFilter>(
+    searches: &mut ListScans<F>,
     inspector: &Inspector<'_>,
     now: Instant,
-) -> Option<(u64, Vec<W::Line>)> {
+) -> Option<(u64, Vec<F::Entry>)> {
     searches.retain(|search| now < search.until);
-    let is_over = searches.front_mut()?.advance(inspector, now);
-    let search = is_over.then(|| searches.pop_front()).flatten()?;
+    if !searches.front_mut()?.advance(inspector, now) {
+        return None;
+    }
+
+    let search = searches.pop_front()?;
     Some((search.requester, search.found))
 }
 
@@ -244,8 +253,10 @@ impl TotalsScan {
             counted = counted.saturating_add(visited);
             for call in inspector.calls.active_in(self.next) {
                 self.totals.transactions += call.sip.transactions() as u64;
-                let legs = call.sip.legs();
-                let legs = legs.filter(|(_, leg)| leg.is_disconnected() && leg.ended().is_none());
+                let legs = call
+                    .sip
+                    .legs()
+                    .filter(|(_, leg)| leg.is_disconnected() && leg.ended().is_none());
                 self.totals.unreachable += legs.count() as u64;
             }
             self.next += 1;
@@ -254,8 +265,8 @@ impl TotalsScan {
     }
 }
 
-impl<W: ScanFilter> ListScan<W> {
-    fn new(requester: u64, filter: W, position: Option<u64>, now: Instant) -> Self {
+impl<F: ScanFilter> ListScan<F> {
+    fn new(requester: u64, filter: F, position: Option<u64>, now: Instant) -> Self {
         Self {
             requester,
             until: now + SEARCH_TIMEOUT,
@@ -269,25 +280,27 @@ impl<W: ScanFilter> ListScan<W> {
 
     /// Checks one batch. Returns whether the scan is complete or has reached its limit.
     fn advance(&mut self, inspector: &Inspector<'_>, now: Instant) -> bool {
-        let (mut reads, mut checks) = (0, 0);
+        let mut reads = 0;
+        let mut checks = 0;
         while self.found.len() < self.filter.limit() {
             let Some(key) = self.keys.pop_front() else {
                 if self.next == RING_SEGMENTS {
                     return true;
                 }
                 let place = (self.next, RING_SEGMENTS);
-                let segment = inspector.cx.cluster.keys_in(place, W::IS_NAMED);
+                let segment = inspector.cx.cluster.keys_in(place, F::IS_NAMED);
                 let fits = |key: &CallId| self.position.is_none_or(|at| at == key.position);
                 self.keys.extend(segment.filter(fits));
                 self.next += 1;
                 continue;
             };
+
             if reads == DECODE_BATCH || checks == CHECK_BATCH {
                 self.keys.push_front(key);
                 return false;
             }
             checks += 1;
-            if !self.filter.shows(inspector, key) {
+            if !self.filter.may_match(inspector, key) {
                 continue;
             }
             reads += 1;

@@ -14,13 +14,15 @@ use callring_sip::resolve::Target;
 /// Returns a shard's statistics, given the `connections` that a drain still waits for.
 pub(crate) fn summary(
     cx: &ShardContext,
-    (duties, cdrs): (&Duties, &CdrQueue),
-    sums: &Totals,
+    duties: &Duties,
+    cdrs: &CdrQueue,
+    totals: &Totals,
     connections: usize,
     now: Instant,
 ) -> Summary {
-    let gauges = sums.gauges;
+    let gauges = totals.gauges;
     let stats = cx.cluster.stats();
+
     Summary {
         calls_owned: gauges.owned,
         calls_replica: gauges.copies,
@@ -32,7 +34,7 @@ pub(crate) fn summary(
         out_of_memory: u64::from(cx.sources.is_out_of_memory()),
         in_minority: u64::from(cx.cluster.is_in_minority()),
         held: gauges.held,
-        transactions: sums.transactions,
+        transactions: totals.transactions,
         connections_left: u64::try_from(connections).unwrap_or(u64::MAX),
         births: cx.cluster.reservation_count(),
         registrations: gauges.names,
@@ -70,7 +72,7 @@ pub(crate) fn summary(
             cdr_sinks: cdrs.summaries(cx),
         },
         auth: cx.stats.auth.list(),
-        flows: cx.stats.flows(sums.unreachable),
+        flows: cx.stats.flows(totals.unreachable),
         frames_bad_total: cx.stats.frames_bad,
         gate_released_total: stats.released,
         gate_hold: histogram(&stats.gate_hold),
@@ -91,11 +93,12 @@ fn peer_summaries(cx: &ShardContext, duties: &Duties, now: Instant) -> Vec<PeerS
         let pinged = peer.addresses.iter();
         let is_overloaded = |target: &Target| cx.peers.is_overloaded(target.address);
         let pinged =
-            pinged.filter(|one| rules.options_interval.is_some() || is_overloaded(&one.target));
+            pinged.filter(|known| rules.options_interval.is_some() || is_overloaded(&known.target));
         let answered = duties.pings.last_response(index).map(|at| now.since(at));
         let is_up =
             |target: &Target| !peer.down.contains(&target.address) && !is_overloaded(target);
-        let health = |one: &PeerTarget| (format_target(&one.target), is_up(&one.target));
+        let health = |known: &PeerTarget| (format_target(&known.target), is_up(&known.target));
+
         summaries.push(PeerSummary {
             name: rules.name.clone(),
             calls: peer.calls.into(),

@@ -32,23 +32,25 @@ pub(crate) fn create(
 ) -> Result<(CallId, Box<ActiveCall>), OriginateError> {
     check_capacity(cx)?;
     let app = Arc::clone(cx.apps.first());
-    let begun = catch_unwind(AssertUnwindSafe(|| app.begin(order)));
-    let begun = begun.map_err(|_| on_panic(cx))?;
+    let begun = catch_unwind(AssertUnwindSafe(|| app.begin(order))).map_err(|_| on_panic(cx))?;
     let (mut dial, state) = begun.map_err(|error| OriginateError::Order(error.to_string()))?;
-    let deferred = apply_peer_rules(cx, &mut dial, None);
+
+    let is_deferred = apply_peer_rules(cx, &mut dial, None);
     let hop = next_hop_uri(&dial.target, &dial.routes);
     let no_address = |error: ResolveError| OriginateError::NoAddress(error.to_string());
     let remote = udp_destination(&dial.target, &dial.routes);
     // A peer's rules are applied to resolved targets, so its address takes the path of a name.
-    let remote = remote.filter(|remote| !deferred && !cx.peers.is_overloaded(*remote));
+    let remote = remote.filter(|remote| !is_deferred && !cx.peers.is_overloaded(*remote));
     if remote.is_none() {
         cx.dns.may_reach(&hop).map_err(no_address)?;
     }
+
     let source = remote.map_or_else(|| placeholder_source(cx, &hop), |remote| remote.ip());
     let source = calls.source_hash(source);
     if let Some(error) = calls.exceeded_setup_limit(source) {
         return Err(OriginateError::TooMany(error.to_string()));
     }
+
     let (key, call_id) = cx.ids.new_call_key(&cx.node);
     let key = key.traced(cx.tracer.matches_trace_rules(key.position, &[&dial.target]));
     check_replica(cx, key)?;
@@ -57,10 +59,12 @@ pub(crate) fn create(
         // A last survivor that only dials out would never get contact otherwise.
         cx.cluster.assume_contact(now);
     }
+
     cx.cluster.register_call(key, now);
     let mut call = Box::new(ActiveCall::new(sip, app, &cx.apps, now));
     call.state = state;
     call.index = IndexEntry::new(None, source);
+
     if remote.is_none() {
         let requester = DnsRequester::Leg(key, call.sip.first_name());
         cx.dns.begin(&hop, requester, None, now);
@@ -114,11 +118,13 @@ fn first_leg(
         None => cx.transport.placeholder_flow(),
     };
     let flow = flow.ok_or(OriginateError::Unreachable(remote.unwrap_or(UNSPECIFIED)))?;
+
     let tag = cx.ids.seal_tag(key, call_id);
     if remote.is_none() {
         let call = SipCall::seeking(dial, [call_id, &tag], &flow);
         return call.map_err(|error| OriginateError::Invite(error.to_string()));
     }
+
     let egress = cx.ids.first_egress(key, call_id, flow);
     let call = SipCall::outgoing(dial, [call_id, &tag], egress);
     call.map_err(|error| OriginateError::Invite(error.to_string()))

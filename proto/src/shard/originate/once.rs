@@ -12,7 +12,7 @@ use super::create::{check_capacity, check_replica, on_panic};
 use crate::io::ControlRequest;
 use crate::shard::call_state::{ActiveCall, read_state};
 use crate::shard::calls::CallTable;
-use crate::shard::common::{GatedCluster, GatedOutput, Requester};
+use crate::shard::common::{GatedCluster, GatedOutput, Requester, Trigger};
 use crate::shard::context::ShardContext;
 use crate::shard::transport::UNSPECIFIED;
 use callring_base::error::OriginateError;
@@ -33,7 +33,8 @@ pub(crate) struct OriginateRequest {
     /// A random number per request. It distinguishes the request that created the call from later
     /// ones with the same id.
     pub(crate) ticket: u64,
-    pub(crate) says: Bytes,
+    /// The request for the application.
+    pub(crate) payload: Bytes,
 }
 
 impl OriginateRequest {
@@ -48,8 +49,10 @@ impl OriginateRequest {
         key: CallId,
         now: Instant,
     ) -> Option<Box<ActiveCall>> {
-        let flow = cx.transport.flow_to(UNSPECIFIED);
-        let flow = flow.or_else(|| cx.transport.placeholder_flow());
+        let flow = cx
+            .transport
+            .flow_to(UNSPECIFIED)
+            .or_else(|| cx.transport.placeholder_flow());
         let (Some(app), Some(flow)) = (cx.apps.named(&self.app), flow) else {
             tracing::error!(
                 ?key,
@@ -58,6 +61,7 @@ impl OriginateRequest {
             );
             return None;
         };
+
         let mut call = ActiveCall::new(SipCall::legless(&flow), Arc::clone(app), &cx.apps, now);
         if let Some(lingering) = &mut call.lingering {
             lingering.ticket = Some(self.ticket);
@@ -74,11 +78,16 @@ impl OriginateRequest {
         now: Instant,
     ) -> Result<(), OriginateError> {
         let state = cluster.state(key, now);
-        let first = state.and_then(|(state, _)| read_state(&state).ok()?.lingering?.ticket);
-        let first = first.filter(|_| cluster.held(key) < HELD_OUTPUTS_PER_CALL_MAX);
-        let is_repeat = first.ok_or(OriginateError::Unsure)? != self.ticket;
+        let ticket = state
+            .and_then(|(state, _)| read_state(&state).ok()?.lingering?.ticket)
+            .ok_or(OriginateError::Unsure)?;
+        if cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
+            return Err(OriginateError::Unsure);
+        }
+
+        let is_repeat = ticket != self.ticket;
         let refusal = is_repeat.then(|| ALREADY_EXISTS.to_owned());
-        GatedOutput::SignalReply(requester, refusal).submit(cluster, key, false, now);
+        GatedOutput::SignalReply(requester, refusal).submit(cluster, key, Trigger::Input, now);
         Ok(())
     }
 }
@@ -102,12 +111,13 @@ pub(crate) fn outcome(rejection: Option<String>) -> Result<bool, OriginateError>
     if text == ALREADY_EXISTS {
         return Ok(false);
     }
+
     let known = [
         OriginateError::NoCalls,
         OriginateError::Overloaded,
         OriginateError::Alone,
     ];
-    let error = known.into_iter().find(|one| one.to_string() == text);
+    let error = known.into_iter().find(|error| error.to_string() == text);
     Err(error.unwrap_or(OriginateError::Unsure))
 }
 
@@ -115,23 +125,30 @@ pub(crate) fn outcome(rejection: Option<String>) -> Result<bool, OriginateError>
 pub(crate) fn encode_request(
     cx: &mut ShardContext,
     app: String,
-    says: Bytes,
+    payload: Bytes,
 ) -> Result<Bytes, OriginateError> {
-    let Some(handler) = cx.apps.named(&app).filter(|one| one.lingers()) else {
-        let why = format!("application {app} does not exist or does not accept originate requests");
-        return Err(OriginateError::Order(why));
+    let Some(handler) = cx.apps.named(&app).filter(|app| app.lingers()) else {
+        let reason =
+            format!("application {app} does not exist or does not accept originate requests");
+        return Err(OriginateError::Order(reason));
     };
-    if says.len() > ORIGINATE_BYTES_MAX {
-        let why = format!("the request is larger than {ORIGINATE_BYTES_MAX} bytes");
-        return Err(OriginateError::Order(why));
+    if payload.len() > ORIGINATE_BYTES_MAX {
+        let reason = format!("the request is larger than {ORIGINATE_BYTES_MAX} bytes");
+        return Err(OriginateError::Order(reason));
     }
-    let checked = catch_unwind(AssertUnwindSafe(|| handler.check_order(&says)));
-    let checked = checked.map_err(|_| on_panic(cx))?;
+
+    let checked = catch_unwind(AssertUnwindSafe(|| handler.check_order(&payload)))
+        .map_err(|_| on_panic(cx))?;
     checked.map_err(|error| OriginateError::Order(error.to_string()))?;
+
     let ticket = cx.ids.random();
-    let request = OriginateRequest { app, ticket, says };
-    let body = postcard::to_extend(&request, RelayPayload::ORDER.to_vec());
-    let body = body.map_err(|error| OriginateError::Order(error.to_string()))?;
+    let request = OriginateRequest {
+        app,
+        ticket,
+        payload,
+    };
+    let body = postcard::to_extend(&request, RelayPayload::ORDER.to_vec())
+        .map_err(|error| OriginateError::Order(error.to_string()))?;
     Ok(body.into())
 }
 
@@ -146,6 +163,7 @@ pub(crate) fn check_can_claim(
     if !app.is_some_and(|app| app.lingers()) {
         return Err(OriginateError::NoCalls);
     }
+
     check_capacity(cx)?;
     check_replica(cx, key)?;
     if cx.is_legless_limit_reached(calls.legless()) {

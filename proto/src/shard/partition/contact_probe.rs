@@ -32,14 +32,17 @@ fn next_hops(cx: &ShardContext, record: &Record, now: Instant) -> Vec<Flow> {
     let Ok(state) = read_state(&record.state) else {
         return Vec::new();
     };
+
     let call = SipCall::restore(state.base.sip, state.more, state.legs, now);
-    let dialogs = call.legs().map(|(_, leg)| leg.dialog());
-    let dialogs = dialogs.filter(|dialog| !dialog.call_id.is_empty() && !is_internal(&dialog.flow));
-    let hops = dialogs.filter_map(|dialog| {
-        let flow = cx.flows(record.key).dialog_flow(dialog)?;
-        let routed = request_in(dialog, Method::Options, &flow, "z9hG4bK");
-        Some(routed.map_or(flow, |(flow, _)| flow))
-    });
+    let hops = call
+        .legs()
+        .map(|(_, leg)| leg.dialog())
+        .filter(|dialog| !dialog.call_id.is_empty() && !is_internal(&dialog.flow))
+        .filter_map(|dialog| {
+            let flow = cx.flows(record.key).dialog_flow(dialog)?;
+            let routed = request_in(dialog, Method::Options, &flow, "z9hG4bK");
+            Some(routed.map_or(flow, |(flow, _)| flow))
+        });
     hops.collect()
 }
 
@@ -51,16 +54,22 @@ impl ContactProbes {
         self.round += 1;
         let first = self.round.checked_rem(calls.len()).unwrap_or(0);
         calls.rotate_left(first);
-        let (mut flows, mut knows_endpoint) = (Vec::<Flow>::new(), false);
-        for flow in calls.into_iter().flat_map(|one| next_hops(cx, one, now)) {
+
+        let mut flows = Vec::<Flow>::new();
+        let mut knows_endpoint = false;
+        for flow in calls
+            .into_iter()
+            .flat_map(|record| next_hops(cx, record, now))
+        {
             knows_endpoint = true;
             // A flow of another member would need that member.
             let is_own = flow.ingress == cx.node.me().node;
             // A trunk could send calls on a connection that a member opens after stepping aside.
             let is_barred = flow.is_ours()
                 && (cx.cluster.is_aside()
-                    || cx.cluster.has_returned_alone()
-                        && cx.transport.bypasses_shared_address(&flow));
+                    || (cx.cluster.has_returned_alone()
+                        && cx.transport.bypasses_shared_address(&flow)));
+
             if is_own && !is_barred && flows.iter().all(|other| other.remote != flow.remote) {
                 flows.push(flow);
             }
@@ -68,6 +77,7 @@ impl ContactProbes {
                 break;
             }
         }
+
         if !knows_endpoint {
             cx.cluster.assume_contact(now);
         }

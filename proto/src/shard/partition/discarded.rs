@@ -82,32 +82,36 @@ impl DiscardedRecords {
         now: Instant,
     ) {
         let record = &discarded.record;
-        if !self.contains(record) {
-            let request = FIRST_REQUEST - self.count;
-            self.count += 1;
-            let requests = self.by_call.entry(record.key).or_default();
-            requests.push(((record.ballot, record.version), request));
-            let unconfirmed = Unconfirmed {
-                discarded,
-                winner,
-                since: now,
-            };
-            match unconfirmed.is_reconciled() {
-                true => self.sent.push_back((now + RETRY_INTERVAL, request)),
-                false => self.waiting.push_back(request),
-            }
-            self.by_request.insert(request, unconfirmed);
-            self.send(cx, now);
+        if self.contains(record) {
+            return;
         }
+
+        let request = FIRST_REQUEST - self.count;
+        self.count += 1;
+        let requests = self.by_call.entry(record.key).or_default();
+        requests.push(((record.ballot, record.version), request));
+
+        let unconfirmed = Unconfirmed {
+            discarded,
+            winner,
+            since: now,
+        };
+        if unconfirmed.is_reconciled() {
+            self.sent.push_back((now + RETRY_INTERVAL, request))
+        } else {
+            self.waiting.push_back(request)
+        }
+        self.by_request.insert(request, unconfirmed);
+        self.send(cx, now);
     }
 
     /// Forgets the reconciled records that the committed record of a new ballot contains.
     pub(crate) fn on_activated(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
         for (_, request) in self.by_call.get(&key).cloned().unwrap_or_default() {
-            if let Some(one) = self.by_request.get(&request)
-                && one.is_reconciled()
+            if let Some(unconfirmed) = self.by_request.get(&request)
+                && unconfirmed.is_reconciled()
                 && cx.cluster.is_active(key)
-                && cx.cluster.fork(&one.discarded.record).is_none()
+                && cx.cluster.fork(&unconfirmed.discarded.record).is_none()
             {
                 self.on_reply(cx, request, now);
             }
@@ -116,8 +120,11 @@ impl DiscardedRecords {
 
     /// Returns whether this record is on its way to the next owner.
     pub(crate) fn contains(&self, record: &Record) -> bool {
-        let mut requests = self.by_call.get(&record.key).into_iter().flatten();
-        requests.any(|(rank, _)| *rank == (record.ballot, record.version))
+        self.by_call
+            .get(&record.key)
+            .into_iter()
+            .flatten()
+            .any(|(rank, _)| *rank == (record.ballot, record.version))
     }
 
     /// Sends the unconfirmed records of a call at once, on the route of a message with this `hint`.
@@ -143,20 +150,21 @@ impl DiscardedRecords {
         while self.sent.len() < WINDOW
             && let Some(request) = self.waiting.pop_front()
         {
-            let Some(one) = self.by_request.get(&request) else {
+            let Some(unconfirmed) = self.by_request.get(&request) else {
                 continue;
             };
-            if now.since(one.since) >= LIFETIME {
+            if now.since(unconfirmed.since) >= LIFETIME {
                 tracing::warn!(
-                    key = ?one.discarded.record.key,
+                    key = ?unconfirmed.discarded.record.key,
                     "no owner has accepted the state of a call; dropping it"
                 );
                 self.remove(request);
                 continue;
             }
-            let message = one.message(cx, request, now);
-            let key = one.discarded.record.key;
-            cx.cluster.route_to(key, one.winner, message, now);
+
+            let message = unconfirmed.message(cx, request, now);
+            let key = unconfirmed.discarded.record.key;
+            cx.cluster.route_to(key, unconfirmed.winner, message, now);
             self.sent.push_back((now + RETRY_INTERVAL, request));
         }
     }

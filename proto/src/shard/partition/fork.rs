@@ -54,6 +54,7 @@ impl Branch {
             .is_some_and(|end| matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator));
         let is_hung_up =
             reason == Some(Reason::Hangup) && (is_by_party || !self.has_failed_to_leave(other));
+
         match self.end {
             _ if is_unanswered && is_given_up => Progress::Rejected,
             Ending::ByPhone => Progress::HungUp,
@@ -91,8 +92,9 @@ impl Branch {
     /// Describes for the log what decides between this branch and `other`.
     pub(super) fn summary(&self, other: &Self) -> String {
         let legs = self.legs().map(|leg| (leg.dialog().local_seq, leg.ended()));
-        let (progress, served, has_sent_cdr) =
-            (self.progress(other), self.served, self.has_sent_cdr);
+        let progress = self.progress(other);
+        let served = self.served;
+        let has_sent_cdr = self.has_sent_cdr;
         format!(
             "{progress:?} {served:?} cdr={has_sent_cdr} {:?}",
             Vec::from_iter(legs)
@@ -119,7 +121,7 @@ impl Branch {
         let end = self.call.accounting.end;
         let is_hung_up = end.is_some_and(|end| end.outcome.reason == Reason::Hangup);
         !caller.is_unacked()
-            && (is_hung_up || is_up(caller) && self.progress(other) == Progress::Answered)
+            && (is_hung_up || (is_up(caller) && self.progress(other) == Progress::Answered))
     }
 
     /// Returns whether the caller got this branch's rejection before the answer of `other`.
@@ -165,7 +167,7 @@ impl Branch {
     /// Returns whether an endpoint has ended this dialog of a lingering call.
     pub(super) fn has_parted(&self, dialog: &Dialog) -> bool {
         let lingering = self.call.lingering.as_ref();
-        lingering.is_some_and(|one| one.parted.contains(&dialog_hash(dialog)))
+        lingering.is_some_and(|lingering| lingering.parted.contains(&dialog_hash(dialog)))
     }
 
     /// Returns whether the UA of this branch's `leg` has sent a BYE that `other` does not know of.
@@ -178,13 +180,15 @@ impl Branch {
     /// Returns whether this branch may have sent a BYE or a rejection on a leg that `other` uses.
     pub(super) fn has_ended_leg_of(&self, other: &Self) -> bool {
         let is_used = |leg: &Leg| is_up(leg) && !leg.is_ending();
-        let mut ending = self.legs().filter(|leg| leg.is_ending());
-        ending.any(|leg| other.leg(leg.dialog()).is_some_and(is_used))
+        self.legs()
+            .filter(|leg| leg.is_ending())
+            .any(|leg| other.leg(leg.dialog()).is_some_and(is_used))
     }
 
     /// Returns the end of the call by a hang-up that `kept` does not know of.
     fn hangup(&self, kept: &Self) -> Option<MainLegEnd> {
-        let (end, own) = (self.call.accounting.end, &kept.call.accounting);
+        let end = self.call.accounting.end;
+        let own = &kept.call.accounting;
         if kept.call.lingering.is_none()
             && let Some(leg) = self.legs().find(|leg| self.was_hung_up(leg, kept))
         {
@@ -198,6 +202,7 @@ impl Branch {
                     .map_or(self.written_ms, |end| end.at_ms),
             });
         }
+
         // A lingering call may continue without its callee, but not without its caller.
         let first = kept.call.sip.first();
         let has_caller_left = !first.is_outgoing() && self.has_parted(first.dialog());
@@ -218,12 +223,17 @@ impl Branch {
     fn has_answered_leg_of(&self, other: &Self) -> bool {
         // A successor cancels a callee that was dialled from a lost address, and dials it again.
         let is_redialled = |call_id: &str| {
-            let mut legs = other.legs().filter(|leg| leg.dialog().call_id == call_id);
-            legs.any(|leg| leg.ended() == Some(EndCause::Lost)) && other.has_dialled_unlike(self)
+            other
+                .legs()
+                .filter(|leg| leg.dialog().call_id == call_id)
+                .any(|leg| leg.ended() == Some(EndCause::Lost))
+                && other.has_dialled_unlike(self)
         };
-        let answered = self.legs().filter(|leg| is_up(leg));
-        let mut call_ids = answered.map(|leg| &leg.dialog().call_id);
-        call_ids.any(|call_id| other.is_ringing(call_id) || is_redialled(call_id))
+
+        self.legs()
+            .filter(|leg| is_up(leg))
+            .map(|leg| &leg.dialog().call_id)
+            .any(|call_id| other.is_ringing(call_id) || is_redialled(call_id))
     }
 
     /// Ranks the ends of two branches. The first hang-up is the true one.
@@ -283,10 +293,10 @@ impl Branch {
             _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
             (theirs, ours) => {
                 // Of two answers, the caller uses the one that it has acknowledged, or the first.
-                let merit = |one: &Self, other| {
-                    let answered = one.call.accounting.answered_ms.map(Reverse);
-                    let answered = (!one.call.sip.first().is_unacked(), answered);
-                    (one.has_answered_leg_of(other), answered, one.served)
+                let merit = |branch: &Self, other| {
+                    let answered = branch.call.accounting.answered_ms.map(Reverse);
+                    let answered = (!branch.call.sip.first().is_unacked(), answered);
+                    (branch.has_answered_leg_of(other), answered, branch.served)
                 };
                 (theirs, merit(self, own)) > (ours, merit(own, self))
             }
@@ -308,7 +318,8 @@ impl Branch {
 
     /// Takes the delivery of a branch that has sent the CDR which this one would send.
     pub(super) fn adopt_delivery(&mut self, other: &Self) {
-        let (own, theirs) = (&mut self.call.accounting, &other.call.accounting);
+        let own = &mut self.call.accounting;
+        let theirs = &other.call.accounting;
         let is_same = (own.answered_ms, own.end) == (theirs.answered_ms, theirs.end);
         if let Some((own, theirs)) = own.cdr.as_mut().zip(theirs.cdr.as_ref())
             && is_same
@@ -322,20 +333,28 @@ impl Branch {
     /// Takes an earlier answer and an earlier hang-up from a branch that has served the call.
     pub(super) fn merge_accounting(&mut self, other: &Self) {
         let hangup = other.hangup(self);
-        let (own, theirs) = (&mut self.call.accounting, &other.call.accounting);
+        let own = &mut self.call.accounting;
+        let theirs = &other.call.accounting;
         if own.cdr.is_none() {
             return;
         }
+
         // An answer without an ACK may have waited at the gate.
         let is_acked = !other.call.sip.first().is_unacked() && !other.is_timing_out();
-        let is_sure = other.served.is_some() && (own.answered_ms.is_none() || is_acked);
-        let their_answer = theirs.answered_ms.filter(|_| is_sure);
-        if let Some(end) = hangup.filter(|_| other.served.is_some() || own.end.is_none())
+        let is_answer_certain = other.served.is_some() && (own.answered_ms.is_none() || is_acked);
+        let their_answer = if is_answer_certain {
+            theirs.answered_ms
+        } else {
+            None
+        };
+        if let Some(end) = hangup
+            && (other.served.is_some() || own.end.is_none())
             && own.end.is_none_or(|own| end.at_ms < own.at_ms)
             && (own.answered_ms <= Some(end.at_ms) || their_answer.is_some())
         {
             own.end = Some(end);
         }
+
         if let Some(answered_ms) = their_answer {
             own.note_earlier_answer(answered_ms);
         }
@@ -374,8 +393,7 @@ impl Branch {
                 _ => is_up(leg),
             })
         };
-        let legs = self.call.sip.legs();
-        let legs = legs.filter(|(_, leg)| {
+        let legs = self.call.sip.legs().filter(|(_, leg)| {
             is_overtaken(leg.dialog()) || other.has_overtaken_in_early_dialog(leg)
         });
         for id in legs.map(|(id, _)| id).collect::<Vec<_>>() {
@@ -388,34 +406,45 @@ impl Branch {
     /// Takes the newer SDP and target of each dialog from a branch that has also served the call.
     pub(super) fn merge_dialogs(&mut self, other: &Self) {
         let version = |sdp: &[u8]| origin::version(sdp);
-        let shared = self.call.sip.legs().filter(|(_, leg)| is_up(leg));
-        let pairs: Vec<(LegId, Dialog, &Dialog)> = shared
+        let pairs: Vec<(LegId, Dialog, &Dialog)> = self
+            .call
+            .sip
+            .legs()
+            .filter(|(_, leg)| is_up(leg))
             .filter_map(|(id, leg)| {
                 let theirs = other.leg(leg.dialog()).filter(|leg| is_up(leg))?;
                 Some((id, leg.dialog().clone(), theirs.dialog()))
             })
             .collect();
-        let remote_order = |(_, ours, theirs): &(LegId, Dialog, &Dialog)| {
+
+        let remote_order = |ours: &Dialog, theirs: &Dialog| {
             version(&theirs.session.remote).cmp(&version(&ours.session.remote))
         };
-        for pair @ (id, ours, theirs) in &pairs {
-            let (own, other) = (&ours.session, &theirs.session);
+        for (id, ours, theirs) in &pairs {
+            let own = &ours.session;
+            let other = &theirs.session;
             let local_order = version(&other.local).cmp(&version(&own.local));
             // What a leg is sent follows from what the other legs have sent.
-            let mut others = pairs.iter().filter(|one| one.0 != *id).map(remote_order);
-            let source = others.find(|order| order.is_ne()).unwrap_or(local_order);
+            let source = pairs
+                .iter()
+                .filter(|(other_id, ..)| other_id != id)
+                .map(|(_, ours, theirs)| remote_order(ours, theirs))
+                .find(|order| order.is_ne())
+                .unwrap_or(local_order);
             // An application that lingers writes the SDP itself, for the session that it knows.
             let source = if self.call.lingering.is_some() {
                 Ordering::Less
             } else {
                 source
             };
+
             let newer = |order: Ordering| if order.is_gt() { other } else { own };
             // If the versions are equal, the endpoint may have seen either content under it.
             let last = newer(local_order.then(source.reverse()).then(Ordering::Greater));
             let local = origin::with_next_version(&last.local, &newer(source).local);
-            let remote = newer(remote_order(pair)).remote.clone();
+            let remote = newer(remote_order(ours, theirs)).remote.clone();
             let target = (theirs.remote_seq > ours.remote_seq).then_some(*theirs);
+
             if let Some(leg) = self.call.sip.leg_mut(*id) {
                 leg.merge_dialog(Session { local, remote }, target);
             }

@@ -26,22 +26,29 @@ impl Reconciler<'_> {
     /// Returns whether the sender may forget the record. Otherwise it sends the record again, which
     /// protects the result until it is replicated.
     pub(crate) fn reconcile(mut self, discarded: &DiscardedRecord, now: Instant) -> bool {
-        let (other, cluster) = (&discarded.record, &mut self.calls.cx.cluster);
+        let other = &discarded.record;
+        let cluster = &mut self.calls.cx.cluster;
         let key = other.key;
-        let own = cluster.record(key).filter(|_| cluster.is_active(key));
-        let Some(mut own) = own.map(|(record, _)| record.clone()) else {
+        if !cluster.is_active(key) {
+            return false;
+        }
+        let Some((own, _)) = cluster.record(key) else {
             return false;
         };
+
+        let mut own = own.clone();
         own.age_ms = cluster.state_age_ms(key, now);
         let Some(fork) = cluster.fork(other) else {
             return cluster.is_committed(key);
         };
+
         let (Some(ours), Some(theirs)) = (
             self.decode(&own, fork.ours, self.cdrs.is_delivering(key), now),
             self.decode(other, fork.theirs, discarded.is_delivering_cdr, now),
         ) else {
             return true;
         };
+
         let takes_theirs = theirs.prevails_over(&ours);
         tracing::debug!(
             ?key,
@@ -49,6 +56,7 @@ impl Reconciler<'_> {
             theirs = theirs.summary(&ours),
             "comparing two states"
         );
+
         let has_effect = theirs.served.is_some()
             || theirs.has_sent_other_cdr(&ours)
             || fork.revisions.is_gt()
@@ -59,22 +67,24 @@ impl Reconciler<'_> {
             self.send_repair(key, &DialogRepair::of_unknown_legs(&ours, &theirs), now);
             return true;
         }
-        let (mut kept, lost) = match takes_theirs {
-            true => (theirs, ours),
-            false => (ours, theirs),
+
+        let (mut kept, lost) = if takes_theirs {
+            (theirs, ours)
+        } else {
+            (ours, theirs)
         };
         // A record that has waited on its way seems younger than it is.
         kept.call.started = kept.call.started.min(lost.call.started);
         let both_served = kept.served.is_some() && lost.served.is_some();
-        self.log(key, takes_theirs, both_served, other);
+        let kept_node = if takes_theirs { "that" } else { "this" };
+        self.log(other, kept_node, both_served);
         if both_served {
             kept.merge_dialogs(&lost);
         }
+
         kept.call.app.on_reconciled(&mut *kept.call.state);
-        let (accounting, age_ms) = (
-            &mut kept.call.accounting,
-            millis(now.since(kept.call.started)),
-        );
+        let accounting = &mut kept.call.accounting;
+        let age_ms = millis(now.since(kept.call.started));
         if kept.served.is_none()
             && accounting.end.is_none()
             && lost.call.accounting.answered_ms.is_none()
@@ -82,9 +92,11 @@ impl Reconciler<'_> {
             // The answer was never committed, so it leaves only now.
             accounting.answered_ms = accounting.answered_ms.map(|_| age_ms);
         }
+
         kept.drop_overtaken_byes(&lost);
         let repair = DialogRepair::new(&kept, &lost);
         let result = self.encode(&mut kept, &lost, fork.revisions.is_ne(), now);
+
         self.calls.calls.ended.remove(key);
         self.calls.cx.cluster.reconcile(other, result, now);
         self.send_repair(key, &repair, now);
@@ -105,20 +117,26 @@ impl Reconciler<'_> {
         is_delivering_cdr: bool,
         now: Instant,
     ) -> Option<Branch> {
-        let (apps, age) = (
-            &self.calls.cx.apps,
-            Duration::from_millis(record.age_ms.into()),
-        );
-        let call = ActiveCall::decode(&record.state, age, apps, now).inspect_err(|error| {
-            let key = record.key;
-            tracing::warn!(?key, %error, "cannot compare two states of a call; keeping the owner's");
-        });
-        let call = call.ok()?;
+        let apps = &self.calls.cx.apps;
+        let age = Duration::from_millis(record.age_ms.into());
+        let call = match ActiveCall::decode(&record.state, age, apps, now) {
+            Ok(call) => call,
+            Err(error) => {
+                tracing::warn!(
+                    key = ?record.key,
+                    %error,
+                    "cannot compare two states of a call; keeping the owner's"
+                );
+                return None;
+            }
+        };
+
         let cdr = call.accounting.cdr.as_ref();
         let delivery = cdr.and_then(|cdr| cdr.delivery.as_ref());
         let all_sinks = sink_bits(apps.cdr_sinks());
         Some(Branch {
-            has_sent_cdr: delivery.is_some_and(|one| is_delivering_cdr || one.pending != all_sinks),
+            has_sent_cdr: delivery
+                .is_some_and(|delivery| is_delivering_cdr || delivery.pending != all_sinks),
             written_ms: millis(now.since(call.started)).saturating_sub(record.age_ms),
             call,
             end: record.end,
@@ -128,21 +146,26 @@ impl Reconciler<'_> {
 
     fn is_overtaken(&mut self, key: CallId, ours: &Branch, theirs: &Branch, now: Instant) -> bool {
         // Only an active call knows its floor, so most calls are not resumed.
-        theirs.has_overtaken(ours, 0) && {
-            self.calls.resume(key, now);
-            let floor = self.calls.calls.get(key).map_or(0, |call| call.cseq_floor);
-            theirs.has_overtaken(ours, floor)
+        if !theirs.has_overtaken(ours, 0) {
+            return false;
         }
+
+        self.calls.resume(key, now);
+        let floor = self.calls.calls.get(key).map_or(0, |call| call.cseq_floor);
+        theirs.has_overtaken(ours, floor)
     }
 
-    fn log(&mut self, key: CallId, takes_theirs: bool, both_served: bool, other: &Record) {
+    /// Logs a reconciliation with the record `other`. `kept` names the node whose state continues.
+    fn log(&mut self, other: &Record, kept: &str, both_served: bool) {
+        let key = other.key;
         let cx = &mut *self.calls.cx;
         let node = cx.node.view.name(other.ballot.owner.node);
-        let kept = if takes_theirs { "that" } else { "this" };
-        let loss = match both_served {
-            true => ", and the application's changes in the other are lost",
-            false => "",
+        let loss = if both_served {
+            ", and the application's changes in the other are lost"
+        } else {
+            ""
         };
+
         let text =
             format!("{node} has also run the call; it continues from {kept} node's state{loss}");
         tracing::info!(target: "callring::calls", %key, both_served, "{text}");
@@ -158,20 +181,28 @@ impl Reconciler<'_> {
         is_revised: bool,
         now: Instant,
     ) -> Reconciled {
-        let sent = kept.cdr().filter(|_| kept.has_sent_cdr);
+        let sent = if kept.has_sent_cdr { kept.cdr() } else { None };
         kept.merge_accounting(lost);
         kept.adopt_delivery(lost);
         let corrects_cdr = lost.has_sent_other_cdr(kept) || (sent.is_some() && sent != kept.cdr());
-        let (cx, accounting) = (&*self.calls.cx, &mut kept.call.accounting);
-        let delivery = accounting
+
+        let cx = &*self.calls.cx;
+        let delivery = kept
+            .call
+            .accounting
             .cdr
             .as_mut()
             .and_then(|cdr| cdr.delivery.as_mut());
-        if let Some(delivery) = delivery.filter(|_| corrects_cdr || is_revised) {
+        if (corrects_cdr || is_revised)
+            && let Some(delivery) = delivery
+        {
             delivery.pending = sink_bits(cx.apps.cdr_sinks());
         }
+
         Reconciled {
-            state: (kept.call).encode(cx.node.common_wire(), kept.call.app_state(), now),
+            state: kept
+                .call
+                .encode(cx.node.common_wire(), kept.call.app_state(), now),
             end: kept.end,
             corrects_cdr,
         }

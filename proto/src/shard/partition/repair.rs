@@ -73,13 +73,17 @@ impl DialogRepair {
     fn of_legs(kept: &Branch, lost: &Branch, is_settled: impl Fn(&Dialog) -> bool) -> Self {
         let lingering = lost.call.lingering.as_ref();
         let mut repair = Self {
-            ended: lingering.map(|one| one.parted.clone()).unwrap_or_default(),
+            ended: lingering
+                .map(|lingering| lingering.parted.clone())
+                .unwrap_or_default(),
             ..Self::default()
         };
+
         let hung_up = lost.legs().filter(|leg| lost.was_hung_up(leg, kept));
         repair
             .ended
             .extend(hung_up.map(|leg| dialog_hash(leg.dialog())));
+
         // The BYE of such a leg is retransmitted only by the state that has it.
         let needs_bye = |leg: &&Leg| match kept.leg(leg.dialog()) {
             None => leg.has_received_2xx() && leg.awaits_bye_response(),
@@ -97,13 +101,16 @@ impl DialogRepair {
         repair
             .answered
             .extend(ended.filter(needs_bye).map(Leg::dialog).cloned());
+
         let overtaken = kept
             .legs()
             .filter(|own| lost.has_overtaken_in_early_dialog(own));
         repair.answered.extend(overtaken.map(Leg::dialog).cloned());
+
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
-            if let Some(invite) = leg.incomplete_invite().filter(|_| is_up(leg))
+            if is_up(leg)
+                && let Some(invite) = leg.incomplete_invite()
                 && kept
                     .leg(dialog)
                     .is_some_and(|own| own.dialog().remote_seq < Some(invite.cseq_number()))
@@ -111,9 +118,11 @@ impl DialogRepair {
                 let flow = dialog.flow.clone();
                 repair.unanswered.push((flow, invite.bytes().clone()));
             }
+
             if is_settled(dialog) || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
                 continue;
             }
+
             let is_spare = !kept.has_leg(&dialog.call_id, |_| true);
             match dialog.stage {
                 DialogState::Confirmed => repair.answered.push(dialog.clone()),
@@ -122,11 +131,13 @@ impl DialogRepair {
                 _ => repair.ringing.extend(leg.ringing()),
             }
         }
+
         if lost.served.is_none() {
             // No ACK has left, so the 2xx is retransmitted, and a cancelled leg sends its own BYE.
             let will_end = |own: &Leg| own.is_cancelled() && own.is_dialing();
-            (repair.answered)
-                .retain(|one| one.flow.is_stream() || !kept.leg(one).is_some_and(will_end));
+            repair.answered.retain(|dialog| {
+                dialog.flow.is_stream() || !kept.leg(dialog).is_some_and(will_end)
+            });
         }
         repair
     }
@@ -137,15 +148,18 @@ impl DialogRepair {
         let Some((flow, response)) = spare.presumed_180() else {
             return;
         };
-        let is_replacement = |one: &&Flow| {
-            one.id() != flow.id()
-                && (one.transport(), one.remote.ip()) == (flow.transport(), flow.remote.ip())
+
+        let is_replacement = |other: &&Flow| {
+            other.id() != flow.id()
+                && (other.transport(), other.remote.ip()) == (flow.transport(), flow.remote.ip())
         };
-        let callees = kept.legs().filter(|leg| leg.is_outgoing());
-        let others = callees.map(|leg| &leg.dialog().flow).filter(is_replacement);
-        let all = others
+        let all = kept
+            .legs()
+            .filter(|leg| leg.is_outgoing())
+            .map(|leg| &leg.dialog().flow)
+            .filter(is_replacement)
             .chain([&flow])
-            .map(|one| (one.clone(), response.clone()));
+            .map(|flow| (flow.clone(), response.clone()));
         self.ringing.extend(all);
     }
 
@@ -153,9 +167,12 @@ impl DialogRepair {
     pub(super) fn body(&self) -> Option<Bytes> {
         let messages = self.answered.len() + self.ringing.len() + self.unanswered.len();
         let has_legs = messages + self.ended.len() > 0;
-        let body =
-            (has_legs || self.needs_offers).then(|| postcard::to_extend(self, PREFIX.to_vec()));
-        Some(body?.expect("writing to a Vec cannot fail").into())
+        if !has_legs && !self.needs_offers {
+            return None;
+        }
+
+        let body = postcard::to_extend(self, PREFIX.to_vec());
+        Some(body.expect("writing to a Vec cannot fail").into())
     }
 
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
@@ -178,17 +195,20 @@ impl DialogRepair {
                 .abandoned
                 .push(key, dialog.flow.remote, dialog, now);
         }
+
         for (flow, bytes) in self.ringing {
             if let Ok(response) = Message::parse(bytes) {
                 calls.cx.sender().on_late_response(key, &flow, &response);
             }
         }
+
         for (flow, bytes) in self.unanswered {
             let flow = calls.cx.flows(key).reply_path(&flow);
             if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) {
                 orphans.reject_reinvite(calls.cx, invite, flow, now);
             }
         }
+
         calls.resume(key, now);
         calls.on_ended_elsewhere(key, &self.ended, now);
         if self.needs_offers {

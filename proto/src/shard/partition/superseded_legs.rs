@@ -40,24 +40,29 @@ impl SupersededLegs {
         let state = read_state(&record.state).ok()?;
         let ended = state.lingering?.parted;
         let sip = SipCall::restore(state.base.sip, state.more, state.legs, now);
-        let ours = || {
+        let outgoing = || {
             sip.legs()
                 .map(|(_, leg)| leg)
                 .filter(|leg| leg.is_outgoing())
         };
+
         // A BYE without a response may never have been sent.
-        let established = ours().filter(|leg| leg.has_received_2xx()).map(Leg::dialog);
-        let established = established.filter(|dialog| !ended.contains(&dialog_hash(dialog)));
+        let established = outgoing()
+            .filter(|leg| leg.has_received_2xx())
+            .map(Leg::dialog)
+            .filter(|dialog| !ended.contains(&dialog_hash(dialog)));
         let bare = |dialog: &Dialog| Dialog {
             session: Session::default(),
             ..dialog.clone()
         };
         let established: Vec<_> = established.map(bare).collect();
-        let ringing: Vec<_> = ours().filter_map(Leg::ringing).collect();
-        let nothing = ended.is_empty() && established.is_empty() && ringing.is_empty();
-        let ballot = record.ballot;
-        (!nothing).then_some(Self {
-            ballot,
+        let ringing: Vec<_> = outgoing().filter_map(Leg::ringing).collect();
+        if ended.is_empty() && established.is_empty() && ringing.is_empty() {
+            return None;
+        }
+
+        Some(Self {
+            ballot: record.ballot,
             parted: ended,
             standing: established,
             ringing,
@@ -65,9 +70,11 @@ impl SupersededLegs {
     }
 
     fn has(&self, dialog: &Dialog) -> bool {
-        let mut standing = self.standing.iter();
         self.parted.contains(&dialog_hash(dialog))
-            || standing.any(|own| own.call_id == dialog.call_id)
+            || self
+                .standing
+                .iter()
+                .any(|own| own.call_id == dialog.call_id)
     }
 
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
@@ -77,7 +84,7 @@ impl SupersededLegs {
     /// Reports the legs of a local record that the ballot `winner` has superseded.
     pub(crate) fn report(cx: &mut ShardContext, former: &Record, winner: Ballot, now: Instant) {
         let head = wire::RelayPayload::OUTBID.to_vec();
-        let body = Self::of(former, now).and_then(|one| postcard::to_extend(&one, head).ok());
+        let body = Self::of(former, now).and_then(|legs| postcard::to_extend(&legs, head).ok());
         if let Some(body) = body {
             let message = cx.signal_message(NO_REPLY, body.into());
             cx.cluster.route_to(former.key, winner, message, now);
@@ -98,27 +105,39 @@ impl SupersededLegs {
         else {
             return;
         };
+
         // An ended call may be left only as its record.
-        let known = Self::of(record, now).filter(|_| record.has_ended());
+        let known = if record.has_ended() {
+            Self::of(record, now)
+        } else {
+            None
+        };
         calls.resume(key, now);
         let call = calls.calls.get(key);
-        let has = |call_id: &str| {
-            let mut legs = call.into_iter().flat_map(|call| call.sip.legs());
-            legs.any(|(_, leg)| leg.dialog().call_id == call_id && !leg.has_dial_failed())
+        let has_leg = |call_id: &str| {
+            call.into_iter()
+                .flat_map(|call| call.sip.legs())
+                .any(|(_, leg)| leg.dialog().call_id == call_id && !leg.has_dial_failed())
         };
         let lingering = call.and_then(|call| call.lingering.as_ref());
+
         for dialog in self.standing.iter().take(LEGS_PER_CALL_MAX) {
-            let ended = lingering.is_some_and(|one| one.parted.contains(&dialog_hash(dialog)));
+            let has_ended =
+                lingering.is_some_and(|lingering| lingering.parted.contains(&dialog_hash(dialog)));
             let is_known = known.as_ref().is_some_and(|own| own.has(dialog));
-            if !ended && !is_known && !has(&dialog.call_id) {
+            if !has_ended && !is_known && !has_leg(&dialog.call_id) {
                 orphans.end(calls.cx, key, dialog, now);
             }
         }
+
         for (flow, bytes) in self.ringing.into_iter().take(LEGS_PER_CALL_MAX) {
-            if let Some(response) = Message::parse(bytes).ok().filter(|one| !has(one.call_id())) {
+            if let Ok(response) = Message::parse(bytes)
+                && !has_leg(response.call_id())
+            {
                 calls.cx.sender().on_late_response(key, &flow, &response);
             }
         }
+
         calls.on_ended_elsewhere(key, &self.parted, now);
     }
 }

@@ -70,6 +70,7 @@ impl OptionsPings {
             let Some(interval) = status.rules.options_interval else {
                 continue;
             };
+
             let position = cx.ids.position(&status.rules.name);
             known.retain(|ping| status.addresses.contains(&ping.destination));
             for destination in status.addresses {
@@ -89,16 +90,20 @@ impl OptionsPings {
             }
             self.targets.append(&mut known);
         }
+
         self.reassign(cx, now);
-        (0..self.targets.len()).for_each(|index| self.schedule(index));
+        for index in 0..self.targets.len() {
+            self.schedule(index);
+        }
     }
 
     /// Indexes a target by its deadline and its pending ping.
     fn schedule(&mut self, index: usize) {
         let ping = &self.targets[index];
         self.deadlines.set(index, ping.next_deadline());
-        let pending = ping.pending.iter().map(|one| (one.position, index));
-        self.pending.extend(pending);
+        if let Some(request) = &ping.pending {
+            self.pending.insert(request.position, index);
+        }
     }
 
     /// Changes a target, and keeps the indexes current.
@@ -122,15 +127,16 @@ impl OptionsPings {
     fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
         let count = u32::try_from(self.targets.len()).unwrap_or(u32::MAX);
         for (index, ping) in (0..count).zip(&mut self.targets) {
-            let mine = cx.node.is_first_at(ping.position);
-            if mine && ping.due.is_none() {
+            let is_responsible = cx.node.is_first_at(ping.position);
+            if is_responsible && ping.due.is_none() {
                 // Stagger the pings.
                 ping.due = Some(now + ping.interval * index / count);
                 ping.missed = 0;
-            } else if !mine {
-                (ping.due, ping.pending) = (None, None);
+            } else if !is_responsible {
+                ping.due = None;
+                ping.pending = None;
             }
-            cx.peers.set_asks(ping.peer, mine, now);
+            cx.peers.set_asks(ping.peer, is_responsible, now);
             ping.hurry_if_down(cx, now);
         }
     }
@@ -149,20 +155,21 @@ impl OptionsPings {
     /// Fills in the duty status of a peer whose addresses in `down` do not respond.
     pub(crate) fn describe(
         &self,
-        (peer, down): (usize, &[SocketAddr]),
-        line: DutySummary,
+        peer: usize,
+        down: &[SocketAddr],
+        summary: DutySummary,
         now: Instant,
     ) -> DutySummary {
-        let own = || self.of_peer(peer);
-        let last = own().filter_map(|ping| ping.last_sent).max();
-        let next = own().filter_map(|ping| ping.due).min();
+        let pings = || self.of_peer(peer);
+        let last = pings().filter_map(|ping| ping.last_sent).max();
+        let next = pings().filter_map(|ping| ping.due).min();
         let down: Vec<String> = down.iter().map(SocketAddr::to_string).collect();
         DutySummary {
             state: DutyState::of(self.last_response(peer).is_some(), !down.is_empty()),
             last_s: last.map(|at| now.since(at).as_secs()),
             next_s: next.map(|at| at.since(now).as_secs()),
             error: (!down.is_empty()).then(|| format!("down: {}", down.join(", "))),
-            ..line
+            ..summary
         }
     }
 
@@ -200,32 +207,41 @@ impl PingTarget {
             self.pending.as_mut()?.on_provisional(status, now);
             return None;
         }
+
         self.pending = None;
-        let down = status == 503;
+        let is_down = status == 503;
         let address = self.destination.target.address;
         let was_down = self.is_down(cx) || cx.peers.is_overloaded(address);
-        let recovered = !down && (self.missed > 0 || was_down);
+        let recovered = !is_down && (self.missed > 0 || was_down);
+
         // The server may have restarted during its outage, or before it answered a retransmission.
         if recovered || self.last_sent.is_some_and(|at| now.since(at) >= T1) {
             cx.peers.set_missed(address, now);
         }
-        cx.stats.duty(DutyKind::Options, !down);
-        self.missed = if down { MISSED_MAX } else { 0 };
+
+        cx.stats.duty(DutyKind::Options, !is_down);
+        self.missed = if is_down { MISSED_MAX } else { 0 };
         self.last_response = Some(now);
-        cx.peers.set_down(self.peer, address, down, now);
+        cx.peers.set_down(self.peer, address, is_down, now);
         self.hurry_if_down(cx, now);
         recovered.then_some(self.peer)
     }
 
     fn next_deadline(&self) -> Option<Instant> {
-        let pending = self.pending.as_ref();
-        pending.map(PeerRequest::next_deadline).or(self.due)
+        self.pending
+            .as_ref()
+            .map(PeerRequest::next_deadline)
+            .or(self.due)
     }
 
     fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        let timed_out = self.pending.take_if(|one| one.on_timeout(cx, now));
-        if timed_out.is_some() {
-            cx.stats.duty(DutyKind::Options, false);
+        let has_timed_out = self
+            .pending
+            .as_mut()
+            .is_some_and(|request| request.on_timeout(cx, now));
+        if has_timed_out {
+            self.pending = None;
+            cx.stats.duty_timed_out(DutyKind::Options);
             self.missed = self.missed.saturating_add(1);
             if self.missed < MISSED_MAX {
                 cx.peers.set_missed(self.destination.target.address, now);
@@ -245,6 +261,7 @@ impl PingTarget {
                 self.hurry_if_down(cx, now);
             }
         }
+
         if self.pending.is_none() && self.due.is_some_and(|due| due <= now) {
             self.pending = self.begin(cx, now);
         }
@@ -265,19 +282,17 @@ impl PingTarget {
 
     /// Sends a ping, if there is a flow for it.
     fn begin(&mut self, cx: &mut ShardContext, now: Instant) -> Option<PeerRequest> {
-        (self.last_sent, self.due) = (Some(now), Some(now + self.interval));
+        self.last_sent = Some(now);
+        self.due = Some(now + self.interval);
         let peer = cx.peers.at(self.peer)?.rules;
         let flow = peer_flow(cx, peer, &self.destination)?;
         let to = ping_uri(peer, &flow, self.destination.host.as_deref());
         let route = peer.route_to(&to);
         let (position, request) = build_ping(cx, &flow, &to, route.as_deref())?;
+
         let timeout = RESPONSE_TIMEOUT.min(self.interval);
         Some(PeerRequest::start(
-            cx,
-            position,
-            (flow, request),
-            timeout,
-            now,
+            cx, position, flow, request, timeout, now,
         ))
     }
 }
@@ -285,14 +300,17 @@ impl PingTarget {
 /// Returns the Request-URI of a ping. Through an outbound proxy, it names the peer itself.
 fn ping_uri(peer: &PeerRules, flow: &Flow, host: Option<&str>) -> String {
     let behind_proxy = peer.outbound_proxy().and_then(|_| {
-        let name = peer.names.iter().find(|one| one.called && !one.is_proxy());
+        let name = peer
+            .names
+            .iter()
+            .find(|name| name.called && !name.is_proxy());
         let address = || Some(format!("sip:{}", peer.addresses.first()?));
         name.map(|name| name.uri.clone()).or_else(address)
     });
     // Over TLS the host name matters, since a server often has several.
-    behind_proxy.unwrap_or_else(|| match host.filter(|_| flow.is_stream()) {
-        Some(host) => format!("sip:{host}:{}", flow.remote.port()),
-        None => format!("sip:{}", flow.remote),
+    behind_proxy.unwrap_or_else(|| match host {
+        Some(host) if flow.is_stream() => format!("sip:{host}:{}", flow.remote.port()),
+        _ => format!("sip:{}", flow.remote),
     })
 }
 
@@ -306,10 +324,11 @@ pub(crate) fn build_ping(
     let (key, call_id) = cx.ids.new_call_key(&cx.node);
     let ping_key = CallId { nonce: 0, ..key };
     let branch = cx.ids.seal_branch(ping_key, &call_id);
-    let own = &flow.advertise;
-    let from = format!("<sip:{own}>;tag={:016x}", cx.ids.random());
+
+    let advertise = &flow.advertise;
+    let from = format!("<sip:{advertise}>;tag={:016x}", cx.ids.random());
     let request = RequestBuilder::new(Method::Options, to)
-        .via(flow.transport(), own.as_ref(), branch.as_ref())
+        .via(flow.transport(), advertise.as_ref(), branch.as_ref())
         .routes(route)
         .from(from)
         .to(format!("<{to}>"))
@@ -317,6 +336,7 @@ pub(crate) fn build_ping(
         .cseq(1)
         .contact(contact_value(flow, false))
         .header("Accept", "application/sdp");
+
     match request.build() {
         Ok(bytes) => Some((key.position, bytes)),
         Err(error) => {

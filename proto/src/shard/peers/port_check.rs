@@ -22,8 +22,10 @@ fn port_check(peers: &PeerTable, server: SocketAddr) -> Task {
         .all()
         .flat_map(|peer| peer.addresses)
         .map(|known| known.target);
-    let mut own = pinged.filter(|target| target.address == server).peekable();
-    let is_stream = own.peek().is_some() && own.all(|target| target.transport != Transport::Udp);
+    let mut targets = pinged.filter(|target| target.address == server).peekable();
+    let is_stream =
+        targets.peek().is_some() && targets.all(|target| target.transport != Transport::Udp);
+
     let name = if is_stream {
         TCP_PORT_CHECK_TASK
     } else {

@@ -27,7 +27,8 @@ impl PeerRequest {
     pub(super) fn start(
         cx: &mut ShardContext,
         position: u64,
-        (flow, request): (Flow, Bytes),
+        flow: Flow,
+        request: Bytes,
         timeout: Duration,
         now: Instant,
     ) -> Self {
@@ -41,11 +42,13 @@ impl PeerRequest {
 
     /// Retransmits the request if that is due. Returns whether it has timed out instead.
     pub(super) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) -> bool {
-        if self.until > now {
-            cx.sender()
-                .retransmit(None, &self.flow, &mut self.transaction, now);
+        if self.until <= now {
+            return true;
         }
-        self.until <= now
+
+        cx.sender()
+            .retransmit(None, &self.flow, &mut self.transaction, now);
+        false
     }
 
     pub(super) fn on_provisional(&mut self, status: u16, now: Instant) {

@@ -46,17 +46,22 @@ impl PeerResolver {
     pub(crate) fn new(peers: &PeerTable) -> Self {
         let mut names = Vec::new();
         for (peer, status) in peers.all().enumerate() {
-            let own = status.rules.names.iter().enumerate();
             // The proxy resolves the names behind it, which may be private.
-            let direct = status.rules.outbound_proxy().is_none();
-            let own = own.filter(|(_, name)| direct || !name.called || name.is_proxy());
-            names.extend(own.map(|(index, name)| PeerHost {
+            let is_direct = status.rules.outbound_proxy().is_none();
+            let resolvable = status
+                .rules
+                .names
+                .iter()
+                .enumerate()
+                .filter(|(_, name)| is_direct || !name.called || name.is_proxy());
+            names.extend(resolvable.map(|(index, name)| PeerHost {
                 peer,
                 index,
                 uri: name.uri.clone(),
                 failing: false,
             }));
         }
+
         Self {
             names,
             first: 0,
@@ -86,16 +91,20 @@ impl PeerResolver {
             if self.next == 0 {
                 self.round_began = now;
             }
+
             let end = self.names.len().min(self.next + BATCH);
-            for at in self.next..end {
-                let requester = DnsRequester::Peers(self.first + at);
-                cx.dns.begin(&self.names[at].uri, requester, None, now);
+            for index in self.next..end {
+                let requester = DnsRequester::Peers(self.first + index);
+                cx.dns.begin(&self.names[index].uri, requester, None, now);
             }
-            (self.next, self.due) = (end % self.names.len(), now + BATCH_INTERVAL);
+
+            self.next = end % self.names.len();
+            self.due = now + BATCH_INTERVAL;
             if self.next == 0 {
                 self.due = self.due.max(self.round_began + INTERVAL);
             }
         }
+
         self.apply_at.take_if(|at| *at <= now).is_some()
     }
 
@@ -104,27 +113,29 @@ impl PeerResolver {
     pub(crate) fn on_resolved(
         &mut self,
         peers: &mut PeerTable,
-        at: usize,
+        number: usize,
         found: DnsResult,
         now: Instant,
     ) -> bool {
-        let index = at.checked_sub(self.first);
+        let index = number.checked_sub(self.first);
         let Some(name) = index.and_then(|index| self.names.get_mut(index)) else {
             return false;
         };
+
         let uri = &name.uri;
         match found {
             Ok(targets) => {
-                let found = targets.found().iter().map(|one| one.target);
+                let found = targets.found().iter().map(|found| found.target);
                 peers.set_found(name.peer, name.index, found.collect(), now);
                 name.failing = false;
             }
-            Err(why) if !name.failing => {
-                tracing::warn!(%uri, %why, "cannot resolve a peer's host name");
+            Err(error) if !name.failing => {
+                tracing::warn!(%uri, why = %error, "cannot resolve a peer's host name");
                 name.failing = true;
             }
             Err(_) => {}
         }
+
         let is_large = self.names.len() > BATCH;
         if is_large {
             self.apply_at.get_or_insert(now + APPLY_INTERVAL);

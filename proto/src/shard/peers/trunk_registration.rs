@@ -66,15 +66,20 @@ pub(crate) struct Trunks(Vec<Trunk>);
 /// Returns the advertised `host:port` of the members in the selected states, with a URI transport
 /// parameter if not UDP.
 fn advertised_addresses(cx: &ShardContext, counts: impl Fn(MemberState) -> bool) -> Vec<String> {
-    let view = &cx.node.view;
-    let members = view.members().iter().filter(|info| counts(info.state));
-    let urls = members.flat_map(|info| &info.meta.sip);
-    let addresses = urls.filter_map(|url| url.split_once("://"));
-    let addresses = addresses.map(|(transport, address)| match transport {
-        "udp" => address.to_owned(),
-        other => format!("{address};transport={other}"),
-    });
-    let mut addresses: Vec<String> = addresses.collect();
+    let addresses = cx
+        .node
+        .view
+        .members()
+        .iter()
+        .filter(|info| counts(info.state))
+        .flat_map(|info| &info.meta.sip)
+        .filter_map(|url| url.split_once("://"));
+    let mut addresses: Vec<String> = addresses
+        .map(|(transport, address)| match transport {
+            "udp" => address.to_owned(),
+            other => format!("{address};transport={other}"),
+        })
+        .collect();
     addresses.dyn_sort();
     addresses.dedup();
     addresses
@@ -82,20 +87,23 @@ fn advertised_addresses(cx: &ShardContext, counts: impl Fn(MemberState) -> bool)
 
 impl Trunks {
     pub(crate) fn new(cx: &ShardContext) -> Self {
-        let peers = cx.peers.all().enumerate();
-        let wanted = peers.filter(|(_, status)| status.rules.register.is_some());
-        let trunks = wanted.map(|(peer, status)| Trunk {
-            peer,
-            position: cx.ids.position(&status.rules.name),
-            registrant: None,
-            known_addresses: Vec::new(),
-            key: CallId::default(),
-            pending: None,
-            flow: None,
-            last_sent: None,
-            address_index: 0,
-            failures: 0,
-        });
+        let trunks = cx
+            .peers
+            .all()
+            .enumerate()
+            .filter(|(_, status)| status.rules.register.is_some())
+            .map(|(peer, status)| Trunk {
+                peer,
+                position: cx.ids.position(&status.rules.name),
+                registrant: None,
+                known_addresses: Vec::new(),
+                key: CallId::default(),
+                pending: None,
+                flow: None,
+                last_sent: None,
+                address_index: 0,
+                failures: 0,
+            });
         Self(trunks.collect())
     }
 
@@ -111,49 +119,58 @@ impl Trunks {
     }
 
     fn index_of(&self, peer: usize) -> Option<usize> {
-        self.0.binary_search_by_key(&peer, |one| one.peer).ok()
+        self.0.binary_search_by_key(&peer, |trunk| trunk.peer).ok()
     }
 
     /// Handles a control signal if it comes from [`register_now`], and returns its result.
     pub(crate) fn on_signal(
         &mut self,
         cx: &mut ShardContext,
-        (key, body): (CallId, &[u8]),
+        key: CallId,
+        body: &[u8],
         now: Instant,
     ) -> Option<Result<(), SignalError>> {
         if key.nonce != 0 || body != REGISTER_NOW {
             return None;
         }
+
         let is_meant = |trunk: &&mut Trunk| {
             let registrant = trunk.registrant.as_ref();
-            trunk.position == key.position && registrant.is_some_and(|one| !one.is_leaving())
+            trunk.position == key.position && registrant.is_some_and(|client| !client.is_leaving())
         };
-        let begun = self
-            .0
-            .iter_mut()
-            .find(is_meant)
-            .map(|one| one.begin(cx, now));
-        Some(begun.ok_or(SignalError::NoCall))
+
+        let Some(trunk) = self.0.iter_mut().find(is_meant) else {
+            return Some(Err(SignalError::NoCall));
+        };
+        trunk.begin(cx, now);
+        Some(Ok(()))
     }
 
     /// Determines which peers this shard registers with.
     pub(crate) fn reassign(&mut self, cx: &mut ShardContext, now: Instant) {
         for trunk in &mut self.0 {
-            let mine = cx.node.is_first_at(trunk.position);
-            let has = trunk.registrant.as_ref();
-            if mine && (has.is_none_or(RegisterClient::is_leaving) || trunk.may_have_collided(cx)) {
-                trunk.begin(cx, now);
-            } else if !mine {
+            if !cx.node.is_first_at(trunk.position) {
                 trunk.leave(cx, now);
+                continue;
+            }
+
+            let is_inactive = trunk
+                .registrant
+                .as_ref()
+                .is_none_or(RegisterClient::is_leaving);
+            if is_inactive || trunk.may_have_collided(cx) {
+                trunk.begin(cx, now);
             }
         }
     }
 
     /// Handles the close of an outbound connection.
     pub(crate) fn on_lost(&mut self, flow: &Flow, now: Instant) {
-        let by = |trunk: &&mut Trunk| trunk.flow.as_ref().map(Flow::id) == Some(flow.id());
-        for trunk in self.0.iter_mut().filter(by) {
-            trunk.registrant.iter_mut().for_each(|one| one.on_lost(now));
+        let uses_flow = |trunk: &&mut Trunk| trunk.flow.as_ref().map(Flow::id) == Some(flow.id());
+        for trunk in self.0.iter_mut().filter(uses_flow) {
+            if let Some(registrant) = &mut trunk.registrant {
+                registrant.on_lost(now);
+            }
         }
     }
 
@@ -176,11 +193,11 @@ impl Trunks {
         response: &Message,
         now: Instant,
     ) {
-        let pending = |trunk: &&mut Trunk| {
+        let is_pending = |trunk: &&mut Trunk| {
             let pending = trunk.pending.as_ref();
             pending.is_some_and(|pending| pending.position == position)
         };
-        if let Some(trunk) = self.0.iter_mut().find(pending) {
+        if let Some(trunk) = self.0.iter_mut().find(is_pending) {
             trunk.on_response(cx, response, now);
             if trunk.may_have_collided(cx) {
                 trunk.begin(cx, now);
@@ -197,16 +214,19 @@ impl Trunks {
     }
 
     /// Fills in the duty status of a peer's registration.
-    pub(crate) fn describe(&self, peer: usize, line: DutySummary, now: Instant) -> DutySummary {
+    pub(crate) fn describe(&self, peer: usize, summary: DutySummary, now: Instant) -> DutySummary {
         let trunk = self.index_of(peer).map(|at| &self.0[at]);
         let Some(registrant) = trunk.and_then(|trunk| trunk.registrant.as_ref()) else {
-            return line;
+            return summary;
         };
+
         let (left_s, error) = match registrant.standing() {
             RegistrationState::Tried => (None, None),
             RegistrationState::Registered(until) => (Some(until.since(now).as_secs()), None),
-            RegistrationState::Refused(0, why) => (None, Some(why.clone())),
-            RegistrationState::Refused(status, why) => (None, Some(format!("{status} {why}"))),
+            RegistrationState::Refused(0, reason) => (None, Some(reason.clone())),
+            RegistrationState::Refused(status, reason) => {
+                (None, Some(format!("{status} {reason}")))
+            }
         };
         DutySummary {
             state: DutyState::of(left_s.is_some(), error.is_some()),
@@ -214,7 +234,7 @@ impl Trunks {
             next_s: Some(registrant.due().since(now).as_secs()),
             left_s,
             error,
-            ..line
+            ..summary
         }
     }
 }
@@ -229,8 +249,11 @@ impl Trunk {
     /// Returns whether a 403 may be due to the Contact of a member that was not known then. Nodes
     /// that start together each register alone, and many registrars accept only one Contact.
     fn may_have_collided(&self, cx: &ShardContext) -> bool {
-        let registrant = self.registrant.as_ref().filter(|one| !one.is_leaving());
-        let state = registrant.map(RegisterClient::standing);
+        let state = self
+            .registrant
+            .as_ref()
+            .filter(|client| !client.is_leaving())
+            .map(RegisterClient::standing);
         let is_new = |address: &String| !self.known_addresses.contains(address);
         matches!(state, Some(RegistrationState::Refused(403, _)))
             && advertised_addresses(cx, |_| true).iter().any(is_new)
@@ -247,10 +270,12 @@ impl Trunk {
         let Some(called) = status.addresses.first() else {
             return; // its host name is still being resolved
         };
+
         let login = cx.apps.login(Source {
             peer: Some(&status.rules.name),
             ..Source::from(called.target.address.ip())
         });
+
         // A failed member cannot unregister. A live member's Contact must be removed in the same
         // request, since many registrars accept only one.
         let mut former = advertised_addresses(cx, |state| !state.is_live());
@@ -260,13 +285,15 @@ impl Trunk {
             let transport = address.split_once(";transport=").map(|(_, name)| name);
             transport.unwrap_or("udp") != called.target.transport.uri_name()
         });
+
         self.pending = None;
         let (key, call_id) = cx.ids.new_call_key(&cx.node);
         self.key = CallId { nonce: 0, ..key };
         let registrant = RegisterClient::new(registration, (login, call_id), &former, now);
         self.registrant = Some(registrant);
         self.known_addresses = former;
-        (self.address_index, self.failures) = (0, 0);
+        self.address_index = 0;
+        self.failures = 0;
     }
 
     fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
@@ -275,10 +302,17 @@ impl Trunk {
                 return;
             }
             self.pending = None;
-            cx.stats.duty(DutyKind::Register, false);
-            let next = self.registrant.as_mut().map(|one| one.on_silence(now));
+            cx.stats.duty_timed_out(DutyKind::Register);
+            let next = self
+                .registrant
+                .as_mut()
+                .map(|client| client.on_silence(now));
             self.apply_next(cx, next, now);
-        } else if self.registrant.as_ref().is_some_and(|one| one.due() <= now) {
+        } else if self
+            .registrant
+            .as_ref()
+            .is_some_and(|client| client.due() <= now)
+        {
             self.failures = 0;
             self.send_register(cx, None, now);
         }
@@ -289,12 +323,16 @@ impl Trunk {
         let view = &cx.node.view;
         let next = view.holders(self.position, 1);
         let next = next.first().and_then(|next| view.member(*next));
+
         // If the next member registers the same Contact, unregistering would remove its binding.
         let is_shared = |out_flow: &Flow| {
-            let urls = next.iter().flat_map(|info| &info.meta.sip);
-            let mut addresses = urls.filter_map(|url| url.split_once("://"));
-            addresses.any(|(_, at)| *at == *out_flow.advertise)
+            let mut addresses = next
+                .iter()
+                .flat_map(|info| &info.meta.sip)
+                .filter_map(|url| url.split_once("://"));
+            addresses.any(|(_, address)| *address == *out_flow.advertise)
         };
+
         match (&mut self.registrant, &self.flow) {
             (Some(registrant), Some(out_flow)) if !is_shared(out_flow) => {
                 // The next member may be unable to connect until our connection is closed.
@@ -302,14 +340,22 @@ impl Trunk {
                 registrant.leave(if is_single { now } else { now + HANDOVER });
                 self.drop_if_unregistered();
             }
-            _ => (self.registrant, self.pending) = (None, None),
+            _ => {
+                self.registrant = None;
+                self.pending = None;
+            }
         }
     }
 
     /// Drops the registration once our Contact has been removed.
     fn drop_if_unregistered(&mut self) {
-        if self.pending.is_none() {
-            self.registrant.take_if(|one| one.has_left());
+        if self.pending.is_none()
+            && self
+                .registrant
+                .as_ref()
+                .is_some_and(RegisterClient::has_left)
+        {
+            self.registrant = None;
         }
     }
 
@@ -327,6 +373,7 @@ impl Trunk {
             }
             Some(RegisterAction::Rest) | None => {}
         }
+
         self.drop_if_unregistered();
         self.log_failure(cx);
     }
@@ -339,11 +386,11 @@ impl Trunk {
             Some(RegistrationState::Refused(0, _)) if self.pending.is_none() => {
                 tracing::warn!(peer = name, "trunk registration got no response; retrying");
             }
-            Some(RegistrationState::Refused(status, why)) if self.pending.is_none() => {
+            Some(RegistrationState::Refused(status, reason)) if self.pending.is_none() => {
                 tracing::warn!(
                     peer = name,
                     status,
-                    why,
+                    why = reason,
                     "trunk registration rejected; check `register`, `login` and `password_file`"
                 );
             }
@@ -356,14 +403,19 @@ impl Trunk {
         let Some(registrant) = &mut self.registrant else {
             return;
         };
+
         let status = cx.peers.at(self.peer);
         let peer = status.as_ref().map(|status| status.rules);
         let route = peer.and_then(|peer| peer.route_to(""));
         let addresses = status.map_or_else(Vec::new, |status| status.addresses);
         let index = self.address_index.checked_rem(addresses.len());
         let called = index.and_then(|at| addresses.get(at));
+
         // Unregister over the flow whose Contact was registered.
-        let flow = flow.or_else(|| self.flow.clone().filter(|_| registrant.is_leaving()));
+        let flow = match flow {
+            None if registrant.is_leaving() => self.flow.clone(),
+            flow => flow,
+        };
         let flow = flow.or_else(|| peer_flow(cx, peer?, called?));
         // With no other address to try, wait the full Timer F (RFC 3261 17.1.2.2).
         let wait = if addresses.len() > 1 {
@@ -371,10 +423,12 @@ impl Trunk {
         } else {
             T1_X64
         };
+
         let Some(flow) = flow else {
             registrant.on_silence(now);
             return;
         };
+
         let branch = cx.ids.seal_branch(self.key, registrant.call_id());
         let tag = cx.ids.random();
         let request = registrant.request_through(route.as_deref(), &flow, &branch, tag);
@@ -382,27 +436,36 @@ impl Trunk {
             registrant.on_silence(now);
             return;
         };
-        (self.flow, self.last_sent) = (Some(flow.clone()), Some(now));
+
+        self.flow = Some(flow.clone());
+        self.last_sent = Some(now);
         let position = self.key.position;
-        self.pending = Some(PeerRequest::start(cx, position, (flow, request), wait, now));
+        self.pending = Some(PeerRequest::start(cx, position, flow, request, wait, now));
     }
 
     fn on_response(&mut self, cx: &mut ShardContext, response: &Message, now: Instant) {
         let status = response.status().unwrap_or_default();
-        let late = |one: &RegisterClient| one.cseq() != response.cseq_number();
-        if self.registrant.as_ref().is_none_or(late) {
+        let is_late = |client: &RegisterClient| client.cseq() != response.cseq_number();
+        if self.registrant.as_ref().is_none_or(is_late) {
             return; // a response to an earlier request
         }
-        if let Some(pending) = self.pending.as_mut().filter(|_| status < 200) {
+        if status < 200
+            && let Some(pending) = &mut self.pending
+        {
             return pending.on_provisional(status, now);
         }
+
         let (Some(pending), Some(registrant)) = (self.pending.take(), &mut self.registrant) else {
             return;
         };
+
         let own = advertised_addresses(cx, |_| true);
-        let ours = |address: &str| own.iter().any(|one| one.split(';').next() == Some(address));
+        let is_ours = |address: &str| {
+            own.iter()
+                .any(|advertised| advertised.split(';').next() == Some(address))
+        };
         let random = cx.ids.random();
-        let next = registrant.on_answer(response, &pending.flow, ours, (random, now));
+        let next = registrant.on_answer(response, &pending.flow, is_ours, (random, now));
         if next != RegisterAction::Again {
             cx.stats.duty(DutyKind::Register, status < 300);
         }

@@ -7,7 +7,7 @@ mod progress;
 
 use self::progress::Progress;
 pub(crate) use self::progress::ProgressMerge;
-use super::common::GatedOutput;
+use super::common::{GatedOutput, RunId};
 use super::context::ShardContext;
 use crate::io::{DutyKind, DutyState, DutySummary, Output};
 use callring_base::ids::{CallId, TASK};
@@ -23,9 +23,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MISSED_MAX: u8 = 5;
 /// The maximum number of characters of an error that are stored in the record.
 const ERROR_MAX: usize = 200;
-
-/// Identifies a run by its number and epoch.
-type RunId = (u32, u32);
 
 /// The state of a task on this shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,29 +66,32 @@ impl Schedules {
                 due: Instant::START,
             }
         });
-        let here = |one: &Schedule| cx.node.other_shard(one.key.position).is_none();
-        Self(all.filter(here).collect())
+        let is_local = |schedule: &Schedule| cx.node.other_shard(schedule.key.position).is_none();
+        Self(all.filter(is_local).collect())
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.0.iter().map(|one| one.due).min()
+        self.0.iter().map(|schedule| schedule.due).min()
     }
 
     /// Checks the tasks that are due.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        for one in self.0.iter_mut().filter(|one| one.due <= now) {
-            one.check(cx, now);
+        for schedule in self.0.iter_mut().filter(|schedule| schedule.due <= now) {
+            schedule.check(cx, now);
         }
     }
 
     /// Returns the task with this record key.
     pub(crate) fn find(&mut self, key: CallId) -> Option<&mut Schedule> {
-        self.0.iter_mut().find(|one| one.key == key)
+        self.0.iter_mut().find(|schedule| schedule.key == key)
     }
 
     /// Returns the status of each task, as this shard knows it.
     pub(crate) fn describe(&self, cx: &ShardContext, now: Instant) -> Vec<DutySummary> {
-        self.0.iter().map(|one| one.describe(cx, now)).collect()
+        self.0
+            .iter()
+            .map(|schedule| schedule.describe(cx, now))
+            .collect()
     }
 }
 
@@ -100,10 +100,11 @@ impl Schedule {
     fn owned(&self, cx: &ShardContext, now: Instant) -> Option<(Progress, u32)> {
         let cluster = &cx.cluster;
         let (state, age) = cluster.state(self.key, now)?;
-        let (state, age_ms) = (&*state, millis(age));
+        let state = &*state;
+        let age_ms = millis(age);
         let progress = Progress::read(AgedState { state, age_ms });
-        let owned = (progress, cluster.epoch(self.key)?);
-        cluster.is_active(self.key).then_some(owned)
+        let epoch = cluster.epoch(self.key)?;
+        cluster.is_active(self.key).then_some((progress, epoch))
     }
 
     /// Returns the time until the next run.
@@ -114,16 +115,19 @@ impl Schedule {
 
     fn check(&mut self, cx: &mut ShardContext, now: Instant) {
         self.due = now + CHECK_INTERVAL;
+
         let has_majority = cx.cluster.holds_majority(self.key);
-        let missing = has_majority && cx.cluster.lacks_record(self.key);
-        self.missed = if missing { self.missed + 1 } else { 0 };
+        let is_missing = has_majority && cx.cluster.lacks_record(self.key);
+        self.missed = if is_missing { self.missed + 1 } else { 0 };
         if self.missed == MISSED_MAX {
             self.missed = 0;
             cx.cluster.claim_name(self.key, now);
         }
+
         let Some((progress, epoch)) = self.owned(cx, now) else {
             return;
         };
+
         let pause = self.pause(&progress);
         match self.state {
             RunState::Running(run, until) if until <= now => {
@@ -132,27 +136,27 @@ impl Schedule {
             RunState::Running(..) => {}
             _ if !has_majority => {}
             // The gate reacts only to replicas, but the majority may return without one of them.
-            RunState::Held((_, at)) if at == epoch => cx.cluster.publish(self.key, now),
+            RunState::Held(run) if run.epoch == epoch => cx.cluster.publish(self.key, now),
             _ if progress.ended && !pause.is_zero() => self.due = now + pause.min(CHECK_INTERVAL),
-            _ => self.begin(cx, (progress, epoch), now),
+            _ => self.begin(cx, progress, epoch, now),
         }
     }
 
     /// Records the next run, or the latest one again if its end was not recorded.
-    fn begin(
-        &mut self,
-        cx: &mut ShardContext,
-        (mut progress, epoch): (Progress, u32),
-        now: Instant,
-    ) {
+    fn begin(&mut self, cx: &mut ShardContext, mut progress: Progress, epoch: u32, now: Instant) {
         if progress.number == 0 {
             progress.series = u32::try_from(cx.ids.random() >> 32).unwrap_or_default();
         }
         if progress.ended || progress.number == 0 {
             progress.number = progress.number.saturating_add(1);
         }
-        (progress.ended, progress.since_ms) = (false, 0);
-        self.state = RunState::Held((progress.number, epoch));
+        progress.ended = false;
+        progress.since_ms = 0;
+
+        self.state = RunState::Held(RunId {
+            number: progress.number,
+            epoch,
+        });
         let cluster = &mut cx.cluster;
         cluster.replicate(self.key, progress.write(), Ending::No, now);
         cluster.hold(self.key, GatedOutput::Task(progress.number), true, now);
@@ -163,16 +167,17 @@ impl Schedule {
         let Some((progress, epoch)) = self.owned(cx, now) else {
             return;
         };
-        if self.state != RunState::Held((number, epoch)) {
+        if self.state != RunState::Held(RunId { number, epoch }) {
             return;
         }
         if progress.number != number || progress.ended {
             self.state = RunState::Idle; // a former owner has since reported later progress
             return;
         }
+
         let run = PeriodicRun::new(&self.rules.name, progress.series, epoch, number);
         let task = (self.rules.task)(run);
-        self.state = RunState::Running((number, epoch), now + task.timeout);
+        self.state = RunState::Running(RunId { number, epoch }, now + task.timeout);
         let key = self.key;
         cx.outbox.push(Output::Task(TaskRun {
             key,
@@ -193,46 +198,64 @@ impl Schedule {
         if !matches!(self.state, RunState::Running(own, _) if own == run) {
             return;
         }
-        (self.state, self.due) = (RunState::Idle, now);
+
+        self.state = RunState::Idle;
+        self.due = now;
         cx.stats.duty(DutyKind::Task, error.is_none());
+
         let owned = self.owned(cx, now);
-        let Some((mut progress, _)) = owned.filter(|(one, _)| one.number == run.0 && !one.ended)
+        let Some((mut progress, _)) =
+            owned.filter(|(progress, _)| progress.number == run.number && !progress.ended)
         else {
             return;
         };
-        let error = error.map(|why| why.to_string().chars().take(ERROR_MAX).collect::<String>());
-        if let Some(why) = error.as_ref().filter(|_| error != progress.error) {
+
+        let error = error.map(|error| {
+            error
+                .to_string()
+                .chars()
+                .take(ERROR_MAX)
+                .collect::<String>()
+        });
+        if error != progress.error
+            && let Some(error) = &error
+        {
             let task = &self.rules.name;
             tracing::warn!(
                 task,
-                why,
+                why = error,
                 "a periodic task failed; it will run again at its next interval"
             );
         }
-        (progress.ended, progress.error) = (true, error);
-        let cluster = &mut cx.cluster;
-        cluster.replicate(self.key, progress.write(), Ending::No, now);
+
+        progress.ended = true;
+        progress.error = error;
+        cx.cluster
+            .replicate(self.key, progress.write(), Ending::No, now);
     }
 
     fn describe(&self, cx: &ShardContext, now: Instant) -> DutySummary {
-        let line = DutySummary::new(DutyKind::Task, &self.rules.name);
+        let summary = DutySummary::new(DutyKind::Task, &self.rules.name);
         let Some((progress, epoch)) = self.owned(cx, now) else {
-            return line.unscheduled(DutyState::Unowned, "no member is running it at the moment");
+            return summary
+                .unscheduled(DutyState::Unowned, "no member is running it at the moment");
         };
+
         let has_run = progress.ended || progress.number > 1;
-        let line = DutySummary {
+        let summary = DutySummary {
             state: DutyState::of(has_run, progress.error.is_some()),
             epoch: Some(epoch),
             number: Some(progress.number),
             last_s: (progress.number > 0).then(|| u64::from(progress.since_ms / 1_000)),
             next_s: Some(self.pause(&progress).as_secs()),
             error: progress.error,
-            ..line
+            ..summary
         };
+
         if cx.cluster.holds_majority(self.key) {
-            return line;
+            return summary;
         }
-        let why = "its owner cannot reach a majority of the members";
-        line.unscheduled(DutyState::Waiting, why)
+        let reason = "its owner cannot reach a majority of the members";
+        summary.unscheduled(DutyState::Waiting, reason)
     }
 }

@@ -24,9 +24,9 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn read(aged: AgedState<'_>) -> Self {
-        let mut read: Self = postcard::from_bytes(aged.state).unwrap_or_default();
-        read.since_ms = read.since_ms.saturating_add(aged.age_ms);
-        read
+        let mut progress: Self = postcard::from_bytes(aged.state).unwrap_or_default();
+        progress.since_ms = progress.since_ms.saturating_add(aged.age_ms);
+        progress
     }
 
     pub(super) fn write(&self) -> Bytes {
@@ -42,6 +42,7 @@ impl NamedRecordMerge for ProgressMerge {
     fn join(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
         Progress::read(one).max(Progress::read(other)).write()
     }
+
     fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
         // Ignore the time, on which members never agree to the millisecond.
         let timeless = |aged| Progress {
@@ -50,9 +51,11 @@ impl NamedRecordMerge for ProgressMerge {
         };
         timeless(one) >= timeless(other)
     }
+
     fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
         Progress::read(state).write()
     }
+
     /// Every run rewrites the record, so only that of a removed task expires.
     fn lasts_ms(&self, _: u8, _: &[u8]) -> u32 {
         millis(Periodic::EVERY_MAX * 2)

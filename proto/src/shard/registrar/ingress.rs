@@ -13,11 +13,14 @@ use callring_sip::registrar::screen;
 
 /// Handles a REGISTER. Returns false if the registrar is disabled.
 pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Instant) -> bool {
-    let (request, flow) = (&inbound.request, &inbound.flow);
-    let registers = cx.apps.registers().is_some();
-    let Some(users) = cx.auth.users.clone().filter(|_| registers) else {
+    if cx.apps.registers().is_none() {
+        return false;
+    }
+    let Some(users) = cx.auth.users.clone() else {
         return false;
     };
+
+    let InboundRequest { request, flow, .. } = inbound;
     let aor = match screen(request, users.domains()) {
         Ok(aor) => aor,
         Err(refusal) => {
@@ -30,18 +33,19 @@ pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Ins
             return true;
         }
     };
+
     let user = aor.trim_start_matches("sip:");
     let key = key_of_user(&cx.ids.sealer, user);
     if let Some(shard) = cx.node.other_shard(key.position) {
-        let (flow, bytes) = (flow.clone(), inbound.bytes.clone());
-        cx.forward_sip(shard, flow, bytes, false);
+        cx.forward_sip(shard, flow.clone(), inbound.bytes.clone());
         return true;
     }
+
     match cx.authenticator().look_up_user(request, flow) {
-        LookupStatus::Ready => authorize_register(cx, inbound, (key, &aor), now),
+        LookupStatus::Ready => authorize_register(cx, inbound, key, &aor, now),
         LookupStatus::Pending => {}
         LookupStatus::Failed => {
-            request_unverified_refresh(cx, key, (request, flow), now);
+            request_unverified_refresh(cx, key, request, flow, now);
         }
     }
     true
@@ -51,10 +55,12 @@ pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Ins
 fn authorize_register(
     cx: &mut ShardContext,
     inbound: &InboundRequest,
-    (key, aor): (CallId, &str),
+    key: CallId,
+    aor: &str,
     now: Instant,
 ) {
-    let (request, flow) = (&inbound.request, &inbound.flow);
+    let request = &inbound.request;
+    let flow = &inbound.flow;
     let (auth, user) = cx.authenticator().authenticate(request, flow);
     if user.is_none() {
         if cx.authenticator().challenge(request, flow, &auth) {
@@ -62,6 +68,7 @@ fn authorize_register(
         }
         return;
     }
+
     let account = cx.auth.account(&cx.ids.sealer, request, flow);
     let allowed = account.and_then(|account| account.may_use(aor));
     // RFC 3261 10.3 step 4: third-party registration needs explicit permission.
@@ -69,6 +76,7 @@ fn authorize_register(
         cx.stats.registers.count(status_label(403));
         return cx.reject(request, flow, 403, "not_registered");
     }
+
     let bytes = with_binding_limit(request, account.and_then(|account| account.contacts));
     let flow = flow.clone();
     let message = wire::RelayPayload::Sip { flow, bytes };

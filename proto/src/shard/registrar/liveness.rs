@@ -10,7 +10,7 @@ use callring_base::time::{Duration, Instant};
 use callring_sip::message::Message;
 use callring_sip::registrar::Binding;
 
-/// The unanswered OPTIONS requests after which an endpoint is gone, and their least interval.
+/// The unanswered OPTIONS requests after which an endpoint is gone, and their minimum interval.
 const ATTEMPTS: usize = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The time from a response to the next request.

@@ -65,8 +65,23 @@ impl ForwardedMessage {
     }
 }
 
-/// The user's record key, and a hash of the sender's transaction.
-type ForkKey = (CallId, u128);
+/// Identifies a pending MESSAGE.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ForkKey {
+    /// The user's record key.
+    user: CallId,
+    /// A hash of the sender's transaction.
+    transaction: u128,
+}
+
+/// The UAs to which a MESSAGE is sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recipients {
+    /// Those that it has not been sent to.
+    New,
+    /// All that have not responded.
+    Unresponsive,
+}
 
 fn fork_key(cx: &ShardContext, user: CallId, message: &Message, sender: &Via<'_>) -> ForkKey {
     let parts = [
@@ -74,7 +89,10 @@ fn fork_key(cx: &ShardContext, user: CallId, message: &Message, sender: &Via<'_>
         message.call_id().as_bytes(),
         &message.cseq_number().to_be_bytes(),
     ];
-    (user, cx.ids.sealer.fingerprint(&parts))
+    ForkKey {
+        user,
+        transaction: cx.ids.sealer.fingerprint(&parts),
+    }
 }
 
 /// The progress of a MESSAGE to one UA.
@@ -120,10 +138,16 @@ impl Fork {
         best.is_some_and(|best| best.status() < Some(300))
     }
 
-    /// Sends the MESSAGE to the UAs that have not received it or, with `again`, to all that have
-    /// not responded. Returns whether any branch is still pending.
-    fn send(&mut self, cx: &mut ShardContext, fork_id: ForkKey, again: bool, now: Instant) -> bool {
-        let key = fork_id.0;
+    /// Sends the MESSAGE to the `recipients`. Returns whether any branch is still pending.
+    fn send(
+        &mut self,
+        cx: &mut ShardContext,
+        fork_id: ForkKey,
+        recipients: Recipients,
+        now: Instant,
+    ) -> bool {
+        let key = fork_id.user;
+        let is_retransmission = recipients == Recipients::Unresponsive;
         let bindings = load_bindings(cx, key, now).unwrap_or_default();
         let callee = Callee {
             user: user_of(&bindings),
@@ -132,58 +156,79 @@ impl Fork {
         let phones = proxied::follow(callee, &bindings.phones(), &mut self.followed);
         let phones = target_bindings(cx, key, &bindings, phones);
         self.branches
-            .retain(|known, _| phones.iter().any(|(one, _)| one == known));
+            .retain(|known, _| phones.iter().any(|(ua_id, _)| ua_id == known));
+
         for &(ua_id, ref binding) in &phones {
             let new = || Branch {
-                id: branch_of(cx, (fork_id, ua_id), &self.request),
+                id: branch_of(cx, fork_id, ua_id, &self.request),
                 ..Branch::default()
             };
             let branch = self.branches.entry(ua_id).or_insert_with(new);
             if branch.done {
                 continue;
             }
+
             let from = self.request.header(HeaderName::From).unwrap_or_default();
             if branch.unreached && branch.sent_by != Some(binding.id) {
                 // Use a new branch, or the proxy would only retransmit its old response.
-                branch.id = branch_of(cx, (fork_id, binding.id), &self.request);
+                branch.id = branch_of(cx, fork_id, binding.id, &self.request);
                 branch.unreached = false;
             }
+
             let is_message = *self.request.method() == Method::Message;
-            let task = push_task(cx, (callee.user, binding), PushReason::Message(from))
-                .filter(|_| is_message);
+            let task = if is_message {
+                push_task(cx, callee.user, binding, PushReason::Message(from))
+            } else {
+                None
+            };
             branch.needs_push = task.is_some();
-            if let Some(task) = task.filter(|_| !branch.pushed && (again || !binding.is_there)) {
-                branch.pushed = try_run_task(cx, (key, pushes::TASK_NUMBER), task, now);
+            let is_push_due = !branch.pushed && (is_retransmission || !binding.is_there);
+            if is_push_due && let Some(task) = task {
+                branch.pushed = try_run_task(cx, key, pushes::TASK_NUMBER, task, now);
             }
-            let due = !branch.unreached && (again || branch.sent_by != Some(binding.id));
-            let Some(out_flow) = flow_to_binding(cx, key, binding).filter(|_| due) else {
+
+            let is_due =
+                !branch.unreached && (is_retransmission || branch.sent_by != Some(binding.id));
+            if !is_due {
+                continue;
+            }
+            let Some(out_flow) = flow_to_binding(cx, key, binding) else {
                 continue;
             };
+
             let mut headers = self.message.headers.clone();
             if *self.request.method() == Method::Subscribe && self.request.to_tag().is_none() {
                 let route = DialogRoute::for_server(&self.request, &self.message.flow, &out_flow);
-                let flows = [&out_flow, &self.message.flow];
-                route.record(&cx.ids.sealer, &self.request, flows, &mut headers);
+                route.record(
+                    &cx.ids.sealer,
+                    &self.request,
+                    &out_flow,
+                    &self.message.flow,
+                    &mut headers,
+                );
             }
+
             let in_dialog = self.request.to_tag().map(|_| self.request.request_uri());
             let numbered = proxied::uri_with_number(&self.request, binding);
-            let onwards = Forwarding {
+            let forwarding = Forwarding {
                 target: in_dialog.or(numbered.as_deref()).unwrap_or(&binding.uri),
                 routes: &binding.routes,
                 flow: &out_flow,
                 branch: &branch.id,
                 headers: &headers,
             };
-            let Ok(bytes) = forward_request(&self.request, self.message.flow.remote, &onwards)
+            let Ok(bytes) = forward_request(&self.request, self.message.flow.remote, &forwarding)
             else {
                 branch.done = true;
                 continue;
             };
+
             if try_hold(cx, key, GatedOutput::Stateless(out_flow, bytes), now) {
                 branch.sent_by = Some(binding.id);
                 cx.cluster.ping(binding.flow.ingress, key, now);
             }
         }
+
         // Asterisk takes any timely response to a qualify, even a 480, to mean "reachable".
         let is_delayed = phones.is_empty()
             && (self.is_qualify() || self.message.may_precede_binding(&self.request));
@@ -192,7 +237,8 @@ impl Fork {
 
     /// Forwards the best response to the sender.
     fn respond(&self, cx: &mut ShardContext, key: CallId) {
-        let (request, flow) = (&self.request, &self.message.flow);
+        let request = &self.request;
+        let flow = &self.message.flow;
         let best = self.best.as_ref();
         let forwarded = best.and_then(forward_response);
         let status = match (best.and_then(Message::status), forwarded) {
@@ -207,6 +253,7 @@ impl Fork {
             (_, None) if request.to_tag().is_some() => return,
             (_, None) => 480,
         };
+
         let reason = match status {
             403 => Reason::PeerAuthFailed,
             480 => Reason::NotRegistered,
@@ -237,22 +284,29 @@ fn target_bindings(
         binding.is_there &= cx.flows(key).can_reach(binding);
     }
     keep_best_flows(&mut phones);
-    let which = |binding: &Binding| match binding.reg_id.and(binding.instance.as_ref()) {
+
+    let ua_id = |binding: &Binding| match binding.reg_id.and(binding.instance.as_ref()) {
         Some(instance) if bindings.has_ways(instance) => cx.ids.position(instance),
         _ => binding.phone,
     };
-    phones.into_iter().map(|one| (which(&one), one)).collect()
+    phones
+        .into_iter()
+        .map(|binding| (ua_id(&binding), binding))
+        .collect()
 }
 
 /// Derives a branch that routes responses to the record's owner, and is the same on every owner.
-fn branch_of(
-    cx: &ShardContext,
-    ((call, hash), ua_id): (ForkKey, u64),
-    request: &Message,
-) -> Box<str> {
-    let (hash, ua_id) = (hash.to_be_bytes(), ua_id.to_be_bytes());
-    let seed = cx.ids.seed_of(&[b"fork", &hash, &ua_id]);
-    let (locator, mut rng) = (Locator { call, hint: 0 }, rng::from_seed(seed));
+fn branch_of(cx: &ShardContext, fork_id: ForkKey, ua_id: u64, request: &Message) -> Box<str> {
+    let seed = cx.ids.seed_of(&[
+        b"fork",
+        &fork_id.transaction.to_be_bytes(),
+        &ua_id.to_be_bytes(),
+    ]);
+    let mut rng = rng::from_seed(seed);
+    let locator = Locator {
+        call: fork_id.user,
+        hint: 0,
+    };
     let call_id = request.call_id().as_bytes();
     cx.ids.sealer.seal_branch(call_id, locator, &mut rng)
 }
@@ -260,17 +314,25 @@ fn branch_of(
 /// Returns the flow to a binding: to the first proxy in its Path, over the flow that it registered
 /// on, or to its Contact.
 fn flow_to_binding(cx: &ShardContext, key: CallId, binding: &Binding) -> Option<Flow> {
-    let (flows, proxied) = (cx.flows(key), !binding.routes.is_empty());
-    let back = flows.binding_flow(&binding.flow);
-    let back = back.filter(|_| binding.is_there);
-    let hop = next_hop_of(&binding.uri, &binding.routes).target;
-    let hop = hop.filter(|hop| proxied || !flows.is_own_listener(hop.address));
-    match hop.filter(|_| proxied || back.is_none() && binding.listens()) {
+    let flows = cx.flows(key);
+    let has_path = !binding.routes.is_empty();
+    let registered_flow = if binding.is_there {
+        flows.binding_flow(&binding.flow)
+    } else {
+        None
+    };
+    let uses_next_hop = has_path || (registered_flow.is_none() && binding.listens());
+    if !uses_next_hop {
+        return registered_flow;
+    }
+
+    let hop = next_hop_of(&binding.uri, &binding.routes)
+        .target
+        .filter(|hop| has_path || !flows.is_own_listener(hop.address));
+    match hop {
         Some(hop) if hop.transport == Transport::Udp => flows.flow_near(&binding.flow, hop.address),
-        Some(target) if target.transport == Transport::Tcp => {
-            flows.connect_unnamed(&binding.flow, target)
-        }
-        _ => back,
+        Some(hop) if hop.transport == Transport::Tcp => flows.connect_unnamed(&binding.flow, hop),
+        _ => registered_flow,
     }
 }
 
@@ -304,10 +366,12 @@ impl MessageForks {
             }
             return;
         }
+
         if !self.make_room(key) && !self.displace(cx, key, &forwarded.flow) {
             cx.stats.rejected.count("too_many_messages");
             return reject_unavailable(cx, &request, &forwarded.flow);
         }
+
         let fork = Fork {
             message: forwarded,
             request,
@@ -320,25 +384,38 @@ impl MessageForks {
         self.bytes += fork.size();
         self.forks.insert(fork_id, fork.into());
         self.due.set(fork_id, Some(now + T1));
-        self.advance(cx, fork_id, false, now);
+        self.advance(cx, fork_id, Recipients::New, now);
     }
 
     /// Returns a user's pending MESSAGEs, oldest first.
     fn of(&self, key: CallId) -> Vec<ForkKey> {
-        let mut own: Vec<_> = self.forks.range((key, 0)..=(key, u128::MAX)).collect();
-        own.dyn_sort_by_key(|(_, fork)| fork.until);
-        own.into_iter().map(|(fork_id, _)| *fork_id).collect()
+        let first = ForkKey {
+            user: key,
+            transaction: 0,
+        };
+        let last = ForkKey {
+            user: key,
+            transaction: u128::MAX,
+        };
+        let mut forks: Vec<_> = self.forks.range(first..=last).collect();
+        forks.dyn_sort_by_key(|(_, fork)| fork.until);
+        forks.into_iter().map(|(fork_id, _)| *fork_id).collect()
     }
 
     /// Returns whether there is capacity, after evicting a delivered MESSAGE if necessary. An
     /// unreachable UA must not block delivery to a reachable one.
     fn make_room(&mut self, key: CallId) -> bool {
-        let own = self.of(key);
-        if own.len() < PER_USER_MAX && self.bytes < BYTES_MAX {
+        let pending = self.of(key);
+        if pending.len() < PER_USER_MAX && self.bytes < BYTES_MAX {
             return true;
         }
-        let delivered = own.into_iter().find(|id| self.forks[id].is_delivered());
-        delivered.and_then(|fork_id| self.remove(fork_id)).is_some() && self.bytes < BYTES_MAX
+
+        let delivered = pending.into_iter().find(|id| self.forks[id].is_delivered());
+        let Some(fork_id) = delivered else {
+            return false;
+        };
+        self.remove(fork_id);
+        self.bytes < BYTES_MAX
     }
 
     /// Evicts the newest MESSAGE of the source that has most pending for this user, if that is more
@@ -349,13 +426,20 @@ impl MessageForks {
             let source = Net::source(self.forks[&fork_id].message.flow.remote.ip());
             senders.entry(source).or_default().push(fork_id);
         }
-        let own = senders.get(&Net::source(newcomer.remote.ip()));
-        let own = own.map_or(0, Vec::len) + 1;
-        let max = senders.values().max_by_key(|names| names.len());
-        let latest = max.filter(|ids| ids.len() > own).and_then(|ids| ids.last());
+
+        let newcomer_count = senders
+            .get(&Net::source(newcomer.remote.ip()))
+            .map_or(0, Vec::len)
+            + 1;
+        let latest = senders
+            .values()
+            .max_by_key(|ids| ids.len())
+            .filter(|ids| ids.len() > newcomer_count)
+            .and_then(|ids| ids.last());
         let Some(fork) = latest.and_then(|id| self.remove(*id)) else {
             return false;
         };
+
         let flow = &fork.message.flow;
         reject_unavailable(cx, &fork.request, flow);
         self.bytes < BYTES_MAX
@@ -363,31 +447,42 @@ impl MessageForks {
 
     fn remove(&mut self, fork_id: ForkKey) -> Option<Box<Fork>> {
         self.due.set(fork_id, None);
-        let removed = self.forks.remove(&fork_id);
-        removed.inspect(|fork| self.bytes -= fork.size())
+        let fork = self.forks.remove(&fork_id)?;
+        self.bytes -= fork.size();
+        Some(fork)
     }
 
-    fn advance(&mut self, cx: &mut ShardContext, fork_id: ForkKey, again: bool, now: Instant) {
+    fn advance(
+        &mut self,
+        cx: &mut ShardContext,
+        fork_id: ForkKey,
+        recipients: Recipients,
+        now: Instant,
+    ) {
         let Some(fork) = self.forks.get_mut(&fork_id) else {
             return;
         };
-        let owned = cx.cluster.is_active(fork_id.0);
+
+        let is_owned = cx.cluster.is_active(fork_id.user);
         let instance = fork.message.instance.as_deref();
-        if owned
+        if is_owned
             && fork.is_qualify()
             && fork.best.is_none()
-            && self.reconnecting.is_expected(cx, fork_id.0, instance, now)
+            && self
+                .reconnecting
+                .is_expected(cx, fork_id.user, instance, now)
         {
             cx.sender().respond(&fork.request, &fork.message.flow, 200);
             self.remove(fork_id);
             return;
         }
-        if owned && now < fork.until && fork.send(cx, fork_id, again, now) {
+
+        if is_owned && now < fork.until && fork.send(cx, fork_id, recipients, now) {
             return;
         }
         let removed = self.remove(fork_id);
-        if let Some(fork) = removed.filter(|fork| owned && !fork.is_delivered()) {
-            fork.respond(cx, fork_id.0);
+        if let Some(fork) = removed.filter(|fork| is_owned && !fork.is_delivered()) {
+            fork.respond(cx, fork_id.user);
         }
     }
 
@@ -399,24 +494,37 @@ impl MessageForks {
         response: &Message,
         now: Instant,
     ) {
-        let Some(via) = upstream_via(response).filter(|_| response.status() >= Some(200)) else {
+        if response.status() < Some(200) {
+            return;
+        }
+        let Some(via) = upstream_via(response) else {
             return;
         };
+
         let fork_id = fork_key(cx, key, response, &via);
         let Some(fork) = self.forks.get_mut(&fork_id) else {
             return;
         };
-        let mut branches = fork.branches.values_mut();
-        let Some(branch) = branches.find(|one| response.branch() == Some(&one.id)) else {
+        let Some(branch) = fork
+            .branches
+            .values_mut()
+            .find(|branch| response.branch() == Some(&branch.id))
+        else {
             return;
         };
+
         if Binding::is_unreached(response.status().unwrap_or_default(), branch.needs_push) {
             branch.unreached = true;
             return;
         }
         branch.done = true;
+
         // RFC 3261 16.7: 2xx, then 6xx, then the lowest class.
-        let rank = |one: &Message| one.status().map(|s| (s >= 300, s < 600, s / 100));
+        let rank = |message: &Message| {
+            message
+                .status()
+                .map(|status| (status >= 300, status < 600, status / 100))
+        };
         let best = fork.best.as_ref();
         if best.is_none_or(|best| rank(response) < rank(best)) {
             fork.best = Some(response.clone());
@@ -424,13 +532,14 @@ impl MessageForks {
                 fork.respond(cx, key);
             }
         }
-        self.advance(cx, fork_id, false, now);
+
+        self.advance(cx, fork_id, Recipients::New, now);
     }
 
     /// Sends the pending MESSAGEs to any new bindings.
     pub(super) fn on_bindings_changed(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
         for fork_id in self.of(key) {
-            self.advance(cx, fork_id, false, now);
+            self.advance(cx, fork_id, Recipients::New, now);
         }
     }
 
@@ -450,7 +559,7 @@ impl MessageForks {
                 self.due
                     .set(fork_id, Some((now + fork.interval).min(fork.until)));
             }
-            self.advance(cx, fork_id, true, now);
+            self.advance(cx, fork_id, Recipients::Unresponsive, now);
         }
     }
 }

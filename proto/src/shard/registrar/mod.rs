@@ -33,7 +33,7 @@ pub(crate) use self::requests::{
 use self::requests::{LIMIT_HEADER, RegistrarRequest};
 pub(crate) use self::server_outcome::{ServerOutcome, ServerVerdict, is_transient};
 use self::spares::Spares;
-use self::stale_bindings::StaleBindings;
+use self::stale_bindings::{StaleBinding, StaleBindings};
 use self::waiting_calls::WaitingCalls;
 use self::webhook::Webhook;
 use super::common::{GatedOutput, RECORD_HEADER, earliest};
@@ -74,6 +74,14 @@ struct Proxied<'a> {
     outcome: Option<&'a ServerOutcome>,
 }
 
+/// A REGISTER to apply to a user's bindings.
+struct Register<'a> {
+    request: &'a Message,
+    flow: &'a Flow,
+    policy: RegisterPolicy,
+    proxied: Option<Proxied<'a>>,
+}
+
 impl Registrar {
     /// Handles a request for a user whose record this shard owns.
     pub(crate) fn on_request(
@@ -86,10 +94,11 @@ impl Registrar {
         let load = |cx: &ShardContext| load_bindings(cx, key, now).unwrap_or_default();
         let body = body.strip_prefix(RelayPayload::CREATE).unwrap_or(body);
         let (request, rest) = postcard::take_from_bytes(body).map_err(|_| SignalError::NoCall)?;
+
         match request {
             RegistrarRequest::Phones { call, user } => {
                 self.waiting.add(key, call, now);
-                send_bindings(cx, (key, &load(cx)), call, user, now);
+                send_bindings(cx, key, &load(cx), call, user, now);
             }
             RegistrarRequest::Accepted(accepted) => {
                 let outcome: Option<ServerOutcome> = postcard::from_bytes(rest).unwrap_or_default();
@@ -113,7 +122,7 @@ impl Registrar {
                 }
                 bindings.untold = webhook::is_enabled(cx);
                 store_bindings(cx, key, &bindings, now);
-                self.schedule(cx, (key, &bindings), now);
+                self.schedule(cx, key, &bindings, now);
             }
             RegistrarRequest::Refresh { flow, bytes } => {
                 let request = Message::parse(bytes).map_err(|_| SignalError::NoCall)?;
@@ -121,7 +130,13 @@ impl Registrar {
                     // A refresh adds no binding, so the user's limit does not matter.
                     let mut policy = policy_for(cx, &flow, Some(CONTACTS_MAX));
                     policy.proven = false;
-                    self.register(cx, key, (&request, &flow, policy), None, now);
+                    let register = Register {
+                        request: &request,
+                        flow: &flow,
+                        policy,
+                        proxied: None,
+                    };
+                    self.register(cx, key, register, now);
                 } else {
                     cx.authenticator().reject_unverifiable(&request, &flow);
                 }
@@ -148,12 +163,16 @@ impl Registrar {
         let flow = &accepted.flow;
         self.stale
             .on_message(key, &request, &flow_to_bind(&request, flow));
+
         let mut policy = policy_for(cx, flow, Some(CONTACTS_MAX));
         let binding_s = outcome.map_or(Some(accepted.max_s), |outcome| outcome.binding_s);
         policy.proven = binding_s.is_some();
 
-        let (rules, max_s) = (&mut policy.rules, binding_s.unwrap_or(accepted.max_s));
-        (rules.default_s, rules.max_s, rules.replaces) = (max_s, max_s, true);
+        let rules = &mut policy.rules;
+        let max_s = binding_s.unwrap_or(accepted.max_s);
+        rules.default_s = max_s;
+        rules.max_s = max_s;
+        rules.replaces = true;
         if needs_server_connection(cx, &accepted.user, &request, flow) {
             rules.max_s = rules.max_s.min(CONNECTED_S);
         }
@@ -163,7 +182,13 @@ impl Registrar {
             user: &accepted.user,
             outcome,
         };
-        self.register(cx, key, (&request, flow, policy), Some(proxied), now);
+        let register = Register {
+            request: &request,
+            flow,
+            policy,
+            proxied: Some(proxied),
+        };
+        self.register(cx, key, register, now);
         Ok(())
     }
 
@@ -172,7 +197,8 @@ impl Registrar {
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
-        (message, flow): (&Message, &Flow),
+        message: &Message,
+        flow: &Flow,
         now: Instant,
     ) {
         if !message.is_request() {
@@ -180,11 +206,18 @@ impl Registrar {
             self.spares.on_response(key, message, now);
             return self.messages.on_response(cx, key, message, now);
         }
+
         self.stale
             .on_message(key, message, &flow_to_bind(message, flow));
         let limit = message.header_named(LIMIT_HEADER);
         let policy = policy_for(cx, flow, limit.and_then(|max| max.parse().ok()));
-        self.register(cx, key, (message, flow, policy), None, now);
+        let register = Register {
+            request: message,
+            flow,
+            policy,
+            proxied: None,
+        };
+        self.register(cx, key, register, now);
     }
 
     /// Applies a REGISTER to the user's bindings, and responds through the gate.
@@ -192,22 +225,30 @@ impl Registrar {
         &mut self,
         cx: &mut ShardContext,
         key: CallId,
-        (request, flow, policy): (&Message, &Flow, RegisterPolicy),
-        proxied: Option<Proxied<'_>>,
+        register: Register<'_>,
         now: Instant,
     ) {
+        let Register {
+            request,
+            flow,
+            policy,
+            proxied,
+        } = register;
         if cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
-            // the UA will retransmit
+            // The UA will retransmit.
             return cx.stats.rejected.count("held_outputs");
         }
+
         let users = cx.auth.users.as_ref();
-        let aor = proxied.map(|proxied| format!("sip:{}", proxied.user));
-        let aor = aor
+        let aor = proxied
+            .map(|proxied| format!("sip:{}", proxied.user))
             .or_else(|| aor_in(request, users?.domains()))
             .unwrap_or_default();
+
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
         bindings.belongs_to(&aor);
-        let before = webhook::is_enabled(cx).then(|| (bindings.sweep(), bindings.print()));
+
+        let reported = webhook::is_enabled(cx).then(|| (bindings.sweep(), bindings.print()));
         let phones = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
         let mut response = bindings.take(request, flow, policy, is_lost);
@@ -216,21 +257,30 @@ impl Registrar {
         }
         server_outcome::forget_unbound(&mut bindings);
 
-        let (status, reason, mut fields) = (response.status, response.reason, response.fields);
-        fields.extend(proxied.map(|_| (RECORD_HEADER, key.to_string())));
+        let status = response.status;
+        let reason = response.reason;
+        let mut fields = response.fields;
+        if proxied.is_some() {
+            fields.push((RECORD_HEADER, key.to_string()));
+        }
+
         let mut change = response.change;
-        if before.is_some_and(|(swept, hash)| swept || hash != bindings.print()) {
-            (bindings.untold, change) = (true, BindingChange::Fresh);
+        if reported.is_some_and(|(swept, hash)| swept || hash != bindings.print()) {
+            bindings.untold = true;
+            change = BindingChange::Fresh;
         }
         match change {
             BindingChange::None => {}
             BindingChange::Quiet => cx.cluster.store_state(key, bindings.write(), now),
             BindingChange::Fresh => store_bindings(cx, key, &bindings, now),
         }
-        if let Some(phones) = phones.filter(|_| change == BindingChange::Fresh) {
+        if change == BindingChange::Fresh
+            && let Some(phones) = phones
+        {
             cx.sender()
                 .close_abandoned(phones, &bindings.phones(), key, now);
         }
+
         cx.stats.registers.count(status_label(status));
         // A 423 is the normal negotiation of the expiry.
         if status >= 400 && status != 423 {
@@ -240,16 +290,18 @@ impl Registrar {
             };
             cx.admission().report_rejection(request, flow, status, code);
         }
+
         let built = build_stateless(&cx.ids.sealer, request, flow, status, reason, &fields);
         if let Some((flow, bytes)) = built {
             cx.cluster
                 .hold(key, GatedOutput::Stateless(flow, bytes), false, now);
         }
-        self.schedule(cx, (key, &bindings), now);
+
+        self.schedule(cx, key, &bindings, now);
         if change == BindingChange::Fresh {
             let bound = flow_to_bind(request, flow);
-            self.stale.on_registered(cx, (key, &bindings), &bound, now);
-            self.notify_waiters(cx, (key, &bindings), now);
+            self.stale.on_registered(cx, key, &bindings, &bound, now);
+            self.notify_waiters(cx, key, &bindings, now);
         }
     }
 
@@ -260,7 +312,7 @@ impl Registrar {
                 self.reminders.on_owned(cx, key, &bindings, now);
                 self.messages.reconnecting.on_owned(cx, key, &bindings, now);
             }
-            self.schedule(cx, (key, &bindings), now);
+            self.schedule(cx, key, &bindings, now);
         }
     }
 
@@ -269,44 +321,48 @@ impl Registrar {
         let Some(mut bindings) = load_bindings(cx, key, now) else {
             return;
         };
-        if webhook::is_enabled(cx) && !std::mem::replace(&mut bindings.untold, true) {
+
+        if webhook::is_enabled(cx) && !bindings.untold {
+            bindings.untold = true;
             store_bindings(cx, key, &bindings, now);
         }
-        self.schedule(cx, (key, &bindings), now);
-        self.notify_waiters(cx, (key, &bindings), now);
+        self.schedule(cx, key, &bindings, now);
+        self.notify_waiters(cx, key, &bindings, now);
     }
 
     /// Notifies the waiting calls and MESSAGEs that there may be a new binding.
     fn notify_waiters(
         &mut self,
         cx: &mut ShardContext,
-        (key, bindings): (CallId, &Bindings),
+        key: CallId,
+        bindings: &Bindings,
         now: Instant,
     ) {
         for call in self.waiting.of(key, now) {
-            send_bindings(cx, (key, bindings), call, user_of(bindings).to_owned(), now);
+            send_bindings(cx, key, bindings, call, user_of(bindings).to_owned(), now);
         }
         self.messages.on_bindings_changed(cx, key, now);
     }
 
-    fn schedule(&mut self, cx: &ShardContext, named: (CallId, &Bindings), now: Instant) {
-        self.spares.schedule(named.0, named.1, now);
-        self.webhook.schedule(cx, named, now);
-        self.reminders.schedule(cx, named, now);
+    fn schedule(&mut self, cx: &ShardContext, key: CallId, bindings: &Bindings, now: Instant) {
+        self.spares.schedule(key, bindings, now);
+        self.webhook.schedule(cx, key, bindings, now);
+        self.reminders.schedule(cx, key, bindings, now);
     }
 
     /// Handles the outcome of a push or webhook request.
     pub(crate) fn on_task_done(
         &mut self,
         cx: &mut ShardContext,
-        (key, number): (CallId, u32),
+        key: CallId,
+        number: u32,
         outcome: &TaskOutcome,
         now: Instant,
     ) {
         if number == pushes::TASK_NUMBER {
             pushes::on_done(outcome);
         } else {
-            self.webhook.on_done(cx, (key, number), outcome, now);
+            self.webhook.on_done(cx, key, number, outcome, now);
         }
     }
 
@@ -325,17 +381,22 @@ impl Registrar {
         self.reminders.on_timeout(cx, now);
         self.webhook.on_timeout(cx, now);
         self.spares.on_timeout(cx, now);
+
         for _ in 0..DUE_MAX {
             if self.stale.next_deadline().is_none_or(|at| at > now) {
                 break;
             }
-            if let Some((key, old, new)) = self.stale.poll(cx, now)
+            if let Some(StaleBinding {
+                key,
+                old_flow,
+                new_flow,
+            }) = self.stale.poll(cx, now)
                 && let Some(mut bindings) = load_bindings(cx, key, now)
-                && bindings.replace(&old, &new)
+                && bindings.replace(&old_flow, &new_flow)
             {
                 bindings.untold = webhook::is_enabled(cx);
                 store_bindings(cx, key, &bindings, now);
-                self.schedule(cx, (key, &bindings), now);
+                self.schedule(cx, key, &bindings, now);
             }
         }
     }
@@ -368,7 +429,8 @@ fn policy_for(cx: &ShardContext, flow: &Flow, contacts: Option<usize>) -> Regist
 /// for them too (NAMES.md N9).
 fn send_bindings(
     cx: &mut ShardContext,
-    (key, bindings): (CallId, &Bindings),
+    key: CallId,
+    bindings: &Bindings,
     call: CallId,
     user: String,
     now: Instant,

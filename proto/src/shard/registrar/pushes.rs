@@ -54,11 +54,13 @@ struct PushRequest<'a> {
 /// `push_url` is set.
 pub(crate) fn push_task(
     cx: &ShardContext,
-    (user, phone): (&str, &Binding),
+    user: &str,
+    phone: &Binding,
     cause: PushReason<'_>,
 ) -> Option<Task> {
     let url = cx.apps.urls().push.as_ref()?;
     let push = PushParams::of(&phone.uri)?;
+
     let (reason, call, from) = match cause {
         PushReason::Call(call, from) => ("call", Some(call.to_string()), Some(from)),
         PushReason::Message(from) => ("message", None, Some(from)),
@@ -83,15 +85,14 @@ pub(super) fn can_wake(cx: &ShardContext, binding: &Binding) -> bool {
 
 /// Logs a failed push.
 pub(super) fn on_done(outcome: &TaskOutcome) {
-    if let Err(why) = outcome {
-        tracing::warn!(%why, "request to `push_url` failed; the phone may not wake up");
+    if let Err(error) = outcome {
+        tracing::warn!(why = %error, "request to `push_url` failed; the phone may not wake up");
     }
 }
 
 /// Returns the targets of each route with several servers at which the user is registered.
 fn routes_of(bindings: &Bindings) -> impl Iterator<Item = Vec<String>> {
-    let endpoints = bindings.at_servers.endpoints.iter();
-    endpoints.map(|endpoint| {
+    bindings.at_servers.endpoints.iter().map(|endpoint| {
         endpoint
             .servers
             .iter()
@@ -130,11 +131,13 @@ impl Reminders {
         let mut changed = Vec::new();
         for (targets, known) in &mut self.active {
             if let Some(active) = cx.peers.active_target(targets)
-                && std::mem::replace(known, active) != active
+                && *known != active
             {
+                *known = active;
                 changed.push(targets.clone());
             }
         }
+
         self.next_check = self.due.next().map(|_| now + CHECK_INTERVAL);
         if self.next_check.is_none() {
             self.active.clear();
@@ -168,22 +171,30 @@ impl Reminders {
     pub(super) fn schedule(
         &mut self,
         cx: &ShardContext,
-        (key, bindings): (CallId, &Bindings),
+        key: CallId,
+        bindings: &Bindings,
         now: Instant,
     ) {
         if cx.apps.urls().push.is_none() {
             return;
         }
+
         let phones = bindings.phones();
-        let sleeping = phones.iter().filter(|phone| can_wake(cx, phone));
-        let spans =
-            sleeping.flat_map(|one| REMINDERS_S.map(|before| one.expires_s.saturating_sub(before)));
-        let next = spans.filter(|span| *span >= APART_S).min();
-        let next = next.map(|span| now + Duration::from_secs(span.into()));
+        let spans = phones
+            .iter()
+            .filter(|phone| can_wake(cx, phone))
+            .flat_map(|phone| REMINDERS_S.map(|before| phone.expires_s.saturating_sub(before)));
+        let next = spans
+            .filter(|span| *span >= APART_S)
+            .min()
+            .map(|span| now + Duration::from_secs(span.into()));
         let planned = self.due.times().get(&key).copied();
         self.due.set(key, earliest([next, planned]));
 
-        for targets in routes_of(bindings).filter(|_| next.is_some()) {
+        if next.is_none() {
+            return;
+        }
+        for targets in routes_of(bindings) {
             let active = cx.peers.active_target(&targets).unwrap_or_default();
             self.active.entry(targets).or_insert(active);
             self.next_check.get_or_insert(now + CHECK_INTERVAL);
@@ -203,7 +214,8 @@ impl Reminders {
             let Some(key) = self.due.pop(now) else { return };
             let mut uncertain = self.uncertain.remove(&key).unwrap_or_default();
             let bindings = load_bindings(cx, key, now);
-            let Some(bindings) = bindings.filter(|one| cx.auth.has_user(user_of(one))) else {
+            let Some(bindings) = bindings.filter(|bindings| cx.auth.has_user(user_of(bindings)))
+            else {
                 continue;
             };
             let user = user_of(&bindings);
@@ -211,12 +223,16 @@ impl Reminders {
             uncertain.retain(|id| phones.iter().any(|phone| phone.id == *id));
 
             for phone in &phones {
-                let at = uncertain.iter().position(|id| *id == phone.id);
-                let is_uncertain = at.map(|at| uncertain.swap_remove(at)).is_some();
+                let index = uncertain.iter().position(|id| *id == phone.id);
+                if let Some(index) = index {
+                    uncertain.swap_remove(index);
+                }
+
+                let is_uncertain = index.is_some();
                 if (is_uncertain || phone.expires_s < REMINDERS_S[0] + APART_S)
-                    && let Some(task) = push_task(cx, (user, phone), PushReason::Refresh)
+                    && let Some(task) = push_task(cx, user, phone, PushReason::Refresh)
                 {
-                    try_run_task(cx, (key, TASK_NUMBER), task, now);
+                    try_run_task(cx, key, TASK_NUMBER, task, now);
                 }
             }
 
@@ -225,7 +241,7 @@ impl Reminders {
                 self.due
                     .set(key, Some(now + Duration::from_secs(APART_S.into())));
             }
-            self.schedule(cx, (key, &bindings), now);
+            self.schedule(cx, key, &bindings, now);
         }
     }
 }

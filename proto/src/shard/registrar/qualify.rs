@@ -63,7 +63,8 @@ impl Reconnecting {
         now: Instant,
     ) -> bool {
         let bindings = load_bindings(cx, key, now).unwrap_or_default();
-        let (user, phones) = (user_of(&bindings), bindings.phones());
+        let user = user_of(&bindings);
+        let phones = bindings.phones();
         let callee = Callee { user, instance };
         let is_selected =
             |binding: &&Binding| callee.means(binding) && !proxied::is_superseded(binding, &phones);
@@ -77,8 +78,9 @@ impl Reconnecting {
                 cx.sender().request_reset(&binding.flow, Some(key));
                 self.on_connection_lost(key, flow, now);
             }
+
             let is_lost = self.due.times().contains_key(&(key, flow));
-            can_wake(cx, binding) || is_lost && !self.overdue.contains(&(key, flow))
+            can_wake(cx, binding) || (is_lost && !self.overdue.contains(&(key, flow)))
         })
     }
 
@@ -93,8 +95,10 @@ impl Reconnecting {
                 return;
             };
             self.overdue.remove(&(key, flow));
-            let bindings = load_bindings(cx, key, now);
-            let Some(bindings) = bindings.filter(|_| cx.cluster.is_active(key)) else {
+            if !cx.cluster.is_active(key) {
+                continue;
+            }
+            let Some(bindings) = load_bindings(cx, key, now) else {
                 continue;
             };
 

@@ -61,7 +61,10 @@ pub(crate) struct RegisterQueue {
     bytes: usize,
     /// The number of arrivals at one instant or, while the queue is not empty, since the last
     /// batch.
-    arrivals: (Instant, usize),
+    arrivals: usize,
+    /// The instant to which `arrivals` applies while the queue is empty.
+    arrived_at: Instant,
+    /// When the next batch is due, or `None` if the queue is empty.
     next: Option<Instant>,
 }
 
@@ -74,7 +77,8 @@ impl RegisterQueue {
             hasher,
             hashes: Map::with_hasher(hasher),
             bytes: 0,
-            arrivals: (Instant::START, 0),
+            arrivals: 0,
+            arrived_at: Instant::START,
             next: None,
         }
     }
@@ -85,11 +89,13 @@ impl RegisterQueue {
 
     /// Counts an arrival. Returns whether it may bypass the queue.
     fn may_bypass(&mut self, now: Instant) -> bool {
-        if self.next.is_none() && self.arrivals.0 != now {
-            self.arrivals = (now, 0);
+        if self.next.is_none() && self.arrived_at != now {
+            self.arrived_at = now;
+            self.arrivals = 0;
         }
-        self.arrivals.1 = self.arrivals.1.saturating_add(1);
-        self.next.is_none() && self.arrivals.1 <= UNQUEUED_MAX
+
+        self.arrivals = self.arrivals.saturating_add(1);
+        self.next.is_none() && self.arrivals <= UNQUEUED_MAX
     }
 
     /// Hashes the Call-ID and the CSeq number plus `after`.
@@ -100,24 +106,28 @@ impl RegisterQueue {
 
     fn push(&mut self, inbound: &InboundRequest, now: Instant) {
         let hash = hash_untrusted(&(inbound.flow.remote, &inbound.bytes), &self.hasher);
-        if self.hashes.insert(hash, ()).is_none() {
-            let queued = QueuedRegister {
-                hash,
-                since: now,
-                flow: inbound.flow.clone(),
-                // Copy it: bytes from a connection may keep a larger buffer alive.
-                bytes: Bytes::copy_from_slice(&inbound.bytes),
-            };
-            self.bytes = self.bytes.saturating_add(queued.size());
-            let request_hash = self.request_hash(&inbound.request, 0);
-            if self.expected.get(&(request_hash % EXPECTED)) == Some(&request_hash) {
-                self.expected.remove(&(request_hash % EXPECTED));
-                self.retries.push_back(queued);
-            } else {
-                self.queue.push_back(queued);
-            }
-            self.next.get_or_insert(now + PAUSE);
+        let is_retransmission = self.hashes.insert(hash, ()).is_some();
+        if is_retransmission {
+            return;
         }
+
+        let queued = QueuedRegister {
+            hash,
+            since: now,
+            flow: inbound.flow.clone(),
+            // Copy it: bytes from a connection may keep a larger buffer alive.
+            bytes: Bytes::copy_from_slice(&inbound.bytes),
+        };
+        self.bytes = self.bytes.saturating_add(queued.size());
+
+        let request_hash = self.request_hash(&inbound.request, 0);
+        if self.expected.get(&(request_hash % EXPECTED)) == Some(&request_hash) {
+            self.expected.remove(&(request_hash % EXPECTED));
+            self.retries.push_back(queued);
+        } else {
+            self.queue.push_back(queued);
+        }
+        self.next.get_or_insert(now + PAUSE);
     }
 
     fn pop(&mut self) -> Option<QueuedRegister> {
@@ -125,8 +135,10 @@ impl RegisterQueue {
         let queued = retry.or_else(|| self.queue.pop_front())?;
         self.hashes.remove(&queued.hash);
         self.bytes = self.bytes.saturating_sub(queued.size());
+
         if self.hashes.is_empty() {
-            (self.queue, self.next) = (VecDeque::new(), None);
+            self.queue = VecDeque::new();
+            self.next = None;
         }
         Some(queued)
     }
@@ -142,6 +154,7 @@ impl RegisterQueue {
         if passes || cx.apps.registers().is_none() {
             return register(cx, inbound, now);
         }
+
         if self.bytes >= HEAVY_BYTES_MAX && cx.sources.is_heavy(&inbound.flow) {
             cx.admission().log_drop("over_share", &inbound.flow);
         } else if self.bytes < BYTES_MAX {
@@ -157,22 +170,24 @@ impl RegisterQueue {
         if self.next.is_none_or(|next| now < next) {
             return;
         }
-        let inbound = std::mem::take(&mut self.arrivals.1);
+
+        let arrivals = std::mem::take(&mut self.arrivals);
         self.next = Some(now + PAUSE);
-        for nth in 0..BATCH.saturating_sub(inbound).max(BATCH_MIN) {
+        for nth in 0..BATCH.saturating_sub(arrivals).max(BATCH_MIN) {
             if nth > 0 && self.next.is_some() && cx.cluster.is_congested() {
                 self.next = Some(now + PAUSE_CONGESTED);
                 break;
             }
-            let first = self.retries.is_empty();
+
+            let is_first_attempt = self.retries.is_empty();
             let Some(queued) = self.pop() else {
                 break;
             };
             if now.since(queued.since) >= T1_X64 {
-                // its transaction has timed out
+                // Its transaction has timed out.
                 cx.stats.rejected.count("overloaded");
             } else if let Some(inbound) = InboundRequest::parse(queued.flow, queued.bytes, 0) {
-                if first {
+                if is_first_attempt {
                     let next = self.request_hash(&inbound.request, 1);
                     self.expected.insert(next % EXPECTED, next);
                 }

@@ -51,7 +51,8 @@ pub(crate) fn try_hold(
 /// Like `try_hold`, for a task.
 pub(super) fn try_run_task(
     cx: &mut ShardContext,
-    (key, number): (CallId, u32),
+    key: CallId,
+    number: u32,
     task: Task,
     now: Instant,
 ) -> bool {
@@ -73,22 +74,21 @@ pub(super) fn user_of(bindings: &Bindings) -> &str {
 /// Keeps one flow per UA instance: the best reachable one, or else the best (NAMES.md N18).
 pub(crate) fn keep_best_flows(phones: &mut Vec<Binding>) {
     let all = phones.clone();
-    let same = |one: &Binding, other: &Binding| {
+    let is_same_ua = |one: &Binding, other: &Binding| {
         let distinct_flows =
             one.reg_id.is_some() && other.reg_id.is_some() && one.reg_id != other.reg_id;
         distinct_flows && one.instance.is_some() && one.instance == other.instance
     };
+
     let mut index = 0;
     phones.retain(|phone| {
-        let at = index;
+        let has_better = all.iter().enumerate().any(|(other_index, other)| {
+            let is_better = (other.is_there && !phone.is_there)
+                || (other.is_there == phone.is_there && other_index < index);
+            is_same_ua(phone, other) && is_better
+        });
         index += 1;
-        let others = all.iter().enumerate();
-        let mut others = others.filter(|(_, other)| same(phone, other));
-        let better = |(position, other): (usize, &Binding)| {
-            (other.is_there && !phone.is_there)
-                || (other.is_there == phone.is_there && position < at)
-        };
-        !others.any(better)
+        !has_better
     });
 }
 
@@ -104,14 +104,17 @@ impl NamedRecordMerge for BindingsMerge {
     fn join(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> Bytes {
         read(one).join(read(other)).write()
     }
+
     fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
         read(one).has_all(&read(other))
     }
+
     fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
         let mut bindings = read(state);
         bindings.inherit();
         bindings.write()
     }
+
     fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
         Bindings::lasts_ms(state)
     }
@@ -125,6 +128,7 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
     if !cx.auth.has_user(&user) {
         return None; // the user has been removed
     }
+
     let phones = bindings.phones().into_iter().map(|phone| PhoneSummary {
         is_there: phone.is_there && cx.flows(None).can_reach(&phone),
         uri: phone.uri,

@@ -105,6 +105,7 @@ pub(super) fn with_binding_limit(request: &Message, contacts: Option<usize>) -> 
     if contacts.is_none() && request.header_named(LIMIT_HEADER).is_none() {
         return request.bytes().clone();
     }
+
     let contacts = contacts.map_or_else(|| "usual".to_owned(), |max| max.to_string());
     with_field(request, LIMIT_HEADER, &contacts)
 }
@@ -113,10 +114,12 @@ pub(super) fn with_binding_limit(request: &Message, contacts: Option<usize>) -> 
 pub(super) fn request_unverified_refresh(
     cx: &mut ShardContext,
     key: CallId,
-    (request, flow): (&Message, &Flow),
+    request: &Message,
+    flow: &Flow,
     now: Instant,
 ) {
-    let (flow, bytes) = (flow.clone(), request.bytes().clone());
+    let flow = flow.clone();
+    let bytes = request.bytes().clone();
     cx.send_signal(key, RegistrarRequest::Refresh { flow, bytes }.body(), now);
 }
 
@@ -124,7 +127,8 @@ pub(super) fn request_unverified_refresh(
 pub(crate) fn send_message(
     cx: &mut ShardContext,
     callee: Callee<'_>,
-    (request, flow): (&Message, &Flow),
+    request: &Message,
+    flow: &Flow,
     headers: Vec<(String, String)>,
     now: Instant,
 ) {
@@ -161,8 +165,8 @@ pub(crate) fn respond_not_registered(cx: &mut ShardContext, request_body: &[u8],
                 }
 
                 let flow = forwarded.flow;
-                let mut admission = cx.admission();
-                admission.report_rejection(&request, &flow, 480, Reason::NotRegistered);
+                cx.admission()
+                    .report_rejection(&request, &flow, 480, Reason::NotRegistered);
                 cx.sender().respond(&request, &flow, 480);
             }
         }

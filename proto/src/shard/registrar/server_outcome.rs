@@ -70,10 +70,13 @@ impl ServerOutcome {
             ..
         } = &self.verdict
         {
-            let replaced = endpoints.iter_mut().filter(|old| !listed.contains(&old.id));
-            let servers = replaced.flat_map(|old| &mut old.servers);
+            let servers = endpoints
+                .iter_mut()
+                .filter(|old| !listed.contains(&old.id))
+                .flat_map(|old| &mut old.servers);
             for server in servers.filter(|server| server.target == self.target) {
-                (server.left_ms, server.is_awaiting) = (0, false);
+                server.left_ms = 0;
+                server.is_awaiting = false;
             }
         }
 
@@ -123,11 +126,11 @@ impl ServerOutcome {
     fn shorten_expiries(&self, request: &Message, response: &mut RegisterResponse) -> u32 {
         let mut granted_s = self.granted_s;
         let uri = |value: &str| Some(NameAddr::parse(value).ok()?.uri.as_str().to_owned());
-        let own = Vec::from_iter(request.values(HeaderName::Contact).filter_map(uri));
+        let requested = Vec::from_iter(request.values(HeaderName::Contact).filter_map(uri));
 
         for (name, value) in &mut response.fields {
             if *name == "Contact"
-                && uri(value).is_some_and(|uri| own.contains(&uri))
+                && uri(value).is_some_and(|uri| requested.contains(&uri))
                 && let Some((contact, seconds)) = value.rsplit_once(";expires=")
                 && let Ok(seconds) = seconds.parse::<u32>()
             {
@@ -142,10 +145,14 @@ impl ServerOutcome {
 /// Removes the endpoints that have no binding any longer.
 pub(super) fn forget_unbound(bindings: &mut Bindings) {
     let count = bindings.at_servers.endpoints.len();
-    if count > 0 {
-        let bound = Vec::from_iter(bindings.phones().iter().map(proxied::endpoint_id));
-        let table = &mut bindings.at_servers;
-        table.endpoints.retain(|known| bound.contains(&known.id));
-        table.version += u64::from(table.endpoints.len() < count);
+    if count == 0 {
+        return;
+    }
+
+    let bound = Vec::from_iter(bindings.phones().iter().map(proxied::endpoint_id));
+    let table = &mut bindings.at_servers;
+    table.endpoints.retain(|known| bound.contains(&known.id));
+    if table.endpoints.len() < count {
+        table.version += 1;
     }
 }

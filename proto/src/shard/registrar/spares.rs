@@ -22,7 +22,7 @@ use callring_sip::registrar::{Bindings, proxied};
 /// The interval at which a user with gaps is reviewed. If the record has moved, its new owner
 /// reports the gaps meanwhile.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
-/// The most missing registrations that one shard lists.
+/// The maximum number of missing registrations that one shard lists.
 const LISTED_MAX: usize = 100;
 
 /// What the servers lack of one user.
@@ -53,8 +53,9 @@ impl Gaps {
 
             if !is_refused && server.is_awaiting {
                 let later = servers[index + 1..].iter();
-                let substitutes = later.filter(|other| endpoint.is_known_at(other));
-                let pairs = substitutes.map(|other| [server.target.clone(), other.target.clone()]);
+                let pairs = later
+                    .filter(|other| endpoint.is_known_at(other))
+                    .map(|other| [server.target.clone(), other.target.clone()]);
                 self.substitutions.extend(pairs);
             }
         }
@@ -118,29 +119,35 @@ impl Spares {
 
     /// Returns whether a target may reject calls to endpoints although it has their Contacts.
     fn is_requalifying(&self, peers: &PeerTable, target: &str, now: Instant) -> bool {
-        let mut servers = self.qualifying.iter();
-        servers.any(|server| peers.is_requalifying(*server, now) && peers.leads_to(target, *server))
+        self.qualifying
+            .iter()
+            .any(|server| peers.is_requalifying(*server, now) && peers.leads_to(target, *server))
     }
 
     fn review(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
         let mut gaps = Gaps::default();
         if let Some(old) = self.gaps.remove(&key) {
             old.count(&mut cx.peers, -1, now);
-            (gaps.liveness, gaps.substitutions) = (old.liveness, old.substitutions);
+            gaps.liveness = old.liveness;
+            gaps.substitutions = old.substitutions;
             gaps.substitutions
                 .retain(|[preferred, _]| self.is_requalifying(&cx.peers, preferred, now));
         }
 
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
         let mut has_changed = doubt_restarting(&cx.peers, &mut bindings);
-        let (mut waits, mut probed) = (Vec::new(), Vec::new());
+        let mut waits = Vec::new();
+        let mut probed = Vec::new();
         for binding in bindings.phones() {
             // The next outage also concerns an endpoint whose refresh is late.
             waits.push(Duration::from_secs(binding.expires_s.into()));
 
             let id = proxied::endpoint_id(&binding);
-            let mut endpoints = bindings.at_servers.endpoints.iter_mut();
-            let Some(endpoint) = endpoints.find(|known| known.id == id && known.refresh_ms > 0)
+            let Some(endpoint) = bindings
+                .at_servers
+                .endpoints
+                .iter_mut()
+                .find(|known| known.id == id && known.refresh_ms > 0)
             else {
                 continue;
             };
@@ -148,7 +155,8 @@ impl Spares {
             if delays_return(&cx.peers, endpoint) && !probed.iter().any(|(known, _)| *known == id) {
                 probed.push((id, binding.id));
                 if !gaps.liveness.check(cx, key, &binding, now) {
-                    (endpoint.refresh_ms, has_changed) = (0, true);
+                    endpoint.refresh_ms = 0;
+                    has_changed = true;
                     waits.push(REVIEW_INTERVAL);
                     continue;
                 }
@@ -156,6 +164,7 @@ impl Spares {
             gaps.add(endpoint);
             waits.push(Duration::from_millis(endpoint.refresh_ms.into()));
         }
+
         gaps.liveness
             .retain(&Vec::from_iter(probed.iter().map(|(_, id)| *id)));
 
@@ -193,16 +202,24 @@ impl Spares {
         let Some((id, sender)) = id.and_then(|id| Some((id, sender_of(cx, forwarded)?))) else {
             return true;
         };
+
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
-        let mut endpoints = bindings.at_servers.endpoints.iter_mut();
-        let Some(endpoint) = endpoints.find(|known| known.id == id) else {
-            return true;
-        };
-        let mut servers = endpoint.servers.iter();
-        let Some(index) = servers.position(|server| cx.peers.leads_to(&server.target, sender))
+        let Some(endpoint) = bindings
+            .at_servers
+            .endpoints
+            .iter_mut()
+            .find(|known| known.id == id)
         else {
             return true;
         };
+        let Some(index) = endpoint
+            .servers
+            .iter()
+            .position(|server| cx.peers.leads_to(&server.target, sender))
+        else {
+            return true;
+        };
+
         let active = cx.peers.active_target(&endpoint.servers);
         let is_spare = endpoint.has_spares && active.is_some_and(|active| active < index);
 
@@ -211,7 +228,8 @@ impl Spares {
         }
 
         // The request shows that the server has kept the Contact.
-        if std::mem::take(&mut endpoint.servers[index].is_in_doubt) {
+        if endpoint.servers[index].is_in_doubt {
+            endpoint.servers[index].is_in_doubt = false;
             bindings.at_servers.version += 1;
             store_bindings(cx, key, &bindings, now);
             // A server that starts may send this before it responds to a ping.
@@ -233,13 +251,14 @@ impl Spares {
     /// Lists the users that a running server lacks or refuses.
     pub(crate) fn missing(&self, peers: &PeerTable) -> Vec<MissingRegistration> {
         let all = self.gaps.values().flat_map(|gaps| {
-            let missing = gaps.missing.iter();
-            let running = missing.filter(|(target, _)| !peers.is_target_down(target));
-            running.map(|(target, status)| MissingRegistration {
-                server: target.trim_start_matches("sip:").to_owned(),
-                user: gaps.user.clone(),
-                status: *status,
-            })
+            gaps.missing
+                .iter()
+                .filter(|(target, _)| !peers.is_target_down(target))
+                .map(|(target, status)| MissingRegistration {
+                    server: target.trim_start_matches("sip:").to_owned(),
+                    user: gaps.user.clone(),
+                    status: *status,
+                })
         });
         all.take(LISTED_MAX).collect()
     }
@@ -264,13 +283,17 @@ fn doubt_restarting(peers: &PeerTable, bindings: &mut Bindings) -> bool {
     let endpoints = bindings.at_servers.endpoints.iter_mut();
 
     for server in endpoints.flat_map(|endpoint| &mut endpoint.servers) {
-        let mut restarting = peers.restarting_servers().iter();
         if !server.is_in_doubt
             && server.left_ms > 0
-            && restarting.any(|address| peers.leads_to(&server.target, *address))
+            && peers
+                .restarting_servers()
+                .iter()
+                .any(|address| peers.leads_to(&server.target, *address))
             && peers.is_target_down(&server.target)
         {
-            (server.is_in_doubt, server.is_awaiting, has_changed) = (true, true, true);
+            server.is_in_doubt = true;
+            server.is_awaiting = true;
+            has_changed = true;
         }
     }
     has_changed

@@ -36,7 +36,15 @@ struct BindingProbe {
     flow: Flow,
     call_id: String,
     bytes: Bytes,
-    left: u8,
+    attempts_left: u8,
+}
+
+/// A binding that has not responded to its probe, and is to be replaced.
+pub(super) struct StaleBinding {
+    /// The user's record key.
+    pub(super) key: CallId,
+    pub(super) old_flow: Flow,
+    pub(super) new_flow: Flow,
 }
 
 #[derive(Debug, Default)]
@@ -50,25 +58,29 @@ impl StaleBindings {
     pub(super) fn on_registered(
         &mut self,
         cx: &mut ShardContext,
-        (key, bindings): (CallId, &Bindings),
+        key: CallId,
+        bindings: &Bindings,
         flow: &Flow,
         now: Instant,
     ) {
         if !bindings.has_several() {
             return;
         }
+
         let phones = bindings.phones();
-        let is_new = |one: &&Binding| one.flow == *flow && one.instance.is_some();
+        let is_new = |binding: &&Binding| binding.flow == *flow && binding.instance.is_some();
         let Some(new) = phones.iter().find(is_new) else {
             return;
         };
+
         for old in &phones {
             let binding_key = (key, old.id);
-            let same = (&old.instance, old.reg_id) == (&new.instance, new.reg_id);
+            let is_same_ua = (&old.instance, old.reg_id) == (&new.instance, new.reg_id);
             // A UA that is behind a proxy or asleep may be silent and still valid.
             let sleeps =
-                || push_task(cx, (user_of(bindings), old), PushReason::Message("")).is_some();
-            let needs_probe = same && old.flow != *flow && old.routes.is_empty() && !sleeps();
+                || push_task(cx, user_of(bindings), old, PushReason::Message("")).is_some();
+            let needs_probe = is_same_ua && old.flow != *flow && old.routes.is_empty() && !sleeps();
+
             if needs_probe
                 && self.open.len() < OPEN_MAX
                 && !self.open.contains_key(&binding_key)
@@ -80,7 +92,7 @@ impl StaleBindings {
                     flow: old.flow.clone(),
                     call_id,
                     bytes,
-                    left: ATTEMPTS,
+                    attempts_left: ATTEMPTS,
                 };
                 self.open.insert(binding_key, probe);
                 self.due.set(binding_key, Some(now + PAUSE));
@@ -90,8 +102,8 @@ impl StaleBindings {
 
     /// Cancels the probes of a UA that has responded or registered again.
     pub(super) fn on_message(&mut self, key: CallId, message: &Message, flow: &Flow) {
-        let is_alive = |_: &BindingKey, one: &mut BindingProbe| {
-            one.call_id == message.call_id() || one.flow.remote == flow.remote
+        let is_alive = |_: &BindingKey, probe: &mut BindingProbe| {
+            probe.call_id == message.call_id() || probe.flow.remote == flow.remote
         };
         for (binding_key, _) in self.open.extract_if((key, 0)..=(key, u64::MAX), is_alive) {
             self.due.set(binding_key, None);
@@ -102,24 +114,26 @@ impl StaleBindings {
         self.due.next()
     }
 
-    /// Sends the next probe that is due. If it has timed out, returns the user, the old flow and
-    /// the new flow.
-    pub(super) fn poll(
-        &mut self,
-        cx: &mut ShardContext,
-        now: Instant,
-    ) -> Option<(CallId, Flow, Flow)> {
+    /// Sends the next probe that is due. Returns its binding if it has timed out instead.
+    pub(super) fn poll(&mut self, cx: &mut ShardContext, now: Instant) -> Option<StaleBinding> {
         let binding_key @ (key, _) = self.due.pop(now)?;
         let mut probe = self.open.remove(&binding_key)?;
         // The response could be lost with the member that would receive it.
-        let usable = cx.flows(key).binding_flow(&probe.flow).as_ref() == Some(&probe.flow);
-        if !cx.cluster.is_active(key) || !usable {
+        let is_usable = cx.flows(key).binding_flow(&probe.flow).as_ref() == Some(&probe.flow);
+        if !cx.cluster.is_active(key) || !is_usable {
             return None;
         }
-        let Some(left) = probe.left.checked_sub(1) else {
-            return Some((key, probe.flow, probe.new_flow));
-        };
-        probe.left = left;
+
+        if probe.attempts_left == 0 {
+            return Some(StaleBinding {
+                key,
+                old_flow: probe.flow,
+                new_flow: probe.new_flow,
+            });
+        }
+
+        probe.attempts_left -= 1;
+
         cx.sender()
             .send_sip(Some(key), probe.flow.clone(), probe.bytes.clone());
         self.open.insert(binding_key, probe);

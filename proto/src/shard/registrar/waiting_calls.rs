@@ -23,6 +23,7 @@ impl WaitingCalls {
         // Each insertion removes up to two expired entries, so no timer is needed.
         self.0.pop(now);
         self.0.pop(now);
+
         self.0.set((user, call), None);
         if self.0.times().len() < WAITING_MAX && self.of(user, now).count() < WAITING_PER_USER_MAX {
             self.0.set((user, call), Some(now + WAIT_TIME));
@@ -31,9 +32,11 @@ impl WaitingCalls {
 
     /// Returns the calls that wait for `user`.
     pub(super) fn of(&self, user: CallId, now: Instant) -> impl Iterator<Item = CallId> {
-        let all = self.0.times().range((user, CallId::default())..);
-        let own = all.take_while(move |((one, _), _)| *one == user);
-        own.filter(move |(_, until)| **until > now)
+        self.0
+            .times()
+            .range((user, CallId::default())..)
+            .take_while(move |((other, _), _)| *other == user)
+            .filter(move |(_, until)| **until > now)
             .map(|((_, call), _)| *call)
     }
 }

@@ -57,18 +57,25 @@ impl Webhook {
     pub(super) fn schedule(
         &mut self,
         cx: &ShardContext,
-        (key, bindings): (CallId, &Bindings),
+        key: CallId,
+        bindings: &Bindings,
         now: Instant,
     ) {
         if !is_enabled(cx) {
             return;
         }
-        let expiry = bindings.phones().iter().map(|phone| phone.expires_s).min();
-        let expiry = expiry.map(|span| now + Duration::from_secs(span.into()));
+
+        let expiry = bindings
+            .phones()
+            .iter()
+            .map(|phone| phone.expires_s)
+            .min()
+            .map(|span| now + Duration::from_secs(span.into()));
         // A binding that has just expired is not listed any more, but must still be processed.
         let planned = self.expiries.times().get(&key).copied();
-        let over = planned.filter(|at| *at <= now + ROUNDED);
-        self.expiries.set(key, over.or(expiry));
+        let imminent = planned.filter(|at| *at <= now + ROUNDED);
+        self.expiries.set(key, imminent.or(expiry));
+
         if bindings.untold && !self.open.contains_key(&key) && !self.due.times().contains_key(&key)
         {
             self.due.set(key, Some(now));
@@ -76,7 +83,11 @@ impl Webhook {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let due = self.due.next().filter(|_| self.open.len() < OPEN_MAX);
+        let due = if self.open.len() < OPEN_MAX {
+            self.due.next()
+        } else {
+            None
+        };
         let timeout = self.open.values().map(|open| open.until).min();
         earliest([timeout, due, self.expiries.next()])
     }
@@ -85,12 +96,14 @@ impl Webhook {
         for (key, _) in self.open.extract_if(.., |_, open| open.until <= now) {
             self.due.set(key, Some(now));
         }
+
         for _ in 0..DUE_MAX {
             let Some(key) = self.expiries.pop(now) else {
                 break;
             };
             self.update(cx, key, None, now);
         }
+
         for _ in 0..DUE_MAX {
             if self.open.len() >= OPEN_MAX {
                 return;
@@ -103,18 +116,20 @@ impl Webhook {
     pub(super) fn on_done(
         &mut self,
         cx: &mut ShardContext,
-        (key, number): (CallId, u32),
+        key: CallId,
+        number: u32,
         outcome: &TaskOutcome,
         now: Instant,
     ) {
         let Some(open) = self.open.get_mut(&key).filter(|open| open.number == number) else {
             return;
         };
+
         let failed_before = std::mem::replace(&mut self.failing, outcome.is_err());
-        if let Err(why) = outcome {
+        if let Err(error) = outcome {
             open.until = now + RETRY_DELAY;
             if !failed_before {
-                tracing::warn!(%why, "request to `events_url` failed; retrying");
+                tracing::warn!(why = %error, "request to `events_url` failed; retrying");
             }
         } else {
             let delivered = self.open.remove(&key).map(|open| open.hash);
@@ -131,12 +146,13 @@ impl Webhook {
         if !cx.cluster.is_active(key) {
             return self.expiries.set(key, Some(now + RETRY_DELAY));
         }
+
         let swept = bindings.sweep();
         if swept || delivered == Some(bindings.print()) {
             bindings.untold = swept;
             store_bindings(cx, key, &bindings, now);
         }
-        self.schedule(cx, (key, &bindings), now);
+        self.schedule(cx, key, &bindings, now);
     }
 
     fn post(&mut self, cx: &mut ShardContext, key: CallId, now: Instant) {
@@ -144,6 +160,7 @@ impl Webhook {
         let (Some(bindings), Some(url)) = (bindings, &cx.apps.urls().events) else {
             return;
         };
+
         let task = Task::post(url, &event(&bindings));
         self.count = self.count.checked_add(1).unwrap_or(pushes::TASK_NUMBER + 1);
         let post = PendingPost {
@@ -152,24 +169,27 @@ impl Webhook {
             until: now + TIMEOUT,
         };
         self.open.insert(key, post);
-        try_run_task(cx, (key, self.count), task, now);
+        try_run_task(cx, key, self.count, task, now);
     }
 }
 
 fn event(bindings: &Bindings) -> Value {
-    let contacts = bindings.phones().into_iter().map(|phone| {
-        json!({
-            "uri": phone.uri,
-            "instance": phone.instance,
-            "reg_id": phone.reg_id,
-            "q": f64::from(phone.weight) / 1_000.0,
-            "expires_s": phone.expires_s,
-            "transport": phone.flow.transport().uri_name(),
-            "remote": phone.flow.remote,
-            "user_agent": phone.agent,
+    let contacts: Vec<Value> = bindings
+        .phones()
+        .into_iter()
+        .map(|phone| {
+            json!({
+                "uri": phone.uri,
+                "instance": phone.instance,
+                "reg_id": phone.reg_id,
+                "q": f64::from(phone.weight) / 1_000.0,
+                "expires_s": phone.expires_s,
+                "transport": phone.flow.transport().uri_name(),
+                "remote": phone.flow.remote,
+                "user_agent": phone.agent,
+            })
         })
-    });
-    let contacts: Vec<Value> = contacts.collect();
+        .collect();
     let event = if contacts.is_empty() {
         "unregistered"
     } else {

@@ -35,15 +35,21 @@ const CUT_OFF: &str = "the record is unknown here, and too few members are reach
                        that it does not exist";
 const NO_MEMORY: &str = "the member that owns this record is out of memory";
 
-/// Identifies a task run: call key, task number and the owner's epoch.
-type RunId = (CallId, u32, u32);
+/// Identifies an operation by the task run that requests it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct OperationId {
+    call: CallId,
+    pub(crate) number: u32,
+    /// The epoch of the call's owner.
+    pub(crate) epoch: u32,
+}
 
 /// A request to a shared record, or the response to its call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SharedMessage {
-    Get(RunId),
-    Change(RunId, Change),
-    Answer(RunId, TaskOutcome),
+    Get(OperationId),
+    Change(OperationId, Change),
+    Answer(OperationId, TaskOutcome),
 }
 
 impl SharedMessage {
@@ -59,7 +65,7 @@ impl SharedMessage {
         postcard::from_bytes(body.strip_prefix(RelayPayload::SHARED)?.get(1..)?).ok()
     }
 
-    fn response(run: RunId, outcome: Result<SharedRecord, TaskError>) -> Bytes {
+    fn response(run: OperationId, outcome: Result<SharedRecord, TaskError>) -> Bytes {
         let write = |shared| postcard::to_stdvec(&shared).unwrap_or_default().into();
         Self::Answer(run, outcome.map(write)).body()
     }
@@ -77,8 +83,8 @@ struct PendingOp {
 /// The pending shared-record operations of this shard's calls.
 #[derive(Debug, Default)]
 pub(crate) struct SharedOps {
-    open: BTreeMap<RunId, PendingOp>,
-    due: BTreeSet<(Instant, RunId)>,
+    open: BTreeMap<OperationId, PendingOp>,
+    due: BTreeSet<(Instant, OperationId)>,
 }
 
 impl SharedOps {
@@ -94,7 +100,12 @@ impl SharedOps {
         if self.open.len() >= PENDING_MAX {
             return Err(TaskError::Busy);
         }
-        let run = (task.key, task.number, task.epoch);
+
+        let run = OperationId {
+            call: task.key,
+            number: task.number,
+            epoch: task.epoch,
+        };
         let position = cx.ids.sealer.position(format!("shared{name}").as_bytes());
         let nonce = SHARED.into();
         let message = match change {
@@ -111,7 +122,7 @@ impl SharedOps {
         Ok(())
     }
 
-    fn send(&mut self, cx: &mut ShardContext, run: RunId, mut op: PendingOp, now: Instant) {
+    fn send(&mut self, cx: &mut ShardContext, run: OperationId, mut op: PendingOp, now: Instant) {
         cx.send_signal(op.record, op.body.clone(), now);
         op.retry_at = now + RETRY_INTERVAL;
         self.due.insert((op.retry_at, run));
@@ -119,7 +130,7 @@ impl SharedOps {
     }
 
     /// Removes an operation that has its response.
-    pub(crate) fn finish(&mut self, run: RunId) {
+    pub(crate) fn finish(&mut self, run: OperationId) {
         if let Some(op) = self.open.remove(&run) {
             self.due.remove(&(op.retry_at, run));
         }
@@ -134,7 +145,7 @@ impl SharedOps {
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
         while let Some(&(at, run)) = self.due.first().filter(|(at, _)| *at <= now) {
             self.due.remove(&(at, run));
-            if let Some(op) = self.open.remove(&run).filter(|one| now < one.until) {
+            if let Some(op) = self.open.remove(&run).filter(|op| now < op.until) {
                 self.send(cx, run, op, now);
             }
         }
@@ -145,7 +156,7 @@ impl SharedOps {
 pub(crate) fn serve(
     cx: &mut ShardContext,
     key: CallId,
-    run: RunId,
+    run: OperationId,
     change: Option<Change>,
     now: Instant,
 ) {
@@ -155,33 +166,45 @@ pub(crate) fn serve(
     if cx.cluster.held(key) >= HELD_OUTPUTS_PER_CALL_MAX {
         return; // the request will be resent
     }
-    let (state, age_ms) = (&*state, millis(age));
+
+    let state = &*state;
+    let age_ms = millis(age);
     let mut value = SharedValue::read(AgedState { state, age_ms });
-    let (call, number, _) = run;
-    let named = [&call.to_bytes()[..], &number.to_be_bytes()].concat();
+
+    let named = [&run.call.to_bytes()[..], &run.number.to_be_bytes()].concat();
     let hash = cx.ids.sealer.position(&named);
-    let adds = change.as_ref().is_some_and(|one| one.value.is_some());
+    let adds_value = change.as_ref().is_some_and(|change| change.value.is_some());
     let before = value.result_for(hash);
+
     let outcome = if state.is_empty() && cx.cluster.is_in_minority() {
         Err(TaskError::Failed(CUT_OFF.to_owned()))
-    } else if adds && !before.written && cx.sources.is_out_of_memory() {
+    } else if adds_value && !before.written && cx.sources.is_out_of_memory() {
         Err(TaskError::Failed(NO_MEMORY.to_owned()))
-    } else if change.is_some_and(|change| value.change(hash, change)) {
+    } else if let Some(change) = change
+        && value.change(hash, change)
+    {
         cx.cluster.replicate(key, value.write(), Ending::No, now);
         Ok(value.result_for(hash))
     } else {
         Ok(before)
     };
-    let message = GatedOutput::Signal(call, SharedMessage::response(run, outcome));
+
+    let message = GatedOutput::Signal(run.call, SharedMessage::response(run, outcome));
     cx.cluster.hold(key, message, false, now);
 }
 
 /// Responds to a read of a record that no reachable member has. That is an error if this member is
 /// `cut_off`.
-pub(crate) fn respond_not_found(cx: &mut ShardContext, run: RunId, cut_off: bool, now: Instant) {
-    let outcome = match cut_off {
-        true => Err(TaskError::Failed(CUT_OFF.to_owned())),
-        false => Ok(SharedRecord::default()),
+pub(crate) fn respond_not_found(
+    cx: &mut ShardContext,
+    run: OperationId,
+    cut_off: bool,
+    now: Instant,
+) {
+    let outcome = if cut_off {
+        Err(TaskError::Failed(CUT_OFF.to_owned()))
+    } else {
+        Ok(SharedRecord::default())
     };
-    cx.send_signal(run.0, SharedMessage::response(run, outcome), now);
+    cx.send_signal(run.call, SharedMessage::response(run, outcome), now);
 }

@@ -42,11 +42,13 @@ pub(super) struct SharedValue {
 
 impl SharedValue {
     pub(super) fn read(aged: AgedState<'_>) -> Self {
-        let mut read: Self = postcard::from_bytes(aged.state).unwrap_or_default();
-        read.lasts_ms = read.lasts_ms.saturating_sub(aged.age_ms);
-        read.kept_ms = read.kept_ms.saturating_sub(aged.age_ms);
-        read.value.take_if(|_| read.lasts_ms == 0);
-        read
+        let mut shared: Self = postcard::from_bytes(aged.state).unwrap_or_default();
+        shared.lasts_ms = shared.lasts_ms.saturating_sub(aged.age_ms);
+        shared.kept_ms = shared.kept_ms.saturating_sub(aged.age_ms);
+        if shared.lasts_ms == 0 {
+            shared.value = None;
+        }
+        shared
     }
 
     pub(super) fn write(&self) -> Bytes {
@@ -59,16 +61,20 @@ impl SharedValue {
 
     /// Returns the result for the operation with this hash.
     pub(super) fn result_for(&self, hash: u64) -> SharedRecord {
-        let mut attempts = self.attempts.iter().chain([&self.by]);
-        let written = attempts.any(|one| one.hash == hash && one.written);
+        let written = self
+            .attempts
+            .iter()
+            .chain([&self.by])
+            .any(|attempt| attempt.hash == hash && attempt.written);
         SharedRecord::new(self.value.clone(), self.version(), written)
     }
 
     /// Applies a write unless it was attempted before. Returns whether the state changed.
     pub(super) fn change(&mut self, hash: u64, change: Change) -> bool {
-        if self.by.hash == hash || self.attempts.iter().any(|one| one.hash == hash) {
+        if self.by.hash == hash || self.attempts.iter().any(|attempt| attempt.hash == hash) {
             return false;
         }
+
         let written = match change.only {
             Precondition::Always => true,
             Precondition::At(seen) => seen == self.version(),
@@ -79,6 +85,7 @@ impl SharedValue {
         if !written && change.only != Precondition::At(None) {
             return false;
         }
+
         let count = self.attempts.last().map_or(0, |last| last.count);
         let attempt = WriteAttempt {
             count: count.saturating_add(1),
@@ -86,9 +93,15 @@ impl SharedValue {
             written,
         };
         if written {
-            (self.by, self.lasts_ms) = (attempt, change.lasts_ms);
-            self.value = change.value.filter(|_| change.lasts_ms > 0);
+            self.by = attempt;
+            self.lasts_ms = change.lasts_ms;
+            self.value = if change.lasts_ms > 0 {
+                change.value
+            } else {
+                None
+            };
         }
+
         self.kept_ms = self.kept_ms.max(self.lasts_ms).max(millis(T1_X64));
         self.attempts.insert(attempt);
         self.trim();
@@ -107,6 +120,7 @@ impl SharedValue {
         } else {
             (other, self)
         };
+
         later.kept_ms = later.kept_ms.max(earlier.kept_ms);
         later.attempts.extend(earlier.attempts);
         later.trim();
@@ -123,15 +137,18 @@ impl NamedRecordMerge for SharedValueMerge {
         let [one, other] = [one, other].map(SharedValue::read);
         one.join(other).write()
     }
+
     fn has_all(&self, _: u8, one: AgedState<'_>, other: AgedState<'_>) -> bool {
         // Ignore the times, on which members never agree to the millisecond.
         let one = SharedValue::read(one);
         let both = one.clone().join(SharedValue::read(other));
         (both.by, both.attempts) == (one.by, one.attempts)
     }
+
     fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {
         SharedValue::read(state).write()
     }
+
     fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
         SharedValue::read(AgedState { state, age_ms: 0 }).kept_ms
     }

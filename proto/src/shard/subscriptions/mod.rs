@@ -61,19 +61,26 @@ pub(crate) fn is_subscription(key: CallId) -> bool {
 
 fn load(cx: &ShardContext, key: CallId, now: Instant) -> Option<Subscription> {
     let (state, age) = cx.cluster.state(key, now)?;
-    let (state, age_ms) = (&*state, millis(age));
+    let state = &*state;
+    let age_ms = millis(age);
     Some(Subscription::read(AgedState { state, age_ms }))
 }
 
 /// Returns a subscription's entry for a listing.
 pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<UserSummary> {
     let (record, _) = cx.cluster.record(key)?;
-    let (state, age_ms) = (&*record.state, cx.cluster.state_age_ms(key, now));
+    let state = &*record.state;
+    let age_ms = cx.cluster.state_age_ms(key, now);
     let subscription = Subscription::read(AgedState { state, age_ms });
     let dialog = subscription.live_dialog()?;
-    let aor = |value| NameAddr::parse(value).ok().and_then(|one| aor_of(&one.uri));
+
+    let aor = |value| {
+        NameAddr::parse(value)
+            .ok()
+            .and_then(|address| aor_of(&address.uri))
+    };
     let [user, resource] =
-        [&dialog.subscriber, &dialog.resource].map(|one| aor(one).unwrap_or_default());
+        [&dialog.subscriber, &dialog.resource].map(|value| aor(value).unwrap_or_default());
     Some(UserSummary {
         key,
         user: user.trim_start_matches("sip:").to_owned(),
@@ -91,25 +98,32 @@ pub(crate) fn describe(cx: &ShardContext, key: CallId, now: Instant) -> Option<U
     })
 }
 
-/// Returns the running servers on which the subscriptions at `server` belong now.
-fn better_servers<'a>(
-    peers: &'a PeerTable,
-    (server, alternatives): &'a (SocketAddr, Alternatives),
-) -> impl Iterator<Item = &'a String> {
-    let is_lost = peers.fails_pings(*server) || peers.drain_mode(*server) == DrainMode::Move;
-    let others = alternatives.others.iter().filter(move |_| is_lost);
-    let all = alternatives.preferred.iter().chain(others);
-    all.filter(|one| !peers.is_target_down(one))
+/// The subscriptions that are at one server, and that have the same alternatives to it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    server: SocketAddr,
+    alternatives: Alternatives,
 }
 
-/// Returns whether the subscriptions at `server` can move to the better `target` now.
-fn may_move(
-    peers: &PeerTable,
-    server: SocketAddr,
-    alternatives: &Alternatives,
-    target: &str,
-) -> bool {
-    let own = alternatives.others.first();
+/// Returns the running servers on which the subscriptions of a group belong now.
+fn better_servers<'a>(peers: &'a PeerTable, group: &'a Group) -> impl Iterator<Item = &'a String> {
+    let Group {
+        server,
+        alternatives,
+    } = group;
+    let is_lost = peers.fails_pings(*server) || peers.drain_mode(*server) == DrainMode::Move;
+    let others: &[String] = if is_lost { &alternatives.others } else { &[] };
+    alternatives
+        .preferred
+        .iter()
+        .chain(others)
+        .filter(|target| !peers.is_target_down(target))
+}
+
+/// Returns whether the subscriptions of a group can move to the better `target` now.
+fn may_move(peers: &PeerTable, group: &Group, target: &str) -> bool {
+    let server = group.server;
+    let own = group.alternatives.others.first();
     let is_substitute =
         !peers.is_down(server) && own.is_some_and(|own| peers.is_substituted(target, own));
     // While a virtual IP moves, all servers miss their pings, and one seems down first.
@@ -124,12 +138,14 @@ fn final_notify(
     dialog: &SubscriptionDialog,
 ) -> Option<(Flow, Bytes)> {
     let route = &dialog.route;
-    let (transport, address) = (route.transport, route.server);
+    let transport = route.transport;
+    let address = route.server;
     let target = Target { transport, address };
     let name = cx.peers.name_at(target).unwrap_or_default();
     let flow = cx
         .flows(None)
         .flow_to_target(&route.endpoint, target, name)?;
+
     let value = route.value(&cx.ids.sealer, &dialog.call_id, &flow);
     let request = RequestBuilder::new(Method::Notify, dialog.contact.as_str())
         .via(transport, address.to_string(), format!("z9hG4bK{key}"))
@@ -150,13 +166,13 @@ fn final_notify(
 pub(crate) struct Subscriptions {
     expiries: Deadlines<CallId>,
     /// Those that are not being ended, by their servers.
-    groups: BTreeMap<(SocketAddr, Alternatives), BTreeSet<CallId>>,
+    groups: BTreeMap<Group, BTreeSet<CallId>>,
     /// Those that are being ended, each with the NOTIFYs sent so far.
     attempts: BTreeMap<CallId, u32>,
     retries: Deadlines<CallId>,
     next_round: Option<Instant>,
     /// Since when each group has been able to move.
-    movable_since: BTreeMap<(SocketAddr, Alternatives), Instant>,
+    movable_since: BTreeMap<Group, Instant>,
 }
 
 impl Subscriptions {
@@ -180,8 +196,10 @@ impl Subscriptions {
         self.expiries.set(key, None);
         self.retries.set(key, None);
         self.attempts.remove(&key);
-        self.groups
-            .retain(|_, keys| !keys.remove(&key) || !keys.is_empty());
+        self.groups.retain(|_, keys| {
+            let was_last = keys.remove(&key) && keys.is_empty();
+            !was_last
+        });
     }
 
     /// Indexes a record that this shard has got or changed.
@@ -190,6 +208,7 @@ impl Subscriptions {
         let Some(dialog) = subscription.live_dialog() else {
             return self.forget(key);
         };
+
         let lasts = Duration::from_millis(subscription.lasts_ms.into());
         self.expiries.set(key, Some(now + lasts));
         if self.attempts.contains_key(&key) {
@@ -205,7 +224,10 @@ impl Subscriptions {
             self.attempts.insert(key, 0);
             self.retries.set(key, Some(now + T1));
         } else {
-            let group = (dialog.route.server, dialog.alternatives.clone());
+            let group = Group {
+                server: route.server,
+                alternatives: dialog.alternatives.clone(),
+            };
             self.groups.entry(group).or_default().insert(key);
             self.wake(now);
         }
@@ -216,7 +238,7 @@ impl Subscriptions {
         let groups = self
             .groups
             .iter()
-            .filter(|((server, _), _)| cx.flows(None).keeps_transport_to(*server));
+            .filter(|(group, _)| cx.flows(None).keeps_transport_to(group.server));
         for key in Vec::from_iter(groups.flat_map(|(_, keys)| keys).copied()) {
             self.on_changed(cx, key, now);
         }
@@ -240,6 +262,7 @@ impl Subscriptions {
         let Some(old) = load(cx, key, now) else {
             return self.forget(key);
         };
+
         let mut new = Subscription::default();
         match report {
             Report::Ended => new.has_ended = true,
@@ -252,10 +275,12 @@ impl Subscriptions {
                     dialog.proxies.clone_from(&first.proxies);
                     dialog.alternatives.clone_from(&first.alternatives);
                 }
-                (new.cseq, new.lasts_ms) = (cseq, seconds.saturating_mul(1_000));
+                new.cseq = cseq;
+                new.lasts_ms = seconds.saturating_mul(1_000);
                 new.dialog = Some(*dialog);
             }
         }
+
         new.kept_ms = new.lasts_ms.max(millis(T1_X64));
         if new.order() > old.order() {
             cx.cluster
@@ -266,22 +291,22 @@ impl Subscriptions {
 
     /// Starts to end some of the subscriptions that belong on another server.
     fn run_round(&mut self, cx: &ShardContext, now: Instant) {
-        let (mut due, mut is_pending) = (Vec::new(), false);
+        let mut due = Vec::new();
+        let mut is_pending = false;
         let before = std::mem::take(&mut self.movable_since);
         self.groups.retain(|group, keys| {
             is_pending |= better_servers(&cx.peers, group).next().is_some();
-            if better_servers(&cx.peers, group)
-                .any(|target| may_move(&cx.peers, group.0, &group.1, target))
-            {
+            if better_servers(&cx.peers, group).any(|target| may_move(&cx.peers, group, target)) {
                 let since = before.get(group).copied().unwrap_or(now);
                 self.movable_since.insert(group.clone(), since);
-                if cx.peers.fails_pings(group.0) || now.since(since) >= MOVE_DELAY {
+                if cx.peers.fails_pings(group.server) || now.since(since) >= MOVE_DELAY {
                     let room = ENDS_PER_ROUND - due.len();
                     due.extend(std::iter::from_fn(|| keys.pop_first()).take(room));
                 }
             }
             !keys.is_empty()
         });
+
         self.next_round = is_pending.then(|| now + ROUND_INTERVAL);
         for key in due {
             self.attempts.insert(key, 0);
@@ -299,15 +324,18 @@ impl Subscriptions {
         if self.next_round.is_some_and(|at| at <= now) {
             self.run_round(cx, now);
         }
+
         let mut requests = Vec::new();
         while let Some(key) = self.retries.pop(now) {
-            let dialog = load(cx, key, now).and_then(|one| one.dialog);
+            let dialog = load(cx, key, now).and_then(|subscription| subscription.dialog);
             let sent = self.attempts.get(&key).copied().unwrap_or(ATTEMPTS);
-            let Some(dialog) = dialog.filter(|_| sent < ATTEMPTS) else {
+            let dialog = if sent < ATTEMPTS { dialog } else { None };
+            let Some(dialog) = dialog else {
                 self.apply(cx, key, Report::Ended, now);
                 self.forget(key);
                 continue;
             };
+
             // A member that is cut off may lack the server's responses, or have lost the record.
             if !cx.cluster.may_act(key, now) {
                 self.forget(key);
@@ -315,6 +343,7 @@ impl Subscriptions {
                 self.next_round = Some(now + T1);
                 continue;
             }
+
             requests.extend(final_notify(cx, key, &dialog));
             self.attempts.insert(key, sent + 1);
             self.retries.set(key, Some(now + T1 * (1 << sent)));

@@ -44,10 +44,10 @@ pub(super) struct Subscription {
 
 impl Subscription {
     pub(super) fn read(aged: AgedState<'_>) -> Self {
-        let mut read: Self = postcard::from_bytes(aged.state).unwrap_or_default();
-        read.lasts_ms = read.lasts_ms.saturating_sub(aged.age_ms);
-        read.kept_ms = read.kept_ms.saturating_sub(aged.age_ms);
-        read
+        let mut subscription: Self = postcard::from_bytes(aged.state).unwrap_or_default();
+        subscription.lasts_ms = subscription.lasts_ms.saturating_sub(aged.age_ms);
+        subscription.kept_ms = subscription.kept_ms.saturating_sub(aged.age_ms);
+        subscription
     }
 
     pub(super) fn write(&self) -> Bytes {
@@ -56,7 +56,11 @@ impl Subscription {
     }
 
     pub(super) fn live_dialog(&self) -> Option<&SubscriptionDialog> {
-        self.dialog.as_ref().filter(|_| self.lasts_ms > 0)
+        if self.lasts_ms > 0 {
+            self.dialog.as_ref()
+        } else {
+            None
+        }
     }
 
     /// The greater value is the later state. An end is final.
@@ -66,7 +70,7 @@ impl Subscription {
 
     pub(super) fn join(self, other: Self) -> Self {
         let kept_ms = self.kept_ms.max(other.kept_ms);
-        let later = std::cmp::max_by_key(self, other, |one| (one.order(), one.lasts_ms));
+        let later = std::cmp::max_by_key(self, other, |state| (state.order(), state.lasts_ms));
         Self { kept_ms, ..later }
     }
 }

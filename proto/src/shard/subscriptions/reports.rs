@@ -13,7 +13,7 @@ use callring_cluster::wire::RelayPayload;
 
 /// The time after which a shard knows whether a fault may have lost a report.
 const CHECK_AFTER: Duration = Duration::from_secs(3);
-/// The most reports that a shard keeps, and the longest time for which it repeats one.
+/// How many reports a shard keeps, and the longest time for which it repeats one.
 const KEPT_MAX: usize = 50_000;
 const REPEAT_MAX: Duration = Duration::from_mins(10);
 
@@ -39,7 +39,7 @@ pub(crate) struct SentReports(VecDeque<SentReport>);
 
 impl SentReports {
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.0.front().map(|one| one.sent_at + CHECK_AFTER)
+        self.0.front().map(|report| report.sent_at + CHECK_AFTER)
     }
 }
 
@@ -48,7 +48,7 @@ fn encode(prefix: &[u8], report: &Report) -> Bytes {
     body.unwrap_or_default().into()
 }
 
-fn send(cx: &mut ShardContext, (key, body): (CallId, Bytes), until: Instant, now: Instant) {
+fn send(cx: &mut ShardContext, key: CallId, body: Bytes, until: Instant, now: Instant) {
     cx.send_signal(key, body.clone(), now);
     if cx.sent_reports.0.len() < KEPT_MAX {
         cx.sent_reports.0.push_back(SentReport {
@@ -65,7 +65,8 @@ pub(crate) fn report_accepted(
     cx: &mut ShardContext,
     key: CallId,
     dialog: SubscriptionDialog,
-    (cseq, seconds): (u32, u32),
+    cseq: u32,
+    seconds: u32,
     now: Instant,
 ) {
     let body = encode(
@@ -73,7 +74,7 @@ pub(crate) fn report_accepted(
         &Report::Accepted(dialog.into(), cseq, seconds),
     );
     let until = now + Duration::from_secs(seconds.into()).min(REPEAT_MAX);
-    send(cx, (key, body), until, now);
+    send(cx, key, body, until, now);
 }
 
 pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
@@ -82,13 +83,13 @@ pub(crate) fn report_end(cx: &mut ShardContext, key: CallId, now: Instant) {
 
 /// Repeats the reports that a fault may have lost. A repetition changes no record that has had one.
 pub(super) fn repeat_if_in_doubt(cx: &mut ShardContext, now: Instant) {
-    let is_due = |one: &mut SentReport| one.sent_at + CHECK_AFTER <= now;
-    while let Some(one) = cx.sent_reports.0.pop_front_if(is_due) {
+    let is_due = |report: &mut SentReport| report.sent_at + CHECK_AFTER <= now;
+    while let Some(report) = cx.sent_reports.0.pop_front_if(is_due) {
         let is_in_doubt = cx.cluster.may_be_split()
-            || cx.cluster.has_returned_since(one.sent_at)
-            || cx.node.member_failed_at >= Some(one.sent_at);
-        if is_in_doubt && now < one.until {
-            send(cx, (one.key, one.body), one.until, now);
+            || cx.cluster.has_returned_since(report.sent_at)
+            || cx.node.member_failed_at >= Some(report.sent_at);
+        if is_in_doubt && now < report.until {
+            send(cx, report.key, report.body, report.until, now);
         }
     }
 }

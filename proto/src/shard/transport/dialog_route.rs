@@ -57,14 +57,18 @@ impl DialogRoute {
     /// Returns the route of a server's SUBSCRIBE, which goes from `flow` to `endpoint`.
     pub(crate) fn for_server(request: &Message, flow: &Flow, endpoint: &Flow) -> Self {
         // A server does not listen on the source port of its connection.
-        let contact = request
-            .contact()
-            .filter(|_| flow.is_stream() && !flow.is_ours());
-        let listens = contact.and_then(|one| next_hop_of(one.uri.as_str(), &[]).address());
-        let listens = listens.filter(|one| one.ip() == flow.remote.ip());
+        let contact = if flow.is_stream() && !flow.is_ours() {
+            request.contact()
+        } else {
+            None
+        };
+        let listening_address = contact
+            .and_then(|contact| next_hop_of(contact.uri.as_str(), &[]).address())
+            .filter(|address| address.ip() == flow.remote.ip());
+
         Self {
             endpoint: endpoint.clone(),
-            server: listens.unwrap_or(flow.remote),
+            server: listening_address.unwrap_or(flow.remote),
             transport: flow.transport(),
             endpoint_subscribes: false,
         }
@@ -77,13 +81,14 @@ impl DialogRoute {
         value_with(flow, &BASE64URL_NOPAD.encode(&bytes))
     }
 
-    /// Puts our Record-Route before the other header fields of `request`, which leaves on the first
-    /// flow and has arrived on the second. Different addresses get a value each (RFC 5658).
+    /// Puts our Record-Route before the other header fields of `request`, which has `arrived` on
+    /// one flow and leaves on `out`. Different addresses get a value each (RFC 5658).
     pub(crate) fn record(
         &self,
         sealer: &Sealer,
         request: &Message,
-        [out, arrived]: [&Flow; 2],
+        out: &Flow,
+        arrived: &Flow,
         headers: &mut Vec<(String, String)>,
     ) {
         let differs =
@@ -105,12 +110,16 @@ impl DialogRoute {
             .find_map(|text| {
                 let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
                 let (route, given) = bytes.split_last_chunk()?;
-                let route =
-                    Some(route).filter(|one| mac(sealer, request.call_id(), one) == *given)?;
+                if mac(sealer, request.call_id(), route) != *given {
+                    return None;
+                }
                 postcard::from_bytes(route).ok()
             })?;
+
         let is_ours = |value: &&str| param_of(value).is_some();
-        let rest = values.skip_while(|one| !is_ours(one)).skip_while(is_ours);
+        let rest = values
+            .skip_while(|value| !is_ours(value))
+            .skip_while(is_ours);
         Some((route, rest.map(str::to_owned).collect()))
     }
 }

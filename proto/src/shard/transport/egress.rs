@@ -25,10 +25,12 @@ pub(crate) fn note_final_response(
     if response.status().is_none_or(|status| status < 200) {
         return;
     }
+
     if response.cseq().method.may_begin() {
         let hash = ids.transaction_hash(&transaction_of(&response));
         cluster.drop_kept_request(hash);
     }
+
     let Some(key) = served_by(&ids.sealer, users, &response) else {
         return;
     };
@@ -49,6 +51,7 @@ fn served_by(sealer: &Sealer, users: Option<&Users>, response: &Message) -> Opti
     if response.cseq().method == Method::Register {
         return key_of_registration(sealer, users, response);
     }
+
     let tag = response.to_tag().unwrap_or_default();
     let locator = sealer.open_tag(response.call_id().as_bytes(), tag);
     locator.map(|locator| locator.call)
@@ -61,6 +64,7 @@ fn transaction_of(response: &Message) -> TransactionKey {
     let host = via.as_ref().map_or("", |via| via.host.as_str());
     let port = via.as_ref().and_then(|via| via.port);
     let method = response.cseq().method;
+
     TransactionKey::server(response.branch(), host, port, &method, || Rfc2543Fields {
         request_uri: "".into(),
         to_tag: "".into(),

@@ -17,12 +17,14 @@ pub(super) fn rewrite(apps: &Apps, recipient: IpAddr, bytes: &Bytes) -> Option<B
         .pbx_rules()
         .values()
         .filter(|rules| rules.is_external(recipient));
+    // Most recipients are external to no server, and their messages need not be parsed.
     peers.clone().next()?;
+
     let message = Message::parse(bytes.clone()).ok().filter(has_sdp)?;
-    let external = |own| {
+    let external = |private| {
         peers
             .clone()
-            .find_map(|rules| rules.external_media.get(&own).copied())
+            .find_map(|rules| rules.external_media.get(&private).copied())
     };
 
     let mut body = Vec::with_capacity(message.body().len());
@@ -37,9 +39,10 @@ pub(super) fn rewrite(apps: &Apps, recipient: IpAddr, bytes: &Bytes) -> Option<B
     // callring has written the message, so Content-Length has this spelling.
     let mut out = Vec::with_capacity(bytes.len());
     for line in lines(bytes.strip_suffix(message.body())?) {
-        match line.starts_with(b"Content-Length:") {
-            true => out.extend(format!("Content-Length: {}\r\n", body.len()).bytes()),
-            false => out.extend_from_slice(line),
+        if line.starts_with(b"Content-Length:") {
+            out.extend(format!("Content-Length: {}\r\n", body.len()).bytes())
+        } else {
+            out.extend_from_slice(line)
         }
     }
     out.extend(body);

@@ -92,7 +92,7 @@ impl TransportLayer {
     /// listener.
     pub(crate) fn listener_like(&self, flow: &Flow) -> Option<usize> {
         let index = usize::from(flow.listener).checked_rem(self.listeners.len())?;
-        let same_transport = |one: &Listener| one.transport == flow.transport();
+        let same_transport = |listener: &Listener| listener.transport == flow.transport();
         if self.listeners.get(index).is_some_and(same_transport) {
             return Some(index);
         }
@@ -117,8 +117,8 @@ impl TransportLayer {
 
     /// Returns a flow to `remote` from the first UDP listener with a matching address family.
     pub(crate) fn flow_to(&self, remote: SocketAddr) -> Option<Flow> {
-        let fits = |one: &Listener| {
-            one.transport == Transport::Udp && matches_family(&one.advertise, remote)
+        let fits = |listener: &Listener| {
+            listener.transport == Transport::Udp && matches_family(&listener.advertise, remote)
         };
         let index = self.listeners.iter().position(fits)?;
         self.flow_from(u16::try_from(index).ok()?, remote)
@@ -126,10 +126,10 @@ impl TransportLayer {
 
     /// Returns a flow to `remote` from the UDP listener that advertises the host `identity`.
     pub(super) fn flow_as(&self, identity: &str, remote: SocketAddr) -> Option<Flow> {
-        let fits = |one: &Listener| {
-            one.transport == Transport::Udp
-                && has_host(&one.advertise, identity)
-                && matches_family(&one.advertise, remote)
+        let fits = |listener: &Listener| {
+            listener.transport == Transport::Udp
+                && has_host(&listener.advertise, identity)
+                && matches_family(&listener.advertise, remote)
         };
         let index = self.listeners.iter().position(fits)?;
         self.flow_from(u16::try_from(index).ok()?, remote)
@@ -138,50 +138,69 @@ impl TransportLayer {
     /// Returns a flow to the remote end of `like` from a local listener with the same transport, if
     /// there is one.
     pub(super) fn own_flow(&self, like: &Flow) -> Option<Flow> {
-        let own = (like.ingress == self.node).then_some(like.listener);
-        let fits = |one: &Listener| matches_family(&one.advertise, like.remote);
-        if own.and_then(|own| self.listener(own)).is_some_and(fits) {
+        let own_index = (like.ingress == self.node).then_some(like.listener);
+        let fits = |listener: &Listener| matches_family(&listener.advertise, like.remote);
+        if own_index
+            .and_then(|index| self.listener(index))
+            .is_some_and(fits)
+        {
             return self.flow_from(like.listener, like.remote);
         }
-        // A listener of the other address family may advertise the address of a proxy in front of
-        // it.
-        let all = (0_u16..).zip(&self.listeners);
-        let mut all = all.filter(|(_, one)| one.transport == like.transport());
+
+        let mut candidates = (0_u16..)
+            .zip(&self.listeners)
+            .filter(|(_, listener)| listener.transport == like.transport());
         // Members list their networks in the same order, so the same index is on the same network.
         let same_index = self.listener_like(like);
-        let counterpart = all.clone().find(|(index, one)| {
-            Some(usize::from(*index)) == same_index && one.scope == Scope::Node && fits(one)
+        let counterpart = candidates.clone().find(|(index, listener)| {
+            Some(usize::from(*index)) == same_index
+                && listener.scope == Scope::Node
+                && fits(listener)
         });
-        let fitting = counterpart.or_else(|| all.clone().find(|(_, one)| fits(one)));
-        let first = all.next().map(|(index, _)| index);
-        let index = fitting.map(|(index, _)| index).or(own).or(first)?;
+        let fitting =
+            counterpart.or_else(|| candidates.clone().find(|(_, listener)| fits(listener)));
+
+        // A listener of the other address family may advertise the address of a proxy in front of
+        // it.
+        let first = candidates.next().map(|(index, _)| index);
+        let index = fitting.map(|(index, _)| index).or(own_index).or(first)?;
         self.flow_from(index, like.remote)
     }
 
     /// Returns whether the UA was given one of this member's addresses and has no connection to
     /// another member. A virtual address belongs to all of them.
     pub(crate) fn is_local_dialog(&self, dialog: &Dialog) -> bool {
-        let elsewhere = dialog.flow.is_stream() && dialog.flow.ingress != self.node;
-        let mut listeners = self.listeners.iter();
-        !elsewhere && listeners.any(|one| dialog.names(one.transport.uri_name(), &one.advertise))
+        let is_elsewhere = dialog.flow.is_stream() && dialog.flow.ingress != self.node;
+        !is_elsewhere
+            && self
+                .listeners
+                .iter()
+                .any(|listener| dialog.names(listener.transport.uri_name(), &listener.advertise))
     }
 
     /// Returns the transports on which this node or an edge can send requests.
     pub(crate) fn supported_transports(&self, view: &View) -> Vec<Transport> {
-        let edges = view.live().filter(|info| info.meta.role == Role::Edge);
-        let urls = edges.flat_map(|info| info.meta.sip.iter());
-        let theirs = urls.filter_map(|url| Transport::named(url.split_once("://")?.0));
-        let ours = self.listeners.iter().map(|one| one.transport);
+        let theirs = view
+            .live()
+            .filter(|info| info.meta.role == Role::Edge)
+            .flat_map(|info| info.meta.sip.iter())
+            .filter_map(|url| Transport::named(url.split_once("://")?.0));
+        let ours = self.listeners.iter().map(|listener| listener.transport);
         let all: Vec<Transport> = ours.chain(theirs).collect();
+
         // In the order of RFC 3263 4.1, as far as it defines one.
         let order = [Transport::Udp, Transport::Tcp, Transport::Tls];
-        order.into_iter().filter(|one| all.contains(one)).collect()
+        order
+            .into_iter()
+            .filter(|transport| all.contains(transport))
+            .collect()
     }
 
     /// Returns the peer at `to`, if only one member may connect to it (FLOWS.md F6.1).
     pub(super) fn single_peer(&self, to: ConnectTarget<'_>) -> Option<&PeerRules> {
-        let mut singles = self.single_peers.iter();
-        singles.find(|peer| peer.is_called(to.name, to.target.address))
+        self.single_peers
+            .iter()
+            .find(|peer| peer.is_called(to.name, to.target.address))
     }
 
     /// Returns whether `flow` is an outbound connection to a peer that allows only one.
@@ -191,11 +210,13 @@ impl TransportLayer {
 
     /// Updates the addresses of single-connection peers with their DNS results.
     pub(crate) fn update_single_peers(&mut self, peers: &PeerTable) {
-        let singles = peers.all().filter(|peer| peer.rules.single);
-        let found = singles.map(|peer| PeerRules {
-            addresses: Vec::from_iter(peer.addresses.iter().map(|one| one.target.address)),
-            ..peer.rules.clone()
-        });
+        let found = peers
+            .all()
+            .filter(|peer| peer.rules.single)
+            .map(|peer| PeerRules {
+                addresses: Vec::from_iter(peer.addresses.iter().map(|known| known.target.address)),
+                ..peer.rules.clone()
+            });
         self.single_peers = found.collect();
     }
 }

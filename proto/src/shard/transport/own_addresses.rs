@@ -19,12 +19,18 @@ impl OwnAddresses {
     /// Collects this node's listeners and those of the members in `view`. Members that are down
     /// count too, because they may restart.
     pub(super) fn new(listeners: &[Listener], view: &View) -> Self {
-        let urls = view.members().iter().flat_map(|info| &info.meta.sip);
-        let theirs = urls.filter_map(|url| {
-            let (scheme, advertise) = url.split_once("://")?;
-            Some((Transport::named(scheme)?, advertise))
-        });
-        let ours = listeners.iter().map(|one| (one.transport, &*one.advertise));
+        let theirs = view
+            .members()
+            .iter()
+            .flat_map(|info| &info.meta.sip)
+            .filter_map(|url| {
+                let (scheme, advertise) = url.split_once("://")?;
+                Some((Transport::named(scheme)?, advertise))
+            });
+        let ours = listeners
+            .iter()
+            .map(|listener| (listener.transport, &*listener.advertise));
+
         let mut ports = BTreeMap::<_, Vec<_>>::new();
         for (transport, advertise) in ours.chain(theirs) {
             let port = advertise.rsplit_once(':');
@@ -80,6 +86,7 @@ pub(super) fn host_in(uri: &str) -> &str {
     if rest.as_bytes().first() == Some(&b'[') {
         return host_of(rest);
     }
+
     let is_end = |byte| matches!(byte, b':' | b';' | b'?');
     let end = rest.bytes().position(is_end);
     end.and_then(|end| rest.get(..end)).unwrap_or(rest)

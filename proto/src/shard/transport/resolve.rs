@@ -43,13 +43,17 @@ pub(crate) struct DnsLookups {
 impl DnsLookups {
     pub(crate) fn new(rng: Rng, listeners: &[Listener]) -> Self {
         // A listener that advertises a host name is assumed to use IPv4.
-        let sip_listeners = || listeners.iter().filter(|one| !one.transport.is_web());
-        let is_ipv6 = |one: &Listener| one.advertise.starts_with('[');
+        let sip_listeners = || {
+            listeners
+                .iter()
+                .filter(|listener| !listener.transport.is_web())
+        };
+        let is_ipv6 = |listener: &Listener| listener.advertise.starts_with('[');
         Self {
             resolver: Resolver::new(rng),
             supported: SupportedTransports {
                 transports: vec![Transport::Udp],
-                ipv4: sip_listeners().any(|one| !is_ipv6(one)),
+                ipv4: sip_listeners().any(|listener| !is_ipv6(listener)),
                 ipv6: sip_listeners().any(is_ipv6),
             },
             requesters: BTreeMap::new(),
@@ -81,6 +85,7 @@ impl DnsLookups {
             let error = Err(ResolveError::Host(uri.to_owned()));
             return self.done.push_back((requester, error));
         };
+
         let resolver = &mut self.resolver;
         let id = match seed {
             Some(seed) => resolver.begin_alike(&parsed, &self.supported, seed, now),
@@ -122,6 +127,7 @@ impl DnsLookups {
         if self.requesters.is_empty() && self.done.is_empty() {
             return None; // fast path: this is called for every output
         }
+
         if let Some(done) = self.done.pop_front() {
             return Some(done);
         }

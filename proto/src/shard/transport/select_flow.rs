@@ -15,7 +15,7 @@ use crate::shard::common::{GatedCluster, Identifiers, LocalNode};
 use crate::shard::config::Scope;
 use callring_app::internal_dialog::{self, is_internal};
 use callring_app::pbx_rules::PbxRules;
-use callring_app::{Apps, PeerRules, PeerTable, PeerTarget};
+use callring_app::{Apps, PeerRules, PeerTable};
 use callring_base::flow::{Flow, Transport, host_of};
 use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_cluster::view::{MemberInfo, Role};
@@ -91,8 +91,8 @@ impl<'a> FlowSelector<'a> {
     /// Returns whether a UA's connection is currently unusable, because its process has gone or is
     /// silent.
     pub(crate) fn is_connection_unusable(&self, flow: &Flow) -> bool {
-        let inbound = flow.is_stream() && !flow.is_ours();
-        inbound && (self.node.is_connection_lost(flow) || !self.is_reachable(flow.ingress))
+        let is_inbound = flow.is_stream() && !flow.is_ours();
+        is_inbound && (self.node.is_connection_lost(flow) || !self.is_reachable(flow.ingress))
     }
 
     /// Returns the flow for a new message to the remote end of `like`: its connection, or the edge
@@ -107,9 +107,10 @@ impl<'a> FlowSelector<'a> {
         if like.is_stream() {
             return Some(like.clone());
         }
-        let edge = |info: &MemberInfo| info.meta.role == Role::Edge;
+
+        let is_edge = |info: &MemberInfo| info.meta.role == Role::Edge;
         let ingress = self.node.view.node(like.ingress);
-        if like.ingress == self.node.view.me.node || !ingress.is_some_and(edge) {
+        if like.ingress == self.node.view.me.node || !ingress.is_some_and(is_edge) {
             return self.own_flow(like);
         }
         self.at_ingress(like).or_else(|| self.same_address(like))
@@ -119,8 +120,13 @@ impl<'a> FlowSelector<'a> {
     /// restarted with other listeners.
     fn at_ingress(&self, like: &Flow) -> Option<Flow> {
         let info = self.node.view.node(like.ingress);
-        let urls = &info.filter(|_| self.is_reachable(like.ingress))?.meta.sip;
+        if !self.is_reachable(like.ingress) {
+            return None;
+        }
+
+        let urls = &info?.meta.sip;
         let is_same = |url: &Arc<str>| url.strip_prefix("udp://") == Some(&like.advertise);
+
         let mut flow = like.clone();
         if !urls.get(usize::from(like.listener)).is_some_and(is_same) {
             flow.listener = urls.iter().position(is_same)?.try_into().ok()?;
@@ -131,14 +137,18 @@ impl<'a> FlowSelector<'a> {
     /// Returns a flow to `remote` for a call that arrived on `like`. It uses the same socket if the
     /// address family matches, but never the same connection.
     pub(crate) fn flow_near(&self, like: &Flow, remote: SocketAddr) -> Option<Flow> {
-        let own = || self.transport.flow_to(remote);
+        let own_flow = || self.transport.flow_to(remote);
         let like = if like.is_stream() {
             let edge = |info: &&MemberInfo| info.meta.role == Role::Edge;
-            let ingress = self.node.view.node(like.ingress).filter(edge);
-            let at_edge = ingress.and_then(|edge| udp_flow_at(edge, remote, None));
-            at_edge.or_else(own)?
+            let at_edge = self
+                .node
+                .view
+                .node(like.ingress)
+                .filter(edge)
+                .and_then(|edge| udp_flow_at(edge, remote, None));
+            at_edge.or_else(own_flow)?
         } else if like.remote.is_ipv4() != remote.is_ipv4() || is_internal(like) {
-            own()?
+            own_flow()?
         } else {
             let mut like = like.clone();
             like.remote = remote;
@@ -154,23 +164,25 @@ impl<'a> FlowSelector<'a> {
         if dialog.is_behind_nat() && self.is_reachable(flow.ingress) && !flow.is_ours() {
             return Some(flow.clone());
         }
-        let around = self.flow_for_other_transport(dialog);
-        around.or_else(|| {
-            let path = self.reply_path(flow)?;
-            if dialog.is_behind_nat() && !flow.is_stream() && path.advertise != flow.advertise {
-                return self.same_address(flow); // a virtual IP outlives its holder
-            }
-            Some(path)
-        })
+
+        if let Some(other) = self.flow_for_other_transport(dialog) {
+            return Some(other);
+        }
+
+        let path = self.reply_path(flow)?;
+        if dialog.is_behind_nat() && !flow.is_stream() && path.advertise != flow.advertise {
+            return self.same_address(flow); // a virtual IP outlives its holder
+        }
+        Some(path)
     }
 
     /// Returns the flow to a UA that registered over `flow`, or `None` if its connection was lost
     /// with its member.
     pub(crate) fn binding_flow(&self, flow: &Flow) -> Option<Flow> {
-        let here = self.is_reachable(flow.ingress);
+        let is_reachable = self.is_reachable(flow.ingress);
         match flow.id() {
-            Some(_) => (here && !self.node.is_connection_lost(flow)).then(|| flow.clone()),
-            None if here => Some(flow.clone()),
+            Some(_) => (is_reachable && !self.node.is_connection_lost(flow)).then(|| flow.clone()),
+            None if is_reachable => Some(flow.clone()),
             None => self.same_address(flow),
         }
     }
@@ -186,10 +198,15 @@ impl<'a> FlowSelector<'a> {
         if is_internal(like) {
             return self.reply_path(like);
         }
+
         let url = format!("{}://{}", like.transport().uri_name(), like.advertise);
         let other = self.node.view.live().find_map(|info| {
             let node = info.id.node;
-            let listener = info.meta.sip.iter().position(|one| **one == *url)?;
+            let listener = info
+                .meta
+                .sip
+                .iter()
+                .position(|advertised| **advertised == *url)?;
             (self.is_reachable(node) && node != like.ingress).then_some(Flow {
                 ingress: node,
                 listener: u16::try_from(listener).ok()?,
@@ -219,10 +236,15 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns the peer that is called at this host or address, or whose sources include it.
     pub(crate) fn peer_at(&self, host: &str, address: SocketAddr) -> Option<&'a PeerRules> {
-        self.peers.called(host, address).or_else(|| {
-            let source = (address != UNSPECIFIED).then(|| self.peers.source(address.ip()))?;
-            self.peers.named(self.apps.peer(source).or(source.peer)?)
-        })
+        if let Some(peer) = self.peers.called(host, address) {
+            return Some(peer);
+        }
+        if address == UNSPECIFIED {
+            return None;
+        }
+
+        let source = self.peers.source(address.ip());
+        self.peers.named(self.apps.peer(source).or(source.peer)?)
     }
 
     /// Returns the peer whose rules apply to a request for the URI `target`: the `named` one, or
@@ -231,9 +253,10 @@ impl<'a> FlowSelector<'a> {
         if !self.peers.has_egress_rules() {
             return None;
         }
+
         named.and_then(|name| self.peers.named(name)).or_else(|| {
             let uri = Uri::parse(target).ok()?;
-            let address = target_of(&uri).map_or(UNSPECIFIED, |one| one.address);
+            let address = target_of(&uri).map_or(UNSPECIFIED, |target| target.address);
             self.peer_at(uri.host.as_str(), address)
         })
     }
@@ -244,6 +267,7 @@ impl<'a> FlowSelector<'a> {
         if self.peers.all().next().is_none() || !dialog.is_established() || dialog.is_behind_nat() {
             return false;
         }
+
         let hop = next_hop_uri(&dialog.remote_target, &dialog.route_set);
         let host = host_in(&hop).trim_matches(['[', ']']);
         let address = host.parse().ok();
@@ -262,8 +286,11 @@ impl<'a> FlowSelector<'a> {
     }
 
     fn pbx_rules_at(&self, host: &str, address: SocketAddr) -> Option<&'a PbxRules> {
-        let all = Some(self.apps.pbx_rules()).filter(|all| !all.is_empty())?;
-        all.get(&self.peers.called(host, address)?.name)
+        let rules = self.apps.pbx_rules();
+        if rules.is_empty() {
+            return None;
+        }
+        rules.get(&self.peers.called(host, address)?.name)
     }
 
     /// Returns the target of a request that has this From and has arrived on `origin`. It has the
@@ -280,17 +307,19 @@ impl<'a> FlowSelector<'a> {
             let user = NameAddr::parse(from)
                 .ok()
                 .and_then(|from| from.uri.user_text());
-            (transport == Transport::Tcp
-                || transport == Transport::Tls && rules.tls_server.is_some())
-                && user.is_some_and(|user| rules.keeps_transport_of(&user))
+            let is_supported = transport == Transport::Tcp
+                || (transport == Transport::Tls && rules.tls_server.is_some());
+            is_supported && user.is_some_and(|user| rules.keeps_transport_of(&user))
         };
+
         let rules = self.pbx_rules_at(host, target.address);
-        match target.transport == Transport::Udp && rules.is_some_and(is_kept) {
-            true => Target {
+        if target.transport == Transport::Udp && rules.is_some_and(is_kept) {
+            Target {
                 transport,
                 ..target
-            },
-            false => target,
+            }
+        } else {
+            target
         }
     }
 
@@ -303,11 +332,10 @@ impl<'a> FlowSelector<'a> {
     }
 
     fn identity_at(&self, host: &str, address: SocketAddr) -> Option<&'a str> {
-        let peer = self
-            .peers
-            .has_egress_rules()
-            .then(|| self.peer_at(host, address))??;
-        peer.identity.as_deref()
+        if !self.peers.has_egress_rules() {
+            return None;
+        }
+        self.peer_at(host, address)?.identity.as_deref()
     }
 
     /// Returns the flow to a target from the listener that advertises `identity` (FLOWS.md F8.2),
@@ -325,22 +353,29 @@ impl<'a> FlowSelector<'a> {
                 name,
                 identity,
             };
-            let flow = identity.and_then(|_| self.connect_to(like, to));
-            return flow.or_else(|| self.connect_named(like, target, name));
+            if identity.is_some()
+                && let Some(flow) = self.connect_to(like, to)
+            {
+                return Some(flow);
+            }
+            return self.connect_named(like, target, name);
         }
+
         let remote = target.address;
         let default = match like {
             Some(like) => self.flow_near(like, remote),
             None => self.transport.flow_to(remote),
         };
+
         let differs = |host: &&str| {
             default
                 .as_ref()
-                .is_none_or(|one| !has_host(&one.advertise, host))
+                .is_none_or(|flow| !has_host(&flow.advertise, host))
         };
         let Some(identity) = identity.filter(differs) else {
             return default;
         };
+
         let edge = like.and_then(|like| self.edge(like.ingress));
         let at_edge = edge.and_then(|edge| udp_flow_at(edge, remote, Some(identity)));
         at_edge
@@ -359,6 +394,7 @@ impl<'a> FlowSelector<'a> {
         if udp.is_stream() || size <= usize::try_from(peer.udp_max?).ok()? {
             return None;
         }
+
         let target = Target {
             transport: Transport::Tcp,
             address: udp.remote,
@@ -379,26 +415,30 @@ impl<'a> FlowSelector<'a> {
     /// Returns whether the dialog's next hop is a Contact that names the cluster: a URI of one of
     /// its domains, such as a GRUU, or one of its listeners. It does not locate the UA.
     pub(crate) fn contact_names_cluster(&self, dialog: &Dialog) -> bool {
-        let (own, host) = (
-            &self.transport.own_addresses,
-            host_in(&dialog.remote_target),
-        );
+        let own = &self.transport.own_addresses;
+        let host = host_in(&dialog.remote_target);
+
         let is_listener = || {
             Uri::parse(&dialog.remote_target).is_ok_and(|uri| {
-                let address = target_of(&uri).map_or(UNSPECIFIED, |one| one.address);
+                let address = target_of(&uri).map_or(UNSPECIFIED, |target| target.address);
                 own.has_uri(&uri) && !self.is_peer_address(host, address)
             })
         };
-        (self.peers.local_domain(host).is_some() || own.may_have_host(host) && is_listener())
-            && !self.is_routed(dialog)
+        let names_cluster =
+            self.peers.local_domain(host).is_some() || (own.may_have_host(host) && is_listener());
+        names_cluster && !self.is_routed(dialog)
     }
 
     /// Returns whether `address`, which the dialog's next hop resolved to, is a listener of the
     /// cluster that no route leads to.
     pub(crate) fn resolves_to_cluster(&self, dialog: &Dialog, address: SocketAddr) -> bool {
         // A listener that advertises a name is also known by the address that the UA connected to.
-        let inbound = dialog.flow.connection.as_ref().filter(|one| !one.is_ours());
-        let is_local = inbound.is_some_and(|one| one.local == address);
+        let is_local = dialog
+            .flow
+            .connection
+            .as_ref()
+            .filter(|connection| !connection.is_ours())
+            .is_some_and(|connection| connection.local == address);
         (is_local || self.is_own_listener(address)) && !self.is_routed(dialog)
     }
 
@@ -409,19 +449,20 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns whether a peer is called there. A listener may advertise the address of a proxy.
     fn is_peer_address(&self, host: &str, address: SocketAddr) -> bool {
-        let mut peers = self.peers.all();
-        peers.any(|peer| {
-            let is_there = |one: &PeerTarget| one.target.address == address;
-            let mut names = peer.rules.names.iter();
-            peer.addresses.iter().any(is_there) || names.any(|name| name.is_of(host))
+        self.peers.all().any(|peer| {
+            peer.addresses
+                .iter()
+                .any(|known| known.target.address == address)
+                || peer.rules.names.iter().any(|name| name.is_of(host))
         })
     }
 
     /// Returns whether a route, and not the remote UA, has determined the dialog's next hop: it has
     /// a route set, its INVITE has no response yet, or the cluster has called itself.
     fn is_routed(&self, dialog: &Dialog) -> bool {
-        let (call_id, tag) = (dialog.call_id.as_bytes(), &dialog.remote_tag);
-        !dialog.route_set.is_empty() && !dialog.is_behind_nat()
+        let call_id = dialog.call_id.as_bytes();
+        let tag = &dialog.remote_tag;
+        (!dialog.route_set.is_empty() && !dialog.is_behind_nat())
             || !dialog.is_established()
             || self.ids.sealer.open_tag(call_id, tag).is_some()
     }
@@ -466,6 +507,7 @@ impl<'a> FlowSelector<'a> {
         if self.node.common_wire() < NAMES_FLOWS {
             return None; // older members could not take over the call
         }
+
         // Everywhere else, a server is known by the address at which it is pinged.
         let mut to = to;
         if to.target.transport == Transport::Tls
@@ -475,14 +517,21 @@ impl<'a> FlowSelector<'a> {
             to.target.address.set_port(server.port);
             to.name = &server.name;
         }
+
         if let Some(peer) = self.transport.single_peer(to) {
             return member_connection(self.connecting_member(peer, to)?, to);
         }
-        let first = like.and_then(|like| self.edge(like.ingress));
-        let first = first.and_then(|info| member_connection(info, to));
-        let mut edges = self.node.view.live().filter(|info| self.is_edge(info));
-        let first = first.or_else(|| self.local_connection(to));
-        first.or_else(|| edges.find_map(|info| member_connection(info, to)))
+
+        like.and_then(|like| self.edge(like.ingress))
+            .and_then(|info| member_connection(info, to))
+            .or_else(|| self.local_connection(to))
+            .or_else(|| {
+                self.node
+                    .view
+                    .live()
+                    .filter(|info| self.is_edge(info))
+                    .find_map(|info| member_connection(info, to))
+            })
     }
 
     /// Returns the member that connects to a single-connection peer: the one that pings it or,
@@ -494,8 +543,10 @@ impl<'a> FlowSelector<'a> {
         let can_connect = |info: &&MemberInfo| {
             self.is_reachable(info.id.node) && member_connection(info, to).is_some()
         };
-        let mut members = holders.iter().filter_map(|one| view.member(*one));
-        members.find(can_connect)
+        holders
+            .iter()
+            .filter_map(|member| view.member(*member))
+            .find(can_connect)
     }
 
     /// Returns `node` if it is a reachable edge.
@@ -508,8 +559,11 @@ impl<'a> FlowSelector<'a> {
     }
 
     fn local_connection(&self, to: ConnectTarget<'_>) -> Option<Flow> {
-        let listeners = self.transport.listeners.iter();
-        let supported = listeners.map(|one| (one.transport, one.advertise.clone()));
+        let supported = self
+            .transport
+            .listeners
+            .iter()
+            .map(|listener| (listener.transport, listener.advertise.clone()));
         outbound_flow(self.node.view.me, supported, to)
     }
 
@@ -519,21 +573,24 @@ impl<'a> FlowSelector<'a> {
         if let Some(assigned) = self.assigned_connection(like) {
             return Some(assigned);
         }
-        let usable = like.ingress == self.node.view.me.node || self.edge(like.ingress).is_some();
+
+        let is_usable = like.ingress == self.node.view.me.node || self.edge(like.ingress).is_some();
         // It may be a peer's single connection, under a host name that the flow does not carry.
-        let assigned = || {
+        let may_be_assigned = || {
             !self.transport.single_peers.is_empty()
                 && self.cluster.reachable(like.ingress, self.key).is_some()
         };
-        if usable || assigned() {
+        if is_usable || may_be_assigned() {
             return Some(like.clone());
         }
+
         let to = ConnectTarget::of(like)?;
-        let identity = Some(host_of(&like.advertise));
-        let same = self.connect_to(None, ConnectTarget { identity, ..to });
-        let identity = self.identity_at(to.name, like.remote);
-        let same = same.or_else(|| self.connect_to(None, ConnectTarget { identity, ..to }));
-        same.or_else(|| self.connect_to(None, to))
+        let previous_identity = Some(host_of(&like.advertise));
+        let configured_identity = self.identity_at(to.name, like.remote);
+        let connect_as = |identity| self.connect_to(None, ConnectTarget { identity, ..to });
+        connect_as(previous_identity)
+            .or_else(|| connect_as(configured_identity))
+            .or_else(|| self.connect_to(None, to))
     }
 
     /// For a single-connection peer, returns the same connection on the member that is currently
@@ -552,21 +609,29 @@ impl<'a> FlowSelector<'a> {
         let flow = &dialog.flow;
         let transport = flow.transport();
         let is_stream = matches!(transport, Transport::Tcp | Transport::Tls);
+        if !is_stream || flow.is_ours() {
+            return Reconnect::None;
+        }
+
         let hop = next_hop_uri(&dialog.remote_target, &dialog.route_set);
-        let Some(hop) = with_transport(&hop, transport).filter(|_| is_stream && !flow.is_ours())
-        else {
+        let Some(hop) = with_transport(&hop, transport) else {
             return Reconnect::None;
         };
+
         if self.contact_names_cluster(dialog) {
             return Reconnect::None; // the UA's next REGISTER provides its flow
         }
         let Some(target) = Uri::parse(&hop).ok().as_ref().and_then(target_of) else {
             return Reconnect::Resolve(hop);
         };
-        let name = self.server_name(flow, target);
-        let Some(name) = name.filter(|_| self.may_connect_back(flow, target)) else {
+
+        let Some(name) = self.server_name(flow, target) else {
             return Reconnect::None;
         };
+        if !self.may_connect_back(flow, target) {
+            return Reconnect::None;
+        }
+
         self.flow_to_target(flow, target, name)
             .map_or(Reconnect::None, Reconnect::Over)
     }
@@ -586,8 +651,12 @@ impl<'a> FlowSelector<'a> {
         if !target.transport.is_secure() {
             return Some("");
         }
-        let mut names = self.peers.source_of(lost).names.iter();
-        let name = names.find(|name| !name.starts_with('*'));
+        let name = self
+            .peers
+            .source_of(lost)
+            .names
+            .iter()
+            .find(|name| !name.starts_with('*'));
         name.map(String::as_str)
             .or_else(|| self.peers.name_at(target))
     }
@@ -600,17 +669,21 @@ impl<'a> FlowSelector<'a> {
         if Uri::parse(&hop).is_ok_and(|uri| uri.param("ob").is_some()) {
             return None; // only the UA's own flows reach it (RFC 5626 4.3)
         }
+
         let lost = &dialog.flow;
-        let (transport, source) = (lost.transport(), lost.remote.ip().to_canonical());
+        let transport = lost.transport();
+        let source = lost.remote.ip().to_canonical();
         let default_port = match transport {
             Transport::Tcp => 5060,
             Transport::Tls => 5061,
             Transport::Udp | Transport::Ws | Transport::Wss => return None,
         };
+
         let is_peer = self.apps.peer(self.peers.source_of(lost)).is_some();
         if !is_peer && host_of(sent_by).parse() != Ok(source) {
             return None;
         }
+
         let port = sent_by
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse().ok());
@@ -629,10 +702,12 @@ impl<'a> FlowSelector<'a> {
 
     /// Returns the flow to a UA whose next hop requires another transport than its current flow.
     pub(crate) fn flow_for_other_transport(&self, dialog: &Dialog) -> Option<Flow> {
-        let (flow, target) = (&dialog.flow, dialog_target(dialog));
+        let flow = &dialog.flow;
+        let target = dialog_target(dialog);
         if target.transport == flow.transport() {
             return None;
         }
+
         let as_peer = self.flow_to_target(flow, target, "");
         if !target.transport.is_stream() {
             return as_peer;
@@ -655,9 +730,11 @@ impl<'a> FlowSelector<'a> {
     pub(crate) fn response_address_status(&self, leg: &Leg) -> AddressStatus {
         match leg.response_address() {
             _ if is_internal(&leg.dialog().flow) => AddressStatus::Live,
-            Some((by, at)) => self.best_address_status(|transport, advertise| {
-                (by.as_str(), at.as_str()) == (transport, advertise)
-            }),
+            Some((leg_transport, leg_address)) => {
+                self.best_address_status(|transport, advertise| {
+                    (leg_transport.as_str(), leg_address.as_str()) == (transport, advertise)
+                })
+            }
             None => self.address_status(leg.dialog()),
         }
     }
@@ -665,16 +742,20 @@ impl<'a> FlowSelector<'a> {
     /// Returns the best status among the members that have a matching address.
     fn best_address_status(&self, matches: impl Fn(&str, &str) -> bool) -> AddressStatus {
         let me = self.node.view.me.node;
-        let has = |info: &&MemberInfo| {
+        let has_address = |info: &&MemberInfo| {
             let mut urls = info.meta.sip.iter().filter_map(|url| url.split_once("://"));
             self.is_reachable(info.id.node)
                 && urls.any(|(transport, advertise)| matches(transport, advertise))
         };
-        let status = |info: &MemberInfo| match info.id.node == me {
-            true => AddressStatus::Live, // this member hands over its calls before it stops
-            false => AddressStatus::at(info),
+
+        let status = |info: &MemberInfo| {
+            if info.id.node == me {
+                AddressStatus::Live // this member hands over its calls before it stops
+            } else {
+                AddressStatus::at(info)
+            }
         };
-        let matching = self.node.view.live().filter(has).map(status);
+        let matching = self.node.view.live().filter(has_address).map(status);
         matching.max().unwrap_or(AddressStatus::Gone)
     }
 
@@ -694,6 +775,7 @@ impl<'a> FlowSelector<'a> {
         if !leg.is_outgoing() || (flow.is_stream() && !flow.is_ours()) {
             return None;
         }
+
         let out_flow = self.node_scoped_flow(leg.dialog())?;
         (self.response_address_status(leg) == AddressStatus::Gone).then_some(out_flow)
     }
@@ -702,8 +784,12 @@ impl<'a> FlowSelector<'a> {
 /// Returns a flow to `remote` from a member's first UDP listener with a matching address family
 /// and, if one is given, with the host `identity`.
 fn udp_flow_at(info: &MemberInfo, remote: SocketAddr, identity: Option<&str>) -> Option<Flow> {
-    let urls = info.meta.sip.iter().zip(0..);
-    let mut all = urls.filter_map(|(url, index)| Some((url.strip_prefix("udp://")?, index)));
+    let mut all = info
+        .meta
+        .sip
+        .iter()
+        .zip(0..)
+        .filter_map(|(url, index)| Some((url.strip_prefix("udp://")?, index)));
     let (advertise, listener) = all.find(|(advertise, _)| {
         matches_family(advertise, remote) && identity.is_none_or(|host| has_host(advertise, host))
     })?;
@@ -735,10 +821,10 @@ fn outbound_flow(
 ) -> Option<Flow> {
     let Target { transport, address } = to.target;
     let mut fitting = (0..).zip(listeners).filter(|(_, (supported, advertise))| {
-        let known = to.identity;
-        let known = known.is_none_or(|name| has_host(advertise, name));
-        *supported == transport && matches_family(advertise, address) && known
+        let has_identity = to.identity.is_none_or(|name| has_host(advertise, name));
+        *supported == transport && matches_family(advertise, address) && has_identity
     });
+
     let (index, (_, advertise)) = fitting.next()?;
     let listener = (index, transport, advertise);
     Some(Flow::ours(member, listener, address, to.name))
@@ -748,14 +834,17 @@ fn outbound_flow(
 /// none.
 fn with_transport(hop: &str, transport: Transport) -> Option<String> {
     let uri = Uri::parse(hop).ok()?;
-    let outbound = uri.param("ob").is_some(); // RFC 5626 4.3
-    let unroutable = uri.host.as_str().ends_with(".invalid"); // RFC 7118 5
-    let open = uri.scheme == Scheme::Sip && uri.param("transport").is_none();
-    let param = if open { transport.uri_name() } else { "" };
-    let hop = match param {
-        "" => hop.to_owned(),
-        param => format!("{hop};transport={param}"),
+    let is_outbound = uri.param("ob").is_some(); // RFC 5626 4.3
+    let is_unroutable = uri.host.as_str().ends_with(".invalid"); // RFC 7118 5
+    if is_outbound || is_unroutable {
+        return None;
+    }
+
+    let hop = if uri.scheme == Scheme::Sip && uri.param("transport").is_none() {
+        format!("{hop};transport={}", transport.uri_name())
+    } else {
+        hop.to_owned()
     };
-    let meant = Uri::parse(&hop).ok().as_ref().and_then(transport_of);
-    (!outbound && !unroutable && meant == Some(transport)).then_some(hop)
+    let effective = Uri::parse(&hop).ok().as_ref().and_then(transport_of);
+    (effective == Some(transport)).then_some(hop)
 }

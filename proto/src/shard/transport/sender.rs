@@ -67,6 +67,7 @@ impl Sender<'_> {
             bytes = external_media::rewrite(self.apps, flow.remote.ip(), &bytes).unwrap_or(bytes);
         }
         self.stats.sip_out.count(label(&bytes));
+
         let me = self.node.view.me.node;
         let flows = self.flows(key);
         let out_flow = if flows.is_reachable(flow.ingress) {
@@ -81,6 +82,7 @@ impl Sender<'_> {
         let Some(flow) = out_flow else {
             return self.stats.rejected.count("no_way_out");
         };
+
         match self.cluster.reachable(flow.ingress, key) {
             Some(member) if flow.ingress != me => {
                 let egress = wire::Egress { flow, bytes };
@@ -146,6 +148,7 @@ impl Sender<'_> {
         if *request.method() == Method::Ack {
             return;
         }
+
         // If another member submitted the request, its shard for this position waits for the
         // response.
         let position = self.ids.position(request.call_id());
@@ -171,6 +174,7 @@ impl Sender<'_> {
             }
             return;
         }
+
         match message.method() {
             Method::Ack => {}
             // RFC 3261 9.2: the request existed and already has its final response.
@@ -203,12 +207,15 @@ impl Sender<'_> {
 
     /// Requests the reset whether or not the connection's member is alive.
     pub(crate) fn request_reset(&mut self, flow: &Flow, key: Option<CallId>) {
-        let connection = flow.connection.as_ref();
         // Behind a proxy, the remote end is not the UA.
-        let proxied = connection.is_none_or(|one| one.proxied);
-        if proxied {
+        if flow
+            .connection
+            .as_ref()
+            .is_none_or(|connection| connection.proxied)
+        {
             return;
         }
+
         for member in self.members_advertising(flow.transport(), &flow.advertise) {
             self.report_dead_flow(member, flow.clone(), key);
         }
@@ -216,9 +223,14 @@ impl Sender<'_> {
 
     fn members_advertising(&self, transport: Transport, advertise: &str) -> Vec<NodeId> {
         let url = format!("{}://{advertise}", transport.uri_name());
-        let has_url = |info: &&MemberInfo| info.meta.sip.iter().any(|one| **one == *url);
-        let members = self.node.view.live().filter(has_url);
-        members.map(|info| info.id.node).collect()
+        let has_url =
+            |info: &&MemberInfo| info.meta.sip.iter().any(|advertised| **advertised == *url);
+        self.node
+            .view
+            .live()
+            .filter(has_url)
+            .map(|info| info.id.node)
+            .collect()
     }
 
     /// Handles a listener's address moving to this host: its previous holder has lost its UAs
@@ -227,6 +239,7 @@ impl Sender<'_> {
         let Some(listener) = self.transport.listener(listener) else {
             return;
         };
+
         for member in self.members_advertising(listener.transport, &listener.advertise) {
             // Every shard gets this input, but only one notifies the other members.
             match self.node.shard {
@@ -266,14 +279,18 @@ impl Sender<'_> {
         key: CallId,
         now: Instant,
     ) {
-        let is_direct = |one: &Binding| one.is_there && one.routes.is_empty();
-        let direct = before.into_iter().filter(is_direct);
-        let mut flows: Vec<Flow> = direct.map(|one| one.flow).collect();
+        let is_direct = |binding: &Binding| binding.is_there && binding.routes.is_empty();
+        let mut flows: Vec<Flow> = before
+            .into_iter()
+            .filter(is_direct)
+            .map(|binding| binding.flow)
+            .collect();
         flows.dedup();
+
         for flow in flows {
-            let abandoned = after.iter().any(|one| one.came_by(&flow))
-                && after.iter().all(|one| one.flow != flow);
-            if abandoned
+            let is_abandoned = after.iter().any(|binding| binding.came_by(&flow))
+                && after.iter().all(|binding| binding.flow != flow);
+            if is_abandoned
                 && flow.is_stream()
                 && !flow.is_ours()
                 && !self.node.is_connection_lost(&flow)

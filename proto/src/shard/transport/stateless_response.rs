@@ -25,6 +25,7 @@ pub(crate) fn build_stateless(
     let parts = stateless_parts(request);
     let parts: Vec<&[u8]> = parts.iter().map(String::as_bytes).collect();
     let tag = sealer.stateless_tag(&parts);
+
     let mut builder = ResponseBuilder::new(request, status)
         .source(flow.remote)
         .to_tag(tag.as_ref());
@@ -34,8 +35,10 @@ pub(crate) fn build_stateless(
     for (name, value) in fields {
         builder = builder.header(*name, value.as_ref());
     }
-    let written = builder.build();
-    let written = written.inspect_err(|error| tracing::debug!(%error, "cannot build a response"));
+
+    let written = builder
+        .build()
+        .inspect_err(|error| tracing::debug!(%error, "cannot build a response"));
     Some((reply_flow(request, flow), written.ok()?))
 }
 
@@ -49,6 +52,7 @@ pub(crate) fn build_probe(
     let call_id = ids.random_call_id();
     let branch = ids.seal_branch(key, &call_id);
     let from = format!("<sip:{}>;tag={:016x}", flow.advertise, ids.random());
+
     let request = RequestBuilder::new(Method::Options, target)
         .via(flow.transport(), flow.advertise.as_ref(), branch.as_ref())
         .from(from)

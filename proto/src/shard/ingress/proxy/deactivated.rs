@@ -8,7 +8,7 @@ use crate::shard::subscriptions::{FINAL_CSEQ, key_of};
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 
-/// The most dialogs that one shard remembers. The oldest is evicted.
+/// The maximum number of dialogs that one shard remembers. The oldest is evicted.
 const DIALOGS_MAX: usize = 50_000;
 
 /// The dialogs by the positions of their records.

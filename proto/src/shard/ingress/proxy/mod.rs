@@ -13,6 +13,7 @@ mod turns;
 
 use self::deactivated::Deactivated;
 use self::register::Servers;
+pub(super) use self::response::Arrival;
 pub(super) use self::response::as_accepted_notify;
 use self::transactions::{Exchange, Purpose, Transaction, Transactions};
 use self::turns::Turns;
@@ -59,25 +60,39 @@ pub(crate) struct Proxy<'a> {
     pub(super) state: &'a mut ProxyState,
 }
 
+/// Where a proxied request is sent.
+struct NextHop<'a> {
+    request_uri: &'a str,
+    /// The Route values to add.
+    routes: &'a [String],
+    flow: Flow,
+}
+
 /// Returns the Request-URI for `target`. An endpoint's digest covers its own, and a server may
 /// select the tenant by it, so it is kept unless the route changes the user.
 fn request_uri<'a>(request: &'a Message, target: &'a str) -> &'a str {
     let user = Uri::parse(target).ok().and_then(|uri| uri.user_text());
     let is_same = user.is_none() || user == request.uri().ok().and_then(|uri| uri.user_text());
-    match is_same && *request.method() != Method::Message {
-        true => request.request_uri(),
-        false => target,
+    if is_same && *request.method() != Method::Message {
+        request.request_uri()
+    } else {
+        target
     }
 }
 
 /// Returns the servers before `target` and from it on, without their users.
 fn alternatives(targets: &[String], target: &str) -> Alternatives {
-    let server = |one: &String| match one.split_once(':').zip(one.rsplit_once('@')) {
+    let without_user = |uri: &String| match uri.split_once(':').zip(uri.rsplit_once('@')) {
         Some(((scheme, _), (_, host))) => format!("{scheme}:{host}"),
-        None => one.clone(),
+        None => uri.clone(),
     };
-    let mut preferred = Vec::from_iter(targets.iter().map(server));
-    let others = preferred.split_off(targets.iter().position(|one| one == target).unwrap_or(0));
+
+    let index = targets
+        .iter()
+        .position(|candidate| candidate == target)
+        .unwrap_or(0);
+    let mut preferred = Vec::from_iter(targets.iter().map(without_user));
+    let others = preferred.split_off(index);
     Alternatives { preferred, others }
 }
 
@@ -114,20 +129,23 @@ impl Proxy<'_> {
     /// Returns the ring position whose shard keeps a transaction. An endpoint's REGISTERs meet on
     /// one shard although their Call-IDs may differ.
     fn position_of(&self, message: &Message) -> u64 {
-        let to = message
-            .to()
-            .ok()
-            .filter(|_| *message.method() == Method::Register);
-        let name = to.map_or(message.call_id(), |to| to.uri.as_str());
+        let name = if *message.method() == Method::Register
+            && let Ok(to) = message.to()
+        {
+            to.uri.as_str()
+        } else {
+            message.call_id()
+        };
         self.cx.ids.position(name)
     }
 
-    /// Forwards a message to the shard that keeps its transaction, unless that is this one.
-    fn is_for_other_shard(&mut self, message: &Message, flow: &Flow) -> bool {
+    /// Forwards a message to the shard that keeps its transaction. Returns false if that is this
+    /// one.
+    fn forward_to_other_shard(&mut self, message: &Message, flow: &Flow) -> bool {
         let shard = self.cx.node.other_shard(self.position_of(message));
         if let Some(shard) = shard {
             self.cx
-                .forward_sip(shard, flow.clone(), message.bytes().clone(), false);
+                .forward_sip(shard, flow.clone(), message.bytes().clone());
         }
         shard.is_some()
     }
@@ -137,7 +155,7 @@ impl Proxy<'_> {
         let is_proxied = match request.method() {
             Method::Message => true,
             Method::Invite => false,
-            // These only check or keep the way to callring.
+            // Pings and NAT keep-alives are addressed to callring itself.
             Method::Options if request.uri().is_ok_and(|uri| uri.user.is_none()) => false,
             Method::Notify if is_keep_alive(request) => false,
             method => self.cx.apps.proxying(method).is_some(),
@@ -145,6 +163,7 @@ impl Proxy<'_> {
         if !is_proxied {
             return false;
         }
+
         if *request.method() != Method::Register
             && !self.cx.authenticator().ensure_credentials(request, flow)
         {
@@ -153,9 +172,12 @@ impl Proxy<'_> {
         let Some(route) = self.route(request, flow) else {
             return false;
         };
-        if !self.is_for_other_shard(request, flow) {
-            let result = self.screen(request).and(route);
-            let result = result.and_then(|route| self.try_proxy(request, flow, route, now));
+
+        if !self.forward_to_other_shard(request, flow) {
+            let result = self
+                .screen(request)
+                .and(route)
+                .and_then(|route| self.try_proxy(request, flow, route, now));
             self.reject_on_error(request, flow, result);
         }
         true
@@ -165,6 +187,7 @@ impl Proxy<'_> {
         let Err((status, reason)) = result else {
             return;
         };
+
         let cx = &mut *self.cx;
         if status == 401 {
             let (auth, _) = cx.authenticator().authenticate(request, flow);
@@ -175,13 +198,15 @@ impl Proxy<'_> {
         if status == 503 {
             return cx.reject_unavailable(request, flow, reason);
         }
+
         cx.admission().log_rejection(request, flow, status, reason);
-        let unknown = unsupported(request).unwrap_or_default();
+        let extensions = unsupported(request).unwrap_or_default();
         let headers: &[(&str, &str)] = match status {
             405 => &[("Allow", ALLOW.trim_end_matches(", MESSAGE"))],
-            420 => &[("Unsupported", &unknown)],
+            420 => &[("Unsupported", &extensions)],
             _ => &[],
         };
+
         cx.sender()
             .respond_with(request, flow, status, None, headers);
     }
@@ -209,27 +234,36 @@ impl Proxy<'_> {
         if !is_unverified {
             return Ok(());
         }
+
         let admitted = self.cx.admission().admit_unverified(request, flow, now);
         admitted.map_err(|label| (503, label))
     }
 
     /// Returns `None` if no route passes the request on.
     fn route(&mut self, request: &Message, flow: &Flow) -> Option<Result<ProxyRoute, Rejection>> {
-        let (cx, method) = (&mut *self.cx, request.method());
+        let cx = &mut *self.cx;
+        let method = request.method();
         let is_register = *method == Method::Register;
-        let user = (!is_register)
-            .then(|| cx.authenticator().authenticate(request, flow).1)
-            .flatten();
+        let user = if is_register {
+            None
+        } else {
+            let (_, user) = cx.authenticator().authenticate(request, flow);
+            user
+        };
         let source = Source {
             user: user.as_deref(),
             ..cx.peers.source_of(flow)
         };
+
         let named = cx
             .apps
             .proxying(method)
-            .and_then(|one| one.proxy_route(request, source));
+            .and_then(|app| app.proxy_route(request, source));
         let route = named.or_else(|| {
-            let route = (*method == Method::Message).then(|| cx.apps.pass(request, source))?;
+            if *method != Method::Message {
+                return None;
+            }
+            let route = cx.apps.pass(request, source);
             Some(route.map(|route| ProxyRoute {
                 targets: route.targets,
                 headers: route.headers,
@@ -238,12 +272,14 @@ impl Proxy<'_> {
                 has_spares: false,
             }))
         })?;
+
         if cx
             .auth
             .is_impersonating(&cx.apps, &cx.ids.sealer, request, flow, source)
         {
             return Some(Err((403, "not_served")));
         }
+
         Some(match route {
             Ok(mut route) => {
                 cx.auth.strip_own_auth(&mut route.headers);
@@ -259,7 +295,8 @@ impl Proxy<'_> {
     /// Returns the first target that is up, or the active server of a PBX. If that has none, the
     /// request waits for one that is stalled.
     fn select_target(&self, route: &ProxyRoute) -> Result<String, Rejection> {
-        let (peers, targets) = (&self.cx.peers, &route.targets);
+        let peers = &self.cx.peers;
+        let targets = &route.targets;
         if route.peer.is_none() {
             let up = targets.iter().find(|target| !peers.is_target_down(target));
             return up.or(targets.first()).cloned().ok_or(NO_ROUTE);
@@ -287,13 +324,15 @@ impl Proxy<'_> {
         self.admit(request, route.is_unverified, flow, now)?;
 
         let active = self.select_target(&route)?;
-        let target = match *request.method() == Method::Register && route.targets.len() > 1 {
-            true => self.take_turn(request, flow, &route, active, now)?,
-            false => Some(active),
+        let target = if *request.method() == Method::Register && route.targets.len() > 1 {
+            self.take_turn(request, flow, &route, active, now)?
+        } else {
+            Some(active)
         };
-        target.map_or(Ok(()), |target| {
-            self.proxy_to(request, flow, target, route, now)
-        })
+        match target {
+            Some(target) => self.proxy_to(request, flow, target, route, now),
+            None => Ok(()),
+        }
     }
 
     fn proxy_to(
@@ -309,9 +348,10 @@ impl Proxy<'_> {
             if !self.cx.auth.has_user(callee.user) {
                 return Err((404, "no_route"));
             }
-            send_message(self.cx, callee, (request, flow), route.headers, now);
+            send_message(self.cx, callee, request, flow, route.headers, now);
             return Ok(());
         }
+
         let routes = self.routes_to(&target);
         let Some(address) = udp_destination(&target, &routes) else {
             // A member that receives the retransmission must derive the same target order.
@@ -324,11 +364,12 @@ impl Proxy<'_> {
                 .begin(&hop, DnsRequester::Message(pending), Some(seed), now);
             return Ok(());
         };
+
         let to = Target {
             transport: Transport::Udp,
             address,
         };
-        self.forward_request((request, flow), (&target, to), route, now)
+        self.forward_request(request, flow, &target, to, route, now)
     }
 
     /// Returns the Route values for `target`: its peer's outbound proxy, if it has one.
@@ -340,25 +381,37 @@ impl Proxy<'_> {
     /// Forwards a request whose target has been resolved.
     pub(crate) fn on_target_resolved(
         &mut self,
-        (request, flow, target): (Message, Flow, String),
+        pending: (Message, Flow, String),
         found: DnsResult,
         now: Instant,
     ) {
-        let to_first = |here: &mut Self| {
-            let targets = found.map_err(|_| NO_ROUTE)?;
-            let first = usable_first(&targets, &here.cx.peers).target();
-            let first = first.ok_or(NO_ROUTE)?;
-            let route = here.route(&request, &flow).ok_or(NO_ROUTE)??;
-            here.forward_request((&request, &flow), (&target, first), route, now)
-        };
-        let result = to_first(self);
+        let (request, flow, target) = pending;
+        let result = self.forward_to_resolved(&request, &flow, &target, found, now);
         self.reject_on_error(&request, &flow, result);
+    }
+
+    fn forward_to_resolved(
+        &mut self,
+        request: &Message,
+        flow: &Flow,
+        target: &str,
+        found: DnsResult,
+        now: Instant,
+    ) -> Result<(), Rejection> {
+        let targets = found.map_err(|_| NO_ROUTE)?;
+        let first = usable_first(&targets, &self.cx.peers)
+            .target()
+            .ok_or(NO_ROUTE)?;
+        let route = self.route(request, flow).ok_or(NO_ROUTE)??;
+        self.forward_request(request, flow, target, first, route, now)
     }
 
     fn forward_request(
         &mut self,
-        (request, flow): (&Message, &Flow),
-        (target, to): (&str, Target),
+        request: &Message,
+        flow: &Flow,
+        target: &str,
+        to: Target,
         mut route: ProxyRoute,
         now: Instant,
     ) -> Result<(), Rejection> {
@@ -368,8 +421,12 @@ impl Proxy<'_> {
         let name = uri.as_ref().map_or("", |uri| uri.host.as_str());
         let from = request.header(HeaderName::From).unwrap_or_default();
         let to = self.cx.flows(None).keep_transport(flow, from, name, to);
-        let out_flow = self.cx.flows(None).flow_to_target(flow, to, name);
-        let out_flow = out_flow.ok_or((480, "no_way_out"))?;
+        let out_flow = self
+            .cx
+            .flows(None)
+            .flow_to_target(flow, to, name)
+            .ok_or((480, "no_way_out"))?;
+
         let mut headers = std::mem::take(&mut route.headers);
         let purpose = match request.method() {
             Method::Message if !route.is_unverified => None,
@@ -379,12 +436,7 @@ impl Proxy<'_> {
             }
             Method::Subscribe => {
                 let dialog = DialogRoute::for_endpoint(request, flow, to);
-                dialog.record(
-                    &self.cx.ids.sealer,
-                    request,
-                    [&out_flow, flow],
-                    &mut headers,
-                );
+                dialog.record(&self.cx.ids.sealer, request, &out_flow, flow, &mut headers);
                 Some(Purpose::Subscription(
                     dialog,
                     alternatives(&route.targets, target),
@@ -392,6 +444,7 @@ impl Proxy<'_> {
             }
             _ => Some(Purpose::Other),
         };
+
         let exchange = purpose.map(|purpose| Exchange {
             request: request.clone(),
             recipient: to.address,
@@ -399,19 +452,26 @@ impl Proxy<'_> {
             is_unverified: route.is_unverified,
             purpose,
         });
-        let to = (request_uri(request, target), &routes[..], out_flow);
-        self.send((request, flow), to, headers, exchange, now)
+
+        let next_hop = NextHop {
+            request_uri: request_uri(request, target),
+            routes: &routes,
+            flow: out_flow,
+        };
+        self.send(request, flow, next_hop, headers, exchange, now)
     }
 
-    /// Sends a request with this Request-URI and these Route values on a flow.
+    /// Sends a request that has arrived on `flow`, and keeps what its response will need.
     fn send(
         &mut self,
-        (request, flow): (&Message, &Flow),
-        (target, routes, out_flow): (&str, &[String], Flow),
+        request: &Message,
+        flow: &Flow,
+        next_hop: NextHop<'_>,
         mut headers: Vec<(String, String)>,
         exchange: Option<Exchange>,
         now: Instant,
     ) -> Result<(), Rejection> {
+        let out_flow = next_hop.flow;
         if let Some(Exchange {
             server: Some(server),
             is_unverified,
@@ -421,20 +481,23 @@ impl Proxy<'_> {
             self.digest_relay(request, flow)
                 .unmark(&mut headers, server, is_unverified);
         }
+
         let mut branch = self.proxy_branch(request, &request.top_via().map_err(|_| BAD_REQUEST)?);
         let is_direct =
             !flow.is_stream() && !out_flow.is_stream() && out_flow.listener == flow.listener;
         if exchange.is_some() || !is_direct {
-            let (flow, exchange) = (flow.clone(), exchange.map(Box::new));
+            let flow = flow.clone();
+            let exchange = exchange.map(Box::new);
             let key = self.cx.ids.position(&branch);
             self.state
                 .transactions
                 .insert(key, Transaction { flow, exchange }, now);
             branch += &format!(";{MEMBER_PARAM}={}", owner_hint(self.cx.node.me().node));
         }
+
         let forwarding = Forwarding {
-            target,
-            routes,
+            target: next_hop.request_uri,
+            routes: next_hop.routes,
             flow: &out_flow,
             branch: &branch,
             headers: &headers,

@@ -66,9 +66,11 @@ impl Attempt<'_> {
 
     /// Returns the first server that is not lost, unless that is the recipient.
     fn preferred(&self, cx: &ShardContext) -> Option<&String> {
-        let mut targets = self.servers.targets.iter();
-        let first = targets.find(|target| !cx.peers.is_target_lost(target));
-        first.filter(|target| server_id(target) != self.server)
+        self.servers
+            .targets
+            .iter()
+            .find(|target| !cx.peers.is_target_lost(target))
+            .filter(|target| server_id(target) != self.server)
     }
 
     /// Passes the request to the owner of the user's bindings, which sends the response.
@@ -105,15 +107,16 @@ fn expiry(message: &Message, contact: &NameAddr<'_>) -> Option<u32> {
     let own = contact
         .params
         .value("expires")
-        .and_then(|one| one.parse().ok());
+        .and_then(|value| value.parse().ok());
     own.or_else(|| message.expires())
 }
 
 /// Returns the token and the requested expiry of the first Contact that a REGISTER adds or
 /// refreshes.
 fn binding(request: &Message) -> Option<(String, u32)> {
-    let mut all = contacts(request).map(|one| (expiry(request, &one).unwrap_or(DEFAULT_S), one));
-    let (seconds, contact) = all.find(|(seconds, _)| *seconds > 0)?;
+    let (seconds, contact) = contacts(request)
+        .map(|contact| (expiry(request, &contact).unwrap_or(DEFAULT_S), contact))
+        .find(|(seconds, _)| *seconds > 0)?;
     Some((proxied::token(&aor(request)?, &contact), seconds))
 }
 
@@ -135,6 +138,7 @@ pub(super) fn rewrite(
             _ => true,
         },
     );
+
     let bound = binding(request).map(|(token, _)| token);
     for contact in contacts(request) {
         let token = proxied::token(&aor, &contact);
@@ -142,11 +146,12 @@ pub(super) fn rewrite(
         if expiry(request, &contact) == Some(0) && bound.as_ref() == Some(&token) {
             continue;
         }
+
         let mut value = format!("<{}>", proxied::contact_uri(&token, out));
         for param in contact
             .params
             .iter()
-            .filter(|one| one.is("expires") || one.is("q"))
+            .filter(|param| param.is("expires") || param.is("q"))
         {
             value.extend([";", param.raw]);
         }
@@ -171,7 +176,11 @@ fn read_refresh(
     flow: &Flow,
     servers: &Servers,
 ) -> Option<Refresh> {
-    let (token, requested_s) = binding(request).filter(|_| servers.targets.len() > 1)?;
+    if servers.targets.len() <= 1 {
+        return None;
+    }
+
+    let (token, requested_s) = binding(request)?;
     let aor = aor(request)?;
     let (removed, bound): (Vec<_>, Vec<_>) =
         contacts(request).partition(|contact| expiry(request, contact) == Some(0));
@@ -197,7 +206,7 @@ fn read_refresh(
 
 impl Proxy<'_> {
     /// Returns the server whose turn it is, or `None` if the request needs no server any longer.
-    /// A retry with credentials goes to the server that has asked for them.
+    /// A retry with credentials goes to the server that has sent the challenge.
     pub(super) fn take_turn(
         &mut self,
         request: &Message,
@@ -206,21 +215,24 @@ impl Proxy<'_> {
         active: String,
         now: Instant,
     ) -> Result<Option<String>, Rejection> {
-        let (servers, targets) = (&Servers::of(route)?, &route.targets);
+        let servers = &Servers::of(route)?;
+        let targets = &route.targets;
         let refresh = read_refresh(self.cx, request, flow, servers);
 
         // The retry skips a CSeq number if the endpoint has one counter for all its requests.
-        let open = refresh
+        let open_turn = refresh
             .as_ref()
             .and_then(|refresh| self.state.turns.open_turn(refresh, now));
         let credentials = self.digest_relay(request, flow).credentials();
-        let retry = credentials.filter(|marked| marked.is_retry || open == Some(marked.server));
+        let retry =
+            credentials.filter(|marked| marked.is_retry || open_turn == Some(marked.server));
         let challenger = retry.and_then(|retry| {
             let target = targets
                 .iter()
                 .find(|target| server_id(target) == retry.server);
             target.filter(|target| !self.cx.peers.is_target_lost(target))
         });
+
         let Some(refresh) = refresh else {
             return Ok(Some(challenger.cloned().unwrap_or(active)));
         };
@@ -242,7 +254,11 @@ impl Proxy<'_> {
                     servers,
                     server: server_id(spare),
                 };
-                Ok((!self.hide_refusal(attempt, 408, now)).then_some(active))
+                if self.hide_refusal(attempt, 408, now) {
+                    Ok(None)
+                } else {
+                    Ok(Some(active))
+                }
             }
             None => Ok(Some(active)),
         }
@@ -261,19 +277,23 @@ impl Proxy<'_> {
         };
 
         let name = callring_sip::uri::unescape(&token);
-        let own =
+        let own_contact =
             contacts(response).find(|contact| contact.uri.user_text().as_ref() == Some(&name));
-        let granted = own.as_ref().and_then(|contact| expiry(response, contact));
+        let granted = own_contact
+            .as_ref()
+            .and_then(|contact| expiry(response, contact));
         let seconds = granted
             .or_else(|| response.expires())
             .unwrap_or(requested_s)
             .max(1);
+
         let Some(refresh) = attempt.refresh(self.cx) else {
             return attempt.store(self.cx, seconds, None, now);
         };
 
         let tokens = contacts(response).filter_map(|contact| contact.uri.user_text());
-        let listed = own.map(|_| tokens.map(|token| endpoint_id(&token).to_owned()).collect());
+        let listed =
+            own_contact.map(|_| tokens.map(|token| endpoint_id(&token).to_owned()).collect());
         self.conclude(
             attempt,
             &refresh,
@@ -283,7 +303,8 @@ impl Proxy<'_> {
     }
 
     fn forget_removed(&mut self, attempt: Attempt<'_>) -> Option<()> {
-        let (request, aor) = (attempt.request, aor(attempt.request)?);
+        let request = attempt.request;
+        let aor = aor(attempt.request)?;
         let removes_all = request
             .values(HeaderName::Contact)
             .any(|value| value.trim() == "*");
@@ -338,7 +359,7 @@ impl Proxy<'_> {
         self.proxy_to(request, flow, target, route, now).is_ok()
     }
 
-    /// Notes a server's verdict, and has the endpoint's 200 sent.
+    /// Records a server's verdict, and passes the request on to be stored and answered with 200.
     fn conclude(
         &mut self,
         attempt: Attempt<'_>,
@@ -346,7 +367,8 @@ impl Proxy<'_> {
         verdict: ServerVerdict,
         now: Instant,
     ) -> Option<()> {
-        let (target, targets) = (attempt.target()?, &attempt.servers.targets);
+        let target = attempt.target()?;
+        let targets = &attempt.servers.targets;
         let active_s = match verdict {
             ServerVerdict::Accepted { seconds, .. } if attempt.is_active(self.cx) => Some(seconds),
             _ => None,
@@ -372,7 +394,11 @@ impl Proxy<'_> {
             is_active: active_s.is_some(),
             verdict,
             granted_s,
-            binding_s: needs_push.then_some(granted_s).or(active_s),
+            binding_s: if needs_push {
+                Some(granted_s)
+            } else {
+                active_s
+            },
         };
         attempt.store(self.cx, granted_s, Some(&outcome), now)
     }

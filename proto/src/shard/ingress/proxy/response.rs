@@ -16,6 +16,15 @@ use callring_sip::message::{Field, Message};
 use callring_sip::method::Method;
 use callring_sip::stateless_proxy::{forward_response, forward_response_with, upstream_via};
 
+/// How a response has reached this member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Arrival {
+    /// From a SIP socket.
+    Direct,
+    /// From the member at which it has arrived. It is not forwarded again.
+    Forwarded,
+}
+
 /// Returns the value of [`MEMBER_PARAM`] in our Via.
 fn member_hint(response: &Message) -> Option<u16> {
     let via = response.top_via().ok()?;
@@ -31,34 +40,42 @@ pub(crate) fn as_accepted_notify(response: &Message, flow: &Flow) -> Option<Mess
         && flow.is_stream()
         && response.header_named("Retry-After").is_none()
         && upstream_via(response).is_some_and(|via| via.transport == "UDP");
-    let bytes = is_repeated.then(|| response.bytes())?;
-    let line_end = bytes.iter().position(|one| matches!(one, b'\r' | b'\n'))?;
+    if !is_repeated {
+        return None;
+    }
+
+    let bytes = response.bytes();
+    let line_end = bytes
+        .iter()
+        .position(|byte| matches!(byte, b'\r' | b'\n'))?;
     Message::parse([b"SIP/2.0 200 OK", &bytes[line_end..]].concat().into()).ok()
 }
 
 impl Proxy<'_> {
-    /// Forwards a response to a proxied request. Returns false if it is not one. `is_forwarded`
-    /// means that it arrived at another member.
+    /// Forwards a response to a proxied request. Returns false if it is not one.
     pub(crate) fn on_response(
         &mut self,
         flow: &Flow,
         response: &Message,
-        is_forwarded: bool,
+        arrival: Arrival,
         now: Instant,
     ) -> bool {
         if !self.has_our_via(response) {
             return false;
         }
-        let (is_message, hint) = (*response.method() == Method::Message, member_hint(response));
+
+        let is_message = *response.method() == Method::Message;
+        let hint = member_hint(response);
         // RFC 3261 16.7: a 100 is not forwarded.
-        if response.status() == Some(100) || !is_message && response.status() < Some(200) {
+        if response.status() == Some(100) || (!is_message && response.status() < Some(200)) {
             return true;
         }
+
         let by_datagram = upstream_via(response).is_some_and(|via| via.transport == "UDP");
         let all_udp = is_message && by_datagram && !flow.is_stream();
         // Nothing is kept of a MESSAGE whose response can be routed by Via alone.
         if !all_udp || hint.is_some() {
-            if self.is_for_other_shard(response, flow) {
+            if self.forward_to_other_shard(response, flow) {
                 return true;
             }
             self.state.deactivated.on_response(self.cx, response);
@@ -66,13 +83,20 @@ impl Proxy<'_> {
             let key = self.cx.ids.position(response.branch().unwrap_or_default());
             if let Some(known) = self.state.transactions.get(key) {
                 let Some(exchange) = &known.exchange else {
-                    self.forward(response, &known.flow.clone(), all_udp);
+                    let source = known.flow.clone();
+                    if all_udp {
+                        self.forward_by_via(response, &source);
+                    } else {
+                        self.forward_on(response, source);
+                    }
                     return true;
                 };
+
                 if self.is_from_recipient(flow, exchange) {
                     self.finish(key, response, now);
                     return true;
                 }
+
                 // Another member may have sent a retransmission to another server.
                 if !matches!(exchange.purpose, Purpose::Register(_))
                     || hint == Some(owner_hint(self.cx.node.me().node))
@@ -81,16 +105,21 @@ impl Proxy<'_> {
                     return true;
                 }
             }
-            let member = hint
-                .zip(Some(self.position_of(response)))
-                .filter(|_| !is_forwarded);
-            if member.is_some_and(|to| forwarded_response::forward(self.cx, to, flow, response)) {
-                return true;
+
+            if arrival == Arrival::Direct
+                && let Some(hint) = hint
+            {
+                let position = self.position_of(response);
+                if forwarded_response::forward(self.cx, hint, position, flow, response) {
+                    return true;
+                }
             }
         }
-        match all_udp {
-            true => self.forward(response, flow, true),
-            false => self.cx.stats.rejected.count("stray_response"),
+
+        if all_udp {
+            self.forward_by_via(response, flow)
+        } else {
+            self.cx.stats.rejected.count("stray_response")
         }
         true
     }
@@ -113,25 +142,31 @@ impl Proxy<'_> {
         flow.remote.ip() == exchange.recipient.ip() || self.cx.peer_of(flow).is_some()
     }
 
-    /// Forwards a response unchanged on `flow`, or `by_via` from its socket to the address in Via.
-    fn forward(&mut self, response: &Message, flow: &Flow, by_via: bool) {
-        if let Some((to, bytes)) = forward_response(response) {
-            let flow = if by_via {
-                flow.toward(to)
-            } else {
-                flow.clone()
-            };
+    /// Forwards a response unchanged on `flow`.
+    fn forward_on(&mut self, response: &Message, flow: Flow) {
+        if let Some((_, bytes)) = forward_response(response) {
             self.cx.sender().send_sip(None, flow, bytes);
+        }
+    }
+
+    /// Forwards a response unchanged from the socket of `flow` to the address in its Via.
+    fn forward_by_via(&mut self, response: &Message, flow: &Flow) {
+        if let Some((to, bytes)) = forward_response(response) {
+            self.cx.sender().send_sip(None, flow.toward(to), bytes);
         }
     }
 
     /// Handles the final response of an exchange.
     fn finish(&mut self, key: u64, response: &Message, now: Instant) {
         let known = self.state.transactions.remove(key);
-        let Some((flow, exchange)) = known.and_then(|one| Some((one.flow, *one.exchange?))) else {
+        let Some((flow, exchange)) =
+            known.and_then(|transaction| Some((transaction.flow, *transaction.exchange?)))
+        else {
             return;
         };
-        let (request, status) = (&exchange.request, response.status().unwrap_or_default());
+
+        let request = &exchange.request;
+        let status = response.status().unwrap_or_default();
         let relay = self.digest_relay(request, &flow);
         let credentials = exchange
             .server
@@ -142,8 +177,11 @@ impl Proxy<'_> {
         let attempt = exchange.attempt(&flow);
         // An endpoint may take a second challenge for a refusal.
         let is_retry = credentials.is_some_and(|credentials| credentials.is_retry);
-        let refused = attempt.filter(|_| status >= 300 && (is_retry || !is_challenge_only));
-        if refused.is_some_and(|attempt| self.hide_refusal(attempt, status, now)) {
+        let is_refusal = status >= 300 && (is_retry || !is_challenge_only);
+        if is_refusal
+            && let Some(attempt) = attempt
+            && self.hide_refusal(attempt, status, now)
+        {
             return;
         }
 
@@ -154,6 +192,7 @@ impl Proxy<'_> {
                 .admission()
                 .on_server_login(request, &flow, credentials.login, outcome, now);
         }
+
         // A 423 is the normal negotiation of the expiry.
         let has_failed =
             exchange.server.is_some() && status >= 400 && status != 423 && !is_challenge_only;
@@ -163,10 +202,13 @@ impl Proxy<'_> {
             } else {
                 Reason::Rejected
             };
-            let (from, server) = ((request, &flow), exchange.recipient);
-            self.cx
-                .admission()
-                .report_server_rejection(from, server, (status, reason));
+            self.cx.admission().report_server_rejection(
+                request,
+                &flow,
+                exchange.recipient,
+                status,
+                reason,
+            );
         }
 
         if let Some(attempt) = attempt {
@@ -174,35 +216,38 @@ impl Proxy<'_> {
                 self.on_registered(attempt, response, now);
                 return;
             }
-            if refused.is_some() && self.retry_at_preferred(attempt, now) {
+            if is_refusal && self.retry_at_preferred(attempt, now) {
                 return;
             }
             self.cx.stats.registers.count(status_label(status));
         } else if let Purpose::Subscription(route, alternatives) = exchange.purpose {
-            subscription::on_response(self.cx, (request, response), (route, alternatives), now);
+            subscription::on_response(self.cx, request, response, route, alternatives, now);
         }
-        self.forward_marked((request, &flow), response, exchange.server);
+        self.forward_marked(request, &flow, response, exchange.server);
     }
 
     /// Forwards a response, and marks its challenges if it comes from a server.
     fn forward_marked(
         &mut self,
-        (request, flow): (&Message, &Flow),
+        request: &Message,
+        flow: &Flow,
         response: &Message,
         server: Option<u32>,
     ) {
         let relay = self.digest_relay(request, flow);
-        let forwarded = forward_response_with(response, |field: &Field<'_>| {
-            match server.filter(|_| is_challenge(field.name)) {
-                Some(server) => Cow::Owned(relay.mark_challenge(field.value, server)),
-                None => Cow::Borrowed(field.value),
+        let forwarded = forward_response_with(response, |field: &Field<'_>| match server {
+            Some(server) if is_challenge(field.name) => {
+                Cow::Owned(relay.mark_challenge(field.value, server))
             }
+            _ => Cow::Borrowed(field.value),
         });
+
         if let Some(server) = server {
             for key in relay.retry_keys(response) {
                 self.cx.peers.challenges.insert(key, server);
             }
         }
+
         if let Some((_, bytes)) = forwarded {
             self.cx
                 .sender()

@@ -1,7 +1,7 @@
 //! Proxies the requests within a subscription, and reports its progress to its record (SIP.md S14).
 
 use super::transactions::{Exchange, Purpose};
-use super::{Proxy, Rejection};
+use super::{NextHop, Proxy, Rejection};
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;
 use crate::shard::subscriptions::{self, Alternatives, SubscriptionDialog};
@@ -20,7 +20,7 @@ use callring_sip::stateless_proxy::is_trust_domain_header;
 /// Returns the header fields that `forward_request` does not write itself.
 fn end_to_end_fields(request: &Message) -> Vec<(String, String)> {
     use HeaderName::{CSeq, CallId, ContentLength, ContentType, From, MaxForwards, Route, To, Via};
-    let own = [
+    let rewritten = [
         Via,
         MaxForwards,
         Route,
@@ -31,35 +31,37 @@ fn end_to_end_fields(request: &Message) -> Vec<(String, String)> {
         ContentType,
         ContentLength,
     ];
-    let fields = request
+
+    request
         .fields()
-        .filter(|one| !own.contains(&one.name) && !is_trust_domain_header(one.name_text));
-    fields
-        .map(|one| (one.full_name().to_owned(), one.value.to_owned()))
+        .filter(|field| {
+            !rewritten.contains(&field.name) && !is_trust_domain_header(field.name_text)
+        })
+        .map(|field| (field.full_name().to_owned(), field.value.to_owned()))
         .collect()
 }
 
 /// Returns the flow to an endpoint, from this member if it has the address that the endpoint knows.
 fn flow_to_endpoint(cx: &ShardContext, flow: &Flow) -> Option<Flow> {
     let flows = cx.flows(None);
-    let own = flows
+    flows
         .reply_path(flow)
-        .filter(|own| !own.is_stream() && own.advertise == flow.advertise);
-    own.or_else(|| flows.binding_flow(flow))
+        .filter(|own| !own.is_stream() && own.advertise == flow.advertise)
+        .or_else(|| flows.binding_flow(flow))
 }
 
 impl Proxy<'_> {
     /// Forwards a SUBSCRIBE or NOTIFY that has our Route value. Returns false if it has none.
     pub(crate) fn on_in_dialog(&mut self, request: &Message, flow: &Flow, now: Instant) -> bool {
-        let is_ours = matches!(request.method(), Method::Subscribe | Method::Notify);
-        let Some(route) = is_ours
-            .then(|| DialogRoute::of(&self.cx.ids.sealer, request))
-            .flatten()
-        else {
+        if !matches!(request.method(), Method::Subscribe | Method::Notify) {
+            return false;
+        }
+        let Some((route, routes)) = DialogRoute::of(&self.cx.ids.sealer, request) else {
             return false;
         };
-        if !self.is_for_other_shard(request, flow) {
-            let result = self.try_in_dialog(request, flow, route, now);
+
+        if !self.forward_to_other_shard(request, flow) {
+            let result = self.try_in_dialog(request, flow, route, routes, now);
             self.reject_on_error(request, flow, result);
         }
         true
@@ -69,10 +71,12 @@ impl Proxy<'_> {
         &mut self,
         request: &Message,
         flow: &Flow,
-        (route, routes): (DialogRoute, Vec<String>),
+        route: DialogRoute,
+        routes: Vec<String>,
         now: Instant,
     ) -> Result<(), Rejection> {
         self.screen(request)?;
+
         let is_for_server = route.endpoint_subscribes == (*request.method() == Method::Subscribe);
         let is_unverified = is_for_server && self.cx.peer_of(flow).is_none();
         let mut headers = end_to_end_fields(request);
@@ -90,31 +94,30 @@ impl Proxy<'_> {
         } else {
             let cx = &*self.cx;
             let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
-            if flow.remote.ip() != route.server.ip() && (peer.is_none() || cx.peer_of(flow) != peer)
-            {
+            let is_from_server = flow.remote.ip() == route.server.ip()
+                || (peer.is_some() && cx.peer_of(flow) == peer);
+            if !is_from_server {
                 return Err((403, "not_server"));
             }
+
             if self.state.deactivated.contains(self.cx, request) {
                 self.cx.sender().respond(request, flow, 481);
                 return Ok(());
             }
             if route.endpoint.is_stream() {
-                self.send_to_new_connection((request, flow), &route, &headers, now);
+                self.send_to_new_connection(request, flow, &route, &headers, now);
             }
             let Some(out_flow) = flow_to_endpoint(self.cx, &route.endpoint) else {
                 return Ok(()); // The endpoint may reconnect while the server retransmits.
             };
             out_flow
         };
+
         // A NOTIFY that overtakes the 2xx establishes the subscriber's route set (RFC 6665 4.3).
         if *request.method() == Method::Notify {
-            route.record(
-                &self.cx.ids.sealer,
-                request,
-                [&out_flow, flow],
-                &mut headers,
-            );
+            route.record(&self.cx.ids.sealer, request, &out_flow, flow, &mut headers);
         }
+
         let exchange = Exchange {
             request: request.clone(),
             recipient: out_flow.remote,
@@ -122,20 +125,26 @@ impl Proxy<'_> {
             is_unverified,
             purpose: Purpose::Subscription(route, Alternatives::default()),
         };
-        let to = (request.request_uri(), &routes[..], out_flow);
-        self.send((request, flow), to, headers, Some(exchange), now)
+        let next_hop = NextHop {
+            request_uri: request.request_uri(),
+            routes: &routes,
+            flow: out_flow,
+        };
+        self.send(request, flow, next_hop, headers, Some(exchange), now)
     }
 
     /// Sends a request to the endpoint's binding as well, in case it has registered over another
     /// connection. Only the member that had the old one knows whether that is closed.
     fn send_to_new_connection(
         &mut self,
-        (request, flow): (&Message, &Flow),
+        request: &Message,
+        flow: &Flow,
         route: &DialogRoute,
         headers: &[(String, String)],
         now: Instant,
     ) -> Option<()> {
-        let (cx, to) = (&*self.cx, request.to().ok()?.uri);
+        let cx = &*self.cx;
+        let to = request.to().ok()?.uri;
         let local = cx
             .auth
             .users
@@ -145,12 +154,13 @@ impl Proxy<'_> {
             Some(aor) => aor.trim_start_matches("sip:").to_owned(),
             None => proxied::user_at(&aor_of(&to)?, cx.peer_of(flow)?),
         };
+
         let instance = proxied::moved_from(&route.endpoint);
         let callee = Callee {
             user: &user,
             instance: Some(&instance),
         };
-        send_message(self.cx, callee, (request, flow), headers.to_vec(), now);
+        send_message(self.cx, callee, request, flow, headers.to_vec(), now);
         Some(())
     }
 }
@@ -158,37 +168,58 @@ impl Proxy<'_> {
 /// Reports what the final response to a request of a subscription means for its record.
 pub(super) fn on_response(
     cx: &mut ShardContext,
-    (request, response): (&Message, &Message),
-    (route, mut alternatives): (DialogRoute, Alternatives),
+    request: &Message,
+    response: &Message,
+    route: DialogRoute,
+    mut alternatives: Alternatives,
     now: Instant,
 ) -> Option<()> {
-    let (status, is_notify) = (response.status()?, *request.method() == Method::Notify);
-    let mut tags = [response.from_tag(), response.to_tag()];
-    tags.rotate_left(usize::from(is_notify));
-    let key = Some(subscriptions::key_of(cx, request.call_id(), tags));
-    let key = key.filter(|_| route.endpoint_subscribes)?;
+    let status = response.status()?;
+    let is_notify = *request.method() == Method::Notify;
+    if !route.endpoint_subscribes {
+        return None;
+    }
+
+    // The subscriber's tag comes first.
+    let tags = if is_notify {
+        [response.to_tag(), response.from_tag()]
+    } else {
+        [response.from_tag(), response.to_tag()]
+    };
+    let key = subscriptions::key_of(cx, request.call_id(), tags);
+
     let state = request
         .header(HeaderName::SubscriptionState)
         .unwrap_or_default();
     let is_terminated = state
         .get(..10)
-        .is_some_and(|one| one.eq_ignore_ascii_case("terminated"));
-    let granted = response.expires().or_else(|| request.expires());
-    let granted = granted.filter(|_| status < 300 && !is_notify);
+        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("terminated"));
+
+    let granted = if status < 300 && !is_notify {
+        response.expires().or_else(|| request.expires())
+    } else {
+        None
+    };
     if status == 481 || is_terminated || granted == Some(0) {
         if request.to_tag().is_some() {
             subscriptions::report_end(cx, key, now);
         }
         return None;
     }
+
     let seconds = granted?;
     if alternatives.others.is_empty() {
         // A refresh creates the record if the first report was lost.
-        let peers = cx.peers.all_servers().into_iter();
         let peer = cx.apps.peer(cx.peers.source(route.server.ip()));
-        let own = peers.filter(|(name, _)| Some(name.as_str()) == peer);
-        alternatives.others = own.map(|(_, address)| format!("sip:{address}")).collect();
+        alternatives.others = cx
+            .peers
+            .all_servers()
+            .into_iter()
+            .filter(|(name, _)| Some(name.as_str()) == peer)
+            .map(|(_, address)| format!("sip:{address}"))
+            .collect();
     }
+
     let dialog = SubscriptionDialog {
         call_id: request.call_id().to_owned(),
         subscriber: request.header(HeaderName::From)?.to_owned(),
@@ -202,6 +233,6 @@ pub(super) fn on_response(
         route,
         alternatives,
     };
-    subscriptions::report_accepted(cx, key, dialog, (request.cseq_number(), seconds), now);
+    subscriptions::report_accepted(cx, key, dialog, request.cseq_number(), seconds, now);
     Some(())
 }

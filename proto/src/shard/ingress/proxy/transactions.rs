@@ -62,7 +62,7 @@ impl Transaction {
     fn size(&self) -> usize {
         self.exchange
             .as_ref()
-            .map_or(0, |one| one.request.bytes().len())
+            .map_or(0, |exchange| exchange.request.bytes().len())
     }
 }
 
@@ -84,6 +84,7 @@ impl Transactions {
             self.order.pop_front();
             self.remove(oldest);
         }
+
         self.bytes += transaction.size();
         match self.all.insert(key, transaction) {
             Some(earlier) => self.bytes -= earlier.size(),
@@ -96,8 +97,8 @@ impl Transactions {
     }
 
     pub(super) fn remove(&mut self, key: u64) -> Option<Transaction> {
-        self.all
-            .remove(&key)
-            .inspect(|one| self.bytes -= one.size())
+        let transaction = self.all.remove(&key)?;
+        self.bytes -= transaction.size();
+        Some(transaction)
     }
 }

@@ -19,13 +19,13 @@ const SHORT_S: u32 = 10;
 /// The longest grant while a spare is active, and while a spare is down or failing.
 const SUBSTITUTED_S: u32 = 30;
 const SPARE_DOWN_S: u32 = 60;
-/// What replaces these for an endpoint that needs a push notification to refresh.
+/// The shortest grant for an endpoint that needs a push notification to refresh.
 const SLEEPING_S: u32 = 300;
 /// How long a request waits for a spare.
 const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The successive failures of a spare after which it counts as failing.
 const FAILURES_MAX: u8 = 3;
-/// The most users whose turns one shard keeps, and the most endpoints of each. Further ones
+/// The limits on the users whose turns one shard keeps, and on the endpoints of each. Further ones
 /// register only at the active server.
 const USERS_MAX: usize = 200_000;
 const ENDPOINTS_MAX: usize = CONTACTS_MAX;
@@ -99,22 +99,25 @@ impl Endpoint {
     }
 
     /// Returns whether a request changes nothing. One after a restart does not count, because the
-    /// active server must send the state of the lamps. Some endpoints never keep their Call-ID.
+    /// active server must send the MWI and BLF state. Some endpoints never keep their Call-ID.
     fn is_repeated_by(&self, refresh: &Refresh) -> bool {
-        let continues = match self.accepted.call_id == refresh.call_id {
-            true => refresh.cseq > self.accepted.cseq,
-            false => self.new_call_ids >= 2,
+        let continues = if self.accepted.call_id == refresh.call_id {
+            refresh.cseq > self.accepted.cseq
+        } else {
+            self.new_call_ids >= 2
         };
         continues && self.accepted.contents == refresh.contents && !refresh.removes_contact
     }
 
     /// Returns the shortest expiry that a server has granted.
     fn expiry_s(&self) -> u32 {
-        let granted = self.visits.values().filter_map(|visit| match visit {
-            Visit::Accepted { seconds, .. } => Some(*seconds),
-            _ => None,
-        });
-        granted.fold(self.accepted.requested_s, u32::min)
+        self.visits
+            .values()
+            .filter_map(|visit| match visit {
+                Visit::Accepted { seconds, .. } => Some(*seconds),
+                _ => None,
+            })
+            .fold(self.accepted.requested_s, u32::min)
     }
 
     /// Returns the spare that has waited longest, if it is due and `active` can wait.
@@ -139,11 +142,15 @@ impl Endpoint {
             visited_at(target).is_none_or(|at| now.since(at) >= interval)
                 || peers.is_substituted(target, active)
         };
+
         // A spare that keeps failing must not take the turns of the others.
         let rank = |target: &&String| (self.is_failing(target), visited_at(target));
-        let spares = targets.iter().filter(|target| *target != active);
-        let running = spares.filter(|target| !peers.is_target_down(target));
-        running.filter(is_due).min_by_key(rank)
+        targets
+            .iter()
+            .filter(|target| *target != active)
+            .filter(|target| !peers.is_target_down(target))
+            .filter(is_due)
+            .min_by_key(rank)
     }
 
     fn is_failing(&self, target: &str) -> bool {
@@ -181,13 +188,17 @@ pub(super) struct Turns {
 
 impl Turns {
     fn get(&self, refresh: &Refresh) -> Option<&Endpoint> {
-        let mut endpoints = self.users.get(&refresh.user)?.iter();
-        endpoints.find(|known| known.accepted.endpoint == refresh.endpoint)
+        self.users
+            .get(&refresh.user)?
+            .iter()
+            .find(|known| known.accepted.endpoint == refresh.endpoint)
     }
 
     fn get_mut(&mut self, refresh: &Refresh) -> Option<&mut Endpoint> {
-        let mut endpoints = self.users.get_mut(&refresh.user)?.iter_mut();
-        endpoints.find(|known| known.accepted.endpoint == refresh.endpoint)
+        self.users
+            .get_mut(&refresh.user)?
+            .iter_mut()
+            .find(|known| known.accepted.endpoint == refresh.endpoint)
     }
 
     /// Returns whether a request only repeats a registration that is still valid.
@@ -239,15 +250,17 @@ impl Turns {
             && let Some(spare) = targets.iter().find(|to| server_id(to) == turn.server)
         {
             return Some(
-                match now.since(turn.sent_at) < SPARE_TIMEOUT || spare == active {
-                    true => Turn::Server(spare),
-                    false => Turn::TimedOut(spare),
+                if now.since(turn.sent_at) < SPARE_TIMEOUT || spare == active {
+                    Turn::Server(spare)
+                } else {
+                    Turn::TimedOut(spare)
                 },
             );
         }
 
         let due = endpoint.due_spare(peers, targets, active, now);
-        let Some(spare) = challenger.or(due.filter(|_| endpoint.turn.is_none())) else {
+        let due = if endpoint.turn.is_none() { due } else { None };
+        let Some(spare) = challenger.or(due) else {
             return Some(Turn::Server(active));
         };
 
@@ -260,6 +273,7 @@ impl Turns {
             };
             endpoint.visits.insert(server, Visit::Failed { count });
         }
+
         endpoint.turn = Some(SpareRequest {
             server,
             call_id: refresh.call_id,
@@ -273,17 +287,22 @@ impl Turns {
     /// Begins a round, because the active server has accepted a REGISTER for `seconds`.
     pub(super) fn begin_round(&mut self, refresh: &Refresh, seconds: u32, now: Instant) {
         // Each call removes up to two expired users, so no timer is needed.
-        for expired in [(); 2].map(|()| self.expiries.pop(now)).iter().flatten() {
-            self.users.remove(expired);
+        for _ in 0..2 {
+            if let Some(expired) = self.expiries.pop(now) {
+                self.users.remove(&expired);
+            }
         }
 
         let expires_at = now + duration(seconds);
         if let Some(known) = self.get_mut(refresh) {
-            known.new_call_ids = match known.accepted.call_id == refresh.call_id {
-                true => 0,
-                false => known.new_call_ids.saturating_add(1),
+            known.new_call_ids = if known.accepted.call_id == refresh.call_id {
+                0
+            } else {
+                known.new_call_ids.saturating_add(1)
             };
-            (known.accepted, known.expires_at, known.turn) = (refresh.clone(), expires_at, None);
+            known.accepted = refresh.clone();
+            known.expires_at = expires_at;
+            known.turn = None;
         } else if self.users.len() < USERS_MAX {
             let endpoints = self.users.entry(refresh.user).or_default();
             endpoints.retain(|known| known.expires_at > now);
@@ -297,8 +316,13 @@ impl Turns {
             });
         }
 
-        let endpoints = self.users.get(&refresh.user).into_iter().flatten();
-        let last = endpoints.map(|known| known.expires_at).max();
+        let last = self
+            .users
+            .get(&refresh.user)
+            .into_iter()
+            .flatten()
+            .map(|known| known.expires_at)
+            .max();
         self.expiries.set(refresh.user, last);
     }
 
@@ -367,6 +391,7 @@ impl Turns {
                 endpoint.visits.remove(&server_id(target));
             }
         }
+
         limited(refresh, share(endpoint.expiry_s(), targets), limit_s).min(seconds)
     }
 
@@ -380,8 +405,9 @@ impl Turns {
 }
 
 fn limited(refresh: &Refresh, seconds: u32, limit_s: u32) -> u32 {
-    match refresh.sleeps {
-        true => seconds.min(limit_s).max(SLEEPING_S),
-        false => seconds.min(limit_s).max(1),
+    if refresh.sleeps {
+        seconds.min(limit_s).max(SLEEPING_S)
+    } else {
+        seconds.min(limit_s).max(1)
     }
 }
