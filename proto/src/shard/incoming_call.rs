@@ -104,13 +104,11 @@ pub(crate) fn create(
         cx.trace_step(key, Step::Born { app });
     }
     cx.cluster.register_call(key, now);
-    cx.cluster.reserve_invite(
-        Reservation {
-            end: fallback,
-            ..reservation
-        },
-        now,
-    );
+    let reservation = Reservation {
+        end: fallback,
+        ..reservation
+    };
+    cx.cluster.reserve_invite(reservation, now);
 
     let setup = PendingSetup {
         invite: Some((flow.clone(), invite.bytes().clone())),
@@ -340,7 +338,7 @@ pub(crate) fn reject_held(
     match &setup.invite {
         // The caller may know the To tag, and gets the same response as from the arbiters.
         None if postcard::from_bytes(fallback).is_ok_and(is_due) => {
-            send_fallback(cx, key, fallback)
+            send_fallback(cx, key, fallback);
         }
         Some((flow, bytes)) if flow.ingress == me && flow.is_stream() => {
             if let Ok(invite) = Message::parse(bytes.clone()) {

@@ -29,7 +29,8 @@ impl CallRunner<'_> {
     /// Writes the record of a call that has changed. Returns whether the application's state could
     /// not be written, which ends the call.
     pub(crate) fn write_record(&mut self, now: Instant) -> bool {
-        self.write_record_if_changed(true, now)
+        let touched = true;
+        self.write_record_if_changed(touched, now)
     }
 
     /// Like [`CallRunner::write_record`], but only if the SIP state has changed or the rest of the

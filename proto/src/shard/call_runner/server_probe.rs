@@ -63,9 +63,9 @@ impl CallRunner<'_> {
     /// Notes when a request leaves. Until then it cannot time out.
     pub(super) fn on_request_sent(&mut self, leg: LegId, request: &[u8], now: Instant) {
         if request.starts_with(b"OPTIONS ") {
-            self.set_probe_time(leg, Some(now))
+            self.set_probe_time(leg, Some(now));
         } else {
-            self.call.request_left_at = Some(now)
+            self.call.request_left_at = Some(now);
         }
     }
 

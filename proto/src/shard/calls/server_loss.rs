@@ -17,8 +17,7 @@ use callring_base::ids::CallId;
 use callring_base::limits::{T1, T1_X64};
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::{Dialog, DialogState};
-use callring_sip::effect::EndCause;
-use callring_sip::effect::LegId;
+use callring_sip::effect::{EndCause, LegId};
 
 /// The dialogs that one shard keeps for unreachable servers, and for how long.
 const DIALOGS_MAX: usize = 10_000;

@@ -173,6 +173,7 @@ impl ConnectionTable {
                 None if reached => DisconnectOutcome::Completed,
                 None => DisconnectOutcome::Lost,
             };
+
             match outcome {
                 DisconnectOutcome::Completed | DisconnectOutcome::Rewrite => {}
                 DisconnectOutcome::Waits => {

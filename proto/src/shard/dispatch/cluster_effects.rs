@@ -5,8 +5,7 @@ use bytes::Bytes;
 use super::Shard;
 use crate::io::{ControlResponse, Output, Step};
 use crate::shard::auth::DIRECTORY;
-use crate::shard::calls::SignalAck;
-use crate::shard::calls::{CallsHandler, Takeover};
+use crate::shard::calls::{CallsHandler, SignalAck, Takeover};
 use crate::shard::cdr_queue::{CDR_TASKS, CdrQueue};
 use crate::shard::common::{GatedOutput, Requester, RunId, is_user};
 use crate::shard::context::NO_REPLY;
@@ -48,12 +47,10 @@ impl Shard {
             }
             Effect::Release { key, output, held } => self.release(key, output, held, now),
             Effect::Drop { key, output } => {
-                self.cx.trace_step(
-                    key,
-                    Step::Dropped {
-                        what: output.description().to_owned(),
-                    },
-                );
+                let step = Step::Dropped {
+                    what: output.description().to_owned(),
+                };
+                self.cx.trace_step(key, step);
             }
             Effect::Deliver { key, message } => self.on_deliver(key, message, now),
             Effect::Activated { key, .. } if is_user(key) => {
@@ -532,6 +529,7 @@ impl Shard {
         } else if message.is_request() {
             self.cx.stats.rejected.count("no_call");
             self.cx.sources.charge_lookup(&flow);
+
             self.cx
                 .admission()
                 .report_rejection(&message, &flow, 481, Reason::UnknownDialog);

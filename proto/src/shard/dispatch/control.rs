@@ -49,6 +49,7 @@ impl Shard {
                     }
                     _ => None,
                 };
+
                 self.scans.search_users(id, *filter, position, now);
                 return self.advance_scans(now);
             }

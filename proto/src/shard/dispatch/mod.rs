@@ -215,6 +215,7 @@ impl Shard {
         };
         let before = accounts(&self.cx.apps);
         let after = accounts(&apps);
+
         // Of several peers with one name, the first counts.
         let index_by_name: BTreeMap<_, _> = after
             .iter()

@@ -221,6 +221,7 @@ impl IngressHandler<'_> {
         } else {
             None
         };
+
         match chosen {
             Some(member) => {
                 let InboundRequest {

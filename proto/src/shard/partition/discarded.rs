@@ -97,9 +97,9 @@ impl DiscardedRecords {
             since: now,
         };
         if unconfirmed.is_reconciled() {
-            self.sent.push_back((now + RETRY_INTERVAL, request))
+            self.sent.push_back((now + RETRY_INTERVAL, request));
         } else {
-            self.waiting.push_back(request)
+            self.waiting.push_back(request);
         }
         self.by_request.insert(request, unconfirmed);
         self.send(cx, now);

@@ -243,6 +243,7 @@ impl PingTarget {
             self.pending = None;
             cx.stats.duty_timed_out(DutyKind::Options);
             self.missed = self.missed.saturating_add(1);
+
             if self.missed < MISSED_MAX {
                 cx.peers.set_missed(self.destination.target.address, now);
                 self.due = Some(now);

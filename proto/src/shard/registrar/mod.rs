@@ -147,6 +147,7 @@ impl Registrar {
                 }
             }
         }
+
         Ok(())
     }
 

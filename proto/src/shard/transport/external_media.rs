@@ -40,9 +40,9 @@ pub(super) fn rewrite(apps: &Apps, recipient: IpAddr, bytes: &Bytes) -> Option<B
     let mut out = Vec::with_capacity(bytes.len());
     for line in lines(bytes.strip_suffix(message.body())?) {
         if line.starts_with(b"Content-Length:") {
-            out.extend(format!("Content-Length: {}\r\n", body.len()).bytes())
+            out.extend(format!("Content-Length: {}\r\n", body.len()).bytes());
         } else {
-            out.extend_from_slice(line)
+            out.extend_from_slice(line);
         }
     }
     out.extend(body);

@@ -13,8 +13,7 @@ mod turns;
 
 use self::deactivated::Deactivated;
 use self::register::Servers;
-pub(super) use self::response::Arrival;
-pub(super) use self::response::as_accepted_notify;
+pub(super) use self::response::{Arrival, as_accepted_notify};
 use self::transactions::{Exchange, Purpose, Transaction, Transactions};
 use self::turns::Turns;
 use crate::shard::context::ShardContext;

@@ -117,9 +117,9 @@ impl Proxy<'_> {
         }
 
         if all_udp {
-            self.forward_by_via(response, flow)
+            self.forward_by_via(response, flow);
         } else {
-            self.cx.stats.rejected.count("stray_response")
+            self.cx.stats.rejected.count("stray_response");
         }
         true
     }

@@ -79,6 +79,7 @@ impl Proxy<'_> {
 
         let is_for_server = route.endpoint_subscribes == (*request.method() == Method::Subscribe);
         let is_unverified = is_for_server && self.cx.peer_of(flow).is_none();
+
         let mut headers = end_to_end_fields(request);
         let out_flow = if is_for_server {
             self.admit(request, is_unverified, flow, now)?;
