@@ -8,6 +8,7 @@
 
 mod arguments;
 mod caller_identity;
+mod codec;
 mod commands;
 mod conference;
 mod conference_command;
@@ -18,7 +19,6 @@ mod display_name;
 mod early_media;
 mod events;
 mod execution;
-mod extension;
 mod filler;
 mod inbox;
 mod ivr;
@@ -61,6 +61,7 @@ pub use commands::check_commands;
 use context::EventContext;
 pub use passwords::hide_passwords;
 pub use settings::Settings;
+use state::OwnerChange;
 pub use state::{CallSnapshot, State};
 use task_payloads::{CALLBACK_TASK, EXIT_TASK, RECORDING_TASK, SIGNAL_TASK, TRANSCRIPTION_TASK};
 
@@ -162,7 +163,7 @@ impl App for Remote {
 
     fn on_reconciled(&self, state: &mut State) {
         state.engine.skip_steps();
-        state.restart_speech(true);
+        state.restart_speech(OwnerChange::Heal);
     }
 
     fn name(&self) -> &'static str {
@@ -178,18 +179,21 @@ impl App for Remote {
     }
 
     fn redial_targets<'s>(&self, state: &'s State, leg: LegId) -> Option<&'s [String]> {
-        let party = state.parties.on_leg(leg).map(|at| &state.parties[at]);
-        let redial = party.and_then(|one| one.ext.redial.as_ref());
-        redial.map(|one| one.schedule.remaining_targets())
+        let party = &state.parties[state.parties.on_leg(leg)?];
+        Some(party.redial.as_ref()?.schedule.remaining_targets())
     }
 
     fn check_order(&self, order: &[u8]) -> Result<(), BoxError> {
-        let mut order = commands::OriginateRequest::parse(order)?;
-        routed::expand(&mut order.dial, None, &*self.router, 0)?;
-        for to in &order.dial.to.0 {
-            let checked = self.settings.target(to).check(&*self.router);
-            checked.map_err(|denial| format!("to: {to} {denial}"))?;
+        let mut request = commands::OriginateRequest::parse(order)?;
+        routed::expand(&mut request.dial, None, &*self.router, 0)?;
+
+        for to in &request.dial.to.0 {
+            self.settings
+                .target(to)
+                .check(&*self.router)
+                .map_err(|denial| format!("to: {to} {denial}"))?;
         }
+
         Ok(())
     }
 
@@ -205,13 +209,15 @@ impl App for Remote {
                 let extra = self.is_twiml.then(|| twiml::interrupted_field(inbox));
                 let call = delivery::EventCall {
                     key,
-                    n: state.cdr.events,
+                    event_number: state.cdr.events,
                     parties: &state.parties,
                     state: &state.app,
                     extra: extra.as_deref().unwrap_or_default(),
                 };
-                let payload = state.events.payload(self.settings.name, &call);
-                payload.unwrap_or_default()
+                state
+                    .events
+                    .payload(self.settings.name, &call)
+                    .unwrap_or_default()
             }
         }
     }
@@ -231,6 +237,7 @@ impl App for Remote {
             router: &*self.router,
             call: call.with_state(stateless),
         };
+
         context.run(event);
         *call.state = context.state;
     }

@@ -35,11 +35,12 @@ impl TryFrom<String> for Name {
     type Error = String;
 
     fn try_from(name: String) -> Result<Self, String> {
-        match (1..=NAME_MAX).contains(&name.len()) && !name.contains(char::is_control) {
-            true => Ok(Self(name)),
-            false => Err(format!(
+        if (1..=NAME_MAX).contains(&name.len()) && !name.contains(char::is_control) {
+            Ok(Self(name))
+        } else {
+            Err(format!(
                 "expected a name of 1 to {NAME_MAX} bytes, without control characters"
-            )),
+            ))
         }
     }
 }
@@ -52,9 +53,10 @@ impl TryFrom<String> for Language {
     type Error = &'static str;
 
     fn try_from(tag: String) -> Result<Self, Self::Error> {
-        match is_language(&tag) {
-            true => Ok(Self(tag)),
-            false => Err(r#"expected a language tag, such as "de" or "en-US""#),
+        if is_language(&tag) {
+            Ok(Self(tag))
+        } else {
+            Err(r#"expected a language tag, such as "de" or "en-US""#)
         }
     }
 }
@@ -67,9 +69,10 @@ impl TryFrom<f64> for Seconds {
     type Error = String;
 
     fn try_from(seconds: f64) -> Result<Self, String> {
-        match (0.0..=SECONDS_MAX).contains(&seconds) {
-            true => Ok(Self((seconds * 1_000.0).round() as Ms)),
-            false => Err(format!("expected 0 to {SECONDS_MAX} seconds")),
+        if (0.0..=SECONDS_MAX).contains(&seconds) {
+            Ok(Self((seconds * 1_000.0).round() as Ms))
+        } else {
+            Err(format!("expected 0 to {SECONDS_MAX} seconds"))
         }
     }
 }
@@ -79,15 +82,17 @@ impl TryFrom<f64> for Seconds {
 pub(super) struct StringList(pub(super) Vec<String>);
 
 impl<'de> Deserialize<'de> for StringList {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let texts = match Value::deserialize(from)? {
-            Value::String(one) => vec![one],
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let texts = match Value::deserialize(deserializer)? {
+            Value::String(text) => vec![text],
             list => serde_json::from_value(list).unwrap_or_default(),
         };
-        let fits = (1..=LIST_MAX).contains(&texts.len()) && !texts.contains(&String::new());
-        let reason = || format!("expected a string, or a list of 1 to {LIST_MAX} strings");
-        let list = fits.then_some(Self(texts));
-        list.ok_or_else(|| D::Error::custom(reason()))
+
+        if !(1..=LIST_MAX).contains(&texts.len()) || texts.contains(&String::new()) {
+            let reason = format!("expected a string, or a list of 1 to {LIST_MAX} strings");
+            return Err(D::Error::custom(reason));
+        }
+        Ok(Self(texts))
     }
 }
 
@@ -114,8 +119,10 @@ impl Stream {
             self.url.0.iter().all(is_url),
             "url: expected wss://HOST/PATH",
         )?;
+
         let is_listener = self.name.is_none() || self.listen.is_some();
         ensure(is_listener, "name requires listen")?;
+
         let is_reserved = self
             .parameters
             .keys()
@@ -124,6 +131,7 @@ impl Stream {
             !is_reserved,
             "parameters: names that begin with callring_ are reserved",
         )?;
+
         let json = serde_json::to_vec(&(&self.url.0, &self.parameters)).unwrap_or_default();
         ensure(
             json.len() <= BODY_MAX,
@@ -132,18 +140,26 @@ impl Stream {
     }
 }
 
-pub(super) fn key<'de, D: Deserializer<'de>>(from: D) -> Result<CallId, D::Error> {
-    let key = String::deserialize(from)?.parse();
+/// Deserialises a call key.
+pub(super) fn key<'de, D: Deserializer<'de>>(deserializer: D) -> Result<CallId, D::Error> {
+    let key = String::deserialize(deserializer)?.parse();
     let message = "call: expected a call key, as in the `call` field of an event";
     key.map_err(|_| D::Error::custom(message))
 }
 
-pub(super) fn optional_key<'de, D: Deserializer<'de>>(from: D) -> Result<Option<CallId>, D::Error> {
-    key(from).map(Some)
+pub(super) fn optional_key<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<CallId>, D::Error> {
+    key(deserializer).map(Some)
 }
 
+/// Fails with `message` unless `condition` holds.
 pub(super) fn ensure(condition: bool, message: &str) -> Result<(), String> {
-    condition.then_some(()).ok_or_else(|| message.to_owned())
+    if condition {
+        Ok(())
+    } else {
+        Err(message.to_owned())
+    }
 }
 
 /// Returns whether `text` is a valid URI that is safe between angle brackets.
@@ -157,13 +173,15 @@ pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
         let fits = !text.trim().is_empty() && text.len() <= SAY_TEXT_MAX;
         let message = format!("expected a text of 1 to {SAY_TEXT_MAX} bytes; split a longer one");
         ensure(fits, &message)?;
-        let is_plain = !text.contains(|one: char| one.is_control() && one != '\n');
+
+        let is_plain =
+            !text.contains(|character: char| character.is_control() && character != '\n');
         ensure(
             is_plain,
             "the text has a control character other than newline",
         )
     } else if let Some(digits) = prompt.strip_prefix(DTMF_PREFIX) {
-        let is_known = |one| one == DIGIT_PAUSE || DTMF_DIGITS.contains(one);
+        let is_known = |digit| digit == DIGIT_PAUSE || DTMF_DIGITS.contains(digit);
         let fits = (1..=DIGITS_MAX.into()).contains(&digits.len());
         let message = "expected 1 to 64 DTMF digits (0 to 9, *, #, A to D) or pauses (w)";
         ensure(fits && digits.chars().all(is_known), message)
@@ -172,9 +190,9 @@ pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
     }
 }
 
-/// Tells an argument that is null from one that is absent.
+/// Distinguishes an argument that is null from one that is absent.
 pub(super) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
+    deserializer: D,
 ) -> Result<Option<T>, D::Error> {
-    T::deserialize(from).map(Some)
+    T::deserialize(deserializer).map(Some)
 }

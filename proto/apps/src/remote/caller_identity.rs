@@ -6,9 +6,10 @@ use callring_base::sort::DynSort as _;
 use callring_sip::Uri;
 use serde::{Deserialize, Serialize};
 
+use super::events::truncate;
 use crate::b2bua::HeaderPolicy;
 use crate::b2bua::identity::{ANONYMOUS, IdentityFilter, Party, Trust, has_anonymous_from};
-use crate::common::{Fields, header_uri, is_among};
+use crate::common::{Fields, header_uri, is_among, uri_of};
 
 /// The header fields that are inherited, the most important first.
 const FIELDS: [&str; 7] = [
@@ -41,10 +42,17 @@ fn number_of(uri: &str) -> Option<String> {
         None => Uri::parse(uri).ok()?.user?,
     };
     let user = user.split(';').next()?;
+
     let digits: String = user.chars().filter(char::is_ascii_digit).collect();
     let start = digits.len().checked_sub(SIGNIFICANT_DIGITS);
     let number = start.map_or(user, |start| &digits[start..]);
-    Some(super::events::truncate(number).to_owned())
+    Some(truncate(number).to_owned())
+}
+
+fn has_header(dial: &Dial, name: &str) -> bool {
+    dial.headers
+        .iter()
+        .any(|(present, _)| is_among(present, &[name]))
 }
 
 impl CallerIdentity {
@@ -54,12 +62,15 @@ impl CallerIdentity {
             pass: FIELDS.map(str::to_owned).into(),
             ..HeaderPolicy::default()
         };
-        let rank = |name: &str| FIELDS.iter().position(|one| is_among(name, &[one]));
+        let rank = |name: &str| FIELDS.iter().position(|field| is_among(name, &[field]));
+
         let fields = [Trust::Stranger, Trust::User, Trust::Trusted].map(|trust| {
-            let (from, to) = (caller, Party::new(trust));
+            let from = caller;
+            let to = Party::new(trust);
             let mut fields = IdentityFilter { from, to }.initial_headers(&policy, invite, user);
             fields.retain(|(name, _)| rank(name).is_some());
             fields.dyn_sort_by_key(|(name, _)| rank(name));
+
             let mut bytes = 0;
             fields.retain(|(name, value)| {
                 bytes += name.len() + value.len();
@@ -67,15 +78,18 @@ impl CallerIdentity {
             });
             fields
         });
+
         let is_withheld = caller.hides_name() || has_anonymous_from(invite);
-        let names = ["From", "P-Asserted-Identity", "Remote-Party-ID"].into_iter();
-        let names = names.filter(|_| is_withheld);
-        let withheld = names.filter_map(|name| number_of(header_uri(invite, name)));
-        let withheld = withheld.filter(|one| !is_among(one, &["anonymous"]));
-        Self {
-            fields,
-            withheld: withheld.collect(),
+        let mut withheld = Vec::new();
+        if is_withheld {
+            withheld = ["From", "P-Asserted-Identity", "Remote-Party-ID"]
+                .into_iter()
+                .filter_map(|name| number_of(header_uri(invite, name)))
+                .filter(|number| !is_among(number, &["anonymous"]))
+                .collect();
         }
+
+        Self { fields, withheld }
     }
 
     /// Returns whether this URI has a number that the caller withholds.
@@ -86,22 +100,22 @@ impl CallerIdentity {
     /// Adds the caller's fields to an INVITE that presents the caller. Those of the application
     /// replace them, unless they reveal what the caller withholds.
     pub(super) fn complete(&self, dial: &mut Dial, filter: IdentityFilter, trust: Trust) {
-        let own = |name: &str| dial.headers.iter().any(|(one, _)| is_among(one, &[name]));
-        let inherited = self.fields[trust as usize].iter();
-        let inherited: Fields = inherited.filter(|(name, _)| !own(name)).cloned().collect();
+        let inherited: Fields = self.fields[trust as usize]
+            .iter()
+            .filter(|(name, _)| !has_header(dial, name))
+            .cloned()
+            .collect();
         dial.headers.extend(inherited);
+
         let is_private =
             |name: &str, value: &str| is_among(name, &FIELDS) && filter.is_private(name, value);
         dial.headers
             .retain(|(name, value)| !is_private(name, value));
-        if self.withholds(crate::common::uri_of(&dial.from)) {
+
+        if self.withholds(uri_of(&dial.from)) {
             if trust != Trust::Trusted {
                 ANONYMOUS.clone_into(&mut dial.from);
-            } else if !dial
-                .headers
-                .iter()
-                .any(|(name, _)| is_among(name, &["Privacy"]))
-            {
+            } else if !has_header(dial, "Privacy") {
                 dial.headers.push(("Privacy".to_owned(), "id".to_owned()));
             }
         }

@@ -91,22 +91,23 @@ impl Collect {
     }
 
     fn check(&self) -> Result<(), String> {
-        let fits = self.max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
-        ensure(fits, "max: expected 1 to 64")?;
-        let fits = self
+        let is_max_valid = self.max.is_none_or(|max| (1..=DIGITS_MAX).contains(&max));
+        ensure(is_max_valid, "max: expected 1 to 64")?;
+
+        let is_pause_valid = self
             .pause_s
             .is_none_or(|pause| PAUSE_RANGE.contains(&pause.0));
-        ensure(fits, "pause_s: expected 0.2 to 60")?;
+        ensure(is_pause_valid, "pause_s: expected 0.2 to 60")?;
         ensure(self.hints().len() <= HINTS_MAX, "hints: more than 2 KiB")?;
 
-        let of_speech = [
+        let speech_arguments = [
             ("digits", self.digits.is_some()),
             ("language", self.language.is_some()),
             ("hints", self.hints.is_some()),
             ("pause_s", self.pause_s.is_some()),
             ("barge_in", self.barge_in.is_some()),
         ];
-        match of_speech.iter().find(|(_, is_given)| *is_given) {
+        match speech_arguments.iter().find(|(_, is_given)| *is_given) {
             Some((name, _)) if !self.speech => Err(format!(r#"{name} requires "speech": true"#)),
             _ => Ok(()),
         }
@@ -147,10 +148,14 @@ impl Record {
     }
 
     fn check(&self) -> Result<(), String> {
-        let fits = (self.silence_s).is_none_or(|limit| SILENCE_RANGE.contains(&limit.0));
-        ensure(fits, "silence_s: expected 1 to 60")?;
+        let is_silence_valid = self
+            .silence_s
+            .is_none_or(|limit| SILENCE_RANGE.contains(&limit.0));
+        ensure(is_silence_valid, "silence_s: expected 1 to 60")?;
+
         let message = r#"language requires "transcribe": true"#;
         ensure(self.transcribe || self.language.is_none(), message)?;
+
         match self.channels {
             None | Some(1) => Ok(()),
             Some(2) => ensure(self.is_of_leg(), r#"channels: 2 requires "scope": "leg""#),
@@ -219,7 +224,8 @@ pub(super) enum Verb {
     Stream(Stream),
     Conference(Box<ConferenceCommand>),
     Stop {
-        what: Option<Activity>,
+        #[serde(rename = "what")]
+        activity: Option<Activity>,
         /// Selects one recording or one listener.
         name: Option<Name>,
     },
@@ -248,10 +254,13 @@ impl Dial {
         let Some(from) = self.from.take_if(|from| from.ends_with('>')) else {
             return Ok(());
         };
-        let address = NameAddr::parse(&from).ok();
-        let address = address.filter(|one| from.ends_with(&format!("<{}>", one.uri.as_str())));
-        let address = address.filter(|_| !from.contains(char::is_control));
-        self.from = Some(address.ok_or(EXPECTED_FROM)?.uri.as_str().to_owned());
+
+        let address = NameAddr::parse(&from).map_err(|_| EXPECTED_FROM)?;
+        let uri = address.uri.as_str();
+        let is_plain = from.ends_with(&format!("<{uri}>")) && !from.contains(char::is_control);
+        ensure(is_plain, EXPECTED_FROM)?;
+        self.from = Some(uri.to_owned());
+
         if let Some(name) = display_name(&from) {
             let is_single = self.from_name.replace(name).is_none();
             ensure(is_single, "from_name: from has a display name already")?;
@@ -264,7 +273,7 @@ impl Dial {
             !to.is_empty()
                 && to
                     .chars()
-                    .all(|one| one.is_ascii_alphanumeric() || "+*#".contains(one))
+                    .all(|character| character.is_ascii_alphanumeric() || "+*#".contains(character))
         };
         let is_target = |to: &String| match to.strip_prefix(ROUTE_PREFIX) {
             Some(number) => is_number(number),
@@ -272,18 +281,24 @@ impl Dial {
         };
         let message = "to: expected sip:USER@HOST or registered:USER@DOMAIN or route:NUMBER";
         ensure(self.to.0.iter().all(is_target), message)?;
+
         let has_user = self.to.0.iter().any(|to| Callee::of(to).is_some());
         let message = "on_lost: redial is for servers, not for registered users";
         ensure(!has_user || self.on_lost != Some(OnLost::Redial), message)?;
+
         ensure(self.from.as_deref().is_none_or(is_uri), EXPECTED_FROM)?;
+
         let name = self.from_name.as_deref().unwrap_or_default();
         let is_name = name.len() <= DISPLAY_NAME_MAX && !name.contains(char::is_control);
         let message = "from_name: expected at most 256 bytes without control characters";
         ensure(is_name, message)?;
-        let is_joined = self.join.is_some() || self.keep.0.is_empty();
-        ensure(is_joined, "keep requires join")?;
-        let is_joined = self.join.is_some() || self.cut_prompt.is_none();
-        ensure(is_joined, "cut_prompt requires join")
+
+        let is_joined = self.join.is_some();
+        ensure(is_joined || self.keep.0.is_empty(), "keep requires join")?;
+        ensure(
+            is_joined || self.cut_prompt.is_none(),
+            "cut_prompt requires join",
+        )
     }
 
     /// Checks that a leg or a room gets the early media. `later` are the commands that follow.
@@ -332,7 +347,7 @@ impl Verb {
             Self::Say(texts) => texts
                 .0
                 .iter()
-                .map(|one| [SAY_PREFIX, one].concat())
+                .map(|text| [SAY_PREFIX, text].concat())
                 .collect(),
             Self::Dtmf(digits) => vec![[DTMF_PREFIX, digits].concat()],
             Self::Dial(dial) => return dial.normalize().map(|()| self),
@@ -342,32 +357,38 @@ impl Verb {
     }
 
     /// Applies the `voice` and `language` beside the verb to its spoken prompts.
-    fn spoken_with(mut self, manner: [(&str, Option<Value>); 2]) -> Result<Self, String> {
-        let [voice, language] = manner.map(|(key, value)| {
-            let name = serde_json::from_value::<Option<Name>>(value.unwrap_or_default());
-            let name = name.map_err(|error| format!("{key}: {error}"))?;
-            Ok::<_, String>(name.map(|name| name.0).unwrap_or_default())
-        });
-        let (voice, language) = (voice?, language?);
-        if let Self::Play(prompts) = &mut self
-            && !(voice.is_empty() && language.is_empty())
-        {
-            let spoken = prompts.0.iter_mut();
-            for prompt in spoken.filter(|one| one.starts_with(SAY_PREFIX)) {
-                Speech::append(prompt, &voice, &language);
+    fn apply_voice(&mut self, arguments: VoiceArguments) -> Result<(), String> {
+        let voice = parse_optional_name("voice", arguments.voice)?;
+        let language = parse_optional_name("language", arguments.language)?;
+        if voice.is_empty() && language.is_empty() {
+            return Ok(());
+        }
+
+        if let Self::Play(prompts) = self {
+            for prompt in &mut prompts.0 {
+                if prompt.starts_with(SAY_PREFIX) {
+                    Speech::append(prompt, &voice, &language);
+                }
             }
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Checks the constraints that the types do not express.
     fn check(&self) -> Result<(), String> {
-        let keys = |end: &Option<String>| {
-            let mut keys = end.iter().flat_map(|end| end.chars());
-            let known = keys.all(|key| DTMF_DIGITS.contains(key));
-            ensure(known, "end: expected DTMF digits (0 to 9, *, #, A to D)")
+        let check_end = |end: &Option<String>| {
+            let are_digits = end
+                .as_deref()
+                .unwrap_or_default()
+                .chars()
+                .all(|digit| DTMF_DIGITS.contains(digit));
+            ensure(
+                are_digits,
+                "end: expected DTMF digits (0 to 9, *, #, A to D)",
+            )
         };
-        let small = |bytes| ensure(bytes <= BODY_MAX, "body: more than 4 KiB");
+        let check_size = |bytes| ensure(bytes <= BODY_MAX, "body: more than 4 KiB");
+
         match self {
             Self::Reject { status, .. } => {
                 let is_failure = status.is_none_or(|status| (400..700).contains(&status));
@@ -376,31 +397,35 @@ impl Verb {
             Self::Dial(dial) => dial.check(),
             Self::Stream(stream) => stream.check(),
             Self::Conference(conference) => conference.check(),
-            Self::Collect(collect) => collect.check().and(keys(&collect.end)),
-            Self::Play(prompts) => prompts.0.iter().try_for_each(|one| check_prompt(one)),
-            Self::Record(record) => record.check().and(keys(&record.end)),
-            Self::Stop { what, name } => {
-                let has_names = matches!(what, Some(Activity::Record | Activity::Stream));
+            Self::Collect(collect) => collect.check().and(check_end(&collect.end)),
+            Self::Play(prompts) => prompts.0.iter().try_for_each(|prompt| check_prompt(prompt)),
+            Self::Record(record) => record.check().and(check_end(&record.end)),
+            Self::Stop { activity, name } => {
+                let has_names = matches!(activity, Some(Activity::Record | Activity::Stream));
                 let message = r#"name requires "what": "record" or "stream""#;
                 ensure(name.is_none() || has_names, message)
             }
             Self::Shared(shared) => shared.check(),
             Self::Request(request) => {
                 let method = request.method.as_deref();
-                let known = matches!(method, None | Some("INFO" | "MESSAGE" | "OPTIONS"));
-                ensure(known, "method: expected INFO, MESSAGE or OPTIONS")?;
+                let is_known = matches!(method, None | Some("INFO" | "MESSAGE" | "OPTIONS"));
+                ensure(is_known, "method: expected INFO, MESSAGE or OPTIONS")?;
+
                 let is_type = |kind: &str| kind.contains('/') && !kind.contains(char::is_control);
                 let is_valid = request.kind.as_deref().is_none_or(is_type);
                 ensure(is_valid, "type: expected a media type such as text/plain")?;
-                small(request.body.as_ref().map_or(0, String::len))
+
+                check_size(request.body.as_ref().map_or(0, String::len))
             }
             Self::Transfer { to, headers } => {
-                let mut names = headers.0.iter().map(|(name, _)| name);
-                let has_target = names.any(|name| is_among(name, &["Refer-To", "r"]));
+                let has_target = headers
+                    .0
+                    .iter()
+                    .any(|(name, _)| is_among(name, &["Refer-To", "r"]));
                 ensure(!has_target, "headers: Refer-To is set from `to`")?;
                 ensure(is_uri(to), "to: expected sip:USER@HOST")
             }
-            Self::Tell { body, .. } => small(body.to_string().len()),
+            Self::Tell { body, .. } => check_size(body.to_string().len()),
             Self::Join(Join { legs, keep }) => {
                 ensure(legs[0] != legs[1], "expected two different legs")?;
                 check_keep(keep, [&legs[0].0, &legs[1].0])
@@ -408,6 +433,20 @@ impl Verb {
             _ => Ok(()),
         }
     }
+}
+
+/// The unparsed `voice` and `language` beside a `say` or `play`.
+#[derive(Default)]
+struct VoiceArguments {
+    voice: Option<Value>,
+    language: Option<Value>,
+}
+
+/// Parses the name in the argument `key`. The result is empty if that is absent or null.
+fn parse_optional_name(key: &str, value: Option<Value>) -> Result<String, String> {
+    let name: Option<Name> = serde_json::from_value(value.unwrap_or_default())
+        .map_err(|error| format!("{key}: {error}"))?;
+    Ok(name.map(|name| name.0).unwrap_or_default())
 }
 
 /// One entry of the `do` list.
@@ -421,7 +460,8 @@ pub(super) struct Command {
 /// Parses a verb and its arguments. An error names the argument.
 fn parse_verb(command: Value) -> Result<Verb, String> {
     serde_path_to_error::deserialize(command).map_err(|error| {
-        let (path, reason) = (error.path().to_string(), error.inner().to_string());
+        let path = error.path().to_string();
+        let reason = error.inner().to_string();
         match path.split_once('.') {
             Some((_, field))
                 if !reason.starts_with(field) && !reason.starts_with("unknown field") =>
@@ -435,25 +475,35 @@ fn parse_verb(command: Value) -> Result<Verb, String> {
 
 impl Command {
     fn parse(command: Value) -> Result<Self, String> {
-        let shape = || r#"expected one command, like {"hangup": {}}"#.to_owned();
+        const EXPECTED_COMMAND: &str = r#"expected one command, like {"hangup": {}}"#;
+
         let Value::Object(mut command) = command else {
-            return Err(shape());
+            return Err(EXPECTED_COMMAND.to_owned());
         };
+
+        // Remove the fields that may stand beside the verb, so that only the verb remains.
         let mut leg = command.remove("leg");
-        let has_join = command.contains_key("join");
-        let keep = has_join.then(|| command.remove("keep")).flatten();
-        let speaks = command.contains_key("say") || command.contains_key("play");
-        let manner =
-            ["voice", "language"].map(|key| (key, speaks.then(|| command.remove(key)).flatten()));
-        let alone = command.len() == 1;
-        let first = command.iter_mut().next();
-        let (verb, arguments) = first.filter(|_| alone).ok_or_else(shape)?;
+        let keep = if command.contains_key("join") {
+            command.remove("keep")
+        } else {
+            None
+        };
+        let mut voice = VoiceArguments::default();
+        if command.contains_key("say") || command.contains_key("play") {
+            voice.voice = command.remove("voice");
+            voice.language = command.remove("language");
+        }
+        ensure(command.len() == 1, EXPECTED_COMMAND)?;
+
+        let (verb, arguments) = command.iter_mut().next().ok_or(EXPECTED_COMMAND)?;
         let name = verb.clone();
+
         if matches!(&*name, "dial" | "timer" | "tell" | "shared" | "join") {
             ensure(leg.is_none(), &format!("{name} takes no leg"))?;
         } else if let Value::Object(arguments) = arguments {
             leg = arguments.remove("leg").or(leg);
         }
+
         let describe = |reason: String| {
             let reason = reason.replace("struct variant", "an object: {}");
             let reason = reason.replace("unknown variant", "unknown name");
@@ -461,14 +511,19 @@ impl Command {
         };
         let leg = serde_json::from_value(leg.unwrap_or_default())
             .map_err(|error| describe(error.to_string()))?;
+
         let mut verb: Verb = parse_verb(command.into()).map_err(describe)?;
+
         if let (Verb::Join(join), Some(keep)) = (&mut verb, keep) {
-            let keep = serde_json::from_value(keep);
-            join.keep = keep.map_err(|error| format!("join: keep: {error}"))?;
+            join.keep =
+                serde_json::from_value(keep).map_err(|error| format!("join: keep: {error}"))?;
         }
-        let verb = verb.normalize().and_then(|one| one.check().map(|()| one));
-        let verb = verb.and_then(|one| one.spoken_with(manner));
-        let verb = verb.map_err(|reason| format!("{name}: {reason}"))?;
+
+        let with_verb_name = |reason: String| format!("{name}: {reason}");
+        let mut verb = verb.normalize().map_err(with_verb_name)?;
+        verb.check().map_err(with_verb_name)?;
+        verb.apply_voice(voice).map_err(with_verb_name)?;
+
         Ok(Self { verb, leg })
     }
 }
@@ -478,14 +533,19 @@ pub(super) fn parse_commands(json: &str) -> Result<Vec<Command>, String> {
     ensure(json.len() <= BYTES_MAX, "do: more than 16 KiB")?;
     let list: Vec<Value> = serde_json::from_str(json).map_err(|_| "do: expected a list")?;
     ensure(list.len() <= COMMANDS_MAX, "do: more than 64 commands")?;
-    let read = |(at, one)| Command::parse(one).map_err(|reason| format!("do[{at}]: {reason}"));
-    let commands = list.into_iter().enumerate().map(read);
-    let commands: Vec<Command> = commands.collect::<Result<_, _>>()?;
 
-    for (at, command) in commands.iter().enumerate() {
+    let commands = list
+        .into_iter()
+        .enumerate()
+        .map(|(index, command)| {
+            Command::parse(command).map_err(|reason| format!("do[{index}]: {reason}"))
+        })
+        .collect::<Result<Vec<_>, _>>()?;
+
+    for (index, command) in commands.iter().enumerate() {
         if let Verb::Dial(dial) = &command.verb {
-            let checked = dial.check_early_media(&commands[at + 1..]);
-            checked.map_err(|reason| format!("do[{at}]: dial: {reason}"))?;
+            dial.check_early_media(&commands[index + 1..])
+                .map_err(|reason| format!("do[{index}]: dial: {reason}"))?;
         }
     }
     Ok(commands)
@@ -520,14 +580,17 @@ impl AppState {
         self.version = update.version.or(self.version.take());
     }
 
-    /// The TwiML interpreter limits its state itself.
+    /// Removes the state and the version from `fields`. The TwiML interpreter limits its state
+    /// itself.
     fn take(fields: &mut RawFields<'_>, is_twiml: bool) -> Result<Self, String> {
         let state = fields.remove("state").map(RawValue::get);
         let fits = state.is_none_or(|state| state.len() <= BYTES_MAX);
         ensure(fits || is_twiml, "state: more than 16 KiB")?;
+
         let version = fields.remove("version").map_or("null", RawValue::get);
         let version: Option<Name> =
             serde_json::from_str(version).map_err(|_| r#"version: expected a string, like "2""#)?;
+
         Ok(Self {
             state: state.map(str::to_owned),
             version: version.map(|name| name.0),
@@ -551,6 +614,14 @@ pub(super) struct TwimlOutput {
     pub(super) skipped_pause: Option<String>,
 }
 
+/// Why the response of an application is not accepted.
+#[derive(Debug)]
+pub(super) enum ResponseError {
+    NotAnObject,
+    /// It is a JSON object, but violates the protocol for this reason.
+    Invalid(String),
+}
+
 /// An application's response to an event.
 #[derive(Debug, Default)]
 pub(super) struct AppResponse {
@@ -560,27 +631,30 @@ pub(super) struct AppResponse {
 }
 
 impl AppResponse {
-    /// Parses a response. Returns `None` if it is not a JSON object, and an error if it is an
-    /// invalid one.
-    pub(super) fn parse(text: &str, is_twiml: bool) -> Option<Result<Self, String>> {
+    /// Parses a response. An empty one changes nothing.
+    pub(super) fn parse(text: &str, is_twiml: bool) -> Result<Self, ResponseError> {
         if text.trim().is_empty() {
-            return Some(Ok(Self::default()));
+            return Ok(Self::default());
         }
-        serde_json::from_str(text)
-            .ok()
-            .map(|fields| Self::of(fields, is_twiml))
+
+        let fields = serde_json::from_str(text).map_err(|_| ResponseError::NotAnObject)?;
+        Self::of(fields, is_twiml).map_err(ResponseError::Invalid)
     }
 
     fn of(mut fields: RawFields<'_>, is_twiml: bool) -> Result<Self, String> {
         let update = AppState::take(&mut fields, is_twiml)?;
-        let twiml = is_twiml.then(|| fields.remove("twiml")).flatten();
-        let twiml = twiml
-            .and_then(|json| serde_json::from_str(json.get()).ok())
-            .unwrap_or_default();
+
+        let twiml = if is_twiml && let Some(json) = fields.remove("twiml") {
+            serde_json::from_str(json.get()).unwrap_or_default()
+        } else {
+            TwimlOutput::default()
+        };
+
         let commands = match fields.remove("do").map(RawValue::get) {
             None | Some("null") => Vec::new(),
             Some(list) => parse_commands(list)?,
         };
+
         // A worker includes these to identify the event that it responds to.
         let is_other = |name: &&String| !matches!(name.as_str(), "call" | "id" | "n");
         match fields.keys().find(is_other) {
@@ -609,17 +683,23 @@ impl OriginateRequest {
         let mut fields: RawFields<'_> = serde_json::from_slice(json).map_err(describe)?;
         let update = AppState::take(&mut fields, false)?;
         fields.remove("app");
+
         let bytes: usize = fields.values().map(|value| value.get().len()).sum();
         let message = "the request is larger than 16 KiB, not counting state";
         ensure(bytes <= BYTES_MAX, message)?;
+
         let mut rest = Map::new();
         for (name, value) in fields {
             rest.insert(name, serde_json::from_str(value.get()).map_err(describe)?);
         }
+
         let mut dial: Dial = serde_json::from_value(rest.into()).map_err(describe)?;
         dial.normalize()?;
+
         ensure(dial.join.is_none(), "join: the call has no other leg")?;
         dial.check_early_media(&[])?;
-        dial.check().map(|()| Self { update, dial })
+        dial.check()?;
+
+        Ok(Self { update, dial })
     }
 }

@@ -5,14 +5,15 @@ use callring_app::TaskOutcome;
 
 use super::arguments::{self, StringList};
 use super::conference_command::{Coached, ConferenceCommand};
-use super::events::AppEvent;
+use super::events::{AppEvent, StoredEvent};
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::outbox::Outbox;
-use super::party::{Party, PartyStage};
+use super::party::Party;
 use super::party_stream::{Membership, RingingSeat, Slot, Stream};
 use super::recording_pause::change_room_recording;
 use super::setup::LegSetup;
+use super::stream_end::StreamEnd;
 use super::streams;
 use crate::media::commands::{RecordingDelivery, RecordingSource, StreamPhase};
 use crate::media::conference::{
@@ -25,51 +26,58 @@ fn id_text(id: u64) -> String {
 }
 
 /// Executes a `conference` command. For a party that is in that room, it only changes the options.
-pub(super) fn enter(setup: &mut LegSetup<'_>, at: usize, mut command: ConferenceCommand) {
+pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: ConferenceCommand) {
     let room = &*command.name.0;
-    let is_entry = setup.legs.parties[at].room().is_none_or(|own| own != room);
-    if is_entry && let Some(why) = undelivered_exit(&setup.legs, at, room) {
-        let leg = setup.legs.parties[at].name();
-        let reason = format!("the leg {leg:?} has left {room:?} since the event was sent: {why}");
+    let is_entry = setup.legs.parties[index]
+        .room()
+        .is_none_or(|own| own != room);
+    if is_entry && let Some(exit) = undelivered_exit(&setup.legs, index, room) {
+        let leg = setup.legs.parties[index].name();
+        let reason = format!("the leg {leg:?} has left {room:?} since the event was sent: {exit}");
         return setup.legs.warn(&reason, "a conference command is skipped");
     }
 
     let named = command.bot.as_ref().and_then(Option::as_ref);
-    let following = named.and_then(|bot| streams::take_bot(&mut setup.legs.parties[at], bot));
+    let following = named.and_then(|bot| streams::take_bot(&mut setup.legs.parties[index], bot));
     if is_entry {
-        start(setup, at, room, following.is_some());
+        start(setup, index, room, following.is_some());
     }
 
     let legs = &mut setup.legs;
     match command.bot.take() {
-        _ if following.is_some() => legs.parties[at].ext.room_bot = following,
-        Some(Some(bot)) => _ = add_bot(legs, at, bot),
-        Some(None) => _ = remove_bots(legs, at),
+        _ if following.is_some() => legs.parties[index].room_bot = following,
+        Some(Some(bot)) => add_bot(legs, index, bot),
+        Some(None) => remove_bots(legs, index),
         None => {}
     }
     if let Some(records) = command.record {
-        set_recorded(legs, at, records, is_entry);
+        set_recorded(legs, index, records, is_entry);
     }
-    set_options(legs, at, command);
+    set_options(legs, index, command);
 }
 
-/// Returns why the party has been taken out of this room, if the application has yet to learn of
-/// that. Its command is then meant as a change, and would enter with the default options.
-fn undelivered_exit(legs: &Legs<'_>, at: usize, room: &str) -> Option<&'static str> {
-    let party = Some(legs.parties[at].number);
-    let exits = legs.events.inbox.events("conference_left");
-    let mut exits = exits.filter(|event| event.party == party);
-    exits.find_map(|event| {
-        let event = Some(event.to_json()).filter(|event| event["room"] == room)?;
-        let causes = ["removed", "ended", "full", "failed"];
-        causes.into_iter().find(|why| event["why"] == *why)
-    })
+/// Returns why the party has been taken out of this room, if that event is still queued. The
+/// application's command is then meant as a change, and would enter with the default options.
+fn undelivered_exit(legs: &Legs<'_>, index: usize, room: &str) -> Option<&'static str> {
+    let party = Some(legs.parties[index].number);
+    legs.events
+        .inbox
+        .events("conference_left")
+        .filter(|event| event.party == party)
+        .map(StoredEvent::to_json)
+        .filter(|event| event["room"] == room)
+        .find_map(|event| {
+            ["removed", "ended", "full", "failed"]
+                .into_iter()
+                .find(|reason| event["why"] == *reason)
+        })
 }
 
 /// Replaces the party's main stream with one to this room, with the default options.
-fn start(setup: &mut LegSetup<'_>, at: usize, room: &str, has_following_bot: bool) {
-    let (legs, engine) = (&mut setup.legs, &mut *setup.engine);
-    let party = &legs.parties[at];
+fn start(setup: &mut LegSetup<'_>, index: usize, room: &str, has_following_bot: bool) {
+    let legs = &mut setup.legs;
+    let engine = &mut *setup.engine;
+    let party = &legs.parties[index];
     let participant = Participant {
         room: room.to_owned(),
         leg: party.name().to_owned(),
@@ -78,7 +86,7 @@ fn start(setup: &mut LegSetup<'_>, at: usize, room: &str, has_following_bot: boo
         max: PARTICIPANTS_MAX,
         ..Participant::default()
     };
-    let ringing = (party.stage == PartyStage::Dialing).then(|| RingingSeat {
+    let ringing = party.is_dialing().then(|| RingingSeat {
         id: engine.new_line(),
         state: RoomState::default(),
     });
@@ -95,55 +103,62 @@ fn start(setup: &mut LegSetup<'_>, at: usize, room: &str, has_following_bot: boo
         ringing,
         ..Membership::default()
     }));
-    streams::replace(legs, at, seat, false);
+
+    let connects_first = false;
+    streams::replace(legs, index, seat, connects_first);
 }
 
 /// Replaces the party's bot with one to which the room's host connects.
-fn add_bot(legs: &mut Legs<'_>, at: usize, command: arguments::Stream) -> Option<()> {
-    legs.end_bot(at, "stopped", None);
+fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
+    legs.end_bot(index, StreamEnd::Stopped);
+    let Some(member) = legs.parties[index].membership_mut() else {
+        return;
+    };
 
-    let member = legs.parties[at].membership_mut()?;
     let participant = &mut member.participant;
     let Stream {
         number, mut spec, ..
     } = Stream::new(legs.numbers.next(), command, &participant.leg);
     let room = participant.room.clone();
     spec.parameters.insert("callring_conference".into(), room);
+
     participant.bot = Some(RoomBot {
         number,
         spec,
         has_connected: false,
     });
     member.bot_began = legs.now;
-    Some(())
 }
 
 /// Removes the party's bot or, if it has none, all bots of its room. Those stay while the party's
 /// entry waits for its answer or its prompt.
-fn remove_bots(legs: &mut Legs<'_>, at: usize) -> Option<()> {
-    if legs.end_bot(at, "stopped", None).is_some() {
-        return Some(());
+fn remove_bots(legs: &mut Legs<'_>, index: usize) {
+    if legs.end_bot(index, StreamEnd::Stopped) {
+        return;
     }
 
-    let party = &legs.parties[at];
-    let is_delayed = party.stage == PartyStage::Dialing || party.is_prompted();
-    let waits = is_delayed && !party.has_entered_room();
-    for other in legs.parties.indexes().filter(|_| !waits) {
-        if legs.parties[other].room() == legs.parties[at].room() {
-            legs.end_bot(other, "stopped", None);
+    let party = &legs.parties[index];
+    let is_delayed = party.is_dialing() || party.is_prompted();
+    let entry_waits = is_delayed && !party.has_entered_room();
+    if !entry_waits {
+        for other in legs.parties.indexes() {
+            if legs.parties[other].room() == legs.parties[index].room() {
+                legs.end_bot(other, StreamEnd::Stopped);
+            }
         }
     }
-    let member = legs.parties[at].membership_mut()?;
-    member.request(legs.numbers.next(), RoomChange::RemoveBots);
-    Some(())
+
+    if let Some(member) = legs.parties[index].membership_mut() {
+        member.request(legs.numbers.next(), RoomChange::RemoveBots);
+    }
 }
 
 /// Applies the option `record`. The options of an entry neither stop nor resume a recording.
-fn set_recorded(legs: &mut Legs<'_>, at: usize, records: bool, is_entry: bool) -> Option<()> {
+fn set_recorded(legs: &mut Legs<'_>, index: usize, records: bool, is_entry: bool) {
     if records && !legs.settings.recordings {
         let reason = "recording requires `recordings` in [app.NAME]";
         legs.warn(reason, "cannot record the room");
-        return None;
+        return;
     }
 
     let changes: &[_] = match (records, is_entry) {
@@ -152,55 +167,58 @@ fn set_recorded(legs: &mut Legs<'_>, at: usize, records: bool, is_entry: bool) -
         (false, true) => &[],
         (false, false) => &[RecordingChange::Stop],
     };
-    let member = legs.parties[at].membership_mut()?;
+    let Some(member) = legs.parties[index].membership_mut() else {
+        return;
+    };
     // A host of release 0.1.1 reads only this flag.
     member.participant.state.is_recorded |= records;
 
     let room = member.participant.room.clone();
     for &change in changes {
-        if legs.parties[at].has_entered_room() {
+        if legs.parties[index].has_entered_room() {
             change_room_recording(legs, &room, change);
-        } else {
-            let member = legs.parties[at].membership_mut()?;
+        } else if let Some(member) = legs.parties[index].membership_mut() {
             member.request(legs.numbers.next(), RoomChange::Recording(change));
         }
     }
-    Some(())
 }
 
 /// Applies the options that concern only the party, and its prompts for the room.
-fn set_options(legs: &mut Legs<'_>, at: usize, command: ConferenceCommand) -> Option<()> {
-    let party = &mut legs.parties[at];
+fn set_options(legs: &mut Legs<'_>, index: usize, command: ConferenceCommand) {
+    let party = &mut legs.parties[index];
     party.is_held = command.hold.unwrap_or(party.is_held);
 
-    let member = party.membership_mut()?;
+    let Some(member) = party.membership_mut() else {
+        return;
+    };
     let participant = &mut member.participant;
     for (option, value) in [
         (&mut participant.is_muted, command.muted),
         (&mut participant.has_tone, command.tone),
         (&mut participant.starts, command.start_on_entry),
         (&mut participant.passes_digits, command.pass_digits),
-        (&mut member.ends, command.end_on_exit),
+        (&mut member.ends_on_exit, command.end_on_exit),
     ] {
         *option = value.unwrap_or(*option);
     }
     participant.max = command.max.unwrap_or(participant.max);
+
     if let Some(coach) = command.coach {
-        let own = legs.call.id();
-        participant.coaches = coach.map(|Coached { call, leg }| (call.unwrap_or(own), leg.0));
+        let own_call = legs.call.id();
+        participant.coaches = coach.map(|Coached { call, leg }| (call.unwrap_or(own_call), leg.0));
     }
     if let Some(prompts) = command.play {
         participant.prompt = Some((legs.numbers.next(), prompts.0));
     }
 
-    (member.music, member.has_changed) = (command.music.or(member.music.take()), true);
-    Some(())
+    member.music = command.music.or(member.music.take());
+    member.has_changed = true;
 }
 
 /// Returns what the room's host is sent for the party's stream in this slot, if that is a seat.
 pub(super) fn participant(party: &Party, slot: Slot) -> Option<Participant> {
     let member = party.stream(slot)?.room.as_ref()?;
-    let own = member.participant.clone();
+    let participant = member.participant.clone();
     Some(match slot {
         Slot::Ringing => Participant {
             ringing: Some(party.ringing()),
@@ -208,62 +226,78 @@ pub(super) fn participant(party: &Party, slot: Slot) -> Option<Participant> {
             prompt: None,
             bot: None,
             changes: Vec::new(),
-            ..own
+            ..participant
         },
         _ => Participant {
-            following_bot: party.ext.room_bot.as_ref().map(|bot| bot.number),
+            following_bot: party.room_bot.as_ref().map(|bot| bot.number),
             ringing_id: member.ringing.map_or(0, |seat| seat.state.id),
-            ..own
+            ..participant
         },
     })
 }
 
-/// Applies a signal from the API. Returns `None` if it names no participant.
-pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> Option<()> {
+/// Applies a signal from the API. Returns false unless it names exactly one participant.
+pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> bool {
     let (app, room) = &signal.media_room;
-    let matches = |at: &usize| {
-        let party = &legs.parties[*at];
+    if app != legs.settings.name {
+        return false;
+    }
+
+    let matches = |index: &usize| {
+        let party = &legs.parties[*index];
         party.room() == Some(room) && signal.leg.as_ref().is_none_or(|leg| leg == party.name())
     };
     let found = Vec::from_iter(legs.parties.indexes().filter(matches));
-    let (&[at], true) = (&found[..], app == legs.settings.name) else {
-        return None;
+    let [index] = found[..] else {
+        return false;
     };
-    let party = &mut legs.parties[at];
-    party.membership_mut()?.has_changed = true;
+    let party = &mut legs.parties[index];
+    let Some(member) = party.membership_mut() else {
+        return false;
+    };
+
+    member.has_changed = true;
     match signal.action {
-        action @ (ParticipantAction::Mute | ParticipantAction::Unmute) => {
-            party.membership_mut()?.participant.is_muted = action == ParticipantAction::Mute;
-        }
+        ParticipantAction::Mute => member.participant.is_muted = true,
+        ParticipantAction::Unmute => member.participant.is_muted = false,
         ParticipantAction::Hold => party.is_held = true,
         ParticipantAction::Unhold => party.is_held = false,
-        ParticipantAction::Remove => legs.end_stream(at, "removed", None),
+        ParticipantAction::Remove => legs.end_stream(index, StreamEnd::Removed),
     }
-    Some(())
+    true
 }
 
 /// Applies what the host has reported, and queues the events and the upload for what is new.
 pub(super) fn on_report(
     legs: &mut Legs<'_>,
     uploads: &mut Outbox,
-    at: usize,
+    index: usize,
     slot: Slot,
     report: RoomReport,
-) -> Option<()> {
-    let member = legs.parties[at].membership_mut()?;
+) {
+    let Some(member) = legs.parties[index].membership_mut() else {
+        return;
+    };
     if slot == Slot::Ringing {
-        member.ringing.as_mut()?.state.merge(report.state);
-        return Some(());
+        if let Some(seat) = &mut member.ringing {
+            seat.state.merge(report.state);
+        }
+        return;
     }
 
     let participant = &mut member.participant;
     let previous = participant.clone();
     let before = previous.state;
     participant.state.merge(report.state);
-    (participant.prompt).take_if(|(number, _)| report.prompt == Some(*number));
-    (participant.changes).retain(|(number, _)| Some(*number) > report.change);
+    participant
+        .prompt
+        .take_if(|(number, _)| report.prompt == Some(*number));
+    participant
+        .changes
+        .retain(|(number, _)| Some(*number) > report.change);
 
-    let (room, state) = (&*previous.room, participant.state);
+    let room = &*previous.room;
+    let state = participant.state;
     upload_stopped(legs, uploads, &previous, &report);
 
     let conference_id = &id_text(state.id);
@@ -273,16 +307,17 @@ pub(super) fn on_report(
             conference_id,
             participants: report.participants,
         };
-        legs.report(at, &event);
+        legs.report(index, &event);
     }
     if state.has_started && !before.has_started {
         let event = AppEvent::ConferenceStarted {
             room,
             conference_id,
         };
-        legs.report(at, &event);
+        legs.report(index, &event);
     }
-    on_bot_report(legs, at, report)
+
+    on_bot_report(legs, index, report);
 }
 
 /// Queues the upload of the recordings that have been stopped since the participant's last report,
@@ -302,21 +337,33 @@ pub(super) fn upload_stopped(
 }
 
 /// Applies what the host has reported of the party's bot.
-fn on_bot_report(legs: &mut Legs<'_>, at: usize, report: RoomReport) -> Option<()> {
-    let party = &mut legs.parties[at];
-    let following = party.ext.room_bot.as_ref().map(|bot| bot.number);
-    let hosted = party.membership_mut()?.participant.bot.as_mut();
-    let number = following.or(hosted.as_ref().map(|bot| bot.number))?;
+fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
+    let party = &mut legs.parties[index];
+    let following = party.room_bot.as_ref().map(|bot| bot.number);
+    let Some(member) = party.membership_mut() else {
+        return;
+    };
+    let hosted = member.participant.bot.as_mut();
+    let Some(number) = following.or(hosted.as_ref().map(|bot| bot.number)) else {
+        return;
+    };
+
     if report.removed_bot == Some(number) {
-        return legs.end_bot(at, "stopped", None);
+        legs.end_bot(index, StreamEnd::Stopped);
+        return;
     }
 
-    let (_, phase) = report.bot.filter(|(reported, _)| *reported == number)?;
-    hosted?.has_connected |= phase == StreamPhase::Connected;
-    match phase {
-        StreamPhase::Closed => legs.end_bot(at, "closed", None),
-        StreamPhase::Failed(reason) => legs.end_bot(at, "failed", Some(&reason)),
-        _ => None,
+    if let Some(bot) = hosted
+        && let Some((reported, phase)) = report.bot
+        && reported == number
+    {
+        bot.has_connected |= phase == StreamPhase::Connected;
+        let end = match &phase {
+            StreamPhase::Closed => StreamEnd::Closed,
+            StreamPhase::Failed(reason) => StreamEnd::Failed(reason),
+            _ => return,
+        };
+        legs.end_bot(index, end);
     }
 }
 
@@ -330,6 +377,7 @@ fn queue_upload(
     finished: Option<u32>,
 ) {
     legs.cdr.add_recording(room);
+
     let delivery = RecordingDelivery {
         app: legs.settings.name.to_owned(),
         name: room.to_owned(),
@@ -346,24 +394,25 @@ fn queue_upload(
 
 /// Handles the outcome of the first exit. The last participant's call reports the room's end, and
 /// uploads its recording.
-pub(super) fn on_exit(
-    legs: &mut Legs<'_>,
-    uploads: &mut Outbox,
-    outcome: &TaskOutcome,
-) -> Option<()> {
+pub(super) fn on_exit(legs: &mut Legs<'_>, uploads: &mut Outbox, outcome: &TaskOutcome) {
     let exit = postcard::from_bytes::<Exit>(&legs.exits.first());
     legs.exits.on_outcome(outcome, legs.now);
-    let ids: Vec<u64> = postcard::from_bytes(outcome.as_ref().ok()?).ok()?;
-    let (exit, id) = (exit.ok()?, ids.iter().min()?);
+    let (Ok(exit), Ok(result)) = (exit, outcome) else {
+        return;
+    };
+
+    // The result has the IDs of the conference, if this exit has ended it.
+    let ids: Vec<u64> = postcard::from_bytes(result).unwrap_or_default();
+    let Some(id) = ids.iter().min() else {
+        return;
+    };
     let event = AppEvent::ConferenceEnded {
         room: &exit.room,
         conference_id: &id_text(*id),
     };
-    legs.events
-        .inbox
-        .push(InboxEntry::Event(event.to_stored(None)));
+    legs.events.inbox.push(InboxEntry::Event(event.to_stored()));
+
     if exit.state.is_recorded {
         queue_upload(legs, uploads, &exit.room, &ids, None);
     }
-    Some(())
 }

@@ -41,20 +41,26 @@ impl ConferenceCommand {
     pub(super) fn check(&self) -> Result<(), String> {
         let is_path = matches!(&*self.name.0, "." | "..");
         ensure(!is_path, "name: expected a name other than . and ..")?;
-        let fits = self
+
+        let is_max_valid = self
             .max
             .is_none_or(|max| (2..=PARTICIPANTS_MAX).contains(&max));
-        ensure(fits, &format!("max: expected 2 to {PARTICIPANTS_MAX}"))?;
+        ensure(
+            is_max_valid,
+            &format!("max: expected 2 to {PARTICIPANTS_MAX}"),
+        )?;
+
         let prompts = self
             .play
             .iter()
             .flat_map(|list| &list.0)
-            .map(|one| ("play", one));
-        for (field, prompt) in prompts.chain(self.music.iter().map(|one| ("music", one))) {
+            .map(|prompt| ("play", prompt));
+        for (field, prompt) in prompts.chain(self.music.iter().map(|music| ("music", music))) {
             ensure(!prompt.starts_with(DTMF_PREFIX), "a room cannot play DTMF")
                 .and_then(|()| check_prompt(prompt))
                 .map_err(|reason| format!("{field}: {reason}"))?;
         }
+
         self.bot.iter().flatten().try_for_each(|bot| {
             let is_plain =
                 bot.listen.is_none() && bot.connect_first.is_none() && bot.name.is_none();

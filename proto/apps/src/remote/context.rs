@@ -15,8 +15,8 @@ use callring_sip::leg::ALLOW;
 use serde_json::Value;
 
 use super::arguments::BODY_MAX;
-use super::commands::{AppResponse, OriginateRequest, Verb};
-use super::delivery::{InFlightEvent, start_delivery};
+use super::commands::{AppResponse, OriginateRequest, ResponseError, Verb};
+use super::delivery::{InFlightEvent, InvalidResponseAction, start_delivery};
 use super::dialing::Dialing;
 use super::events::{AppEvent, StoredEvent};
 use super::inbox::InboxEntry;
@@ -26,7 +26,7 @@ use super::open_streams::OpenStreams;
 use super::party::{Outline, Party};
 use super::settings::Settings;
 use super::setup::LegSetup;
-use super::state::State;
+use super::state::{OwnerChange, State};
 use super::task_payloads::{
     CALLBACK_TASK, CONNECT_TASK, DeliveryOutcome, EVENT_TASK, EXIT_TASK, LOAD_TASK, MEDIA_TASK,
     RECORDING_TASK, REFRESH_EVENT, REFRESH_TASK, RemoteSignal, SEND_CALLBACK, SEND_SIGNAL,
@@ -72,7 +72,14 @@ pub(super) struct EventContext<'a> {
     pub(super) now: Ms,
 }
 
+/// The event that is being sent, and the state of the legs that it reports.
+struct DeliveryView {
+    event_number: u32,
+    legs: Outline,
+}
+
 impl EventContext<'_> {
+    /// Lends out the state in disjoint parts.
     fn parts(&mut self) -> (LegSetup<'_>, Uploads<'_>, &mut OpenStreams) {
         let state = &mut self.state;
         let legs = Legs {
@@ -94,16 +101,19 @@ impl EventContext<'_> {
             origin: &mut state.origin,
             engine: &mut state.engine,
         };
+
         let uploads = Uploads {
             outbox: &mut state.uploads,
             transcriptions: &mut state.transcriptions,
             open: &mut state.open_recordings,
         };
+
         (setup, uploads, &mut state.streams)
     }
 
     pub(super) fn setup(&mut self) -> LegSetup<'_> {
-        self.parts().0
+        let (setup, ..) = self.parts();
+        setup
     }
 
     pub(super) fn legs(&mut self) -> Legs<'_> {
@@ -129,19 +139,25 @@ impl EventContext<'_> {
         }
     }
 
-    /// Returns the number of the event that is being sent, and the state of the legs.
-    fn legs_in_delivery(&self) -> Option<(u32, Outline)> {
-        let state = &self.state;
-        let is_delivering = state.events.is_delivering();
-        is_delivering.then(|| (state.cdr.events, state.parties.outline()))
+    /// Returns what the application is being sent, if an event is being delivered.
+    fn delivery_view(&self) -> Option<DeliveryView> {
+        self.state.events.is_delivering().then(|| DeliveryView {
+            event_number: self.state.cdr.events,
+            legs: self.state.parties.outline(),
+        })
     }
 
+    /// Handles the event, and takes the steps that follow from it.
     pub(super) fn run(&mut self, event: Event) {
-        let before = self.legs_in_delivery();
+        let before = self.delivery_view();
         self.handle_event(event);
         self.reconcile();
-        if let Some((n, legs)) = before
-            && (self.legs_in_delivery()).is_some_and(|after| after.0 == n && after.1 != legs)
+
+        // If the same event is still being sent, its next attempt must have the current legs.
+        if let Some(before) = before
+            && let Some(after) = self.delivery_view()
+            && after.event_number == before.event_number
+            && after.legs != before.legs
         {
             let task = Task::new(REFRESH_EVENT, self.settings.name);
             self.call.run_task(REFRESH_TASK, task);
@@ -150,6 +166,7 @@ impl EventContext<'_> {
 
     fn handle_event(&mut self, event: Event) {
         self.warn_if_unencrypted(&event);
+
         let party = self.state.parties.on_leg(self.call.leg());
         match event {
             Event::Request {
@@ -161,17 +178,17 @@ impl EventContext<'_> {
                     replacement::on_invite(&mut self.setup(), id, &message);
                 }
                 _ if initial => self.setup().on_incoming(id, &message),
-                Some(at) => self.on_request(at, id, &message),
+                Some(index) => self.on_request(index, id, &message),
                 None => self.call.respond(id, Reply::new(200)), // From a fork that still rings.
             },
             Event::Ack { message } => {
-                if let Some(at) = party {
-                    self.legs().on_ack(at, &message);
+                if let Some(index) = party {
+                    self.legs().on_ack(index, &message);
                 }
             }
             Event::Redescribed { message } => {
-                if let Some(at) = party {
-                    self.legs().on_sdp_answer(at, message.sdp());
+                if let Some(index) = party {
+                    self.legs().on_sdp_answer(index, message.sdp());
                 }
             }
             Event::Progress { mark: 0, message } => self.setup().on_progress(&message),
@@ -183,19 +200,24 @@ impl EventContext<'_> {
                 _ if mark == 0 && method == Method::Invite => {
                     self.setup().on_dialled(message.as_ref());
                 }
-                Some(at) => self.legs().on_response(at, mark, message.as_ref()),
+                Some(index) => self.legs().on_response(index, mark, message.as_ref()),
                 None => {}
             },
             Event::Ended { cause, .. } => match party {
-                Some(at) if cause == EndCause::Lost && redial::start(&mut self.legs(), at) => {}
-                Some(at) => self.legs().on_ended(at, cause),
+                Some(index) => {
+                    let is_redialled =
+                        cause == EndCause::Lost && redial::start(&mut self.legs(), index);
+                    if !is_redialled {
+                        self.legs().on_ended(index, cause);
+                    }
+                }
                 None => self.setup().on_fork_ended(cause),
             },
             Event::Phones {
                 user,
                 phones,
                 is_user,
-            } => self.setup().on_bindings((&user, is_user), &phones),
+            } => self.setup().on_bindings(&user, is_user, &phones),
             Event::Task { id, outcome } => self.on_task(id, outcome),
             Event::Shared { outcome, .. } => {
                 if let Some(event) = self.state.shared.finish(outcome) {
@@ -256,10 +278,13 @@ impl EventContext<'_> {
         let Err(reason) = outcome else {
             return;
         };
+
         log_push_failure(self.call.id(), &reason);
+
         for party in self.state.parties.iter_mut() {
-            let number = id.checked_sub(push_task(party.number));
-            if let Some((dialing, number)) = party.dialing.as_mut().zip(number) {
+            if let Some(dialing) = &mut party.dialing
+                && let Some(number) = id.checked_sub(push_task(party.number))
+            {
                 dialing.on_push_failed(number);
             }
         }
@@ -272,49 +297,56 @@ impl EventContext<'_> {
         if let Some(in_flight) = &mut self.state.events.in_flight {
             in_flight.on_adopted();
         }
+
         self.state.parties.on_legs_sent();
         self.state.streams.invalidate();
-        self.state.restart_speech(false);
+        self.state.restart_speech(OwnerChange::Takeover);
         self.state.engine.is_unattended = !self.state.engine.is_idle();
     }
 
     /// Takes the next steps towards the desired state.
     fn reconcile(&mut self) {
         // End whatever the application starts in a closed call, before any SIP message is sent.
-        if self.state.life.is_closed {
+        if self.state.lifecycle.is_closed {
             self.state.timers.clear();
-            for at in self.state.parties.indexes() {
-                self.legs().hang_up(at);
+            for index in self.state.parties.indexes() {
+                self.legs().hang_up(index);
             }
         }
+
         self.setup().reconcile();
         self.legs().reconcile_sdp();
         self.legs().reconcile_requests();
         self.deliver_next();
         self.media().reconcile_prompts();
         self.media().reconcile();
+
         let loads = std::mem::take(&mut self.state.loads);
         self.state.loads = prompt_loads::reconcile(&mut self.legs(), &loads);
+
         self.deliver_next();
         self.reconcile_lifecycle();
     }
 
-    fn on_request(&mut self, at: usize, id: RequestId, request: &Message) {
+    fn on_request(&mut self, index: usize, id: RequestId, request: &Message) {
         let reply = match request.method() {
             Method::Update if request.sdp().is_empty() => Reply::new(200),
-            Method::Invite | Method::Update | Method::Prack => return self.legs().on_offer(at, id),
+            Method::Invite | Method::Update | Method::Prack => {
+                return self.legs().on_offer(index, id);
+            }
             Method::Options => Reply::new(200),
-            Method::Info | Method::Message => self.legs().on_info_or_message(at, request),
-            Method::Notify => self.legs().on_notify(at, request),
-            Method::Refer => return self.on_refer(at, id, request),
+            Method::Info | Method::Message => self.legs().on_info_or_message(index, request),
+            Method::Notify => self.legs().on_notify(index, request),
+            Method::Refer => return self.on_refer(index, id, request),
             _ => Reply::new(405).header("Allow", ALLOW),
         };
         self.call.respond(id, reply);
     }
 
+    /// Dispatches a signal by the format of its body.
     fn on_signal(&mut self, body: &[u8]) {
         if body == Signal::HANG_UP {
-            self.state.life.is_closed = true;
+            self.state.lifecycle.is_closed = true;
         } else if let Ok(event) = serde_json::from_slice(body) {
             self.on_media_event(&event);
         } else if let Ok(signal) = serde_json::from_slice(body) {
@@ -324,7 +356,7 @@ impl EventContext<'_> {
         } else if let Ok(signal) = serde_json::from_slice(body) {
             self.on_lookup_signal(signal);
         } else if let Ok(signal) = serde_json::from_slice(body) {
-            if conference::on_signal(&mut self.legs(), &signal).is_none() {
+            if !conference::on_signal(&mut self.legs(), &signal) {
                 self.call.reject_signal(SignalRejection::Forbidden);
             }
         } else if let Ok(signal) = serde_json::from_slice::<RemoteSignal>(body) {
@@ -334,13 +366,15 @@ impl EventContext<'_> {
             self.queue_signal(Some(&signal.signal_id), &signal.body);
         } else {
             // An operator's signal, from `callring signal`.
-            let text = |_| String::from_utf8_lossy(body).into();
-            self.queue_signal(None, &serde_json::from_slice(body).unwrap_or_else(text));
+            let body = serde_json::from_slice(body)
+                .unwrap_or_else(|_| String::from_utf8_lossy(body).into());
+            self.queue_signal(None, &body);
         }
     }
 
+    /// Queues a `signal` event, or rejects the signal. One with an ID is queued only once.
     fn queue_signal(&mut self, signal_id: Option<&str>, body: &Value) {
-        let entry = InboxEntry::Event(AppEvent::Signal { signal_id, body }.to_stored(None));
+        let entry = InboxEntry::Event(AppEvent::Signal { signal_id, body }.to_stored());
         let is_repeated = signal_id.is_some_and(|id| self.state.events.inbox.has_seen(id));
         if !is_repeated && self.is_late_update(body) {
             return self.call.reject_signal(SignalRejection::Forbidden);
@@ -350,10 +384,11 @@ impl EventContext<'_> {
         let queued_before = inbox.len();
         let is_queued = match signal_id {
             _ if body.to_string().len() > BODY_MAX => false,
-            _ if self.state.life.is_over => is_repeated,
+            _ if self.state.lifecycle.is_over => is_repeated,
             Some(id) => inbox.try_push_once(id, entry, self.now),
             None => inbox.try_push(entry),
         };
+
         if !is_queued {
             self.call.reject_signal(SignalRejection::Full);
         } else if inbox.len() > queued_before {
@@ -365,33 +400,38 @@ impl EventContext<'_> {
         match *event {
             MediaEvent::Lost {} => self.state.engine.is_lost = !self.state.engine.is_idle(),
             MediaEvent::Key(line, digit, mark) => {
-                if let Some(at) = self.state.parties.on_line(line)
+                if let Some(index) = self.state.parties.on_line(line)
                     && self.state.events.inbox.record_digit(mark)
                 {
-                    self.on_digit(at, digit);
+                    self.on_digit(index, digit);
                 }
             }
         }
     }
 
     /// Handles a digit that the engine has detected. A bot gets it in the RTP, but a room does not.
-    fn on_digit(&mut self, at: usize, digit: char) {
-        let party = &mut self.state.parties[at];
+    fn on_digit(&mut self, index: usize, digit: char) {
+        let party = &mut self.state.parties[index];
         if party.room().is_some()
             && !party.hides_digits()
-            && let Some(seat) = &mut party.ext.stream
+            && let Some(seat) = &mut party.main_stream
         {
             seat.push_digit(digit);
         }
-        if !self.legs().ivr().on_digit(at, digit, None) {
+
+        if !self.legs().ivr().on_digit(index, digit, None) {
             self.state.cdr.digits_dropped += 1;
         }
     }
 
     fn queue_due_timers(&mut self) {
-        let due = self.state.timers.extract_if(.., |_, at| *at <= self.now);
-        let mut due: Vec<(String, Ms)> = due.collect();
-        due.dyn_sort_by_key(|(_, at)| *at);
+        let mut due: Vec<(String, Ms)> = self
+            .state
+            .timers
+            .extract_if(.., |_, deadline| *deadline <= self.now)
+            .collect();
+        due.dyn_sort_by_key(|(_, deadline)| *deadline);
+
         for (name, _) in due {
             self.state.events.inbox.push(InboxEntry::Timer(name));
         }
@@ -401,32 +441,41 @@ impl EventContext<'_> {
     /// a member is isolated.
     fn on_timer(&mut self) {
         self.queue_due_timers();
-        let (state, now) = (&mut self.state, self.now);
+
+        let state = &mut self.state;
+        let now = self.now;
         is_due(&mut state.engine.pause, now);
         is_due(&mut state.signals.pause, now);
         is_due(&mut state.uploads.pause, now);
         is_due(&mut state.exits.pause, now);
         is_due(&mut state.callbacks.pause, now);
         is_due(&mut state.transcriptions.pause, now);
+
         let mut legs = self.legs();
-        for at in legs.parties.indexes() {
-            is_due(&mut legs.parties[at].sdp.pause, now);
-            legs.with_dialing(at, Dialing::on_timer);
-            legs.ivr().on_timer(at);
-            legs.warn_of_waiting_callee(at);
-            legs.complete_requests(at, None, |one| one.until <= now);
+        for index in legs.parties.indexes() {
+            is_due(&mut legs.parties[index].sdp.pause, now);
+            legs.with_dialing(index, Dialing::on_timer);
+            legs.ivr().on_timer(index);
+            legs.warn_of_waiting_callee(index);
+            legs.complete_requests(index, None, |request| request.until <= now);
         }
+
         self.on_referral_timer();
         self.on_delivery_timer();
-        let life = &mut self.state.life;
-        match is_due(&mut life.until, now) {
-            true if life.is_closed => self.give_up(),
-            // Allow one more attempt, to deliver `over`.
-            true => (life.is_closed, life.until) = (true, Some(now + ms(self.settings.timeout))),
-            false => {}
+
+        let lifecycle = &mut self.state.lifecycle;
+        if is_due(&mut lifecycle.until, now) {
+            if lifecycle.is_closed {
+                self.give_up();
+            } else {
+                // Allow one more attempt, to deliver `over`.
+                lifecycle.is_closed = true;
+                lifecycle.until = Some(now + ms(self.settings.timeout));
+            }
         }
     }
 
+    /// Logs the CDR of an ended call whose events cannot be delivered, and discards the call.
     fn give_up(&mut self) {
         let state = &self.state;
         tracing::warn!(
@@ -449,33 +498,63 @@ impl EventContext<'_> {
         }
     }
 
+    /// Starts the tasks that are due, ends a call that has nothing left, and sets the call's timer.
     fn reconcile_lifecycle(&mut self) {
+        self.state.events.inbox.older_ids.expire(self.now);
+        self.start_tasks_with_events();
+        self.finish_if_idle();
+        self.start_outgoing_tasks();
+        self.update_legless_deadline();
+
+        match self.state.deadline() {
+            Some(deadline) => {
+                let after = Duration::from_millis(deadline.saturating_sub(self.now));
+                self.call.set_timer(DEADLINE_TIMER, after);
+            }
+            None => self.call.cancel_timer(DEADLINE_TIMER),
+        }
+    }
+
+    /// Starts the tasks whose results become events, and which therefore precede `over`.
+    fn start_tasks_with_events(&mut self) {
         let state = &mut self.state;
-        state.events.inbox.older_ids.expire(self.now);
+
         // At most one value waits in the inbox, because each may be large.
         if !state.shared.is_empty() && state.events.inbox.events("shared").next().is_none() {
             state.shared.start(&mut self.call, self.settings.name);
         }
         if state.partings.is_empty() && state.exits.try_start() {
-            self.call
-                .run_task(EXIT_TASK, Task::of_state(LEAVE_ROOM).timeout(EXIT_TIMEOUT));
+            let task = Task::of_state(LEAVE_ROOM).timeout(EXIT_TIMEOUT);
+            self.call.run_task(EXIT_TASK, task);
         }
         transcriptions::start_next(state, &mut self.call);
+    }
+
+    /// Delivers `over` once the call has no party, no timer and no source of further events.
+    fn finish_if_idle(&mut self) {
+        let state = &self.state;
         let has_tasks = !state.engine.is_idle()
             || !state.shared.is_empty()
             || state.exits.len() > 0
             || state.transcriptions.len() > 0;
         let is_busy = state.events.in_flight.is_some() || has_tasks;
         let is_empty = state.parties.indexes().is_empty() && state.timers.is_empty();
-        if !is_busy && is_empty && !state.life.is_over {
-            // The application has never seen a call that was rejected on arrival.
-            if state.cdr.events > 0 {
-                let cdr = &state.final_cdr();
-                self.deliver(AppEvent::Over { cdr }.to_stored(None));
-            }
-            self.state.life.is_over = true;
+        if is_busy || !is_empty || state.lifecycle.is_over {
+            return;
         }
+
+        // The application has never seen a call that was rejected on arrival.
+        if state.cdr.events > 0 {
+            let cdr = &state.final_cdr();
+            self.deliver(AppEvent::Over { cdr }.to_stored());
+        }
+        self.state.lifecycle.is_over = true;
+    }
+
+    /// Starts the next signal, upload and callback. These may continue after `over`.
+    fn start_outgoing_tasks(&mut self) {
         let state = &mut self.state;
+
         if state.signals.try_start() {
             let task = Task::of_state(SEND_SIGNAL).timeout(SIGNAL_TIMEOUT);
             self.call.run_task(SIGNAL_TASK, task);
@@ -488,25 +567,29 @@ impl EventContext<'_> {
             let task = Task::of_state(SEND_CALLBACK).timeout(CALLBACK_TIMEOUT);
             self.call.run_task(CALLBACK_TASK, task);
         }
+    }
+
+    /// Limits how long a call without legs continues, unless it has nothing left to send.
+    fn update_legless_deadline(&mut self) {
+        let state = &mut self.state;
         let queued = state.signals.len() + state.uploads.len() + state.callbacks.len();
-        let outstanding = state.events.in_flight.iter().len() + queued;
+        let is_finished =
+            state.lifecycle.is_over && state.events.in_flight.is_none() && queued == 0;
         // A leg that is only being dialled does not count: an unanswered callback must end
         // eventually.
-        let has_leg = state.parties.iter().any(|one| one.leg.is_some());
-        let life = &mut state.life;
-        life.until = match has_leg || life.is_over && outstanding == 0 {
-            true => None,
-            false => life.until.or(Some(self.now + ms(self.settings.legless))),
-        };
-        match state.deadline() {
-            Some(at) => {
-                let after = Duration::from_millis(at.saturating_sub(self.now));
-                self.call.set_timer(DEADLINE_TIMER, after);
-            }
-            None => self.call.cancel_timer(DEADLINE_TIMER),
+        let has_leg = state.parties.iter().any(|party| party.leg.is_some());
+
+        if has_leg || is_finished {
+            state.lifecycle.until = None;
+        } else {
+            state
+                .lifecycle
+                .until
+                .get_or_insert(self.now + ms(self.settings.legless));
         }
     }
 
+    /// Puts the next event of the inbox in flight, unless one is in flight already.
     fn deliver_next(&mut self) {
         while self.state.events.in_flight.is_none()
             && let Some(entry) = self.state.events.inbox.pop()
@@ -522,6 +605,7 @@ impl EventContext<'_> {
         if event.kind() == "incoming" {
             event.add_source(self.call.dialog().flow.remote);
         }
+
         let State { events, cdr, .. } = &mut self.state;
         events.put_in_flight(event, &self.call, cdr, self.settings);
         start_delivery(&mut self.call, &mut self.state.parties, self.settings);
@@ -529,9 +613,11 @@ impl EventContext<'_> {
 
     fn on_delivery_result(&mut self, outcome: TaskOutcome) {
         self.call.cancel_task(REFRESH_TASK);
-        let (is_last, state) = (self.state.life.is_over, &mut self.state);
+        let is_last = self.state.lifecycle.is_over;
+        let state = &mut self.state;
         let is_ringing = state.parties.iter().all(Party::is_ringing);
         let events = &mut state.events;
+
         match events.on_result(outcome, is_ringing, &mut state.cdr, self.now) {
             Some(DeliveryOutcome::Answered(_)) if is_last => events.in_flight = None,
             Some(DeliveryOutcome::Answered(text)) => self.on_app_response(&text),
@@ -551,42 +637,48 @@ impl EventContext<'_> {
 
     fn on_app_response(&mut self, text: &str) {
         let mut response = match AppResponse::parse(text, self.is_twiml) {
-            Some(Ok(response)) => response,
-            Some(Err(reason)) => return self.on_invalid_response(&reason),
-            None => {
+            Ok(response) => response,
+            Err(ResponseError::Invalid(reason)) => return self.on_invalid_response(&reason),
+            Err(ResponseError::NotAnObject) => {
                 let reason = "the response is not a JSON object";
                 self.report_invalid(reason);
                 return self.on_app_error(reason);
             }
         };
+
         let Some(in_flight) = &self.state.events.in_flight else {
             return;
         };
+
         if in_flight.is_overtaken {
             // The fallback has changed the legs, so only commands that do not concern them still
             // apply.
-            let commands = &mut response.commands;
-            commands.retain(|one| {
+            response.commands.retain(|command| {
                 matches!(
-                    one.verb,
+                    command.verb,
                     Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_)
                 )
             });
         }
+
         let party = in_flight.event.party;
         if let Err(reason) = self.state.check(&mut response.commands) {
             return self.on_invalid_response(&reason);
         }
+
         self.state.app.apply(response.update);
         if self.is_twiml {
             self.apply_twiml(response.twiml, &mut response.commands);
         }
+
         self.execute_response(response.commands, party);
         // The interpreter continues by a timer of 0 s, which must not wait for a majority.
         if self.is_twiml {
             self.queue_due_timers();
         }
-        (self.state.events.in_flight, self.state.events.in_fallback) = (None, false);
+
+        self.state.events.in_flight = None;
+        self.state.events.in_fallback = false;
     }
 
     /// Reports an invalid response to the node, which adds the URL and the start of the body.
@@ -598,9 +690,10 @@ impl EventContext<'_> {
     fn on_invalid_response(&mut self, reason: &str) {
         let reason = &reason[..reason.floor_char_boundary(REASON_MAX)];
         self.report_invalid(reason);
-        match self.retries_errors {
-            true => self.reject_response(reason),
-            false => self.on_app_error(reason),
+        if self.retries_errors {
+            self.reject_response(reason);
+        } else {
+            self.on_app_error(reason);
         }
     }
 
@@ -609,15 +702,20 @@ impl EventContext<'_> {
         let Some(in_flight) = &mut self.state.events.in_flight else {
             return;
         };
+
         let reason = &reason[..reason.floor_char_boundary(REASON_MAX)];
-        let message = "the application's response is invalid; sending the event again";
-        match in_flight.on_invalid(reason, !self.state.life.is_over, self.now) {
-            None => self.on_app_error(reason),
-            Some(true) => self.legs().log_warning(reason, message),
-            Some(false) => {}
+        let may_skip = !self.state.lifecycle.is_over;
+        match in_flight.on_invalid(reason, may_skip, self.now) {
+            InvalidResponseAction::Skip => self.on_app_error(reason),
+            InvalidResponseAction::LogAndRetry => {
+                let message = "the application's response is invalid; sending the event again";
+                self.legs().log_warning(reason, message);
+            }
+            InvalidResponseAction::Retry => {}
         }
     }
 
+    /// Skips the event in flight, and runs the fallback.
     fn on_app_error(&mut self, reason: &str) {
         let message = "the application, its bot or its room has failed; skipping the event";
         self.legs().warn(reason, message);
@@ -629,17 +727,21 @@ impl EventContext<'_> {
         let Some(in_flight) = &mut self.state.events.in_flight else {
             return;
         };
+
         let has_parties = self.state.parties.iter().any(Party::is_present);
         let mut expired = in_flight.on_timer(has_parties, self.settings, self.now);
+
         if expired.slow {
             self.legs().ring();
         }
+
         if expired.patience && self.fall_back() {
             let message = "the call switches to its fallback";
             self.legs().warn("no response within patience_s", message);
             let in_flight = self.state.events.in_flight.as_mut();
             expired.resend |= in_flight.is_some_and(InFlightEvent::overtake);
         }
+
         if expired.resend {
             start_delivery(&mut self.call, &mut self.state.parties, self.settings);
         }

@@ -33,13 +33,17 @@ pub(super) struct InFlightEvent {
     pub(super) event: StoredEvent,
     id: [u64; 2],
     pub(super) tries: u32,
+    /// The number of invalid responses.
     refusals: u32,
     /// Why the last response was invalid.
     refused: Option<String>,
     /// Whether the fallback has already acted on it. The event is still delivered.
     pub(super) is_overtaken: bool,
+    /// When the application counts as slow. `None` once it does.
     slow: Option<Ms>,
+    /// When the fallback is due.
     patience: Option<Ms>,
+    /// When the next run of the delivery task is due. `None` while one is running.
     pause: Option<Ms>,
 }
 
@@ -53,10 +57,21 @@ pub(super) struct Expired {
     pub(super) patience: bool,
 }
 
+/// What follows from an invalid response.
+pub(super) enum InvalidResponseAction {
+    /// The event is sent again. This was its first invalid response.
+    LogAndRetry,
+    Retry,
+    /// The event is skipped as an application error.
+    Skip,
+}
+
 impl InFlightEvent {
     pub(super) fn deadline(&self) -> Option<Ms> {
-        let all = [self.slow, self.patience, self.pause];
-        all.into_iter().flatten().min()
+        [self.slow, self.patience, self.pause]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     pub(super) fn id(&self) -> String {
@@ -65,8 +80,10 @@ impl InFlightEvent {
 
     /// Clears the expired deadlines. While the call `has_parties`, the fallback's deadline repeats.
     pub(super) fn on_timer(&mut self, has_parties: bool, settings: &Settings, now: Ms) -> Expired {
-        let [resend, slow, patience] =
-            [&mut self.pause, &mut self.slow, &mut self.patience].map(|at| is_due(at, now));
+        let resend = is_due(&mut self.pause, now);
+        let slow = is_due(&mut self.slow, now);
+        let patience = is_due(&mut self.patience, now);
+
         if patience && has_parties {
             self.patience = Some(now + ms(settings.patience).max(SLOW_AFTER));
         }
@@ -89,23 +106,30 @@ impl InFlightEvent {
         self.pause.is_none()
     }
 
-    /// Counts an invalid response and schedules a retry. Returns whether it was the first, or
-    /// `None` if the event is to be skipped instead.
-    pub(super) fn on_invalid(&mut self, reason: &str, may_skip: bool, now: Ms) -> Option<bool> {
+    /// Counts an invalid response, and schedules a retry unless the event is to be skipped.
+    pub(super) fn on_invalid(
+        &mut self,
+        reason: &str,
+        may_skip: bool,
+        now: Ms,
+    ) -> InvalidResponseAction {
         self.refusals += 1;
         if self.refusals >= INVALID_RESPONSES_MAX && may_skip {
-            return None;
+            return InvalidResponseAction::Skip;
         }
+
         self.pause = Some(now + backoff(self.refusals));
-        Some(self.refused.replace(reason.to_owned()).is_none())
+        match self.refused.replace(reason.to_owned()) {
+            None => InvalidResponseAction::LogAndRetry,
+            Some(_) => InvalidResponseAction::Retry,
+        }
     }
 }
 
-/// What an event says about its call.
+/// The facts about its call that every event includes.
 pub(super) struct EventCall<'a> {
     pub(super) key: CallId,
-    /// The event's number.
-    pub(super) n: u32,
+    pub(super) event_number: u32,
     pub(super) parties: &'a Parties,
     pub(super) state: &'a AppState,
     /// Further JSON fields, each after a comma.
@@ -134,7 +158,9 @@ pub(super) fn start_delivery(call: &mut Call<'_, ()>, parties: &mut Parties, set
 impl EventQueue {
     /// Returns whether the application is slow to respond to the event in flight.
     pub(super) fn is_slow(&self) -> bool {
-        self.in_flight.iter().any(|one| one.slow.is_none())
+        self.in_flight
+            .as_ref()
+            .is_some_and(|in_flight| in_flight.slow.is_none())
     }
 
     /// Puts `event` in flight, and counts it in the CDR.
@@ -146,7 +172,9 @@ impl EventQueue {
         settings: &Settings,
     ) {
         cdr.events += 1;
-        let (salt, now) = (u64::from(cdr.events) * 2, ms(call.age()));
+
+        let salt = u64::from(cdr.events) * 2;
+        let now = ms(call.age());
         self.in_flight = Some(InFlightEvent {
             event,
             id: [salt, salt + 1].map(|salt| call.random(salt)),
@@ -158,26 +186,33 @@ impl EventQueue {
 
     /// Returns whether the delivery task is running.
     pub(super) fn is_delivering(&self) -> bool {
-        self.in_flight.iter().any(|one| one.pause.is_none())
+        self.in_flight
+            .as_ref()
+            .is_some_and(|in_flight| in_flight.pause.is_none())
     }
 
     /// Builds the delivery task's payload, at the start of each run.
     pub(super) fn payload(&self, app: &str, call: &EventCall<'_>) -> Option<Bytes> {
         let EventCall {
             key,
-            n,
+            event_number,
             parties,
             state,
             extra,
         } = *call;
         let in_flight = self.in_flight.as_ref()?;
-        let (id, fields) = (in_flight.id(), &in_flight.event.fields);
+
+        let id = in_flight.id();
+        let fields = &in_flight.event.fields;
         let legs = serde_json::to_string(&parties.stages()).ok()?;
-        let mut body = format!(r#"{{"call":"{key}","n":{n},"id":"{id}",{fields},"legs":{legs}"#);
+        let mut body =
+            format!(r#"{{"call":"{key}","n":{event_number},"id":"{id}",{fields},"legs":{legs}"#);
+
         let bridged = parties.bridged();
         if !bridged.is_empty() {
             body += &format!(r#","bridged":{}"#, serde_json::to_string(&bridged).ok()?);
         }
+
         let version = ("state_version", &state.version);
         for (name, text) in [version, ("refused", &in_flight.refused)] {
             if text.is_some() {
@@ -188,9 +223,10 @@ impl EventQueue {
             body += r#","fallback":true"#;
         }
         body.extend([extra, r#","state":"#, state.json(), "}"]);
+
         let delivery = EventDelivery {
             app: app.to_owned(),
-            n,
+            n: event_number,
             id,
             event: in_flight.event.kind().to_owned(),
             tries: in_flight.tries,
@@ -203,7 +239,7 @@ impl EventQueue {
     }
 
     /// Handles the end of a run of the delivery task. Returns its outcome, unless the event is only
-    /// to be sent again later. An overloaded application can turn away only a call that
+    /// to be sent again later. An overloaded application can reject only a call that
     /// `is_ringing` and that it cannot have seen.
     pub(super) fn on_result(
         &mut self,
@@ -221,9 +257,11 @@ impl EventQueue {
             in_flight.pause = Some(now + backoff(1));
             return None;
         };
+
         in_flight.tries = result.tries;
         let started = result.clock_ms.saturating_sub(now);
         cdr.started_ms.get_or_insert(started);
+
         let is_new = is_ringing && !self.in_fallback && self.inbox.len() == 0 && result.tries == 0;
         let pause = match result.verdict {
             DeliveryOutcome::Later(pause) => pause.into(),
@@ -241,7 +279,10 @@ impl EventQueue {
 
     /// Logs a problem with the event in flight.
     pub(super) fn warn(&self, key: CallId, app: &str, reason: &str, message: &str) {
-        let event = self.in_flight.as_ref().map(|one| one.event.kind());
+        let event = self
+            .in_flight
+            .as_ref()
+            .map(|in_flight| in_flight.event.kind());
         let reason = &self.mask(reason);
         tracing::warn!(?key, app, event, why = %Escaped(reason), "{message}");
     }

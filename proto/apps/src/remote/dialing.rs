@@ -34,25 +34,17 @@ pub(super) struct Fork {
 
 /// The deadlines while a registered user is dialled. Only earlier releases read the lists.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct BindingLookup {
-    /// The devices that were dialled, and those that were sent a push notification.
+pub(super) struct BindingLookup {
+    /// The devices that were dialled.
     called: Vec<u64>,
+    /// The devices that were sent a push notification.
     woken: Vec<u64>,
     /// The bindings that were unreachable.
     gone: Vec<u64>,
+    /// When the bindings are looked up again.
     poll: Ms,
+    /// When the ring timeout expires.
     until: Ms,
-}
-
-/// The fields of [`Dialing`] that are stored after the original layout of the call's state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct DialingExtension {
-    /// Set while a registered user is dialled.
-    forking: Option<Forking<LineId>>,
-    probe: Option<Ms>,
-    /// Whether `status` is the response of one of the user's phones.
-    has_failure: bool,
 }
 
 /// What a [`Dialing`] needs of its call during one event.
@@ -72,13 +64,13 @@ struct Driver<'d, 'c, 'a, Lines> {
 }
 
 impl<Lines> ForkDriver<LineId> for Driver<'_, '_, '_, Lines> {
-    fn leg(&self, fork: LineId) -> Option<&Leg> {
-        let fork = self.dialing.forks.iter().find(|one| one.line == fork)?;
+    fn leg(&self, line: LineId) -> Option<&Leg> {
+        let fork = self.dialing.forks.iter().find(|fork| fork.line == line)?;
         self.cx.call.context().legs.leg(fork.leg?)
     }
 
-    fn cancel(&mut self, fork: LineId, options: HangupOptions) {
-        if let Some(leg) = self.dialing.take_fork(fork).and_then(|one| one.leg) {
+    fn cancel(&mut self, line: LineId, options: HangupOptions) {
+        if let Some(leg) = self.dialing.take_fork(line).and_then(|fork| fork.leg) {
             self.cx.call.at(leg).hang_up_with(options);
         }
     }
@@ -92,21 +84,23 @@ impl<Lines> ForkDriver<LineId> for Driver<'_, '_, '_, Lines> {
     }
 
     fn set_timer(&mut self, timer: ForkTimer, after: Duration) {
-        let (at, lookup) = (self.cx.now + ms(after), &mut self.dialing.lookup);
+        let deadline = self.cx.now + ms(after);
+        let lookup = &mut self.dialing.lookup;
         match timer {
-            ForkTimer::Probe => self.dialing.ext.probe = Some(at),
-            ForkTimer::Poll => lookup.get_or_insert_default().poll = at,
-            ForkTimer::Ring => lookup.get_or_insert_default().until = at,
+            ForkTimer::Probe => self.dialing.probe_at = Some(deadline),
+            ForkTimer::Poll => lookup.get_or_insert_default().poll = deadline,
+            ForkTimer::Ring => lookup.get_or_insert_default().until = deadline,
         }
     }
 
     fn best_failure(&self) -> Option<u16> {
-        self.dialing.ext.has_failure.then_some(self.dialing.status)
+        self.dialing.has_failure.then_some(self.dialing.status)
     }
 
     fn record_failure(&mut self, failure: Reply) {
         if is_better(failure.status, self.best_failure()) {
-            (self.dialing.status, self.dialing.ext.has_failure) = (failure.status, true);
+            self.dialing.status = failure.status;
+            self.dialing.has_failure = true;
         }
     }
 }
@@ -115,29 +109,37 @@ impl ForkDialler<LineId> for Driver<'_, '_, '_, &mut LineSession> {
     fn dial(&mut self, binding: &Binding, _: bool) -> Option<LineId> {
         let line = self.lines.new_line();
         self.dialing.add_fork(line, Some(binding));
+
         let lookup = self.dialing.lookup.get_or_insert_default();
-        lookup.called.retain(|one| *one != binding.phone);
+        lookup.called.retain(|phone| *phone != binding.phone);
         lookup.called.push(binding.phone);
+
         Some(line)
     }
 }
 
-/// The state of a party that is being dialled.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// The state of a party that is being dialled. `codec::party` defines how it is stored.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Dialing {
+    /// The current target. It is empty until the first is tried.
     pub(super) target: String,
-    untried: Vec<String>,
+    pub(super) untried: Vec<String>,
     pub(super) from: Option<String>,
-    headers: Vec<(String, String)>,
-    profile: Option<MediaProfile>,
-    ring_ms: Ms,
+    pub(super) headers: Vec<(String, String)>,
+    pub(super) profile: Option<MediaProfile>,
+    pub(super) ring_ms: Ms,
     pub(super) forks: Vec<Fork>,
-    lookup: Option<BindingLookup>,
+    /// Set while a registered user is dialled.
+    pub(super) forking: Option<Forking<LineId>>,
+    pub(super) lookup: Option<BindingLookup>,
+    /// When the [`ForkTimer::Probe`] of `forking` fires.
+    pub(super) probe_at: Option<Ms>,
     /// The status code with which the current target has failed.
     pub(super) status: u16,
-    redials: u8,
-    #[serde(skip)]
-    pub(super) ext: DialingExtension,
+    /// Whether `status` is the response of one of the user's phones.
+    pub(super) has_failure: bool,
+    /// How many INVITEs to the current target have ended without a final response.
+    pub(super) redials: u8,
 }
 
 /// What is kept of a `dial` command whose party is redialled if its server is lost.
@@ -207,35 +209,42 @@ impl Dialing {
         let Some(target) = take_target(call, &mut self.untried) else {
             return false;
         };
+
         self.target = resolve_local(call, target);
-        (self.status, self.redials) = (480, 0);
+        self.status = 480;
+        self.redials = 0;
         true
     }
 
-    /// Sets the extension of a decoded state. An earlier release writes none, and has dialled all
-    /// bindings at once.
-    pub(super) fn restore(&mut self, extension: Option<DialingExtension>) {
-        self.ext = extension.unwrap_or_default();
-        let callee = Callee::of(&self.target).filter(|_| self.lookup.is_some());
-        if let Some(callee) = callee.filter(|_| self.ext.forking.is_none()) {
-            let forks = self.forks.iter();
-            let forks = forks.filter_map(|one| Some((one.line, one.binding.as_ref()?)));
-            self.ext.forking = Some(Forking::resume(callee.user, forks));
+    /// Completes a decoded state that has a lookup but no forking. An earlier release has written
+    /// it, and has dialled all bindings at once.
+    pub(super) fn resume_forking(&mut self) {
+        if self.lookup.is_some()
+            && self.forking.is_none()
+            && let Some(callee) = Callee::of(&self.target)
+        {
+            let forks = self
+                .forks
+                .iter()
+                .filter_map(|fork| Some((fork.line, fork.binding.as_ref()?)));
+            self.forking = Some(Forking::resume(callee.user, forks));
         }
     }
 
     /// Adds a fork for the current target, or looks up its bindings if it is a registered user.
     pub(super) fn start(&mut self, cx: &mut DialContext<'_, '_>, engine: &mut LineSession) {
-        let Some(user) = Callee::of(&self.target).map(|one| one.user.to_owned()) else {
+        let Some(user) = Callee::of(&self.target).map(|callee| callee.user.to_owned()) else {
             return self.add_fork(engine.new_line(), None);
         };
-        let ring = Duration::from_millis(self.ring_ms);
-        let (dialing, lines) = (&mut *self, ());
-        self.ext.forking = Some(Forking::start(
-            &mut Driver { dialing, cx, lines },
-            &user,
-            ring,
-        ));
+
+        let ring_timeout = Duration::from_millis(self.ring_ms);
+        let mut driver = Driver {
+            dialing: self,
+            cx,
+            lines: (),
+        };
+        let forking = Forking::start(&mut driver, &user, ring_timeout);
+        self.forking = Some(forking);
     }
 
     /// Runs a step of the forking, if a registered user is being dialled.
@@ -245,47 +254,66 @@ impl Dialing {
         lines: L,
         step: impl FnOnce(&mut Forking<LineId>, &mut Driver<'_, 'c, 'a, L>) -> Option<ForkingEnd>,
     ) {
-        let Some(mut forking) = self.ext.forking.take() else {
+        let Some(mut forking) = self.forking.take() else {
             return;
         };
-        let dialing = &mut *self;
-        match step(&mut forking, &mut Driver { dialing, cx, lines }) {
-            Some(_) => (self.lookup, self.ext) = Default::default(),
-            None => self.ext.forking = Some(forking),
+
+        let mut driver = Driver {
+            dialing: self,
+            cx,
+            lines,
+        };
+        match step(&mut forking, &mut driver) {
+            Some(_) => self.end_forking(),
+            None => self.forking = Some(forking),
         }
+    }
+
+    fn end_forking(&mut self) {
+        self.forking = None;
+        self.lookup = None;
+        self.probe_at = None;
+        self.has_failure = false;
     }
 
     /// Returns a fork's INVITE, with the options of the `dial` command and without addresses.
     pub(super) fn invite(&self, fork: &Fork, server: &str) -> Dial {
-        let is_direct = self.ext.forking.iter().any(|one| one.is_direct(fork.line));
+        let is_direct = self
+            .forking
+            .iter()
+            .any(|forking| forking.is_direct(fork.line));
         let dial = match &fork.binding {
             Some(binding) if is_direct => Dial::new(&binding.uri, ""),
             Some(binding) => Dial::to_phone(binding, ""),
             None => Dial::new(server, ""),
         };
+
         // Waking takes longer than the failover timeout.
-        let sleeps = fork.binding.iter().any(|one| one.wake.is_some());
+        let needs_push = fork.binding.iter().any(|binding| binding.wake.is_some());
+
         Dial {
             headers: self.headers.clone(),
             ring_timeout: Duration::from_millis(self.ring_ms),
-            others: !self.untried.is_empty() && !sleeps,
+            others: !self.untried.is_empty() && !needs_push,
             ..dial
         }
     }
 
     pub(super) fn deadline(&self) -> Option<Ms> {
         let lookup = self.lookup.as_ref()?;
-        Some(
-            lookup
-                .poll
-                .min(lookup.until)
-                .min(self.ext.probe.unwrap_or(Ms::MAX)),
-        )
+        let probe_at = self.probe_at.unwrap_or(Ms::MAX);
+        Some(lookup.poll.min(lookup.until).min(probe_at))
     }
 
     fn add_fork(&mut self, line: LineId, binding: Option<&Binding>) {
-        let is_browser = binding.is_some_and(|one| is_websocket(Some(&one.flow), &one.uri));
-        let default_profile = [MediaProfile::Rtp, MediaProfile::Webrtc][usize::from(is_browser)];
+        let is_browser =
+            binding.is_some_and(|binding| is_websocket(Some(&binding.flow), &binding.uri));
+        let default_profile = if is_browser {
+            MediaProfile::Webrtc
+        } else {
+            MediaProfile::Rtp
+        };
+
         self.forks.push(Fork {
             line,
             profile: self.profile.unwrap_or(default_profile),
@@ -295,20 +323,21 @@ impl Dialing {
     }
 
     pub(super) fn take_fork(&mut self, line: LineId) -> Option<Fork> {
-        let at = self.forks.iter().position(|fork| fork.line == line)?;
-        Some(self.forks.remove(at))
+        let index = self.forks.iter().position(|fork| fork.line == line)?;
+        Some(self.forks.remove(index))
     }
 
     pub(super) fn on_bindings(
         &mut self,
         cx: &mut DialContext<'_, '_>,
         engine: &mut LineSession,
-        user: (&str, bool),
+        user: &str,
+        is_user: bool,
         bindings: &[Binding],
     ) {
         let target = self.target.clone();
-        self.step(cx, engine, |one, driver| {
-            one.on_bindings(driver, &target, user, bindings)
+        self.step(cx, engine, |forking, driver| {
+            forking.on_bindings(driver, &target, (user, is_user), bindings)
         });
     }
 
@@ -316,20 +345,21 @@ impl Dialing {
         let timer = match &self.lookup {
             Some(lookup) if lookup.until <= cx.now => ForkTimer::Ring,
             Some(lookup) if lookup.poll <= cx.now => ForkTimer::Poll,
-            _ if is_due(&mut self.ext.probe, cx.now) => ForkTimer::Probe,
+            _ if is_due(&mut self.probe_at, cx.now) => ForkTimer::Probe,
             _ => return,
         };
+
         self.step(cx, (), |forking, driver| forking.on_timer(driver, timer));
     }
 
     pub(super) fn on_push_failed(&mut self, number: TaskId) {
-        if let Some(forking) = &mut self.ext.forking {
+        if let Some(forking) = &mut self.forking {
             forking.on_push_failed(number);
         }
     }
 
     pub(super) fn cancel(&mut self, call: &mut Call<'_, ()>, options: &HangupOptions) {
-        (self.lookup, self.ext) = Default::default();
+        self.end_forking();
         for leg in self.forks.drain(..).filter_map(|fork| fork.leg) {
             call.at(leg).hang_up_with(options.clone());
         }
@@ -342,11 +372,12 @@ impl Dialing {
         line: LineId,
         status: Option<u16>,
     ) {
-        if self.take_fork(line).is_some() && self.ext.forking.is_none() {
+        if self.take_fork(line).is_some() && self.forking.is_none() {
             self.status = status.unwrap_or(408);
         }
-        self.step(cx, (), |one, driver| {
-            one.on_failed(driver, line, status.map(Reply::new))
+
+        self.step(cx, (), |forking, driver| {
+            forking.on_failed(driver, line, status.map(Reply::new))
         });
     }
 
@@ -354,17 +385,21 @@ impl Dialing {
     pub(super) fn on_fork_ended(
         &mut self,
         cx: &mut DialContext<'_, '_>,
-        (line, cause): (LineId, EndCause),
+        line: LineId,
+        cause: EndCause,
         engine: &mut LineSession,
     ) {
         self.take_fork(line);
-        if self.ext.forking.is_some() {
+        if self.forking.is_some() {
             return self.step(cx, (), |forking, driver| {
                 forking.on_ended(driver, line, cause);
                 None
             });
         }
-        (self.status, self.redials) = (503, self.redials.saturating_add(1)); // RFC 3261 8.1.3.1
+
+        // RFC 3261 8.1.3.1: a transport error counts as a 503.
+        self.status = 503;
+        self.redials = self.redials.saturating_add(1);
         if cause == EndCause::Lost && self.redials <= REDIALS_MAX {
             self.add_fork(engine.new_line(), None);
         }
@@ -381,13 +416,10 @@ mod tests {
             target: "registered:b@example.com".to_owned(),
             ..Dialing::default()
         };
-        dialing.restore(None);
-        assert_eq!(dialing.ext.forking, None);
+        dialing.resume_forking();
+        assert_eq!(dialing.forking, None);
         dialing.lookup = Some(BindingLookup::default());
-        dialing.restore(None);
-        assert_eq!(
-            dialing.ext.forking,
-            Some(Forking::resume("b@example.com", []))
-        );
+        dialing.resume_forking();
+        assert_eq!(dialing.forking, Some(Forking::resume("b@example.com", [])));
     }
 }

@@ -15,17 +15,20 @@ pub(super) fn display_name(address: &str) -> Option<String> {
             Some(next)
         });
     }
-    name.retain(|one| !one.is_control());
+
+    name.retain(|character| !character.is_control());
     (!name.is_empty()).then_some(name)
 }
 
 /// Returns the URI of `address` with this display name, or with none if it is empty. `name` must
 /// have no control characters.
 pub(super) fn with_display_name(address: &str, name: &str) -> String {
-    let (uri, name) = (uri_of(address), name.replace('\\', r"\\"));
-    match name.is_empty() {
-        true => format!("<{uri}>"),
-        false => format!(r#""{}" <{uri}>"#, name.replace('"', r#"\""#)),
+    let uri = uri_of(address);
+    let name = name.replace('\\', r"\\");
+    if name.is_empty() {
+        format!("<{uri}>")
+    } else {
+        format!(r#""{}" <{uri}>"#, name.replace('"', r#"\""#))
     }
 }
 

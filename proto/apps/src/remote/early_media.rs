@@ -5,64 +5,74 @@
 
 use callring_app::{Message, Reply, RequestId};
 
-use super::legs::Legs;
+use super::legs::{ANSWER_MAX, Legs};
 use crate::media::sdp::{SDP, answer_for};
 
 impl Legs<'_> {
-    /// Returns the caller's INVITE if the party at `at` is the unanswered caller, has sent an offer
+    /// Returns the caller's INVITE if the party is the unanswered caller, has sent an offer
     /// and has no early media yet, and a party that is dialled for it is to pass on its own.
-    pub(super) fn awaits_early_media(&self, at: usize) -> Option<(RequestId, Message)> {
-        let caller = &self.parties[at];
-        if !caller.is_ringing() || caller.ext.early_answer.is_some() {
+    pub(super) fn awaits_early_media(&self, index: usize) -> Option<(RequestId, Message)> {
+        let caller = &self.parties[index];
+        if !caller.is_ringing() || caller.early_answer.is_some() {
             return None;
         }
-        let mut dialled = self.parties.iter();
-        dialled.find(|one| {
-            one.partner == Some(caller.number) && one.ext.early_media && one.has_early_media()
-        })?;
-        let invite = self.leg(at)?.open_invite();
-        invite.filter(|(_, invite)| !invite.sdp().is_empty())
+
+        let has_source = self.parties.iter().any(|party| {
+            party.partner == Some(caller.number)
+                && party.passes_early_media
+                && party.has_early_media()
+        });
+        if !has_source {
+            return None;
+        }
+
+        self.leg(index)?
+            .open_invite()
+            .filter(|(_, invite)| !invite.sdp().is_empty())
     }
 
     /// Sends a 183 with this SDP answer to the caller.
-    pub(super) fn start_early_media(&mut self, at: usize, id: RequestId, answer: String) {
-        let caller = &mut self.parties[at];
+    pub(super) fn start_early_media(&mut self, index: usize, id: RequestId, answer: String) {
+        let caller = &mut self.parties[index];
         if let Some(leg) = caller.leg {
             let reply = Reply::new(183).body(SDP, answer.clone());
             self.call.at(leg).respond(id, reply);
-            caller.ext.early_answer = Some(answer);
+            caller.early_answer = Some(answer);
             // An engine plays the ringback from now on. A 180 would start the UA's own.
             caller.has_rung |= self.settings.media;
         }
     }
 
-    /// Handles a provisional response from the party at `at`, which is dialled for another party.
-    pub(super) fn pass_progress(&mut self, at: usize, sdp: &[u8]) {
-        let Some(partner) = self.parties.partner_of(at) else {
+    /// Handles a provisional response from a party that is dialled for another party.
+    pub(super) fn pass_progress(&mut self, index: usize, sdp: &[u8]) {
+        let Some(partner) = self.parties.partner_of(index) else {
             return;
         };
-        let passes = self.parties[at].ext.early_media && !sdp.is_empty();
-        match self.awaits_early_media(partner).filter(|_| passes) {
+        if !self.parties[index].passes_early_media || sdp.is_empty() {
+            return self.ring();
+        }
+
+        match self.awaits_early_media(partner) {
             // The 183 is sent when the engine has answered the caller's offer.
             Some(_) if self.settings.media => {}
             Some((id, invite)) => match answer_for(sdp, invite.sdp()) {
-                Some(answer) if answer.len() <= super::legs::ANSWER_MAX => {
+                Some(answer) if answer.len() <= ANSWER_MAX => {
                     self.start_early_media(partner, id, answer);
                 }
                 _ => self.ring(),
             },
-            None if passes && self.parties[partner].ext.early_answer.is_some() => {}
+            None if self.parties[partner].early_answer.is_some() => {}
             None => self.ring(),
         }
     }
 
     /// Sends the 200 to a caller that has early media, once it is to be answered.
-    pub(super) fn confirm_early_media(&mut self, at: usize) {
-        if self.parties[at].sdp.request.is_some()
-            && let Some(answer) = self.parties[at].ext.early_answer.take()
+    pub(super) fn confirm_early_media(&mut self, index: usize) {
+        if self.parties[index].sdp.request.is_some()
+            && let Some(answer) = self.parties[index].early_answer.take()
         {
-            self.respond_with_sdp(at, answer);
-            self.parties[at].sdp.mark_stale();
+            self.respond_with_sdp(index, answer);
+            self.parties[index].sdp.mark_stale();
         }
     }
 }

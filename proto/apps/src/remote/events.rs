@@ -39,7 +39,8 @@ pub(super) enum AppEvent<'a> {
     },
     Digits {
         digits: &'a str,
-        why: &'a str,
+        #[serde(rename = "why")]
+        reason: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<&'a str>,
     },
@@ -58,12 +59,14 @@ pub(super) enum AppEvent<'a> {
     Played {
         name: &'a str,
         ms: Ms,
-        why: &'a str,
+        #[serde(rename = "why")]
+        reason: &'a str,
     },
     Recorded {
         name: &'a str,
         ms: Ms,
-        why: &'a str,
+        #[serde(rename = "why")]
+        reason: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         digit: Option<char>,
     },
@@ -71,7 +74,8 @@ pub(super) enum AppEvent<'a> {
         #[serde(skip_serializing_if = "Option::is_none")]
         name: Option<&'a str>,
         ms: Ms,
-        why: &'a str,
+        #[serde(rename = "why")]
+        reason: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<&'a str>,
     },
@@ -90,7 +94,8 @@ pub(super) enum AppEvent<'a> {
     ConferenceLeft {
         room: &'a str,
         ms: Ms,
-        why: &'a str,
+        #[serde(rename = "why")]
+        reason: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<&'a str>,
     },
@@ -144,23 +149,32 @@ pub(super) struct StoredEvent {
 }
 
 impl AppEvent<'_> {
-    /// Serialises this as an event of the leg with this number and name, or of the whole call.
-    pub(super) fn to_stored(&self, leg: Option<(u32, &str)>) -> StoredEvent {
+    /// Serialises this as an event of the whole call.
+    pub(super) fn to_stored(&self) -> StoredEvent {
         // Cannot fail: all keys are strings.
         let json = serde_json::to_string(self).unwrap_or_default();
-        let inside = json.get(1..json.len().saturating_sub(1));
-        let mut fields = inside.unwrap_or_default().to_owned();
-        if let Some((_, name)) = leg {
-            fields += &format!(r#","leg":{}"#, Value::from(name));
+        let without_braces = json.get(1..json.len().saturating_sub(1));
+
+        StoredEvent {
+            fields: without_braces.unwrap_or_default().to_owned(),
+            party: None,
         }
+    }
+
+    /// Serialises this as an event of the party with this number and name.
+    pub(super) fn to_stored_for(&self, number: u32, name: &str) -> StoredEvent {
+        let mut event = self.to_stored();
+        event.fields += &format!(r#","leg":{}"#, Value::from(name));
+
+        // Commands without a leg cannot be meant for a party that has not answered or has ended.
         let is_absent = matches!(
             self,
             Self::Ringing { .. } | Self::Failed { .. } | Self::Left { .. }
         );
-        StoredEvent {
-            fields,
-            party: leg.filter(|_| !is_absent).map(|(party, _)| party),
+        if !is_absent {
+            event.party = Some(number);
         }
+        event
     }
 }
 
@@ -191,7 +205,7 @@ impl StoredEvent {
         serde_json::from_str(&format!("{{{}}}", self.fields)).unwrap_or_default()
     }
 
-    /// The value of `event`, which serde writes first.
+    /// Returns the value of `event`, which serde writes first.
     pub(super) fn kind(&self) -> &str {
         self.fields.split('"').nth(3).unwrap_or_default()
     }
@@ -220,11 +234,16 @@ impl Cdr {
     /// Adds a leg. If the list is full, unanswered legs are dropped first, as they are not billed.
     pub(super) fn add_leg(&mut self, leg: LegCdr) {
         self.ms = self.ms.max(leg.ended_ms);
-        let is_earlier = |one: &LegCdr| one.began_ms <= leg.began_ms;
-        let at = self.legs.partition_point(is_earlier);
-        self.legs.insert(at, leg);
+
+        let is_earlier = |listed: &LegCdr| listed.began_ms <= leg.began_ms;
+        let index = self.legs.partition_point(is_earlier);
+        self.legs.insert(index, leg);
+
         if self.legs.len() > LISTED_MAX {
-            let unanswered = self.legs.iter().position(|one| one.answered_ms.is_none());
+            let unanswered = self
+                .legs
+                .iter()
+                .position(|listed| listed.answered_ms.is_none());
             self.legs.remove(unanswered.unwrap_or(1));
             self.legs_omitted += 1;
         }
@@ -237,7 +256,8 @@ impl Cdr {
     }
 
     pub(super) fn add_recording(&mut self, name: &str) {
-        if self.recordings.len() < LISTED_MAX && self.recordings.iter().all(|one| one != name) {
+        if self.recordings.len() < LISTED_MAX && self.recordings.iter().all(|listed| listed != name)
+        {
             self.recordings.push(name.to_owned());
         }
     }

@@ -1,7 +1,7 @@
 //! Selects what a party is played while it has neither a prompt nor the audio of its source.
 
 use super::legs::Legs;
-use super::party::{Party, PartyStage};
+use super::party::Party;
 use crate::common::{Ms, is_due};
 use crate::media::commands::{RINGING, SILENCE};
 
@@ -10,62 +10,73 @@ use crate::media::commands::{RINGING, SILENCE};
 const SILENCE_AFTER: Ms = 5_000;
 
 /// Returns the prompt that fills the party's silence, and schedules it if it is not due yet.
-pub(super) fn select(legs: &mut Legs<'_>, at: usize) -> Option<String> {
-    let music = music(legs, at);
-    let is_idle = music.is_none() && receives_nothing(legs, at);
-    let Party { playing, ext, .. } = &mut legs.parties[at];
+pub(super) fn select(legs: &mut Legs<'_>, index: usize) -> Option<String> {
+    let music = music(legs, index);
+    let is_idle = music.is_none() && receives_nothing(legs, index);
+    let party = &mut legs.parties[index];
     if !is_idle {
-        ext.silence_at = None;
+        party.silence_at = None;
         return music;
     }
 
-    let is_playing = playing.iter().any(|playback| playback.name() == SILENCE);
+    let is_playing = party
+        .playing
+        .as_ref()
+        .is_some_and(|playback| playback.name() == SILENCE);
     if !is_playing {
-        ext.silence_at.get_or_insert(legs.now + SILENCE_AFTER);
+        party.silence_at.get_or_insert(legs.now + SILENCE_AFTER);
+        if !is_due(&mut party.silence_at, legs.now) {
+            return None;
+        }
     }
-    (is_playing || is_due(&mut ext.silence_at, legs.now)).then(|| SILENCE.to_owned())
+    Some(SILENCE.to_owned())
 }
 
 /// Returns the prompt for a party that is on hold, or that waits for its partner to answer, for a
 /// slow application or for an unreachable bot.
-fn music(legs: &Legs<'_>, at: usize) -> Option<String> {
-    let (party, hold) = (&legs.parties[at], legs.settings.hold.as_ref());
+fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
+    let party = &legs.parties[index];
+    let hold = legs.settings.hold.as_ref();
     if let Some(stream) = party.two_way_stream() {
-        let music = match &stream.room {
+        if !stream.is_waiting && !party.is_held {
+            return None;
+        }
+        return match &stream.room {
             Some(member) => member.music(hold),
             None => hold.cloned(),
         };
-        return music.filter(|_| stream.is_waiting || party.is_held);
     }
 
-    let bound = legs.parties.bound_to(at);
-    let bound = || bound.iter().map(|at| &legs.parties[*at]);
+    let bound = legs.parties.bound_to(index);
+    let bound = || bound.iter().map(|index| &legs.parties[*index]);
     let is_audible = |other: &Party| {
         let is_briefed = party.is_held && other.is_prompted();
-        other.is_up() && !other.sdp.holds && !is_briefed || other.has_early_media()
+        (other.is_up() && !other.sdp.holds && !is_briefed) || other.has_early_media()
     };
-    let has_audio = party.is_up() || party.ext.early_answer.is_some();
+    let has_audio = party.is_up() || party.early_answer.is_some();
     if !legs.settings.media || !has_audio || bound().any(is_audible) {
         return None;
     }
 
     // At Twilio, a caller gets music only on hold and in a conference.
-    let waiting_music = hold.filter(|_| !legs.is_twiml);
-    if bound().any(|other| other.stage == PartyStage::Dialing && other.has_rung) {
+    let waiting_music = if legs.is_twiml { None } else { hold };
+    if bound().any(|other| other.is_dialing() && other.has_rung) {
         return Some(waiting_music.map_or(RINGING, String::as_str).to_owned());
     }
 
-    let mut recordings = legs.recordings.iter();
-    let is_recorded = recordings.any(|recording| recording.party == party.number);
+    let is_recorded = legs
+        .recordings
+        .iter()
+        .any(|recording| recording.party == party.number);
     let is_busy = party.collecting.is_some() || is_recorded;
-    let waits = waiting_music.is_some() && legs.events.is_slow() && !is_busy;
-    let is_waiting = party.is_held || waits || bound().any(|other| other.sdp.holds);
-    hold.filter(|_| is_waiting).cloned()
+    let waits_for_app = waiting_music.is_some() && legs.events.is_slow() && !is_busy;
+    let is_waiting = party.is_held || waits_for_app || bound().any(|other| other.sdp.holds);
+    if is_waiting { hold.cloned() } else { None }
 }
 
 /// Returns whether the party's endpoint expects RTP, and no source sends it any.
-fn receives_nothing(legs: &Legs<'_>, at: usize) -> bool {
-    let party = &legs.parties[at];
+fn receives_nothing(legs: &Legs<'_>, index: usize) -> bool {
+    let party = &legs.parties[index];
     if !legs.settings.media || !party.is_up() || party.sdp.holds {
         return false;
     }
@@ -77,6 +88,6 @@ fn receives_nothing(legs: &Legs<'_>, at: usize) -> bool {
         let has_prompt = other.is_prompted() && other.is_line_occupied();
         (other.is_up() || other.has_early_media()) && !has_prompt
     };
-    let bound = legs.parties.bound_to(at);
+    let bound = legs.parties.bound_to(index);
     !bound.into_iter().any(|other| sends(&legs.parties[other]))
 }

@@ -23,6 +23,7 @@ const BYTES_MAX: usize = 16 * 1024;
 const FLOOD: usize = 96;
 /// How many signal IDs are remembered in full.
 const IDS_MAX: usize = 32;
+/// How many DTMF events are remembered, to detect duplicates.
 const MARKS_MAX: usize = 64;
 
 /// A queued item. The numbers identify parties.
@@ -34,15 +35,18 @@ pub(super) enum InboxEntry {
     /// The timeout of a `collect` has expired, or its speech has a result.
     Late(u32),
     Timer(String),
+    /// The party has ended.
     Gone(u32),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Inbox {
     waiting: VecDeque<InboxEntry>,
+    /// The IDs of the latest signals, each with its time of arrival.
     ids: Vec<(String, Ms)>,
+    /// The latest DTMF events.
     marks: VecDeque<DigitMark>,
-    /// The IDs before those in `ids`. This is an extension field.
+    /// The IDs before those in `ids`. They are stored in the state's extension.
     #[serde(skip)]
     pub(super) older_ids: SignalHashes,
 }
@@ -72,27 +76,36 @@ impl Inbox {
 
     /// Queues an external event. Returns false if the queue is full.
     pub(super) fn try_push(&mut self, entry: InboxEntry) -> bool {
-        let all = self.waiting.iter().chain([&entry]);
-        let bytes: usize = all.map(InboxEntry::bytes).sum();
-        let has_space = self.len() + 1 < WAITING_MAX && bytes <= BYTES_MAX;
-        self.waiting.extend(has_space.then_some(entry));
-        has_space
+        let bytes: usize = self
+            .waiting
+            .iter()
+            .chain([&entry])
+            .map(InboxEntry::bytes)
+            .sum();
+        if self.len() + 1 >= WAITING_MAX || bytes > BYTES_MAX {
+            return false;
+        }
+
+        self.waiting.push_back(entry);
+        true
     }
 
     /// Like [`Inbox::try_push`], but a repeated `id` is accepted without being queued again.
     pub(super) fn try_push_once(&mut self, id: &str, entry: InboxEntry, now: Ms) -> bool {
-        self.ids.retain(|(_, at)| now < at + ID_TTL);
+        self.ids.retain(|(_, arrived_at)| now < arrived_at + ID_TTL);
         self.older_ids.expire(now);
+
         if self.has_seen(id) {
             return true;
         }
         if !self.older_ids.has_room(now) || !self.try_push(entry) {
             return false;
         }
+
         self.ids.push((id.to_owned(), now));
         if self.ids.len() > IDS_MAX {
-            let (oldest, at) = self.ids.remove(0);
-            self.older_ids.push(&oldest, at);
+            let (oldest, arrived_at) = self.ids.remove(0);
+            self.older_ids.push(&oldest, arrived_at);
         }
         true
     }
@@ -114,13 +127,15 @@ impl Inbox {
     }
 
     pub(super) fn withdraw(&mut self, entry: &InboxEntry) {
-        self.waiting.retain(|one| one != entry);
+        self.waiting.retain(|queued| queued != entry);
     }
 
     /// Records a DTMF event. Returns false if it is a duplicate.
     pub(super) fn record_digit(&mut self, mark: DigitMark) -> bool {
         let is_new = !self.marks.contains(&mark);
-        self.marks.extend(is_new.then_some(mark));
+        if is_new {
+            self.marks.push_back(mark);
+        }
         if self.marks.len() > MARKS_MAX {
             self.marks.pop_front();
         }

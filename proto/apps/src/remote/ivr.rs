@@ -5,7 +5,7 @@ use super::arguments::DIGITS_MAX;
 use super::commands::{Activity, Collect, Record};
 use super::events::{AppEvent, PromptFailure, StoredEvent};
 use super::inbox::{Inbox, InboxEntry};
-use super::party::{Counter, Parties, Party};
+use super::party::{Counter, Parties};
 use super::speech_input::{Progress, SpeechInput};
 use crate::common::{Ms, is_due};
 use crate::media::commands::LegAudio;
@@ -18,10 +18,12 @@ const INTER_DIGIT_TIMEOUT: Ms = 5_000;
 /// A UA retransmits the end of a digit (RFC 4733 2.5.1.4), and another secret may follow at once.
 const HIDDEN_AFTER: Ms = 1_000;
 const RECORDING_MAX: Ms = 3_600_000;
-/// An endpoint discards its jitter buffer at a BYE, so that follows a prompt by at least this time.
+/// An endpoint discards its jitter buffer at a BYE, so a BYE waits this long after a prompt.
 const PLAYOUT_DELAY: Ms = 100;
 /// The size limit for the cause of a prompt's failure.
 const ERROR_MAX: usize = 300;
+/// The `why` of a `collect` or a recording whose time has expired.
+const TIMED_OUT: &str = "time";
 
 /// Changes the desired prompts, digit collectors and recording. It sends nothing.
 pub(super) struct Ivr<'a> {
@@ -33,14 +35,15 @@ pub(super) struct Ivr<'a> {
 }
 
 impl Ivr<'_> {
-    pub(super) fn play(&mut self, at: usize, prompts: Vec<String>) {
-        let party = &mut self.parties[at];
+    pub(super) fn play(&mut self, index: usize, prompts: Vec<String>) {
+        let party = &mut self.parties[index];
         let playback = Playback::new(self.numbers.next(), prompts, false);
         let replaced = party.playing.replace(playback);
-        if let Some(music) = replaced.filter(|one| !one.is_prompt()) {
-            party.ext.music = Some(music);
+        if let Some(music) = replaced.filter(|playback| !playback.is_prompt()) {
+            party.replaced_music = Some(music);
         }
-        party.ext.is_announcing = false;
+
+        party.is_announcing = false;
         if let Some(collector) = &mut party.collecting {
             collector.stop_timer();
         }
@@ -48,68 +51,83 @@ impl Ivr<'_> {
 
     /// Ends the playback. It queues `played`, unless the prompt led into a collect, recording or
     /// hang-up.
-    pub(super) fn end_playing(&mut self, at: usize, why: &str) {
-        let party = &mut self.parties[at];
-        let follows = |recording: &Recording| {
-            let waits = recording.began.is_none() && !recording.ext.has_prompts;
-            recording.party == party.number && waits
+    pub(super) fn end_playing(&mut self, index: usize, reason: &str) {
+        let party = &mut self.parties[index];
+        let Some(mut playing) = party.playing.take().filter(Playback::is_prompt) else {
+            return;
         };
-        let leads = party.collecting.is_some() || self.recordings.iter().any(follows);
-        let playing = party.playing.take().filter(Playback::is_prompt);
-        if let Some(question) = party.ext.question.as_mut().filter(|_| playing.is_some()) {
-            question.ended_at = Some(self.now);
+        if let Some(last_prompts) = &mut party.last_prompts {
+            last_prompts.ended_at = Some(self.now);
         }
-        if let Some(mut playing) = playing.filter(|_| !leads && !party.is_leaving) {
+
+        let waits_for_prompt = |recording: &Recording| {
+            recording.party == party.number
+                && recording.began.is_none()
+                && !recording.ext.has_prompts
+        };
+        let has_sequel = party.collecting.is_some()
+            || party.is_leaving
+            || self.recordings.iter().any(waits_for_prompt);
+        if !has_sequel {
             let (name, ms) = playing.interrupt(self.now);
-            let event = party.closing_event(&AppEvent::Played { name, ms, why });
+            let event = party.closing_event(&AppEvent::Played { name, ms, reason });
             self.inbox.push(InboxEntry::Event(event));
         }
     }
 
     /// Handles the start of a prompt of the playback with this number, with its length or the cause
     /// of its failure.
-    pub(super) fn on_prompt_started(&mut self, at: usize, number: u32, length: Result<Ms, &str>) {
-        let Party { playing, ext, .. } = &mut self.parties[at];
-        if let Some(music) = &mut ext.music {
+    pub(super) fn on_prompt_started(
+        &mut self,
+        index: usize,
+        number: u32,
+        length: Result<Ms, &str>,
+    ) {
+        let party = &mut self.parties[index];
+        if let Some(music) = &mut party.replaced_music {
             music.on_started(number, length.ok(), self.now);
             if music.number != number && length.is_ok() {
                 music.interrupt(self.now);
             }
         }
-        if let Some(playing) = playing
+
+        if let Some(playing) = &mut party.playing
             && playing.on_started(number, length.ok(), self.now)
             && let Err(reason) = length
         {
-            self.fail_playing(at, reason);
+            self.fail_playing(index, reason);
         }
     }
 
     /// Handles a prompt of the playback with this number that has not started, because it is slow
     /// to load.
-    pub(super) fn on_prompt_loading(&mut self, at: usize, number: u32) {
-        let ext = &mut self.parties[at].ext;
-        match ext.music.as_mut().filter(|one| one.number == number) {
-            Some(music) => drop(music.on_started(number, Some(0), self.now)),
-            None => ext.loading = Some(number),
+    pub(super) fn on_prompt_loading(&mut self, index: usize, number: u32) {
+        let party = &mut self.parties[index];
+        match &mut party.replaced_music {
+            Some(music) if music.number == number => {
+                music.on_started(number, Some(0), self.now);
+            }
+            _ => party.loading_playback = Some(number),
         }
     }
 
     /// Ends a playback whose current prompt cannot be played. The cause is reported in `played`, or
     /// in the event that ends what the prompt led into.
-    pub(super) fn fail_playing(&mut self, at: usize, error: &str) {
-        let party = &mut self.parties[at];
-        party.ext.prompt_failure = party.playing.as_ref().map(|playing| PromptFailure {
+    pub(super) fn fail_playing(&mut self, index: usize, error: &str) {
+        let party = &mut self.parties[index];
+        party.prompt_failure = party.playing.as_ref().map(|playing| PromptFailure {
             name: playing.name().to_owned(),
             error: error[..error.floor_char_boundary(ERROR_MAX)].to_owned(),
         });
-        self.end_playing(at, "failed");
+        self.end_playing(index, "failed");
     }
 
-    pub(super) fn collect(&mut self, at: usize, collect: &Collect) {
-        self.parties[at].end_speech(self.now);
+    pub(super) fn collect(&mut self, index: usize, collect: &Collect) {
+        self.parties[index].end_speech(self.now);
+
         // When a single digit is collected, # is an ordinary choice.
         let end = if collect.max == Some(1) { "" } else { "#" };
-        self.parties[at].collecting = Some(DigitCollector {
+        self.parties[index].collecting = Some(DigitCollector {
             max: collect.max.unwrap_or(DIGITS_MAX),
             end: collect.end.as_deref().unwrap_or(end).to_owned(),
             first: collect.first_s.map_or(FIRST_DIGIT_TIMEOUT, |span| span.0),
@@ -121,17 +139,24 @@ impl Ivr<'_> {
 
     /// Handles a DTMF digit as it arrives. `event` is delivered if no `collect` consumes the digit.
     /// Returns false if the queue is full.
-    pub(super) fn on_digit(&mut self, at: usize, digit: char, event: Option<StoredEvent>) -> bool {
-        let party = &mut self.parties[at];
+    pub(super) fn on_digit(
+        &mut self,
+        index: usize,
+        digit: char,
+        event: Option<StoredEvent>,
+    ) -> bool {
+        let party = &mut self.parties[index];
         let number = party.number;
-        let ends = |one: &Recording| one.party == number && one.end.contains(digit);
+        let ends =
+            |recording: &Recording| recording.party == number && recording.end.contains(digit);
         if self.recordings.iter().any(ends) {
             party.playing = None;
-            self.end_recordings_by(at, ("key", Some(digit)), ends);
+            self.end_recordings_by(index, "key", Some(digit), ends);
             return true;
         }
+
         if party.collects(digit) {
-            party.playing.take_if(|one| one.is_prompt());
+            party.stop_prompt();
         }
         self.inbox.try_push(InboxEntry::Digit(number, digit, event))
     }
@@ -141,50 +166,61 @@ impl Ivr<'_> {
         match entry {
             InboxEntry::Event(event) => Some(event),
             InboxEntry::Digit(number, digit, event) => {
-                let at = self.parties.numbered(number)?;
-                let party = &mut self.parties[at];
+                let index = self.parties.numbered(number)?;
+                let party = &mut self.parties[index];
                 if !party.collects(digit) {
-                    return event.filter(|_| party.collecting.is_none());
+                    return if party.collecting.is_none() {
+                        event
+                    } else {
+                        None
+                    };
                 }
-                party.playing.take_if(|one| one.is_prompt());
-                let why = party.collecting.as_mut()?.push(digit)?;
-                self.finish_collect(at, why)
+
+                party.stop_prompt();
+                let reason = party.collecting.as_mut()?.push(digit)?;
+                self.finish_collect(index, reason)
             }
             InboxEntry::Late(number) => {
-                let at = self.parties.numbered(number)?;
-                let party = &self.parties[at];
+                let index = self.parties.numbered(number)?;
+                let party = &self.parties[index];
                 let has_result = party.speech().is_some_and(SpeechInput::is_finished);
                 let has_ended = has_result || party.collecting.as_ref()?.is_late;
-                has_ended.then(|| self.finish_collect(at, "time"))?
+                if !has_ended {
+                    return None;
+                }
+                self.finish_collect(index, TIMED_OUT)
             }
-            InboxEntry::Timer(name) => Some(AppEvent::Timer { name: &name }.to_stored(None)),
+            InboxEntry::Timer(name) => Some(AppEvent::Timer { name: &name }.to_stored()),
             InboxEntry::Gone(number) => self.parties.remove(number),
         }
     }
 
-    fn finish_collect(&mut self, at: usize, why: &str) -> Option<StoredEvent> {
-        let party = &mut self.parties[at];
+    /// Ends the party's `collect`, and returns its `digits` or `speech` event.
+    fn finish_collect(&mut self, index: usize, reason: &str) -> Option<StoredEvent> {
+        let party = &mut self.parties[index];
         let collector = party.collecting.take()?;
-        party.hidden_until = collector.is_secret.then_some(self.now + HIDDEN_AFTER);
-        party.ext.question = None;
+        party.digits_hidden_until = collector.is_secret.then_some(self.now + HIDDEN_AFTER);
+        party.last_prompts = None;
 
         let digits = &collector.digits;
-        let speech = party
-            .end_speech(self.now)
-            .filter(|_| digits.is_empty() && why == "time");
-        let event = match speech.as_ref().map(|input| &input.progress) {
+        let speech = party.end_speech(self.now);
+        let progress = match &speech {
+            Some(input) if digits.is_empty() && reason == TIMED_OUT => Some(&input.progress),
+            _ => None,
+        };
+        let event = match progress {
             Some(Progress::Recognised(result)) if !result.text.is_empty() => AppEvent::Speech {
                 text: &result.text,
                 confidence: result.confidence.as_ref(),
             },
             Some(Progress::Failed(error) | Progress::Unavailable(error)) => AppEvent::Digits {
                 digits,
-                why: "failed",
+                reason: "failed",
                 error: Some(error),
             },
             _ => AppEvent::Digits {
                 digits,
-                why,
+                reason,
                 error: None,
             },
         };
@@ -192,22 +228,30 @@ impl Ivr<'_> {
     }
 
     /// Adds a recording, in place of one with the same name. There is only one of the whole call.
-    pub(super) fn record(&mut self, at: usize, record: Record) {
+    pub(super) fn record(&mut self, index: usize, record: Record) {
         let leg = record.is_of_leg().then_some(LegAudio {
-            line: self.parties[at].line,
+            line: self.parties[index].line,
             is_stereo: record.channels == Some(2),
         });
         let name = record.name().to_owned();
-        let is_replaced = |one: &Recording| one.name == name || one.ext.leg.or(leg).is_none();
+        let is_replaced = |existing: &Recording| {
+            let are_of_whole_call = existing.ext.leg.is_none() && leg.is_none();
+            existing.name == name || are_of_whole_call
+        };
         self.end_any_recordings("stopped", is_replaced);
+
         // A decoded state has the recording of the whole call first.
-        let position = leg.map_or(0, |_| self.recordings.len());
+        let position = if leg.is_some() {
+            self.recordings.len()
+        } else {
+            0
+        };
         self.recordings.insert(
             position,
             Recording {
                 name,
                 take: None,
-                party: self.parties[at].number,
+                party: self.parties[index].number,
                 end: record.end.unwrap_or_default(),
                 max: record.max_s.map_or(RECORDING_MAX, |span| span.0),
                 began: None,
@@ -225,64 +269,75 @@ impl Ivr<'_> {
     }
 
     /// Ends the recordings that match, whichever party they belong to.
-    pub(super) fn end_any_recordings(&mut self, why: &str, matches: impl Fn(&Recording) -> bool) {
-        for at in self.parties.indexes() {
-            self.end_recordings(at, why, &matches);
+    pub(super) fn end_any_recordings(
+        &mut self,
+        reason: &str,
+        matches: impl Fn(&Recording) -> bool,
+    ) {
+        for index in self.parties.indexes() {
+            self.end_recordings(index, reason, &matches);
         }
     }
 
     /// Ends the recordings of this party that match.
     pub(super) fn end_recordings(
         &mut self,
-        at: usize,
-        why: &str,
+        index: usize,
+        reason: &str,
         matches: impl Fn(&Recording) -> bool,
     ) {
-        self.end_recordings_by(at, (why, None), matches);
+        self.end_recordings_by(index, reason, None, matches);
     }
 
+    /// Like [`Self::end_recordings`], with the digit that has ended them.
     fn end_recordings_by(
         &mut self,
-        at: usize,
-        (why, digit): (&str, Option<char>),
+        index: usize,
+        reason: &str,
+        digit: Option<char>,
         matches: impl Fn(&Recording) -> bool,
     ) {
-        let party = &mut self.parties[at];
+        let party = &mut self.parties[index];
         let number = party.number;
-        let ends = |one: &mut Recording| one.party == number && matches(one);
+        let ends = |recording: &mut Recording| recording.party == number && matches(recording);
+
         for ended in self.recordings.extract_if(.., ends) {
-            let ms = ended.began.map_or(0, |at| self.now.saturating_sub(at));
+            let ms = ended
+                .began
+                .map_or(0, |began| self.now.saturating_sub(began));
             let name = &ended.name;
             let event = party.closing_event(&AppEvent::Recorded {
                 name,
                 ms,
-                why,
+                reason,
                 digit,
             });
             self.inbox.push(InboxEntry::Event(event));
         }
     }
 
-    pub(super) fn stop(&mut self, at: usize, what: Option<Activity>) {
-        let stops = |one| what.is_none_or(|what| what == one);
+    /// Stops one activity of the party, or all of them.
+    pub(super) fn stop(&mut self, index: usize, selected: Option<Activity>) {
+        let stops = |activity| selected.is_none_or(|selected| selected == activity);
+
         if stops(Activity::Play) {
             // A leg that is on hold in a room must not get the room's audio.
-            self.parties[at].is_held &= self.parties[at].room().is_some();
-            self.end_playing(at, "stopped");
+            self.parties[index].is_held &= self.parties[index].room().is_some();
+            self.end_playing(index, "stopped");
         }
         if stops(Activity::Collect) {
-            self.parties[at].collecting = None;
-            self.parties[at].end_speech(self.now);
+            self.parties[index].collecting = None;
+            self.parties[index].end_speech(self.now);
         }
         if stops(Activity::Record) {
-            self.end_recordings(at, "stopped", |_| true);
+            self.end_recordings(index, "stopped", |_| true);
         }
     }
 
     /// Restarts prompts, digit timers, speech input and recordings after a move to another engine.
     pub(super) fn restart(&mut self) {
         for party in self.parties.iter_mut() {
-            for playing in party.playing.iter_mut().chain(&mut party.ext.music) {
+            for playing in party.playing.iter_mut().chain(&mut party.replaced_music) {
                 playing.interrupt(self.now);
             }
             if let Some(collector) = &mut party.collecting {
@@ -290,48 +345,58 @@ impl Ivr<'_> {
             }
             party.renew_listener(self.numbers);
         }
+
         for recording in self.recordings.iter_mut() {
             recording.take = None;
         }
     }
 
-    pub(super) fn on_timer(&mut self, at: usize) {
-        let (party, now) = (&mut self.parties[at], self.now);
-        is_due(&mut party.hidden_until, now);
+    pub(super) fn on_timer(&mut self, index: usize) {
+        let party = &mut self.parties[index];
+        let now = self.now;
+        is_due(&mut party.digits_hidden_until, now);
+
         party
-            .ext
             .speech_listener
             .take_if(|listener| is_due(&mut listener.idle_until, now));
-        if party.collecting.iter_mut().any(|one| one.on_timer(now)) {
+        if let Some(collector) = &mut party.collecting
+            && collector.on_timer(now)
+        {
             self.inbox.push(InboxEntry::Late(party.number));
         }
-        if let Some(music) = &mut party.ext.music {
+
+        if let Some(music) = &mut party.replaced_music {
             music.on_timer(now);
         }
-        if party.playing.iter_mut().any(|one| one.on_timer(now)) {
-            party.ext.audible_until = Some(now + PLAYOUT_DELAY);
-            self.end_playing(at, "end");
+        if let Some(playing) = &mut party.playing
+            && playing.on_timer(now)
+        {
+            party.audible_until = Some(now + PLAYOUT_DELAY);
+            self.end_playing(index, "end");
         }
-        let limits = self.recordings.iter_mut();
-        for silence in limits.filter_map(|one| one.ext.silence.as_mut()) {
-            silence.on_timer(now);
+
+        for recording in self.recordings.iter_mut() {
+            if let Some(silence) = &mut recording.ext.silence {
+                silence.on_timer(now);
+            }
         }
-        self.end_recordings(at, "time", |one| {
-            one.deadline().is_some_and(|end| end <= now)
+        self.end_recordings(index, TIMED_OUT, |recording| {
+            recording.deadline().is_some_and(|end| end <= now)
         });
     }
 
     /// Plays `filler` to a party whose prompts have ended, and starts its digit timer and
     /// recording.
-    pub(super) fn after_prompts(&mut self, at: usize, filler: Option<String>) {
-        let party = &mut self.parties[at];
-        let music = party.ext.music.take();
+    pub(super) fn after_prompts(&mut self, index: usize, filler: Option<String>) {
+        let party = &mut self.parties[index];
+        let music = party.replaced_music.take();
         if filler.is_none() || filler.as_deref() != party.playing.as_ref().map(Playback::name) {
             party.playing = filler.map(|name| {
-                let music = music.filter(|one| one.name() == name);
+                let music = music.filter(|music| music.name() == name);
                 music.unwrap_or_else(|| Playback::new(self.numbers.next(), vec![name], true))
             });
         }
+
         let is_ready = party.is_media_ready();
         let is_suspended = party
             .speech()
@@ -341,18 +406,20 @@ impl Ivr<'_> {
             Some(collector) if is_ready => collector.start_timer(self.now),
             _ => {}
         }
-        self.start_recordings(at);
+
+        self.start_recordings(index);
     }
 
     /// Starts the party's recordings that do not wait for its prompt.
-    pub(super) fn start_recordings(&mut self, at: usize) {
-        let party = &self.parties[at];
+    pub(super) fn start_recordings(&mut self, index: usize) {
+        let party = &self.parties[index];
         // A dialled party gets another line at each answer.
         for recording in self.recordings.iter_mut() {
             if let Some(leg) = &mut recording.ext.leg
                 && recording.party == party.number
-                && std::mem::replace(&mut leg.line, party.line) != party.line
+                && leg.line != party.line
             {
+                leg.line = party.line;
                 recording.take = None;
             }
         }

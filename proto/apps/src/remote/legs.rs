@@ -23,11 +23,14 @@ use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::outbox::Outbox;
 use super::parting::Parting;
-use super::party::{Counter, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest};
+use super::party::{
+    Counter, LOST, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest,
+};
 use super::settings::Settings;
+use super::stream_end::StreamEnd;
 use super::task_payloads::push_task;
 use crate::b2bua::Router;
-use crate::common::{Fields, Ms, in_dialog_request, retry_later};
+use crate::common::{Fields, Ms, in_dialog_request, is_due, retry_later};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 use crate::media::commands::LineId;
@@ -73,8 +76,8 @@ impl<'a> Legs<'a> {
         }
     }
 
-    pub(super) fn report(&mut self, at: usize, event: &AppEvent<'_>) {
-        self.parties[at].report(&mut self.events.inbox, event);
+    pub(super) fn report(&mut self, index: usize, event: &AppEvent<'_>) {
+        self.parties[index].report(&mut self.events.inbox, event);
     }
 
     /// Logs a problem, and adds it to `callring why`.
@@ -85,10 +88,10 @@ impl<'a> Legs<'a> {
     }
 
     /// Warns if an answered callee has waited long for the prompt of this party.
-    pub(super) fn warn_of_waiting_callee(&mut self, at: usize) {
-        let party = &mut self.parties[at];
-        let has_waited = crate::common::is_due(&mut party.ext.wait_warning_at, self.now);
-        if has_waited && party.ext.is_announcing && party.is_prompted() && party.partner.is_some() {
+    pub(super) fn warn_of_waiting_callee(&mut self, index: usize) {
+        let party = &mut self.parties[index];
+        let has_waited = is_due(&mut party.wait_warning_at, self.now);
+        if has_waited && party.is_announcing && party.is_prompted() && party.partner.is_some() {
             let reason = format!(
                 "the join waits for the prompt of the leg {:?}; set `cut_prompt` in the `dial` or \
                  `cut_prompts` in [app.NAME] to end it at the answer",
@@ -100,19 +103,26 @@ impl<'a> Legs<'a> {
 
     /// Logs a problem that `callring why` already shows as a service error.
     pub(super) fn log_warning(&self, reason: &str, message: &str) {
-        let (key, app) = (self.call.id(), self.settings.name);
+        let key = self.call.id();
+        let app = self.settings.name;
         self.events.warn(key, app, reason, message);
     }
 
     /// Responds to the initial INVITE, if it is still open. Returns its party's index.
     fn respond_to_caller(&mut self, reply: Reply) -> Option<usize> {
-        let at = self.parties.iter().position(Party::is_ringing)?;
-        let party = &mut self.parties[at];
+        let index = self.parties.iter().position(Party::is_ringing)?;
+        let party = &mut self.parties[index];
         let mut call = self.call.at(party.leg?);
-        let is_duplicate = reply.status == 180 && std::mem::replace(&mut party.has_rung, true);
-        let (id, _) = call.open_invite().filter(|_| !is_duplicate)?;
+
+        let is_duplicate = reply.status == 180 && party.has_rung;
+        party.has_rung |= reply.status == 180;
+        if is_duplicate {
+            return None;
+        }
+
+        let (id, _) = call.open_invite()?;
         call.respond(id, reply);
-        Some(at)
+        Some(index)
     }
 
     pub(super) fn ring(&mut self) {
@@ -121,177 +131,226 @@ impl<'a> Legs<'a> {
 
     pub(super) fn reject(&mut self, reply: Reply) {
         let status = reply.status;
-        if let Some(at) = self.respond_to_caller(reply) {
-            self.parties[at].cdr.status = status;
-            self.end_party(at, "rejected");
+        if let Some(index) = self.respond_to_caller(reply) {
+            self.parties[index].cdr.status = status;
+            self.end_party(index, "rejected");
         }
     }
 
     /// Queues an INFO or MESSAGE as an event. The response is sent after the record with it is
     /// committed.
-    pub(super) fn on_info_or_message(&mut self, at: usize, request: &Message) -> Reply {
+    pub(super) fn on_info_or_message(&mut self, index: usize, request: &Message) -> Reply {
         if request.body().len() > BODY_MAX {
             return Reply::new(413);
         }
-        let party = &self.parties[at];
+
+        let party = &self.parties[index];
         let event = party.event(&AppEvent::Request {
             method: request.method().as_str(),
             kind: request.content_type().map(truncate),
             body: &String::from_utf8_lossy(request.body()),
         });
+
         let forwards = request.digit().is_some() && !party.is_secret();
         let is_queued = match request.digit() {
-            Some(digit) => self.ivr().on_digit(at, digit, Some(event)),
+            Some(digit) => self.ivr().on_digit(index, digit, Some(event)),
             None => self.events.inbox.try_push(InboxEntry::Event(event)),
         };
         if !is_queued {
             return retry_later();
         }
-        let stream = self.parties[at].ext.stream.as_mut().filter(|_| forwards);
-        if let Some((stream, digit)) = stream.zip(request.digit()) {
+
+        if forwards && let Some(digit) = request.digit() {
+            self.forward_digit(index, digit, request);
+        }
+
+        Reply::new(200)
+    }
+
+    /// Passes the digit of an INFO on to the party's stream and to its partner.
+    fn forward_digit(&mut self, index: usize, digit: char, request: &Message) {
+        if let Some(stream) = &mut self.parties[index].main_stream {
             stream.push_digit(digit);
         }
-        let partner = self.parties.partner_of(at).filter(|_| forwards);
-        if let Some(leg) = partner.and_then(|partner| self.parties[partner].leg) {
-            let kind = request.content_type().unwrap_or_default();
-            let body = Some((kind.to_owned(), request.body_bytes()));
+
+        if let Some(partner) = self.parties.partner_of(index)
+            && let Some(leg) = self.parties[partner].leg
+        {
+            let content_type = request.content_type().unwrap_or_default();
+            let body = Some((content_type.to_owned(), request.body_bytes()));
             self.call.at(leg).request(Method::Info, Vec::new(), body);
         }
-        Reply::new(200)
     }
 
     /// RFC 3515 2.4.5: the body is the status line that resulted from a transfer.
-    pub(super) fn on_notify(&mut self, at: usize, notify: &Message) -> Reply {
+    pub(super) fn on_notify(&mut self, index: usize, notify: &Message) -> Reply {
         let line = String::from_utf8_lossy(notify.body());
         let code = line.split_whitespace().nth(1);
         let status = code.and_then(|code| code.parse().ok());
+
         if status >= Some(200) {
-            self.complete_requests(at, status, |one| one.is_transfer);
+            self.complete_requests(index, status, |request| request.is_transfer);
         }
         Reply::new(200)
     }
 
-    pub(super) fn request(&mut self, at: usize, request: Request) {
+    pub(super) fn request(&mut self, index: usize, request: Request) {
         let method = request.method.unwrap_or_default();
         let kind = request.kind.unwrap_or_else(|| "text/plain".to_owned());
         let method = Method::from_bytes(method.as_bytes()).unwrap_or(Method::Info);
         let body = request.body.map(|body| (kind, body.into()));
-        self.send(at, (method, request.headers.0, body), true);
+
+        let mark = self.queue_request(index, (method, request.headers.0, body));
+        self.fail_if_over_limit(index, mark);
     }
 
-    pub(super) fn transfer(&mut self, at: usize, to: &str, mut headers: Fields) {
+    pub(super) fn transfer(&mut self, index: usize, to: &str, mut headers: Fields) {
         headers.push(("Refer-To".to_owned(), format!("<{to}>")));
         let is_allowed = self.settings.target(to).check(self.router).is_ok();
-        self.send(at, (Method::Refer, headers, None), is_allowed);
+
+        let mark = self.queue_request(index, (Method::Refer, headers, None));
+        if is_allowed {
+            self.fail_if_over_limit(index, mark);
+        } else {
+            self.complete_requests(index, Some(403), |request| request.mark == mark);
+        }
     }
 
-    fn send(&mut self, at: usize, request: UnsentRequest, is_allowed: bool) {
+    /// Adds a request for [`Self::reconcile_requests`] to send, and returns its mark.
+    fn queue_request(&mut self, index: usize, request: UnsentRequest) -> u32 {
         let mark = self.numbers.next();
-        let pending = &mut self.parties[at].pending;
-        pending.push(PendingRequest {
+        let (method, ..) = &request;
+        self.parties[index].requests.push(PendingRequest {
             mark,
-            is_transfer: request.0 == Method::Refer,
+            is_transfer: *method == Method::Refer,
             until: self.now + OUTCOME_TIMEOUT,
             unsent: Some(request),
             handed: None,
         });
-        if !is_allowed || pending.len() > PENDING_MAX {
-            let status = if is_allowed { 503 } else { 403 };
-            self.complete_requests(at, Some(status), |one| one.mark == mark);
+        mark
+    }
+
+    /// Reports 503 for the request with this mark if the party has too many outstanding.
+    fn fail_if_over_limit(&mut self, index: usize, mark: u32) {
+        if self.parties[index].requests.len() > PENDING_MAX {
+            self.complete_requests(index, Some(503), |request| request.mark == mark);
         }
     }
 
     /// Sends the queued requests of established legs. They wait because `answer` may directly
     /// precede them.
     pub(super) fn reconcile_requests(&mut self) {
-        for party in self.parties.iter_mut().filter(|one| one.is_media_ready()) {
-            for one in &mut party.pending {
+        for party in self
+            .parties
+            .iter_mut()
+            .filter(|party| party.is_media_ready())
+        {
+            for pending in &mut party.requests {
                 let leg = party.leg.and_then(|leg| self.call.context().legs.leg(leg));
-                let is_sent = leg.is_some_and(|leg| leg.has_labelled_request(one.mark));
-                one.handed.take_if(|_| is_sent);
-                if let (Some(leg), Some(request)) = (party.leg, one.unsent.take()) {
-                    let (method, headers, body) = one.handed.insert(request).clone();
+                if leg.is_some_and(|leg| leg.has_labelled_request(pending.mark)) {
+                    pending.handed = None;
+                }
+
+                if let Some(request) = pending.unsent.take()
+                    && let Some(leg) = party.leg
+                {
+                    let (method, headers, body) = pending.handed.insert(request).clone();
                     let request = in_dialog_request(method, headers, body);
-                    self.call.at(leg).request_marked(one.mark, request);
+                    self.call.at(leg).request_marked(pending.mark, request);
                 }
             }
         }
     }
 
     /// Sends a request that ends the leg if its endpoint has vanished (RFC 3261 12.2.1.2).
-    pub(super) fn probe(&mut self, at: usize) {
-        let Some((id, leg)) = self.parties[at].leg.zip(self.leg(at)) else {
+    pub(super) fn probe(&mut self, index: usize) {
+        let Some((id, leg)) = self.parties[index].leg.zip(self.leg(index)) else {
             return;
         };
+
         if leg.allows(&Method::Options) {
             self.call.at(id).request(Method::Options, Vec::new(), None);
-        } else if self.parties[at].is_media_ready() {
+        } else if self.parties[index].is_media_ready() {
             let sdp = String::from_utf8_lossy(&leg.dialog().session.local);
-            self.parties[at].sdp.reoffer(sdp.into_owned());
+            self.parties[index].sdp.reoffer(sdp.into_owned());
         }
     }
 
-    pub(super) fn on_response(&mut self, at: usize, mark: u32, response: Option<&Message>) {
-        self.on_reinvited(at, mark, response);
-        for one in &mut self.parties[at].pending {
-            one.handed.take_if(|_| one.mark == mark);
+    pub(super) fn on_response(&mut self, index: usize, mark: u32, response: Option<&Message>) {
+        self.on_reinvited(index, mark, response);
+        for request in &mut self.parties[index].requests {
+            if request.mark == mark {
+                request.handed = None;
+            }
         }
+
+        // The outcome of an accepted REFER arrives in a NOTIFY.
         let status = response.and_then(Message::status);
-        let continues = |one: &PendingRequest| one.is_transfer && matches!(status, Some(..300));
-        self.complete_requests(at, status, |one| one.mark == mark && !continues(one));
+        let is_accepted = matches!(status, Some(..300));
+        self.complete_requests(index, status, |request| {
+            request.mark == mark && !(request.is_transfer && is_accepted)
+        });
     }
 
     /// Queues a `done` event for each matching request. A `status` of `None` is reported as
     /// `unknown`.
     pub(super) fn complete_requests(
         &mut self,
-        at: usize,
+        index: usize,
         status: Option<u16>,
         matches: impl Fn(&PendingRequest) -> bool,
     ) {
-        let pending = &mut self.parties[at].pending;
-        let done: Vec<PendingRequest> = pending.extract_if(.., |one| matches(one)).collect();
-        for one in done {
+        let done: Vec<PendingRequest> = self.parties[index]
+            .requests
+            .extract_if(.., |request| matches(request))
+            .collect();
+
+        for request in done {
             let event = AppEvent::Done {
-                command: ["request", "transfer"][usize::from(one.is_transfer)],
+                command: if request.is_transfer {
+                    "transfer"
+                } else {
+                    "request"
+                },
                 status: status.map_or_else(|| "unknown".into(), Value::from),
             };
-            self.report(at, &event);
+            self.report(index, &event);
         }
     }
 
-    pub(super) fn on_ended(&mut self, at: usize, cause: EndCause) {
+    pub(super) fn on_ended(&mut self, index: usize, cause: EndCause) {
         let cause = match cause {
             EndCause::PeerBye => "bye",
             EndCause::OwnBye => "hangup",
             EndCause::Cancelled => "cancelled",
             EndCause::Refused => "rejected",
-            _ => "lost",
+            _ => LOST,
         };
-        self.end_party(at, cause);
+        self.end_party(index, cause);
     }
 
-    pub(super) fn hang_up(&mut self, at: usize) {
-        self.hang_up_with(at, HangupOptions::default());
+    pub(super) fn hang_up(&mut self, index: usize) {
+        self.hang_up_with(index, HangupOptions::default());
     }
 
-    fn hang_up_with(&mut self, at: usize, options: HangupOptions) {
-        if self.parties[at].is_ringing() {
+    fn hang_up_with(&mut self, index: usize, options: HangupOptions) {
+        if self.parties[index].is_ringing() {
             self.reject(Reply::new(480));
         }
-        if let Some(leg) = self.parties[at].leg {
+
+        if let Some(leg) = self.parties[index].leg {
             self.call.at(leg).hang_up_with(options);
         }
-        self.end_party(at, "hangup");
+        self.end_party(index, "hangup");
     }
 
     /// Runs `action` if the party is being dialled.
     pub(super) fn with_dialing(
         &mut self,
-        at: usize,
+        index: usize,
         action: impl FnOnce(&mut Dialing, &mut DialContext<'_, '_>),
     ) {
-        let party = &mut self.parties[at];
+        let party = &mut self.parties[index];
         let mut cx = DialContext {
             call: &mut self.call,
             now: self.now,
@@ -304,83 +363,105 @@ impl<'a> Legs<'a> {
 
     /// Handles a fork that was rejected or, without a `status`, has timed out.
     pub(super) fn on_fork_failed(&mut self, line: LineId, status: Option<u16>) {
-        if let Some((at, _)) = self.parties.find_fork(|fork| fork.line == line) {
-            self.with_dialing(at, |dialing, cx| dialing.on_fork_failed(cx, line, status));
+        if let Some((index, _)) = self.parties.find_fork(|fork| fork.line == line) {
+            self.with_dialing(index, |dialing, cx| {
+                dialing.on_fork_failed(cx, line, status);
+            });
         }
     }
 
     /// Hangs up a party on the application's command. If it still rings, and a party that rang with
     /// it has answered, its CANCEL has the Reason that suppresses a missed call (RFC 3326).
-    pub(super) fn hang_up_on_command(&mut self, at: usize) {
-        let began = Some(self.parties[at].cdr.began_ms);
-        let mut dialled = self.parties.iter().filter(|one| !one.cdr.incoming);
-        if dialled.any(|one| one.is_up() && one.cdr.answered_ms > began) {
-            self.cancel_forks(at, &HangupOptions::elsewhere());
+    pub(super) fn hang_up_on_command(&mut self, index: usize) {
+        let began = Some(self.parties[index].cdr.began_ms);
+        let is_answered_elsewhere = self
+            .parties
+            .iter()
+            .any(|other| !other.cdr.incoming && other.is_up() && other.cdr.answered_ms > began);
+
+        if is_answered_elsewhere {
+            self.cancel_forks(index, &HangupOptions::elsewhere());
         }
-        self.hang_up(at);
+        self.hang_up(index);
     }
 
-    pub(super) fn cancel_forks(&mut self, at: usize, options: &HangupOptions) {
-        if let Some(dialing) = &mut self.parties[at].dialing {
+    pub(super) fn cancel_forks(&mut self, index: usize, options: &HangupOptions) {
+        if let Some(dialing) = &mut self.parties[index].dialing {
             dialing.cancel(&mut self.call, options);
         }
     }
 
     /// Ends a party, and hangs up the parties that were joined to it or dialled for it, unless they
     /// are to be kept.
-    pub(super) fn end_party(&mut self, at: usize, cause: &str) {
-        if !self.parties[at].is_present() {
+    pub(super) fn end_party(&mut self, index: usize, cause: &str) {
+        if !self.parties[index].is_present() {
             return;
         }
-        self.cancel_forks(at, &HangupOptions::default());
-        self.end_referral(at);
-        self.ivr().end_recordings(at, "left", |_| true);
-        self.end_listeners(at, None, "left");
-        self.end_stream(at, "left", None);
-        self.complete_requests(at, None, |_| true);
-        let bound = self.parties.bound_to(at);
-        self.parties.unjoin(at);
-        let party = &mut self.parties[at];
-        (party.stage, party.leg, party.playing) = (PartyStage::Gone, None, None);
-        (party.sdp, party.dialing) = (Negotiation::default(), None);
-        (party.ext.early_answer, party.ext.referral) = (None, None);
-        (party.ext.music, party.ext.audible_until) = (None, None);
-        party.ext.silence_at = None;
-        if let Some(mut redial) = party.ext.redial.take() {
+
+        self.cancel_forks(index, &HangupOptions::default());
+        self.end_referral(index);
+        self.ivr().end_recordings(index, "left", |_| true);
+        self.end_listeners(index, None, StreamEnd::Left);
+        self.end_stream(index, StreamEnd::Left);
+        self.complete_requests(index, None, |_| true);
+
+        let bound = self.parties.bound_to(index);
+        self.parties.unjoin(index);
+
+        let party = &mut self.parties[index];
+        party.stage = PartyStage::Gone;
+        party.leg = None;
+        party.playing = None;
+        party.sdp = Negotiation::default();
+        party.dialing = None;
+        party.early_answer = None;
+        party.pending_referral = None;
+        party.replaced_music = None;
+        party.audible_until = None;
+        party.silence_at = None;
+        if let Some(mut redial) = party.redial.take() {
             redial
                 .schedule
                 .finish(&mut self.call, RedialStage::Cancelled);
         }
-        (party.cdr.ended_ms, party.cdr.cause) = (self.now, cause.to_owned());
+
+        party.cdr.ended_ms = self.now;
+        party.cdr.cause = cause.to_owned();
         if party.cdr.status == 0 {
             party.cdr.status = 487;
         }
         self.cdr.add_leg(party.cdr.clone());
         self.events.inbox.push(InboxEntry::Gone(party.number));
+
         let number = party.number;
-        let options = (cause == "lost" && !party.cdr.incoming).then(crate::redial::server_lost);
+        let options = if cause == LOST && !party.cdr.incoming {
+            crate::redial::server_lost()
+        } else {
+            HangupOptions::default()
+        };
         for other in bound {
             let party = &self.parties[other];
-            let is_kept =
-                party.stage != PartyStage::Dialing && party.ext.survives.contains(&number);
+            let is_kept = !party.is_dialing() && party.survives.contains(&number);
             if !party.is_leaving && !is_kept {
-                self.hang_up_with(other, options.clone().unwrap_or_default());
+                self.hang_up_with(other, options.clone());
             }
         }
     }
 
     /// Notifies the referrer that this party has answered or failed, and adds that to the CDR.
-    pub(super) fn end_referral(&mut self, at: usize) {
-        let party = &mut self.parties[at];
+    pub(super) fn end_referral(&mut self, index: usize) {
+        let party = &mut self.parties[index];
         let status = match party.cdr.status {
             _ if party.is_up() => 200,
             ..300 => 487,
             status => status,
         };
-        let kind = match (party.ext.replaces.take(), party.ext.internal_target.take()) {
+
+        let kind = match (party.replaces.take(), party.internal_target.take()) {
             (None, None) => TransferKind::Blind,
             _ => TransferKind::Attended,
         };
+
         let Some(Referrer {
             party: number,
             cseq,
@@ -388,16 +469,21 @@ impl<'a> Legs<'a> {
         else {
             return;
         };
-        let [by, to] = party.ext.referral_uris.take().unwrap_or_default();
-        let record = CdrTransfer::new(kind, &by, &to, status);
+
+        let uris = party.referral_uris.take().unwrap_or_default();
+        let record = CdrTransfer::new(kind, &uris.by, &uris.to, status);
         self.call.push_command(Command::Transfer(Box::new(record)));
+
         if let Some(referrer) = self.parties.numbered(number)
             && let Some(leg) = self.parties[referrer].leg
         {
             let line = format!("SIP/2.0 {status} {}", callring_sip::status::reason(status));
             self.call.at(leg).notify(cseq, &line, true);
-            let is_free = |one: &usize| self.parties[*one].partner.is_none();
-            if let Some(waiting) = self.parties.partner_of(at).filter(is_free) {
+
+            // If the transfer has failed, the referrer gets its former partner back.
+            if let Some(waiting) = self.parties.partner_of(index)
+                && self.parties[waiting].partner.is_none()
+            {
                 self.join(referrer, waiting);
             }
         }
@@ -409,141 +495,159 @@ impl<'a> Legs<'a> {
         if !parties[one].is_present() || !parties[other].is_present() {
             return;
         }
+
         let pairs = [(one, other), (other, one)];
-        let is_dialled = |(at, _): &(usize, usize)| parties[*at].stage == PartyStage::Dialing;
-        if let Some((dialled, waiting)) = pairs.into_iter().find(is_dialled) {
+        if let Some((dialled, waiting)) = pairs
+            .into_iter()
+            .find(|(index, _)| parties[*index].is_dialing())
+        {
             parties[dialled].partner = Some(parties[waiting].number);
             return;
         }
+
         self.parties.unjoin(one);
         self.parties.unjoin(other);
-        for (at, partner) in pairs {
-            self.answer_call(at);
-            self.remember_codecs(at);
-            if self.parties[at].two_way_stream().is_some() {
-                self.end_stream(at, "joined", None);
+        for (index, partner) in pairs {
+            self.answer_call(index);
+            self.remember_codecs(index);
+            if self.parties[index].two_way_stream().is_some() {
+                self.end_stream(index, StreamEnd::Joined);
             }
+
             // Hold music continues while the partner gets a prompt.
-            let (number, waits) = (
-                self.parties[partner].number,
-                self.parties[partner].is_prompted(),
-            );
-            let party = &mut self.parties[at];
-            (party.partner, party.is_held) = (Some(number), party.is_held && waits);
+            let is_partner_prompted = self.parties[partner].is_prompted();
+            let partner_number = self.parties[partner].number;
+            let party = &mut self.parties[index];
+            party.partner = Some(partner_number);
+            party.is_held &= is_partner_prompted;
             party.sdp.mark_stale();
         }
     }
 
     /// Remembers the codecs of a party that may be transferred. An engine would offer its own.
-    pub(super) fn remember_codecs(&mut self, at: usize) {
+    pub(super) fn remember_codecs(&mut self, index: usize) {
         let is_needed = !self.settings.media && !self.settings.dial_to.is_empty();
-        if let Some(leg) = self.leg(at).filter(|_| is_needed) {
-            let codecs = &mut self.parties[at].ext.codecs;
+        if is_needed && let Some(leg) = self.leg(index) {
+            let codecs = &mut self.parties[index].codecs;
             codecs.get_or_insert_with(|| Codecs::of_dialog(leg.dialog()));
         }
     }
 
     /// Schedules the answer to the party's initial INVITE, if that is still open.
-    pub(super) fn answer_call(&mut self, at: usize) {
-        let party = &mut self.parties[at];
-        if let Some(leg) = party.leg.filter(|_| party.is_ringing()) {
+    pub(super) fn answer_call(&mut self, index: usize) {
+        let party = &mut self.parties[index];
+        if party.is_ringing()
+            && let Some(leg) = party.leg
+        {
             party.sdp.request = self.call.at(leg).open_invite().map(|(id, _)| id);
         }
     }
 
     /// Handles an in-dialog request that carries or solicits an offer.
-    pub(super) fn on_offer(&mut self, at: usize, id: RequestId) {
-        if self.parties[at].is_up() && self.open_offer(at).is_none() {
-            self.parties[at].sdp.request = Some(id);
+    pub(super) fn on_offer(&mut self, index: usize, id: RequestId) {
+        if self.parties[index].is_up() && self.open_offer(index).is_none() {
+            self.parties[index].sdp.request = Some(id);
         } else {
             self.call.respond(id, retry_later()); // RFC 3311 5.2
         }
     }
 
     /// Returns the request that waits for SDP, unless it was cancelled.
-    pub(super) fn open_offer(&self, at: usize) -> Option<Message> {
-        let id = self.parties[at].sdp.request?;
-        self.leg(at)?.open_request(id)
+    pub(super) fn open_offer(&self, index: usize) -> Option<Message> {
+        let id = self.parties[index].sdp.request?;
+        self.leg(index)?.open_request(id)
     }
 
     /// Responds to that request with a 200 and this SDP.
-    pub(super) fn respond_with_sdp(&mut self, at: usize, sdp: impl Into<Bytes>) {
-        self.reply_to_offer(at, Reply::new(200).body(SDP, sdp));
+    pub(super) fn respond_with_sdp(&mut self, index: usize, sdp: impl Into<Bytes>) {
+        self.reply_to_offer(index, Reply::new(200).body(SDP, sdp));
     }
 
-    pub(super) fn reply_to_offer(&mut self, at: usize, reply: Reply) {
-        let request = self.open_offer(at);
-        let party = &mut self.parties[at];
+    /// Responds to the request that waits for SDP. A failure of the initial INVITE ends the party.
+    pub(super) fn reply_to_offer(&mut self, index: usize, reply: Reply) {
+        let request = self.open_offer(index);
+        let party = &mut self.parties[index];
         let (Some(id), Some(request), Some(leg)) = (party.sdp.request.take(), request, party.leg)
         else {
             return;
         };
+
         let is_first = party.is_ringing();
         if reply.status == 200 {
             party.sdp = Negotiation::accepted(&request, is_first);
-            (party.stage, party.cdr.status) = (PartyStage::Up, 200);
+            party.stage = PartyStage::Up;
+            party.cdr.status = 200;
             party.cdr.answered_ms.get_or_insert(self.now);
         } else if is_first {
             return self.reject(reply);
         }
+
         self.call.at(leg).respond(id, reply);
     }
 
-    pub(super) fn on_ack(&mut self, at: usize, ack: &Message) {
-        if std::mem::take(&mut self.parties[at].sdp.is_unacked) {
-            self.on_sdp_answer(at, ack.sdp());
+    pub(super) fn on_ack(&mut self, index: usize, ack: &Message) {
+        if std::mem::take(&mut self.parties[index].sdp.is_unacked) {
+            self.on_sdp_answer(index, ack.sdp());
         }
     }
 
     /// Handles the UA's answer to our offer.
-    pub(super) fn on_sdp_answer(&mut self, at: usize, answer: &[u8]) {
+    pub(super) fn on_sdp_answer(&mut self, index: usize, answer: &[u8]) {
         if self.settings.media && (1..=ANSWER_MAX).contains(&answer.len()) {
-            if self.parties[at].is_up() && self.parties[at].sdp.may_retry() {
-                let renumbered = self.renumbered_offer(at);
-                let pending = &mut self.parties[at].sdp.offer;
+            if self.parties[index].is_up() && self.parties[index].sdp.may_retry() {
+                let renumbered = self.renumbered_offer(index);
+                let pending = &mut self.parties[index].sdp.offer;
                 *pending = pending.take().or(renumbered);
             }
+
             let answer = String::from_utf8_lossy(answer).into_owned();
-            self.parties[at].sdp.answer = Some(answer);
-        } else if let Some(partner) = self.parties.partner_of(at) {
+            self.parties[index].sdp.answer = Some(answer);
+        } else if let Some(partner) = self.parties.partner_of(index) {
             self.parties[partner].sdp.is_stale = true;
         }
     }
 
     /// Returns an offer that adopts the UA's payload types, if its answer has changed ours.
-    fn renumbered_offer(&self, at: usize) -> Option<Bytes> {
-        let session = self.session(at).filter(|_| self.settings.media)?;
+    fn renumbered_offer(&self, index: usize) -> Option<Bytes> {
+        if !self.settings.media {
+            return None;
+        }
+
+        let session = self.session(index)?;
         renumbered_offer(&session.local, &session.remote).map(Bytes::from)
     }
 
-    fn on_reinvited(&mut self, at: usize, mark: u32, response: Option<&Message>) {
-        let renumbered = self.renumbered_offer(at);
-        let negotiation = &mut self.parties[at].sdp;
+    /// Handles the final response to a request, if that was our re-INVITE. `None` means a timeout.
+    fn on_reinvited(&mut self, index: usize, mark: u32, response: Option<&Message>) {
+        let renumbered = self.renumbered_offer(index);
+        let negotiation = &mut self.parties[index].sdp;
         if negotiation.mark.take_if(|own| *own == mark).is_none() {
             return;
         }
-        if let Some(accepted) = response.filter(|one| one.status() < Some(300)) {
-            negotiation.offer = None;
-            self.on_sdp_answer(at, accepted.sdp());
-        } else if renumbered.is_some()
+
+        let is_renumbering_rejected = renumbered.is_some()
             && negotiation.offer == renumbered
-            && response.is_some_and(|one| one.status() != Some(491) || !negotiation.may_retry())
-        {
+            && response
+                .is_some_and(|response| response.status() != Some(491) || !negotiation.may_retry());
+        // A UA that has lost its connection is retried for as long as its leg lasts.
+        let is_transient = response.is_none_or(|response| {
+            matches!(response.status(), Some(491 | 500)) && negotiation.may_retry_after_glare()
+        });
+
+        if let Some(accepted) = response.filter(|response| response.status() < Some(300)) {
+            negotiation.offer = None;
+            self.on_sdp_answer(index, accepted.sdp());
+        } else if is_renumbering_rejected {
             negotiation.offer = None;
             let reason = "it changed the payload types and rejected a re-INVITE with them";
             self.warn(reason, "DTMF or audio from an endpoint may be lost");
-        } else if negotiation.may_retry()
-            || response.is_none_or(|one| {
-                matches!(one.status(), Some(491 | 500)) && negotiation.may_retry_after_glare()
-            })
-        {
-            // RFC 3261 14.1. A UA that has lost its connection is retried for as long as its leg
-            // lasts.
+        } else if negotiation.may_retry() || is_transient {
+            // RFC 3261 14.1: retry after a random delay.
             negotiation.pause = Some(self.now + 500 + self.call.random(0) % 1_500);
         } else {
             let message = "cannot set up audio with an endpoint; hanging up its leg";
             self.warn("the endpoint rejected every SDP offer", message);
-            self.hang_up(at);
+            self.hang_up(index);
         }
     }
 
@@ -555,14 +659,15 @@ impl<'a> Legs<'a> {
                 continue;
             };
             party.sdp.on_adopted(leg);
-            for one in &mut party.pending {
-                let lost = one
-                    .handed
-                    .take()
-                    .filter(|_| !leg.has_labelled_request(one.mark));
-                one.unsent = one.unsent.take().or(lost);
+            for request in &mut party.requests {
+                if let Some(handed) = request.handed.take()
+                    && !leg.has_labelled_request(request.mark)
+                {
+                    request.unsent.get_or_insert(handed);
+                }
             }
-            if let Some(referral) = party.ext.referral {
+
+            if let Some(referral) = party.pending_referral {
                 self.call.at(id).keep(referral.id);
             }
             if let Some(request) = party.sdp.request {
@@ -571,17 +676,17 @@ impl<'a> Legs<'a> {
         }
     }
 
-    pub(super) fn leg(&self, at: usize) -> Option<&'a Leg> {
-        self.call.context().legs.leg(self.parties[at].leg?)
+    pub(super) fn leg(&self, index: usize) -> Option<&'a Leg> {
+        self.call.context().legs.leg(self.parties[index].leg?)
     }
 
-    pub(super) fn session(&self, at: usize) -> Option<&'a Session> {
-        Some(&self.leg(at)?.dialog().session)
+    pub(super) fn session(&self, index: usize) -> Option<&'a Session> {
+        Some(&self.leg(index)?.dialog().session)
     }
 
     /// Returns the latest SDP of the party's partner, if there is any.
-    fn partner_sdp(&self, at: usize) -> Option<Bytes> {
-        let partner = self.parties.partner_of(at)?;
+    fn partner_sdp(&self, index: usize) -> Option<Bytes> {
+        let partner = self.parties.partner_of(index)?;
         let open = self.leg(partner)?.open_invite();
         let sdp = match open.filter(|(_, invite)| !invite.sdp().is_empty()) {
             Some((_, invite)) => Bytes::copy_from_slice(invite.sdp()),
@@ -591,70 +696,78 @@ impl<'a> Legs<'a> {
     }
 
     /// Returns the offer for a party when there are no engines.
-    pub(super) fn direct_offer(&self, at: usize) -> Bytes {
-        let Some((sdp, partner)) = self.partner_sdp(at).zip(self.parties.partner_of(at)) else {
+    pub(super) fn direct_offer(&self, index: usize) -> Bytes {
+        let Some((sdp, partner)) = self.partner_sdp(index).zip(self.parties.partner_of(index))
+        else {
             return discard_media().offer().into();
         };
-        if self.parties[at].referrer.is_none() {
+
+        if self.parties[index].referrer.is_none() {
             return sdp;
         }
-        let codecs = self.parties[partner].ext.codecs.clone();
+        let codecs = self.parties[partner].codecs.clone();
         codecs.unwrap_or_default().transfer_offer(&sdp).into()
     }
 
     /// Answers from the partner's last SDP, and updates the partner afterwards.
-    fn answer_directly(&mut self, at: usize, request: &Message) {
-        let Some(known) = self.partner_sdp(at) else {
-            return self.reply_to_offer(at, Reply::accept(request, &discard_media()));
+    fn answer_directly(&mut self, index: usize, request: &Message) {
+        let Some(partner_sdp) = self.partner_sdp(index) else {
+            return self.reply_to_offer(index, Reply::accept(request, &discard_media()));
         };
+
         // After a replacement, the partner's SDP is still the one for the replaced endpoint.
-        let party = &self.parties[at];
+        let party = &self.parties[index];
         let is_replacement = party.is_ringing()
             && party
                 .leg
                 .is_some_and(|leg| is_internal_leg(&self.call, leg));
-        let known = if is_replacement {
-            without_hold(&known).into()
+        let partner_sdp = if is_replacement {
+            without_hold(&partner_sdp).into()
         } else {
-            known
+            partner_sdp
         };
-        match answer_for(&known, request.sdp()) {
-            Some(answer) => self.respond_with_sdp(at, answer),
-            None if request.sdp().is_empty() => return self.respond_with_sdp(at, known),
-            None if is_replacement => self.respond_with_sdp(at, placeholder_answer(request.sdp())),
-            None => return self.reply_to_offer(at, Reply::new(488)),
+
+        match answer_for(&partner_sdp, request.sdp()) {
+            Some(answer) => self.respond_with_sdp(index, answer),
+            None if request.sdp().is_empty() => return self.respond_with_sdp(index, partner_sdp),
+            None if is_replacement => {
+                self.respond_with_sdp(index, placeholder_answer(request.sdp()));
+            }
+            None => return self.reply_to_offer(index, Reply::new(488)),
         }
-        if let Some(partner) = self.parties.partner_of(at) {
+
+        if let Some(partner) = self.parties.partner_of(index) {
             self.parties[partner].sdp.mark_stale();
             self.offer_directly(partner, Bytes::copy_from_slice(request.sdp()));
         }
     }
 
-    fn offer_directly(&mut self, at: usize, offer: Bytes) {
-        let session = self.session(at);
+    /// Schedules a re-INVITE with this offer, unless the UA has that SDP or an offer is pending.
+    fn offer_directly(&mut self, index: usize, offer: Bytes) {
+        let session = self.session(index);
         let is_current = session.is_none_or(|session| same_except_origin(&session.local, &offer));
-        let negotiation = &mut self.parties[at].sdp;
+
+        let negotiation = &mut self.parties[index].sdp;
         if negotiation.offer.is_none() {
             negotiation.is_stale = false;
-            negotiation.offer = (!is_current && negotiation.may_retry()).then_some(offer);
+            if !is_current && negotiation.may_retry() {
+                negotiation.offer = Some(offer);
+            }
         }
     }
 
+    /// Takes the next step of each party's offer/answer exchange.
     pub(super) fn reconcile_sdp(&mut self) {
-        for at in self.parties.indexes() {
-            self.confirm_early_media(at);
+        for index in self.parties.indexes() {
+            self.confirm_early_media(index);
         }
-        for at in self.parties.indexes().filter(|_| !self.settings.media) {
-            if let Some(request) = self.open_offer(at) {
-                self.answer_directly(at, &request);
-            }
-            // Update one party at a time, because each answer may change the partner's offer.
-            let is_stable = |at: usize| self.parties[at].is_media_ready();
-            let is_stable = is_stable(at) && self.parties.partner_of(at).is_none_or(is_stable);
-            if is_stable && self.parties[at].sdp.is_stale {
-                self.offer_directly(at, self.direct_offer(at));
+
+        if !self.settings.media {
+            for index in self.parties.indexes() {
+                self.negotiate_directly(index);
             }
         }
+
         for party in self.parties.iter_mut() {
             if let Some(leg) = party.leg
                 && let Some((mark, offer)) = party.sdp.next_offer(|| self.numbers.next())
@@ -663,6 +776,20 @@ impl<'a> Legs<'a> {
                 let request = in_dialog_request(Method::Invite, Vec::new(), body);
                 self.call.at(leg).request_marked(mark, request);
             }
+        }
+    }
+
+    /// Answers the party's offer, or offers it its partner's new SDP, when there are no engines.
+    fn negotiate_directly(&mut self, index: usize) {
+        if let Some(request) = self.open_offer(index) {
+            self.answer_directly(index, &request);
+        }
+
+        // Update one party at a time, because each answer may change the partner's offer.
+        let is_ready = |index: usize| self.parties[index].is_media_ready();
+        let are_both_ready = is_ready(index) && self.parties.partner_of(index).is_none_or(is_ready);
+        if are_both_ready && self.parties[index].sdp.is_stale {
+            self.offer_directly(index, self.direct_offer(index));
         }
     }
 }

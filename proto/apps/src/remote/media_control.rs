@@ -9,6 +9,7 @@ use super::filler;
 use super::legs::Legs;
 use super::open_streams::OpenStreams;
 use super::party::Party;
+use super::streams::NO_ENGINE;
 use super::task_payloads::MEDIA_TASK;
 use super::uploads::Uploads;
 use crate::common::{is_due, is_ipv6_target, unavailable};
@@ -31,7 +32,11 @@ type ForkOffer = (LineId, String);
 
 /// Returns the step that sends a playback's current digit, if that is due and is not a pause.
 fn send_digit(line: LineId, digit: char, playback: &Playback) -> NextStep {
-    let (number, _) = playback.due().filter(|_| digit != DIGIT_PAUSE)?;
+    if digit == DIGIT_PAUSE {
+        return None;
+    }
+
+    let (number, _) = playback.due()?;
     let step = MediaStep::SendDigit(line, digit, DIGIT_TONE_MS);
     Some((step, StepPurpose::Play(line, number)))
 }
@@ -42,41 +47,62 @@ impl MediaControl<'_> {
         if !self.legs.settings.media || !self.engine.may_step() {
             return;
         }
+
         let joins = self.wanted_joins();
         if self.engine.pause_for_prompt(&joins, self.legs.now) {
             return;
         }
+
         let before = self.engine.actual.clone();
-        let next = self
-            .next_recovery()
-            .or_else(|| (self.streams).next_removal(&mut self.legs, &self.engine.actual.lines));
-        let next = next.or_else(|| {
-            let removal = self.next_removal(&joins);
-            if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
-                self.uploads.queue_parts(&mut self.legs);
-            }
-            removal
-        });
-        let next = next
-            .or_else(|| (self.legs.parties.indexes()).find_map(|at| self.next_sdp_step(at)))
-            .or_else(|| {
-                self.streams
-                    .next_update(&mut self.legs, &self.engine.actual.lines)
-            })
-            .or_else(|| self.next_addition(&joins))
-            .or_else(|| self.next_measurement());
+        let next = self.next_step(&joins);
+
         if matches!(next, Some((MediaStep::Record(_), _))) {
             self.uploads
                 .on_file_starting(self.legs.recordings, self.legs.now);
         }
-        let (app, options) = (self.legs.settings.name, self.options_of(&next));
+
+        let app = self.legs.settings.name;
+        let options = self.options_of(&next);
         if let Some(task) = self.engine.start(app, next, before, &options) {
             self.legs.call.run_task(MEDIA_TASK, task);
         }
     }
 
+    /// Returns the most urgent step towards what the parties need.
+    fn next_step(&mut self, joins: &Joins) -> NextStep {
+        let cleanup = self.next_recovery().or_else(|| {
+            self.streams
+                .next_removal(&mut self.legs, &self.engine.actual.lines)
+        });
+        if cleanup.is_some() {
+            return cleanup;
+        }
+
+        // The parts of recordings are complete only if no file is about to be finished.
+        let removal = self.next_removal(joins);
+        if !matches!(removal, Some((MediaStep::Recorded(_), _))) {
+            self.uploads.queue_parts(&mut self.legs);
+        }
+
+        removal
+            .or_else(|| {
+                self.legs
+                    .parties
+                    .indexes()
+                    .find_map(|index| self.next_sdp_step(index))
+            })
+            .or_else(|| {
+                self.streams
+                    .next_update(&mut self.legs, &self.engine.actual.lines)
+            })
+            .or_else(|| self.next_addition(joins))
+            .or_else(|| self.next_measurement())
+    }
+
+    /// Returns the options that accompany a step.
     fn options_of(&self, next: &NextStep) -> StepOptions {
         let party = |line| Some(&self.legs.parties[self.legs.parties.on_line(line)?]);
+
         let mut options = StepOptions::default();
         match next.as_ref().map(|(step, _)| step) {
             Some(&MediaStep::Offer(line, _)) => options.to_ipv6 = self.is_for_ipv6(line),
@@ -85,21 +111,29 @@ impl MediaControl<'_> {
                 options.upcoming = playback.map(Playback::upcoming);
                 let offset = playback.map_or(0, Playback::offset);
                 options.offset_ms = offset.try_into().unwrap_or_default();
-                let mut recordings = self.legs.recordings.iter();
-                options.is_recorded = playback.is_some_and(Playback::is_prompt)
-                    && recordings.any(|recording| recording.has_prompts_of(line));
+
+                let is_recorded = || {
+                    self.legs
+                        .recordings
+                        .iter()
+                        .any(|recording| recording.has_prompts_of(line))
+                };
+                options.is_recorded = playback.is_some_and(Playback::is_prompt) && is_recorded();
             }
             Some(MediaStep::Attend(_)) => {
                 let playing = self.legs.parties.iter().filter_map(|party| {
-                    let mut playbacks = party.playing.iter().chain(&party.ext.music);
+                    let mut playbacks = party.playing.iter().chain(&party.replaced_music);
                     playbacks.find_map(|playback| playback.current(party.line, self.legs.now))
                 });
                 options.playing = playing.collect();
             }
             Some(&MediaStep::Silence(take)) => {
-                let mut recordings = self.legs.recordings.iter();
-                let recording = recordings.find(|one| one.take == Some(take));
-                options.line = recording.and_then(|one| Some(one.ext.leg?.line));
+                let recording = self
+                    .legs
+                    .recordings
+                    .iter()
+                    .find(|recording| recording.take == Some(take));
+                options.line = recording.and_then(|recording| Some(recording.ext.leg?.line));
             }
             Some(&MediaStep::Stream(id, _)) => {
                 options = (self.streams.options(&self.legs, id)).unwrap_or_default();
@@ -112,45 +146,58 @@ impl MediaControl<'_> {
     /// Returns whether the line's UA is reached over IPv6.
     fn is_for_ipv6(&self, line: LineId) -> bool {
         let parties = &*self.legs.parties;
-        if let Some((at, fork)) = parties.find_fork(|fork| fork.line == line) {
-            let way = fork.binding.as_ref().map(|one| &one.flow);
-            let target = parties[at].dialing.as_ref().map_or("", |one| &one.target);
-            return is_ipv6_target(way, target) == Some(true);
+        if let Some((index, fork)) = parties.find_fork(|fork| fork.line == line) {
+            let flow = fork.binding.as_ref().map(|binding| &binding.flow);
+            let target = parties[index]
+                .dialing
+                .as_ref()
+                .map_or("", |dialing| &dialing.target);
+            return is_ipv6_target(flow, target) == Some(true);
         }
-        let leg = parties.on_line(line).and_then(|at| self.legs.leg(at));
+
+        let leg = parties.on_line(line).and_then(|index| self.legs.leg(index));
         leg.map(Leg::dialog).is_some_and(|dialog| {
             let signalling = || is_ipv6_target(Some(&dialog.flow), "");
             is_ipv6(&dialog.session.remote).or_else(signalling) == Some(true)
         })
     }
 
+    /// Returns the lines of the parties that have a leg, and of all forks.
     fn wanted_lines(&self) -> BTreeSet<LineId> {
-        let present = self.legs.parties.iter().filter(|one| one.leg.is_some());
-        let forks = self.legs.parties.iter().flat_map(Party::forks);
-        let ringing = forks.map(|fork| fork.line);
-        present.map(|one| one.line).chain(ringing).collect()
+        let parties = &self.legs.parties;
+        let of_legs = parties
+            .iter()
+            .filter(|party| party.leg.is_some())
+            .map(|party| party.line);
+        let of_forks = parties.iter().flat_map(Party::forks).map(|fork| fork.line);
+        of_legs.chain(of_forks).collect()
     }
 
     /// Returns the pairs of lines to bridge. A party with a prompt or a bot is not bridged.
     fn wanted_joins(&self) -> Joins {
-        let (mut joins, mut taken) = (Joins::new(), BTreeSet::new());
-        let (parties, lines) = (&*self.legs.parties, &self.engine.actual.lines);
-        let is_free = |one: &Party| {
-            let has_audio = one.is_up() || one.has_early_media() || one.ext.early_answer.is_some();
-            let is_busy = one.is_line_occupied() || one.two_way_stream().is_some();
-            has_audio && !is_busy && lines.contains(&one.line)
+        let mut joins = Joins::new();
+        let mut taken = BTreeSet::new();
+        let parties = &*self.legs.parties;
+        let lines = &self.engine.actual.lines;
+        let is_free = |party: &Party| {
+            let has_audio =
+                party.is_up() || party.has_early_media() || party.early_answer.is_some();
+            let is_busy = party.is_line_occupied() || party.two_way_stream().is_some();
+            has_audio && !is_busy && lines.contains(&party.line)
         };
-        for (at, one) in parties.iter().enumerate() {
-            if let Some(other) = parties.partner_of(at).map(|at| &parties[at])
-                && other.partner.is_none_or(|partner| partner == one.number)
-                && is_free(one)
+
+        for (index, party) in parties.iter().enumerate() {
+            if let Some(other) = parties.partner_of(index).map(|index| &parties[index])
+                && other.partner.is_none_or(|partner| partner == party.number)
+                && is_free(party)
                 && is_free(other)
-                && taken.insert(one.line)
+                && taken.insert(party.line)
                 && taken.insert(other.line)
             {
-                joins.insert((one.line.min(other.line), one.line.max(other.line)));
+                joins.insert((party.line.min(other.line), party.line.max(other.line)));
             }
         }
+
         joins
     }
 
@@ -159,39 +206,61 @@ impl MediaControl<'_> {
         if std::mem::take(&mut self.engine.is_unattended) {
             return upkeep(MediaStep::Attend(self.legs.events.inbox.last_digit()));
         }
+
         if !std::mem::take(&mut self.engine.is_lost) || self.wanted_lines().is_empty() {
             return None;
         }
-        let parties = self.legs.parties.iter().enumerate();
-        let sessions = parties.filter_map(|(at, party)| {
-            let sdp = String::from_utf8_lossy(&self.legs.session(at)?.remote).into_owned();
-            let is_established = party.is_up() && self.engine.actual.lines.contains(&party.line);
-            (is_established && !sdp.is_empty()).then_some((party.line, sdp))
-        });
+
+        let sessions = self
+            .legs
+            .parties
+            .iter()
+            .enumerate()
+            .filter_map(|(index, party)| {
+                let sdp = String::from_utf8_lossy(&self.legs.session(index)?.remote).into_owned();
+                let is_established =
+                    party.is_up() && self.engine.actual.lines.contains(&party.line);
+                (is_established && !sdp.is_empty()).then_some((party.line, sdp))
+            });
         Some((MediaStep::Move(sessions.collect()), StepPurpose::Move))
     }
 
     /// Returns the next step that removes something that is not needed.
     fn next_removal(&mut self, joins: &Joins) -> NextStep {
-        let (lines, actual) = (self.wanted_lines(), &mut self.engine.actual);
+        let lines = self.wanted_lines();
+        let actual = &mut self.engine.actual;
+
         // Digits do not replace a prompt on the engine, so it has to be stopped for them.
-        let sends_digit = |one: &Party| one.playing.iter().any(|one| one.digit().is_some());
-        let is_quiet = |one: &&Party| !one.is_line_occupied() || sends_digit(one);
-        let quiet = self.legs.parties.iter().filter(is_quiet);
+        let sends_digit =
+            |party: &Party| party.playing.as_ref().and_then(Playback::digit).is_some();
+        let quiet_lines = self
+            .legs
+            .parties
+            .iter()
+            .filter(|party| !party.is_line_occupied() || sends_digit(party))
+            .map(|party| party.line);
         let keeps_file = self.uploads.is_file_current(self.legs.recordings);
-        actual.remove_unwanted(keeps_file, joins, &lines, quiet.map(|one| one.line))
+
+        actual.remove_unwanted(keeps_file, joins, &lines, quiet_lines)
     }
 
     /// Returns the step that produces the SDP a party waits for, or gives the engine the party's
     /// answer.
-    fn next_sdp_step(&mut self, at: usize) -> NextStep {
-        let (request, leg) = (self.legs.open_offer(at), self.legs.leg(at));
-        let early = self.legs.awaits_early_media(at);
-        let party = &mut self.legs.parties[at];
-        let (line, lines) = (party.line, &mut self.engine.actual.lines);
-        if let Some(answer) = party.sdp.answer.take().filter(|_| lines.contains(&line)) {
+    fn next_sdp_step(&mut self, index: usize) -> NextStep {
+        let request = self.legs.open_offer(index);
+        let leg = self.legs.leg(index);
+        let early_invite = self.legs.awaits_early_media(index);
+        let party = &mut self.legs.parties[index];
+
+        let line = party.line;
+        let lines = &mut self.engine.actual.lines;
+
+        if let Some(answer) = party.sdp.answer.take()
+            && lines.contains(&line)
+        {
             return Some((MediaStep::Accept(line, answer), StepPurpose::Accept(line)));
         }
+
         let offer = || {
             let profile = match (party.profile, leg) {
                 (MediaProfile::Rtp, Some(leg)) => profile_of(leg.dialog()),
@@ -199,6 +268,7 @@ impl MediaControl<'_> {
             };
             MediaStep::Offer(line, profile)
         };
+
         if let (Some(request), Some(id)) = (request, party.sdp.request) {
             lines.insert(line);
             let step = match request.sdp() {
@@ -207,7 +277,8 @@ impl MediaControl<'_> {
             };
             return Some((step, StepPurpose::Request(line, id)));
         }
-        if let Some((id, invite)) = early
+
+        if let Some((id, invite)) = early_invite
             && lines.insert(line)
         {
             let offer = String::from_utf8_lossy(invite.sdp()).into_owned();
@@ -216,10 +287,12 @@ impl MediaControl<'_> {
                 StepPurpose::Request(line, id),
             ));
         }
+
         // The party was ringing while the call moved to another engine.
         if party.is_up() && lines.insert(line) {
             return Some((offer(), StepPurpose::Reoffer(line)));
         }
+
         let fork = party.forks().find(|fork| fork.leg.is_none())?;
         lines.insert(fork.line);
         let offer = MediaStep::Offer(fork.line, fork.profile);
@@ -228,7 +301,8 @@ impl MediaControl<'_> {
 
     /// Returns the next step that adds something needed on the existing lines.
     fn next_addition(&mut self, joins: &Joins) -> NextStep {
-        let (actual, recordings) = (&mut self.engine.actual, &*self.legs.recordings);
+        let actual = &mut self.engine.actual;
+        let recordings = &*self.legs.recordings;
         if recordings.iter().any(|recording| recording.ext.has_prompts)
             && let Some(step) = actual.record(recordings)
         {
@@ -236,19 +310,27 @@ impl MediaControl<'_> {
         }
 
         let step = self.legs.parties.iter().find_map(|party| {
-            let (line, hides) = (party.line, party.hides_digits());
-            let is_early = party.ext.early_answer.is_some() && actual.lines.contains(&line);
+            let line = party.line;
+            let is_early = party.early_answer.is_some() && actual.lines.contains(&line);
             if !party.is_up() && !is_early {
                 return None;
             }
-            let is_audible = is_early || party.is_media_ready() && !party.sdp.holds;
-            let playing = party.audible_playback().filter(|_| is_audible);
-            let step = actual.hide_digits(line, hides);
-            step.or_else(|| match playing?.digit() {
-                Some(digit) => send_digit(line, digit, playing?),
-                None => actual.play(line, playing?),
-            })
+
+            if let Some(step) = actual.hide_digits(line, party.hides_digits()) {
+                return Some(step);
+            }
+
+            let is_audible = is_early || (party.is_media_ready() && !party.sdp.holds);
+            if !is_audible {
+                return None;
+            }
+            let playback = party.audible_playback()?;
+            match playback.digit() {
+                Some(digit) => send_digit(line, digit, playback),
+                None => actual.play(line, playback),
+            }
         });
+
         step.or_else(|| actual.record(recordings))
             .or_else(|| actual.join(joins))
     }
@@ -264,7 +346,8 @@ impl MediaControl<'_> {
 
     /// Applies the result of a step to the recording whose silence it has measured, if any.
     fn on_measured(&mut self, result: &StepResult) {
-        let (now, mut silent) = (self.legs.now, None);
+        let now = self.legs.now;
+        let mut silent = None;
         for recording in self.legs.recordings.iter_mut() {
             let name = recording.name.clone();
             match (recording.silence_in(SilencePoll::Running), result) {
@@ -276,8 +359,11 @@ impl MediaControl<'_> {
                 _ => recording.ext.silence = None,
             }
         }
+
         if let Some(name) = silent {
-            (self.legs.ivr()).end_any_recordings("silence", |one| one.name == name);
+            self.legs
+                .ivr()
+                .end_any_recordings("silence", |recording| recording.name == name);
         }
     }
 
@@ -287,8 +373,9 @@ impl MediaControl<'_> {
             purpose,
             result,
             report,
-            before,
+            before: previous_state,
         } = self.engine.finish(outcome)?;
+
         if let StepResult::Refused(reason) = &result {
             let message = "a media operation failed";
             match purpose {
@@ -298,10 +385,13 @@ impl MediaControl<'_> {
                 _ => self.legs.warn(reason, message),
             }
         }
+
         self.on_measured(&result);
         let has_lines = !self.wanted_lines().is_empty();
         let uploads = &mut *self.uploads.outbox;
-        (self.streams).on_result(&mut self.legs, uploads, &result, report, has_lines);
+        self.streams
+            .on_result(&mut self.legs, uploads, &result, report, has_lines);
+
         match (purpose, result) {
             (StepPurpose::Move, StepResult::Moved(offers)) => self.on_moved(offers),
             (StepPurpose::Move, StepResult::Nothing) => self.engine.on_stayed(self.legs.now),
@@ -310,18 +400,19 @@ impl MediaControl<'_> {
                 // What a failed engine has recorded is still uploaded.
                 let is_stopping = matches!(purpose, StepPurpose::Deliver(..));
                 let has_part = !self.uploads.open.all.is_empty() && !is_stopping;
-                self.engine.undo(before, has_part || has_lines);
+                self.engine.undo(previous_state, has_part || has_lines);
                 // The engine may turn out to be alive, so keep the answer.
                 if let StepPurpose::Accept(line) = purpose {
-                    let at = self.legs.parties.on_line(line)?;
-                    self.legs.on_sdp_answer(at, &self.legs.session(at)?.remote);
+                    let index = self.legs.parties.on_line(line)?;
+                    self.legs
+                        .on_sdp_answer(index, &self.legs.session(index)?.remote);
                 }
             }
             (StepPurpose::Play(line, number), StepResult::Nothing) => {
                 // The prompt is still loading, and the line is unchanged.
-                self.engine.actual = before;
-                let at = self.legs.parties.on_line(line)?;
-                self.legs.ivr().on_prompt_loading(at, number);
+                self.engine.actual = previous_state;
+                let index = self.legs.parties.on_line(line)?;
+                self.legs.ivr().on_prompt_loading(index, number);
             }
             (purpose, result) => return self.on_step_done(purpose, result),
         }
@@ -329,41 +420,49 @@ impl MediaControl<'_> {
     }
 
     /// Handles the engine's answer or offer for a party's request.
-    fn on_described(&mut self, at: usize, id: RequestId, result: StepResult) {
+    fn on_described(&mut self, index: usize, id: RequestId, result: StepResult) {
         let legs = &mut self.legs;
-        let (party, is_early) = (&legs.parties[at], legs.parties[at].is_ringing());
-        match (party.sdp.request == Some(id), result) {
-            (true, StepResult::Described(sdp)) => legs.respond_with_sdp(at, sdp),
+        let party = &legs.parties[index];
+        let is_awaited = party.sdp.request == Some(id);
+        let is_early = party.is_ringing();
+
+        match (is_awaited, result) {
+            (true, StepResult::Described(sdp)) => legs.respond_with_sdp(index, sdp),
             (true, _) => {
                 let outcome = Reason::MediaFailed.by(EndedBy::Callring);
                 legs.call.explain_failure(488, outcome);
-                legs.reply_to_offer(at, Reply::new(488));
+                legs.reply_to_offer(index, Reply::new(488));
             }
-            (false, StepResult::Described(sdp)) if is_early => legs.start_early_media(at, id, sdp),
+            (false, StepResult::Described(sdp)) if is_early => {
+                legs.start_early_media(index, id, sdp);
+            }
             (false, _) if is_early => legs.ring(),
             (false, _) => {}
         }
     }
 
+    /// Applies the result of a step that the engine has executed or refused.
     fn on_step_done(&mut self, purpose: StepPurpose, result: StepResult) -> Option<ForkOffer> {
         let legs = &mut self.legs;
         match (purpose, result) {
             (StepPurpose::Request(line, id), result) => {
-                let at = legs.parties.on_line(line)?;
-                self.on_described(at, id, result);
+                let index = legs.parties.on_line(line)?;
+                self.on_described(index, id, result);
             }
             (StepPurpose::Ring(line), StepResult::Described(sdp)) => return Some((line, sdp)),
             (StepPurpose::Ring(line), _) => legs.on_fork_failed(line, Some(503)),
             (StepPurpose::Reoffer(line), StepResult::Described(sdp)) => {
-                let at = legs.parties.on_line(line)?;
-                legs.parties[at].sdp.reoffer(sdp);
+                let index = legs.parties.on_line(line)?;
+                legs.parties[index].sdp.reoffer(sdp);
             }
             (StepPurpose::Reoffer(line) | StepPurpose::Accept(line), StepResult::Refused(_)) => {
-                let is_up = |at: &usize| legs.parties[*at].is_up();
-                legs.hang_up(legs.parties.on_line(line).filter(is_up)?);
+                let index = legs.parties.on_line(line)?;
+                if legs.parties[index].is_up() {
+                    legs.hang_up(index);
+                }
             }
             (StepPurpose::Play(line, number), result) => {
-                let at = legs.parties.on_line(line)?;
+                let index = legs.parties.on_line(line)?;
                 let length = match &result {
                     StepResult::Plays(ms) => {
                         self.engine.prompted_at = legs.now;
@@ -372,7 +471,7 @@ impl MediaControl<'_> {
                     StepResult::Refused(reason) => Err(&**reason),
                     _ => Err("the media step has an unexpected result"),
                 };
-                legs.ivr().on_prompt_started(at, number, length);
+                legs.ivr().on_prompt_started(index, number, length);
             }
             (StepPurpose::Record, StepResult::Refused(_)) => {
                 self.uploads.on_file_refused();
@@ -387,14 +486,16 @@ impl MediaControl<'_> {
         None
     }
 
+    /// Handles a move to another engine, which has made a new offer for each line.
     fn on_moved(&mut self, offers: Vec<(LineId, String)>) {
         let lines = offers.iter().map(|(line, _)| *line);
         self.engine.on_moved(lines.collect());
         for (line, offer) in offers {
-            if let Some(at) = self.legs.parties.on_line(line) {
-                self.legs.parties[at].sdp.reoffer(offer);
+            if let Some(index) = self.legs.parties.on_line(line) {
+                self.legs.parties[index].sdp.reoffer(offer);
             }
         }
+
         self.streams.invalidate();
         self.legs.ivr().restart();
     }
@@ -405,51 +506,66 @@ impl MediaControl<'_> {
         self.engine.on_no_engine(legs.now);
         let outcome = Reason::MediaFailed.by(EndedBy::Callring);
         legs.call.explain_failure(503, outcome);
-        for at in legs.parties.indexes() {
-            legs.reply_to_offer(at, unavailable());
-            let unsent = legs.parties[at].forks().filter(|fork| fork.leg.is_none());
-            for line in unsent.map(|fork| fork.line).collect::<Vec<_>>() {
+
+        for index in legs.parties.indexes() {
+            legs.reply_to_offer(index, unavailable());
+            let unsent: Vec<LineId> = legs.parties[index]
+                .forks()
+                .filter(|fork| fork.leg.is_none())
+                .map(|fork| fork.line)
+                .collect();
+            for line in unsent {
                 legs.on_fork_failed(line, Some(503));
             }
-            if legs.parties[at].is_leaving {
-                legs.hang_up(at);
+            if legs.parties[index].is_leaving {
+                legs.hang_up(index);
             }
         }
     }
 
     /// Starts whatever was waiting for a prompt to end.
     pub(super) fn reconcile_prompts(&mut self) {
-        for at in self.legs.parties.indexes() {
-            let (legs, reason) = (&mut self.legs, "no [[media]] engine is configured");
-            let party = &legs.parties[at];
-            if !legs.settings.media && party.is_media_ready() && party.is_prompted() {
-                legs.warn(reason, "cannot play a prompt");
-                legs.ivr().fail_playing(at, reason);
-            }
-            let partner = legs
-                .parties
-                .partner_of(at)
-                .filter(|_| legs.parties[at].is_up());
-            if partner.is_some_and(|one| !legs.parties[one].is_prompted()) {
-                legs.parties[at].is_held = false;
-            }
-            let party = &mut legs.parties[at];
-            let is_audible = party.is_media_ready() && !party.sdp.holds;
-            if let Some(playing) = party.playing.as_mut().filter(|_| is_audible) {
-                playing.start_pause(legs.now);
-            }
-            is_due(&mut party.ext.audible_until, legs.now);
-            let is_ending = party.is_leaving && party.ext.audible_until.is_some();
-            if is_ending || party.is_prompted() && !(party.is_leaving && party.sdp.holds) {
-                party.ext.silence_at = None;
-                legs.ivr().start_recordings(at);
-                continue;
-            }
-            if party.is_leaving {
-                legs.hang_up(at);
-            }
-            let filler = filler::select(legs, at);
-            legs.ivr().after_prompts(at, filler);
+        for index in self.legs.parties.indexes() {
+            self.reconcile_prompts_of(index);
         }
+    }
+
+    fn reconcile_prompts_of(&mut self, index: usize) {
+        let legs = &mut self.legs;
+        let party = &legs.parties[index];
+        if !legs.settings.media && party.is_media_ready() && party.is_prompted() {
+            legs.warn(NO_ENGINE, "cannot play a prompt");
+            legs.ivr().fail_playing(index, NO_ENGINE);
+        }
+
+        // A joined party stays on hold only while its partner gets a prompt.
+        if legs.parties[index].is_up()
+            && let Some(partner) = legs.parties.partner_of(index)
+            && !legs.parties[partner].is_prompted()
+        {
+            legs.parties[index].is_held = false;
+        }
+
+        let party = &mut legs.parties[index];
+        let is_audible = party.is_media_ready() && !party.sdp.holds;
+        if is_audible && let Some(playing) = &mut party.playing {
+            playing.start_pause(legs.now);
+        }
+
+        // A hang-up waits for the prompt, unless the UA is on hold and would never receive it.
+        is_due(&mut party.audible_until, legs.now);
+        let awaits_playout = party.is_leaving && party.audible_until.is_some();
+        let awaits_prompt = party.is_prompted() && !(party.is_leaving && party.sdp.holds);
+        if awaits_playout || awaits_prompt {
+            party.silence_at = None;
+            legs.ivr().start_recordings(index);
+            return;
+        }
+
+        if party.is_leaving {
+            legs.hang_up(index);
+        }
+        let filler = filler::select(legs, index);
+        legs.ivr().after_prompts(index, filler);
     }
 }

@@ -22,11 +22,13 @@ pub(super) struct Negotiation {
     pub(super) answer: Option<String>,
     /// Whether our 2xx to the initial INVITE, or a 2xx with an offer, awaits its ACK.
     pub(super) is_unacked: bool,
-    /// Our offer, until the UA answers. `mark` is the re-INVITE that carries it, and `pause` the
-    /// time of the next retry.
+    /// Our offer, until the UA answers.
     pub(super) offer: Option<Bytes>,
+    /// The mark of the re-INVITE that carries the offer.
     pub(super) mark: Option<u32>,
+    /// When the offer is next retried.
     pub(super) pause: Option<Ms>,
+    /// The number of re-INVITEs for the current change.
     tries: u8,
     /// Without engines: whether the UA may lack its partner's current SDP.
     pub(super) is_stale: bool,
@@ -58,19 +60,26 @@ impl Negotiation {
     }
 
     pub(super) const fn mark_stale(&mut self) {
-        (self.is_stale, self.tries) = (true, 0);
+        self.is_stale = true;
+        self.tries = 0;
     }
 
     /// Schedules `offer` for the UA, replacing any pending one.
     pub(super) fn reoffer(&mut self, offer: String) {
-        (self.offer, self.answer) = (Some(offer.into()), None);
-        (self.mark, self.pause, self.tries) = (None, None, 0);
+        self.offer = Some(offer.into());
+        self.answer = None;
+        self.mark = None;
+        self.pause = None;
+        self.tries = 0;
     }
 
     /// Returns the mark and the offer for a re-INVITE, if one is due.
     pub(super) fn next_offer(&mut self, new_mark: impl FnOnce() -> u32) -> Option<(u32, Bytes)> {
-        let is_due = self.mark.is_none() && self.pause.is_none();
-        let offer = self.offer.as_ref().filter(|_| is_due)?;
+        if self.mark.is_some() || self.pause.is_some() {
+            return None;
+        }
+
+        let offer = self.offer.as_ref()?;
         self.tries = self.tries.saturating_add(1);
         Some((*self.mark.insert(new_mark()), offer.clone()))
     }

@@ -13,6 +13,7 @@ use super::outbox::Outbox;
 use super::party::{Parties, Party};
 use super::party_stream::Slot;
 use super::recognition;
+use super::stream_end::StreamEnd;
 use super::streams::number_of;
 use crate::common::{Ms, is_default};
 use crate::media::commands::{
@@ -51,22 +52,48 @@ struct OpenStream {
     is_prompted: bool,
 }
 
+/// A stream's step that is in progress. It is stored as a pair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(LineId, bool)", into = "(LineId, bool)")]
+struct RunningStep {
+    id: LineId,
+    /// Whether the step closes the stream.
+    is_closing: bool,
+}
+
+impl From<(LineId, bool)> for RunningStep {
+    fn from(pair: (LineId, bool)) -> Self {
+        let (id, is_closing) = pair;
+        Self { id, is_closing }
+    }
+}
+
+impl From<RunningStep> for (LineId, bool) {
+    fn from(step: RunningStep) -> Self {
+        (step.id, step.is_closing)
+    }
+}
+
 /// The call's streams at their hosts, by ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OpenStreams {
     open: BTreeMap<LineId, OpenStream>,
-    /// The stream of the step in progress, and whether that step closes it.
-    running: Option<(LineId, bool)>,
+    running: Option<RunningStep>,
 }
 
 /// Returns the party that still wants the stream with this ID and number, and its slot.
 fn find(parties: &Parties, id: LineId, number: u32) -> Option<(usize, Slot)> {
-    parties.indexes().find_map(|at| {
-        let party = &parties[at];
-        let is_it = |slot| party.stream(slot).is_some_and(|own| own.number == number);
-        let mut slots = party.slots();
-        let (slot, _) = slots.find(|(slot, own)| *own == id && is_it(*slot))?;
-        Some((at, slot))
+    parties.indexes().find_map(|index| {
+        let party = &parties[index];
+        let has_number = |slot| {
+            party
+                .stream(slot)
+                .is_some_and(|stream| stream.number == number)
+        };
+        let (slot, _) = party
+            .slots()
+            .find(|(slot, slot_id)| *slot_id == id && has_number(*slot))?;
+        Some((index, slot))
     })
 }
 
@@ -92,7 +119,7 @@ impl OpenStreams {
     pub(super) fn invalidate(&mut self) {
         for (id, open) in &mut self.open {
             open.is_current = false;
-            open.reclaims |= self.running.is_some_and(|(other, _)| other == *id);
+            open.reclaims |= self.running.is_some_and(|step| step.id == *id);
         }
     }
 
@@ -106,15 +133,17 @@ impl OpenStreams {
     /// Handles a signal. Returns false if the call does not use that stream.
     pub(super) fn on_signal(&mut self, signal: StreamSignal) -> bool {
         let (id, token) = signal.media_stream;
-        let is_running = self.running.is_some_and(|(other, _)| other == id);
+        let is_running = self.running.is_some_and(|step| step.id == id);
         let Some(open) = self.open.get_mut(&id) else {
             return false;
         };
+
         // A step that has not completed may have assigned a new token.
         let may_use = open.token == token || is_running || !open.is_current;
         open.is_current &= !signal.has_changed;
         if !may_use {
-            (open.is_current, open.reclaims) = (false, true);
+            open.is_current = false;
+            open.reclaims = true;
         }
         may_use
     }
@@ -126,19 +155,31 @@ impl OpenStreams {
         lines: &BTreeSet<LineId>,
     ) -> NextStep {
         while let Some(parting) = legs.partings.first() {
-            let mut open = self.open.iter_mut();
-            let found = open.find(|(_, open)| open.number == parting.number);
-            if let Some(((&id, open), &line)) = found.zip(lines.first()) {
+            let found = self
+                .open
+                .iter_mut()
+                .find(|(_, open)| open.number == parting.number);
+            if let Some((&id, open)) = found
+                && let Some(&line) = lines.first()
+            {
                 open.attachment = Some(Attachment::new(line, StreamRole::Detached));
-                self.running = Some((id, false));
+                self.running = Some(RunningStep {
+                    id,
+                    is_closing: false,
+                });
                 return upkeep(MediaStep::Stream(id, parting.request()));
             }
             legs.partings.remove(0);
         }
 
-        let (parties, mut open) = (&*legs.parties, self.open.iter());
-        let (&id, _) = open.find(|(id, open)| find(parties, **id, open.number).is_none())?;
-        self.running = Some((id, true));
+        let (&id, _) = self
+            .open
+            .iter()
+            .find(|(id, open)| find(legs.parties, **id, open.number).is_none())?;
+        self.running = Some(RunningStep {
+            id,
+            is_closing: true,
+        });
         upkeep(MediaStep::CloseStream(id))
     }
 
@@ -151,10 +192,10 @@ impl OpenStreams {
         // Changes of a room go first and in their order, so that none applies to what later
         // commands have brought into it.
         let mut order = Vec::from_iter(legs.parties.indexes());
-        order.dyn_sort_by_key(|at| legs.parties[*at].first_room_change().unwrap_or(u32::MAX));
+        order.dyn_sort_by_key(|index| legs.parties[*index].first_room_change().unwrap_or(u32::MAX));
 
-        for at in order {
-            let party = &mut legs.parties[at];
+        for index in order {
+            let party = &mut legs.parties[index];
             for (slot, id) in Vec::from_iter(party.slots()) {
                 let step = attachment(party, slot, lines)
                     .and_then(|attachment| self.update(party, slot, id, attachment, legs.now));
@@ -182,44 +223,63 @@ impl OpenStreams {
         };
         let ringing = (slot == Slot::Ringing).then(|| party.ringing());
         let speech = party.speech_options(slot);
+
         // A participant enters its room also if it is on hold.
         let waits = match party.room() {
             Some(_) if is_source => party.is_prompted(),
             _ => is_paused && is_source,
         };
-        let (may_begin, is_held) = (party.is_media_ready() && !waits, party.is_held);
+        let may_begin = party.is_media_ready() && !waits;
+        let is_held = party.is_held;
 
         let stream = party.stream_mut(slot)?;
-        if ringing.is_none() {
-            stream.began = Some(stream.began.or(may_begin.then_some(now))?);
+        if ringing.is_none() && stream.began.is_none() {
+            if !may_begin {
+                return None;
+            }
+            stream.began = Some(now);
         }
+
         let open = self.open.entry(id).or_default();
         if let Some(speech) = speech {
             open.is_current &=
                 open.collect == Some(speech.number) && open.is_prompted == speech.is_prompted;
-            (open.collect, open.is_prompted) = (Some(speech.number), speech.is_prompted);
+            open.collect = Some(speech.number);
+            open.is_prompted = speech.is_prompted;
         }
         if let Some(member) = &mut stream.room {
             let was_held = std::mem::replace(&mut member.participant.is_held, is_held);
-            open.is_current &= !std::mem::take(&mut member.has_changed) && was_held == is_held;
+            let has_changed = std::mem::take(&mut member.has_changed);
+            open.is_current &= !has_changed && was_held == is_held;
         }
+
         let attachment = Some(attachment).filter(|own| *own != Attachment::main(id));
         let is_same = open.is_paused == is_paused && open.attachment == attachment;
         if open.is_current && is_same && open.ringing == ringing && stream.digits.is_empty() {
             return None;
         }
 
-        (open.number, open.is_current, open.is_paused) = (stream.number, true, is_paused);
-        (open.attachment, open.ringing) = (attachment, ringing);
-        self.running = Some((id, false));
-        let (mut spec, digits) = (stream.spec.clone(), std::mem::take(&mut stream.digits));
+        open.number = stream.number;
+        open.is_current = true;
+        open.is_paused = is_paused;
+        open.attachment = attachment;
+        open.ringing = ringing;
+        self.running = Some(RunningStep {
+            id,
+            is_closing: false,
+        });
+
+        let mut spec = stream.spec.clone();
+        let digits = std::mem::take(&mut stream.digits);
         for (name, uri) in [
             ("from_number", &party.cdr.from),
             ("to_number", &party.cdr.to),
         ] {
-            let parameter = spec.parameters.entry(name.into());
-            parameter.or_insert_with(|| number_of(uri));
+            spec.parameters
+                .entry(name.into())
+                .or_insert_with(|| number_of(uri));
         }
+
         let request = StreamRequest {
             spec,
             is_paused,
@@ -231,9 +291,13 @@ impl OpenStreams {
 
     /// Returns the options of the step that has just been returned for `id`.
     pub(super) fn options(&self, legs: &Legs<'_>, id: LineId) -> Option<StepOptions> {
-        let (open, parties) = (self.open.get(&id)?, &*legs.parties);
-        let mut partings = legs.partings.iter();
-        if let Some(parting) = partings.find(|parting| parting.number == open.number) {
+        let open = self.open.get(&id)?;
+        let parties = &*legs.parties;
+        if let Some(parting) = legs
+            .partings
+            .iter()
+            .find(|parting| parting.number == open.number)
+        {
             return Some(StepOptions {
                 participant: Some(parting.participant.clone()),
                 attachment: open.attachment,
@@ -241,11 +305,11 @@ impl OpenStreams {
             });
         }
 
-        let (at, slot) = find(parties, id, open.number)?;
+        let (index, slot) = find(parties, id, open.number)?;
         Some(StepOptions {
-            speech: parties[at].speech_options(slot),
-            has_ended: parties[at].stream(slot)?.has_ended,
-            participant: conference::participant(&parties[at], slot),
+            speech: parties[index].speech_options(slot),
+            has_ended: parties[index].stream(slot)?.has_ended,
+            participant: conference::participant(&parties[index], slot),
             attachment: open.attachment,
             ..StepOptions::default()
         })
@@ -260,86 +324,96 @@ impl OpenStreams {
         result: &StepResult,
         report: StreamReport,
         has_lines: bool,
-    ) -> Option<()> {
-        let (id, is_closing) = self.running.take()?;
-        let open = self.open.get_mut(&id)?;
+    ) {
+        let Some(RunningStep { id, is_closing }) = self.running.take() else {
+            return;
+        };
+        let Some(open) = self.open.get_mut(&id) else {
+            return;
+        };
+
         let found = find(legs.parties, id, open.number);
-        match result {
-            StepResult::Lost if has_lines || found.is_some() => open.is_current = false,
-            _ if is_closing => drop(self.open.remove(&id)),
-            _ if found.is_none() => open.on_parted(legs, uploads, report),
-            StepResult::Stream(status) => {
-                let (at, slot) = found?;
-                open.on_report(legs, at, slot, &report);
-                if let Some(report) = report.room {
-                    conference::on_report(legs, uploads, at, slot, report);
-                }
-                open.token = status.token;
-                match open.collect {
-                    Some(number) => {
-                        recognition::on_status(legs, at, number, &status.phase, report.speech)
-                    }
-                    None => open.on_status(legs, at, slot, status),
-                };
+        match (result, found) {
+            (StepResult::Lost, _) if has_lines || found.is_some() => open.is_current = false,
+            _ if is_closing => {
+                self.open.remove(&id);
             }
-            StepResult::Refused(reason) => {
-                let (at, slot) = found?;
-                legs.end_slot(at, slot, "failed", Some(reason));
+            (_, None) => open.on_parted(legs, uploads, report),
+            (StepResult::Stream(status), Some((index, slot))) => {
+                open.on_report(legs, index, slot, &report);
+                if let Some(report) = report.room {
+                    conference::on_report(legs, uploads, index, slot, report);
+                }
+
+                open.token = status.token;
+                match (open.collect, report.speech) {
+                    (Some(number), Some(stage)) => {
+                        recognition::on_status(legs, index, number, &status.phase, stage);
+                    }
+                    (Some(_), None) => {}
+                    (None, _) => open.on_status(legs, index, slot, status),
+                }
+            }
+            (StepResult::Refused(reason), Some((index, slot))) => {
+                legs.end_slot(index, slot, StreamEnd::Failed(reason));
             }
             _ => {}
         }
-        None
     }
 }
 
 impl OpenStream {
     /// Handles the result of a step for a stream that has ended, which may have been its parting.
     fn on_parted(&self, legs: &mut Legs<'_>, uploads: &mut Outbox, report: StreamReport) {
-        let mut partings = legs.partings.iter();
-        let index = partings.position(|parting| parting.number == self.number);
-        let is_detached = (self.attachment).is_some_and(|own| own.role == StreamRole::Detached);
-        if let Some(index) = index.filter(|_| is_detached) {
-            let participant = legs.partings.remove(index).participant;
+        let position = legs
+            .partings
+            .iter()
+            .position(|parting| parting.number == self.number);
+        let is_detached = self
+            .attachment
+            .is_some_and(|attachment| attachment.role == StreamRole::Detached);
+
+        if is_detached && let Some(position) = position {
+            let participant = legs.partings.remove(position).participant;
             if let Some(report) = report.room {
                 conference::upload_stopped(legs, uploads, &participant, &report);
             }
         }
     }
 
-    fn on_report(&mut self, legs: &mut Legs<'_>, at: usize, slot: Slot, report: &StreamReport) {
-        if let Some(stream) = legs.parties[at].stream_mut(slot) {
+    /// Applies a host's report. The party is probed if its RTP has timed out again.
+    fn on_report(&mut self, legs: &mut Legs<'_>, index: usize, slot: Slot, report: &StreamReport) {
+        if let Some(stream) = legs.parties[index].stream_mut(slot) {
             stream.has_ended |= report.has_ended;
         }
+
         let before = std::mem::replace(&mut self.rtp_timeouts, report.rtp_timeouts);
         if report.rtp_timeouts > before {
-            legs.probe(at);
+            legs.probe(index);
         }
     }
 
-    fn on_status(
-        &mut self,
-        legs: &mut Legs<'_>,
-        at: usize,
-        slot: Slot,
-        status: &StreamStatus,
-    ) -> Option<()> {
-        if let Some(text) = self.describe_connection(&legs.parties[at], slot, status) {
+    fn on_status(&mut self, legs: &mut Legs<'_>, index: usize, slot: Slot, status: &StreamStatus) {
+        if let Some(text) = self.describe_connection(&legs.parties[index], slot, status) {
             legs.call.push_command(Command::StreamChanged(text));
         }
 
-        let stream = legs.parties[at].stream_mut(slot)?;
+        let Some(stream) = legs.parties[index].stream_mut(slot) else {
+            return;
+        };
         match &status.phase {
-            StreamPhase::Closed if stream.room.is_some() => legs.end_slot(at, slot, "ended", None),
-            StreamPhase::Closed => legs.end_slot(at, slot, "closed", None),
-            StreamPhase::Failed(reason) if reason == ROOM_FULL => {
-                legs.end_slot(at, slot, "full", None);
+            StreamPhase::Closed if stream.room.is_some() => {
+                legs.end_slot(index, slot, StreamEnd::RoomEnded);
             }
-            StreamPhase::Failed(reason) => legs.end_slot(at, slot, "failed", Some(reason)),
+            StreamPhase::Closed => legs.end_slot(index, slot, StreamEnd::Closed),
+            StreamPhase::Failed(reason) if reason == ROOM_FULL => {
+                legs.end_slot(index, slot, StreamEnd::RoomFull);
+            }
+            StreamPhase::Failed(reason) => legs.end_slot(index, slot, StreamEnd::Failed(reason)),
             StreamPhase::Connecting => {}
             _ if slot == Slot::Ringing => {}
             phase => stream.is_waiting = *phase == StreamPhase::Waiting,
         }
-        Some(())
     }
 
     /// Returns the line for `callring why`, if the status has a new connection.
@@ -361,10 +435,15 @@ impl OpenStream {
             Some(_) if stream.room.is_some() => ("moved", ""),
             Some(_) => ("resumed", ", after the loss of its node"),
         };
-        let (leg, member, url) = (party.name(), &status.member, &status.url);
-        Some(match party.room().filter(|_| stream.room.is_some()) {
-            Some(room) => format!("{verb} {leg} to the room {room:?} at {member}"),
-            None => format!("{verb} {} from {member} to {url}{cause}", stream.label(leg)),
+
+        let leg = party.name();
+        let member = &status.member;
+        let url = &status.url;
+        Some(match party.room() {
+            Some(room) if stream.room.is_some() => {
+                format!("{verb} {leg} to the room {room:?} at {member}")
+            }
+            _ => format!("{verb} {} from {member} to {url}{cause}", stream.label(leg)),
         })
     }
 }

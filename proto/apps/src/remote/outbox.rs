@@ -14,7 +14,8 @@ const BYTES_MAX: usize = 8 * 1024;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Outbox<T = Bytes> {
     waiting: VecDeque<T>,
-    runs: bool,
+    #[serde(rename = "runs")]
+    is_running: bool,
     failures: u32,
     /// When the next attempt is due after a failure.
     pub(super) pause: Option<Ms>,
@@ -37,7 +38,10 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.waiting.iter().map(|one| one.as_ref().len()).sum()
+        self.waiting
+            .iter()
+            .map(|payload| payload.as_ref().len())
+            .sum()
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -64,20 +68,21 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
 
     /// Like [`Self::try_start`], for the first payload that is ready. It moves that to the front.
     pub(super) fn try_start_first(&mut self, is_ready: impl Fn(&T) -> bool) -> bool {
-        if self.runs || self.pause.is_some() {
+        if self.is_running || self.pause.is_some() {
             return false;
         }
 
         let first = self.waiting.iter().position(is_ready);
-        if let Some(payload) = first.and_then(|at| self.waiting.remove(at)) {
+        if let Some(payload) = first.and_then(|index| self.waiting.remove(index)) {
             self.waiting.push_front(payload);
-            self.runs = true;
+            self.is_running = true;
         }
-        self.runs
+        self.is_running
     }
 
     pub(super) fn on_outcome(&mut self, outcome: &TaskOutcome, now: Ms) {
-        self.runs = false;
+        self.is_running = false;
+
         if outcome.is_ok() {
             self.waiting.pop_front();
             self.failures = 0;

@@ -22,8 +22,11 @@ impl Parting {
     pub(super) fn of(stream: &Stream) -> Option<Self> {
         let participant = &stream.room.as_ref()?.participant;
         let has_requests = !participant.changes.is_empty() || participant.prompt.is_some();
-        let is_needed = stream.began.is_some() && has_requests;
-        is_needed.then(|| Self {
+        if stream.began.is_none() || !has_requests {
+            return None;
+        }
+
+        Some(Self {
             number: stream.number,
             spec: stream.spec.clone(),
             participant: Participant {

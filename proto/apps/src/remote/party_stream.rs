@@ -7,9 +7,9 @@ use crate::common::{Ms, is_default};
 use crate::media::commands::{LineId, StreamSpec};
 use crate::media::conference::{Participant, RoomChange, RoomState};
 
-/// The parameter that tells a bot the name of its leg.
+/// The parameter that gives a bot the name of its leg.
 pub(super) const LEG_PARAMETER: &str = "callring_leg";
-/// The most changes of a room that wait for its host. A host of release 0.1.1 confirms none.
+/// How many changes of a room may wait for its host. A host of release 0.1.1 confirms none.
 const CHANGES_MAX: usize = 16;
 
 /// The place of a stream among those of its party.
@@ -32,6 +32,7 @@ pub(super) enum Slot {
 pub(super) struct Stream {
     pub(super) number: u32,
     pub(super) spec: StreamSpec,
+    /// When it was first sent to its host.
     pub(super) began: Option<Ms>,
     /// Whether it has been without a bot for long enough to play the `hold` prompt.
     pub(super) is_waiting: bool,
@@ -86,8 +87,11 @@ impl Stream {
     pub(super) fn is_to_bot(&self, command: &arguments::Stream) -> bool {
         let is_running = !self.is_connecting && !self.has_ended;
         let is_bot = self.is_two_way() && self.room.is_none() && command.listen.is_none();
-        let parameters = self.spec.parameters.iter();
-        let parameters = parameters.filter(|(name, _)| *name != LEG_PARAMETER);
+        let parameters = self
+            .spec
+            .parameters
+            .iter()
+            .filter(|(name, _)| *name != LEG_PARAMETER);
 
         is_running
             && is_bot
@@ -110,8 +114,9 @@ impl Stream {
 
     /// Returns whether its leg exchanges digits with a room.
     pub(super) fn passes_digits(&self) -> bool {
-        let member = self.room.as_ref();
-        member.is_some_and(|member| member.participant.passes_digits)
+        self.room
+            .as_ref()
+            .is_some_and(|member| member.participant.passes_digits)
     }
 
     /// Queues a digit for its bot, or for a room that passes it on.
@@ -133,7 +138,10 @@ pub(super) struct Membership {
     pub(super) participant: Participant,
     /// Replaces the `hold` prompt. It is empty for silence.
     pub(super) music: Option<String>,
-    pub(super) ends: bool,
+    /// Whether the room ends when this party leaves.
+    #[serde(rename = "ends")]
+    pub(super) ends_on_exit: bool,
+    /// When the party's bot was added to the room.
     pub(super) bot_began: Ms,
     /// Whether the host has yet to be sent a change.
     pub(super) has_changed: bool,
@@ -158,14 +166,16 @@ impl Membership {
         self.music
             .as_ref()
             .or(default)
-            .filter(|one| !one.is_empty())
+            .filter(|name| !name.is_empty())
             .cloned()
     }
 
     /// Returns whether a change of the room's recording waits for its host.
     pub(super) fn changes_recording(&self) -> bool {
-        let mut changes = self.participant.changes.iter();
-        changes.any(|(_, change)| matches!(change, RoomChange::Recording(_)))
+        self.participant
+            .changes
+            .iter()
+            .any(|(_, change)| matches!(change, RoomChange::Recording(_)))
     }
 
     /// Queues a change of the room for its host. `number` is unique within the call.
@@ -174,6 +184,7 @@ impl Membership {
         if changes.len() == CHANGES_MAX {
             changes.remove(0);
         }
+
         changes.push((number, change));
         self.has_changed = true;
     }

@@ -6,23 +6,27 @@ use std::borrow::Cow;
 #[doc(hidden)]
 #[must_use]
 pub fn hide_passwords(text: &str) -> Cow<'_, str> {
-    let (mut hidden, mut copied) = (String::new(), 0);
-    for (at, separator) in text.match_indices("://") {
-        let start = at + separator.len();
-        let scheme = text[..at].rsplit(|letter: char| !letter.is_ascii_alphabetic());
-        let is_http = scheme.take(1).any(|scheme| {
-            scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https")
-        });
+    let mut hidden = String::new();
+    // The length of the prefix of `text` that `hidden` covers.
+    let mut copied = 0;
 
+    for (scheme_end, separator) in text.match_indices("://") {
+        let scheme = text[..scheme_end]
+            .rsplit(|letter: char| !letter.is_ascii_alphabetic())
+            .next()
+            .unwrap_or_default();
+        if !scheme.eq_ignore_ascii_case("http") && !scheme.eq_ignore_ascii_case("https") {
+            continue;
+        }
+
+        let start = scheme_end + separator.len();
         let authority = text[start..]
             .split(['/', '?', '#', '"', '\\', ' ', '<'])
-            .next();
-        if let Some(length) = authority
-            .filter(|_| is_http)
-            .and_then(|text| text.rfind('@'))
-        {
+            .next()
+            .unwrap_or_default();
+        if let Some(login_length) = authority.rfind('@') {
             hidden.extend([&text[copied..start], "(secret)"]);
-            copied = start + length;
+            copied = start + login_length;
         }
     }
 

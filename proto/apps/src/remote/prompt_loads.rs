@@ -13,26 +13,33 @@ use crate::media::commands::{LOAD_PROMPT, PromptLoad};
 /// The runtime gives a prompt up before this time, and returns the cause.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Returns the number of the party's playback and the name of its prompt, if that is loading.
 fn awaited(party: &Party) -> Option<(u32, String)> {
-    party.playing.as_ref().filter(|_| party.is_loading())?.due()
+    if !party.is_loading() {
+        return None;
+    }
+    party.playing.as_ref()?.due()
 }
 
 /// Makes the task wait for exactly the prompts that are loading. `running` has the numbers of the
 /// playbacks that it has waited for so far. Returns those that it waits for now.
 pub(super) fn reconcile(legs: &mut Legs<'_>, running: &[u32]) -> Vec<u32> {
-    for party in legs.parties.iter_mut().filter(|one| !one.is_loading()) {
-        party.ext.loading = None;
+    for party in legs.parties.iter_mut().filter(|party| !party.is_loading()) {
+        party.loading_playback = None;
     }
+
     let (numbers, prompts): (Vec<_>, Vec<_>) = legs.parties.iter().filter_map(awaited).unzip();
-    match (numbers == running, numbers.is_empty()) {
-        (true, _) => {}
-        (false, true) => legs.call.cancel_task(LOAD_TASK),
-        (false, false) => {
-            let load: PromptLoad = (legs.settings.name.to_owned(), prompts);
-            let payload = postcard::to_stdvec(&load).unwrap_or_default(); // Cannot fail.
-            let task = Task::new(LOAD_PROMPT, payload).timeout(TIMEOUT);
-            legs.call.run_task(LOAD_TASK, task);
-        }
+    if numbers == running {
+        return numbers;
+    }
+
+    if numbers.is_empty() {
+        legs.call.cancel_task(LOAD_TASK);
+    } else {
+        let load: PromptLoad = (legs.settings.name.to_owned(), prompts);
+        let payload = postcard::to_stdvec(&load).unwrap_or_default(); // Cannot fail.
+        let task = Task::new(LOAD_PROMPT, payload).timeout(TIMEOUT);
+        legs.call.run_task(LOAD_TASK, task);
     }
     numbers
 }
@@ -40,23 +47,27 @@ pub(super) fn reconcile(legs: &mut Legs<'_>, running: &[u32]) -> Vec<u32> {
 /// Handles the end of the task. If the task itself has failed, each prompt is tried again.
 pub(super) fn on_outcome(legs: &mut Legs<'_>, numbers: &[u32], outcome: TaskOutcome) {
     let result = outcome.ok().and_then(|bytes| {
-        let (index, result): (usize, Result<(), String>) = postcard::from_bytes(&bytes).ok()?;
-        let mut all = legs.parties.iter().filter_map(awaited);
-        let (_, prompt) = all.find(|(number, _)| numbers.get(index) == Some(number))?;
+        let (position, result): (usize, Result<(), String>) = postcard::from_bytes(&bytes).ok()?;
+        let (_, prompt) = legs
+            .parties
+            .iter()
+            .filter_map(awaited)
+            .find(|(number, _)| numbers.get(position) == Some(number))?;
         Some((prompt, result))
     });
-    for at in legs.parties.indexes() {
-        let Some((number, own)) = awaited(&legs.parties[at]) else {
+
+    for index in legs.parties.indexes() {
+        let Some((number, awaited_prompt)) = awaited(&legs.parties[index]) else {
             continue;
         };
         match &result {
-            Some((prompt, _)) if *prompt != own => continue,
+            Some((prompt, _)) if *prompt != awaited_prompt => continue,
             Some((_, Err(reason))) => {
                 legs.log_warning(reason, "a media operation failed");
-                legs.ivr().on_prompt_started(at, number, Err(reason));
+                legs.ivr().on_prompt_started(index, number, Err(reason));
             }
             _ => {}
         }
-        legs.parties[at].ext.loading = None;
+        legs.parties[index].loading_playback = None;
     }
 }

@@ -6,61 +6,78 @@ use super::events::truncate;
 use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::setup::LegSetup;
-use super::speech_input::{Progress, Question, SpeechInput, SpeechListener};
+use super::speech_input::{Progress, RepeatablePrompts, SpeechInput, SpeechListener};
 use super::streams::NO_ENGINE;
 use crate::media::commands::StreamPhase;
 use crate::media::speech::{NO_RECOGNISER, SpeechStage};
 
 /// Adds speech to the `collect` that the party has just started.
-pub(super) fn start(setup: &mut LegSetup<'_>, at: usize, command: &Collect, has_recogniser: bool) {
+pub(super) fn start(
+    setup: &mut LegSetup<'_>,
+    index: usize,
+    command: &Collect,
+    has_recogniser: bool,
+) {
     let legs = &mut setup.legs;
-    let party = &mut legs.parties[at];
+    let party = &mut legs.parties[index];
     if !party.is_prompted() {
         party
-            .ext
-            .question
-            .take_if(|question| !question.has_just_ended(legs.now));
+            .last_prompts
+            .take_if(|prompts| !prompts.has_just_ended(legs.now));
     }
+
     let number = legs.numbers.next();
-    party.ext.speech = Some(Box::new(SpeechInput::new(command, number)));
-    let new = || {
+    party.speech_input = Some(Box::new(SpeechInput::new(command, number)));
+    let new_listener = || {
         Box::new(SpeechListener::new(
             &party.cdr.leg,
             number,
             setup.engine.new_line(),
         ))
     };
-    party.ext.speech_listener.get_or_insert_with(new).idle_until = None;
+    party
+        .speech_listener
+        .get_or_insert_with(new_listener)
+        .idle_until = None;
 
-    let reason = match legs.settings.media {
-        true if has_recogniser => return,
-        true => NO_RECOGNISER,
-        false => NO_ENGINE,
+    let reason = if !legs.settings.media {
+        NO_ENGINE
+    } else if !has_recogniser {
+        NO_RECOGNISER
+    } else {
+        return;
     };
     legs.warn(reason, "cannot collect speech");
-    legs.parties[at].continue_without_speech(reason);
+    legs.parties[index].continue_without_speech(reason);
 }
 
 /// Handles the status of the party's listener, for the `collect` with this number.
 pub(super) fn on_status(
     legs: &mut Legs<'_>,
-    at: usize,
+    index: usize,
     number: u32,
     phase: &StreamPhase,
-    stage: Option<SpeechStage>,
-) -> Option<()> {
-    let party = &mut legs.parties[at];
-    party
+    stage: SpeechStage,
+) {
+    let party = &mut legs.parties[index];
+    let is_current = party
         .speech()
-        .filter(|input| input.options.number == number && !input.is_finished())?;
-    let (is_prompted, input) = (party.is_prompted(), party.ext.speech.as_mut()?);
+        .is_some_and(|input| input.options.number == number && !input.is_finished());
+    if !is_current {
+        return;
+    }
+
+    let is_prompted = party.is_prompted();
+    let Some(input) = &mut party.speech_input else {
+        return;
+    };
     let previous = input.progress.clone();
 
-    input.progress = match (stage?, phase) {
+    input.progress = match (stage, phase) {
         (_, StreamPhase::Failed(error)) => Progress::Failed(truncate(error).to_owned()),
         (SpeechStage::Done(_), StreamPhase::Closed) if previous == Progress::Replaced => {
             party.renew_listener(legs.numbers);
-            return None;
+            return;
         }
         (SpeechStage::Done(transcript), StreamPhase::Closed) => Progress::Recognised(transcript),
         (SpeechStage::Done(_), _) => Progress::Replaced,
@@ -71,8 +88,10 @@ pub(super) fn on_status(
         (SpeechStage::Waiting, _) => Progress::Waiting,
     };
 
-    if input.suspends_timeout() {
-        party.collecting.as_mut()?.stop_timer();
+    if input.suspends_timeout()
+        && let Some(collector) = &mut party.collecting
+    {
+        collector.stop_timer();
     }
     if input.is_finished() {
         legs.events.inbox.push(InboxEntry::Late(party.number));
@@ -85,8 +104,7 @@ pub(super) fn on_status(
     if input.progress == Progress::Waiting && was_interrupted && !is_prompted {
         // The noise or the echo that has stopped the prompt would do so again.
         input.may_barge_in &= previous != Progress::BargedIn;
-        let prompts = Question::repetition(party.ext.question.as_ref());
-        legs.ivr().play(at, prompts);
+        let prompts = RepeatablePrompts::repetition(party.last_prompts.as_ref());
+        legs.ivr().play(index, prompts);
     }
-    Some(())
 }

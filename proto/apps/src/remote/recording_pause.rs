@@ -6,34 +6,44 @@ use super::party_stream::Membership;
 use crate::media::conference::{RecordingChange, RoomChange};
 use crate::media::ivr::Recording;
 
+/// What a `pause_recording` or `resume_recording` command requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PauseAction {
+    Pause,
+    Resume,
+}
+
 /// Pauses or resumes the recordings with this name. Without a name, those are all recordings of the
 /// call, and that of the room of the party `target`.
 pub(super) fn set_paused(
     legs: &mut Legs<'_>,
     target: Option<usize>,
     name: Option<&str>,
-    is_paused: bool,
+    action: PauseAction,
 ) {
     let mut has_match = false;
     for recording in legs.recordings.iter_mut() {
         if name.is_none_or(|name| name == recording.name) {
-            recording.set_paused(is_paused, legs.now);
+            recording.set_paused(action == PauseAction::Pause, legs.now);
             has_match = true;
         }
     }
 
     let own_room = || legs.parties[target?].room().cloned();
     if let Some(room) = name.map(str::to_owned).or_else(own_room) {
-        let change = match is_paused {
-            true => RecordingChange::Pause,
-            false => RecordingChange::Resume,
+        let change = match action {
+            PauseAction::Pause => RecordingChange::Pause,
+            PauseAction::Resume => RecordingChange::Resume,
         };
         // This also goes to a room that seems unrecorded: the call may not know of a start yet.
         change_room_recording(legs, &room, change);
 
-        let members = legs.parties.iter().filter_map(Party::membership);
-        let mut participants = members.map(|member| &member.participant);
-        has_match |= participants.any(|own| own.room == room && own.state.is_recorded);
+        has_match |= legs
+            .parties
+            .iter()
+            .filter_map(Party::membership)
+            .map(|member| &member.participant)
+            .any(|participant| participant.room == room && participant.state.is_recorded);
     }
 
     if !has_match {
@@ -64,18 +74,21 @@ pub(super) fn stop(legs: &mut Legs<'_>, name: &str) {
 /// that will change the recording at its entry repeats this change then, so as not to undo it.
 pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: RecordingChange) {
     let parties = &mut *legs.parties;
-    let is_member = |at: &usize| parties[*at].room().is_some_and(|own| own == room);
+    let is_member = |index: &usize| parties[*index].room().is_some_and(|own| own == room);
     let members = parties.indexes().filter(is_member);
     let (entered, mut waiting): (Vec<_>, Vec<_>) =
-        members.partition(|at| parties[*at].has_entered_room());
+        members.partition(|index| parties[*index].has_entered_room());
 
-    let sender = (entered.into_iter()).min_by_key(|at| parties[*at].first_room_change().is_none());
-    waiting.retain(|at| {
-        let member = parties[*at].membership();
+    let sender = entered
+        .into_iter()
+        .min_by_key(|index| parties[*index].first_room_change().is_none());
+    waiting.retain(|index| {
+        let member = parties[*index].membership();
         sender.is_none() || member.is_some_and(Membership::changes_recording)
     });
-    for at in sender.into_iter().chain(waiting) {
-        if let Some(member) = parties[at].membership_mut() {
+
+    for index in sender.into_iter().chain(waiting) {
+        if let Some(member) = parties[index].membership_mut() {
             member.request(legs.numbers.next(), RoomChange::Recording(change));
         }
     }

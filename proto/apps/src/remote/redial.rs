@@ -5,43 +5,59 @@ use callring_app::{EndedBy, Reason};
 use super::dialing::Dialing;
 use super::legs::Legs;
 use super::negotiation::Negotiation;
-use super::party::PartyStage;
+use super::party::{LOST, PartyStage};
 use crate::redial::RedialStep;
 
 /// Starts the redial of a party whose leg has ended. Returns false if it has none.
-pub(super) fn start(legs: &mut Legs<'_>, at: usize) -> bool {
-    let party = &mut legs.parties[at];
-    let Some(redial) = party.ext.redial.as_mut().filter(|_| !party.is_leaving) else {
+pub(super) fn start(legs: &mut Legs<'_>, index: usize) -> bool {
+    let party = &mut legs.parties[index];
+    if party.is_leaving {
+        return false;
+    }
+    let Some(redial) = &mut party.redial else {
         return false;
     };
     if !redial.schedule.start(&mut legs.call, &party.cdr.to) {
         return false;
     }
+
     party.dialing = Some(Dialing::for_redial(redial));
-    party.ext.from_name.clone_from(&redial.from_name);
+    party.from_name.clone_from(&redial.from_name);
+
     let mut lost = party.cdr.clone();
-    (lost.ended_ms, lost.cause) = (legs.now, "lost".to_owned());
+    lost.ended_ms = legs.now;
+    lost.cause = LOST.to_owned();
     legs.cdr.add_leg(lost);
+
     let cdr = &mut party.cdr;
-    (cdr.began_ms, cdr.answered_ms, cdr.status, cdr.call_id) = (legs.now, None, 0, None);
-    legs.ivr().end_recordings(at, "left", |_| true);
-    legs.complete_requests(at, None, |_| true);
-    let party = &mut legs.parties[at];
-    // The application gets no `ringing` event, and the partner hears the hold prompt at once.
-    (party.stage, party.leg, party.has_rung) = (PartyStage::Dialing, None, true);
+    cdr.began_ms = legs.now;
+    cdr.answered_ms = None;
+    cdr.status = 0;
+    cdr.call_id = None;
+
+    legs.ivr().end_recordings(index, "left", |_| true);
+    legs.complete_requests(index, None, |_| true);
+
+    let party = &mut legs.parties[index];
+    // The application gets no `ringing` event, and the partner gets the hold prompt at once.
+    party.stage = PartyStage::Dialing;
+    party.leg = None;
+    party.has_rung = true;
     party.sdp = Negotiation::default();
     true
 }
 
 /// Selects the next target if the party is being redialled. Returns false if it is, and has none
 /// now.
-pub(super) fn select_target(legs: &mut Legs<'_>, at: usize) -> bool {
-    let party = &mut legs.parties[at];
-    let redial = party.ext.redial.as_mut();
-    let redial = redial.filter(|one| one.schedule.is_running());
-    let Some((redial, dialing)) = redial.zip(party.dialing.as_mut()) else {
+pub(super) fn select_target(legs: &mut Legs<'_>, index: usize) -> bool {
+    let party = &mut legs.parties[index];
+    let (Some(redial), Some(dialing)) = (&mut party.redial, &mut party.dialing) else {
         return true;
     };
+    if !redial.schedule.is_running() {
+        return true;
+    }
+
     redial.wait = None;
     match redial
         .schedule
@@ -56,7 +72,7 @@ pub(super) fn select_target(legs: &mut Legs<'_>, at: usize) -> bool {
             party.cdr.status = dialing.status;
             legs.call
                 .explain_end(Reason::DialogLost.by(EndedBy::Callee));
-            legs.end_party(at, "lost");
+            legs.end_party(index, LOST);
         }
     }
     false

@@ -11,7 +11,7 @@ use super::commands::{Command, Dial, Verb};
 use super::context::EventContext;
 use super::events::{AppEvent, truncate};
 use super::inbox::InboxEntry;
-use super::party::{PendingReferral, Referrer};
+use super::party::{PendingReferral, ReferralUris, Referrer};
 use super::replacement;
 use crate::b2bua::dialog_id::{DialogLocation, DialogRef, USER_TO_USER, refer_to_fields};
 use crate::b2bua::dialog_lookup::{
@@ -32,30 +32,33 @@ struct Destination {
 }
 
 impl EventContext<'_> {
-    pub(super) fn on_refer(&mut self, at: usize, id: RequestId, refer: &Message) {
-        if !self.may_refer(at) {
+    pub(super) fn on_refer(&mut self, index: usize, id: RequestId, refer: &Message) {
+        if !self.may_refer(index) {
             let reason = "the party is not a dialled agent, and `refer_from` does not allow it";
             self.legs().warn(reason, "REFER declined");
             self.call.respond(id, Reply::new(603));
-        } else if self.state.parties[at].ext.referral.is_some() {
+        } else if self.state.parties[index].pending_referral.is_some() {
             self.call.respond(id, retry_later());
-        } else if self.settings.dial_to.is_empty() || !self.start_lookup(at, id, refer) {
-            let reply = self.transfer(at, refer, None);
+        } else if self.settings.dial_to.is_empty() || !self.start_lookup(index, id, refer) {
+            let reply = self.transfer(index, refer, None);
             self.call.respond(id, reply);
         }
     }
 
     /// Looks up the dialog that the REFER names. Returns false if it names none of this cluster.
-    fn start_lookup(&mut self, at: usize, id: RequestId, refer: &Message) -> bool {
-        let (Some(name), Some(leg)) = (DialogRef::named_by(refer), self.state.parties[at].leg)
+    fn start_lookup(&mut self, index: usize, id: RequestId, refer: &Message) -> bool {
+        let (Some(name), Some(leg)) = (DialogRef::named_by(refer), self.state.parties[index].leg)
         else {
             return false;
         };
         let Some(owner) = dialog_lookup::owner_of(&self.call, &name) else {
             return false;
         };
-        let (mark, until) = (self.state.numbers.next(), self.now + ms(LOOKUP_TIMEOUT));
-        self.state.parties[at].ext.referral = Some(PendingReferral { id, mark, until });
+
+        let mark = self.state.numbers.next();
+        let until = self.now + ms(LOOKUP_TIMEOUT);
+        self.state.parties[index].pending_referral = Some(PendingReferral { id, mark, until });
+
         // A transferor can hand over only a call of its own.
         let by = Some(Requester::Restricted(self.call.at(leg).source().address));
         dialog_lookup::request(&mut self.call, owner, DialogQuery { name, by }, mark);
@@ -63,53 +66,63 @@ impl EventContext<'_> {
     }
 
     /// Removes and returns the party's REFER that waits for a lookup.
-    fn take_referral(&mut self, at: usize) -> Option<(RequestId, Message)> {
-        let id = self.state.parties[at].ext.referral.take()?.id;
-        Some((id, self.legs().leg(at)?.open_request(id)?))
+    fn take_referral(&mut self, index: usize) -> Option<(RequestId, Message)> {
+        let id = self.state.parties[index].pending_referral.take()?.id;
+        Some((id, self.legs().leg(index)?.open_request(id)?))
     }
 
     /// Repeats the lookups after a takeover, because responses to the previous owner may be lost.
     pub(super) fn repeat_lookups(&mut self) {
-        for at in self.state.parties.indexes() {
-            if let Some((id, refer)) = self.take_referral(at) {
-                self.start_lookup(at, id, &refer);
+        for index in self.state.parties.indexes() {
+            if let Some((id, refer)) = self.take_referral(index) {
+                self.start_lookup(index, id, &refer);
             }
         }
     }
 
     /// Continues the REFER whose lookup `matches`.
     fn resume(&mut self, matches: impl Fn(PendingReferral) -> bool, found: Option<FoundDialog>) {
-        let mut parties = self.state.parties.iter();
-        if let Some(at) = parties.position(|one| one.ext.referral.is_some_and(&matches))
-            && let Some(leg) = self.state.parties[at].leg
-            && let Some((id, refer)) = self.take_referral(at)
+        let waiting = self
+            .state
+            .parties
+            .iter()
+            .position(|party| party.pending_referral.is_some_and(&matches));
+        if let Some(index) = waiting
+            && let Some(leg) = self.state.parties[index].leg
+            && let Some((id, refer)) = self.take_referral(index)
         {
-            let reply = self.transfer(at, &refer, found);
+            let reply = self.transfer(index, &refer, found);
             self.call.at(leg).respond(id, reply);
         }
     }
 
     pub(super) fn on_referral_timer(&mut self) {
         let now = self.now;
-        self.resume(|one| one.until <= now, None);
+        self.resume(|referral| referral.until <= now, None);
     }
 
     pub(super) fn on_lookup_signal(&mut self, signal: LookupSignal) {
         match signal {
-            LookupSignal::Has { place, mark } => self.resume(|one| one.mark == mark, place),
+            LookupSignal::Has { place, mark } => {
+                self.resume(|referral| referral.mark == mark, place);
+            }
             LookupSignal::WhoHas {
                 dialog,
                 asker,
                 mark,
             } => {
                 let partner = |leg| replacement::other_leg(&self.state.parties, leg);
-                let found = dialog_lookup::locate(&self.call, dialog.name, partner);
+                let located = dialog_lookup::locate(&self.call, dialog.name, partner);
+
                 // Only a UA of this call may take a party out of the application's control.
-                let found = found.filter(|_| match dialog.by {
-                    Some(Requester::Restricted(address)) => is_participant(&self.call, address),
-                    _ => false,
-                });
-                let found = found.map(|(_, found)| found);
+                let found = match (located, dialog.by) {
+                    (Some((_, found)), Some(Requester::Restricted(address)))
+                        if is_participant(&self.call, address) =>
+                    {
+                        Some(found)
+                    }
+                    _ => None,
+                };
                 dialog_lookup::respond(&mut self.call, (&asker, mark), found);
             }
         }
@@ -131,10 +144,12 @@ impl EventContext<'_> {
             .and_then(|found| found.internal_target(refer));
         // A UA does not let anyone replace an early dialog that it has not initiated.
         let found = found.filter(|found| !found.is_early && internal.is_none());
+
         let is_foreign = |name: &DialogRef| dialog_lookup::is_foreign(&self.call, name);
         let replaces = found.as_ref().map(|found| found.location.name.clone());
         let replaces = replaces.or(named.filter(is_foreign));
         headers.extend(replaces.map(|name| ("Replaces".to_owned(), name.text())));
+
         let dialog = found.filter(|found| found.is_callable(&self.call, self.router));
         let dialog = dialog.map(|found| found.location);
 
@@ -142,17 +157,23 @@ impl EventContext<'_> {
         let is_allowed = Target::new(&to, ChosenBy::Transferor { dial_to })
             .check(self.router)
             .is_ok();
+
         let mut targets = Vec::from_iter(internal.as_ref().map(|target| target.uri.clone()));
         match &dialog {
             Some(dialog) => targets.push(dialog.target.clone()),
-            None => targets.extend(is_allowed.then(|| to.clone())),
+            None if is_allowed => targets.push(to.clone()),
+            None => {}
         }
 
         let is_plain = headers
             .iter()
             .all(|(_, value)| !value.contains(char::is_control));
         let is_valid = is_uri(&to) && !to.contains('?') && truncate(&to) == to && is_plain;
-        (is_valid && !targets.is_empty()).then_some(Destination {
+        if !is_valid || targets.is_empty() {
+            return None;
+        }
+
+        Some(Destination {
             to,
             targets,
             headers,
@@ -162,27 +183,33 @@ impl EventContext<'_> {
     }
 
     /// Dials the target of a REFER for the party's partner, and returns the response to the REFER.
-    fn transfer(&mut self, at: usize, refer: &Message, found: Option<FoundDialog>) -> Reply {
-        let partner = self.state.parties.partner_of(at);
+    fn transfer(&mut self, index: usize, refer: &Message, found: Option<FoundDialog>) -> Reply {
+        let partner = self.state.parties.partner_of(index);
         let Some((partner, destination)) = partner.zip(self.destination(refer, found)) else {
             let reason = "a transfer requires a bridged leg and a target that matches dial_to";
             self.legs().warn(reason, "REFER declined");
             return Reply::new(603);
         };
-        let (referrer, partner) = (self.state.parties[at].number, &self.state.parties[partner]);
+
+        let referrer = self.state.parties[index].number;
+        let partner = &self.state.parties[partner];
         // A partner that would survive the referrer also survives the target.
-        let is_kept = partner.ext.survives.contains(&referrer);
+        let is_kept = partner.survives.contains(&referrer);
+        let mut keep = StringList::default();
+        if is_kept {
+            keep.0.push(partner.name().to_owned());
+        }
         let to = destination.to.as_str();
         let verb = Verb::Dial(Dial {
             to: StringList(destination.targets),
             join: Some(Name(partner.name().to_owned())),
-            keep: StringList(Vec::from_iter(is_kept.then(|| partner.name().to_owned()))),
+            keep,
             headers: Headers(destination.headers),
             ..Dial::default()
         });
 
         let mut commands = vec![Command { verb, leg: None }];
-        let event = self.state.parties[at].event(&AppEvent::Request {
+        let event = self.state.parties[index].event(&AppEvent::Request {
             method: "REFER",
             kind: None,
             body: to,
@@ -192,15 +219,23 @@ impl EventContext<'_> {
         {
             return retry_later();
         }
-        self.state.parties.unjoin(at);
+
+        self.state.parties.unjoin(index);
         self.execute(commands, None);
-        let (party, cseq) = (self.state.parties[at].number, refer.cseq_number());
+
+        let cseq = refer.cseq_number();
         let by = truncate(header_uri(refer, "From"));
         if let Some(dialled) = self.state.parties.iter_mut().next_back() {
-            dialled.ext.referral_uris = Some([by, to].map(str::to_owned));
-            dialled.referrer = Some(Referrer { party, cseq });
-            dialled.ext.replaces = destination.dialog;
-            dialled.ext.internal_target = destination.internal;
+            dialled.referral_uris = Some(ReferralUris {
+                by: by.to_owned(),
+                to: to.to_owned(),
+            });
+            dialled.referrer = Some(Referrer {
+                party: referrer,
+                cseq,
+            });
+            dialled.replaces = destination.dialog;
+            dialled.internal_target = destination.internal;
         }
         Reply::new(202)
     }

@@ -22,50 +22,62 @@ pub(super) fn other_leg(parties: &Parties, leg: LegId) -> Option<LegId> {
 fn replaced_party(legs: &Legs<'_>, invite: &Message) -> Result<(usize, LegId), u16> {
     let request = ReplacementRequest::of(invite).ok_or(400_u16)?;
     let leg = request.leg(&legs.call).ok_or(NOT_REPLACEABLE)?;
-    let at = legs.parties.on_leg(leg).ok_or(NOT_REPLACEABLE)?;
-    let (party, other) = (&legs.parties[at], other_leg(legs.parties, leg));
+    let index = legs.parties.on_leg(leg).ok_or(NOT_REPLACEABLE)?;
+    let party = &legs.parties[index];
+    let other = other_leg(legs.parties, leg);
 
     if other.is_none() || party.is_leaving || request.may_close_cycle(&legs.call, other) {
         Err(NOT_REPLACEABLE)
     } else if request.is_early_only && party.is_up() {
         Err(486)
     } else {
-        Ok((at, leg))
+        Ok((index, leg))
     }
 }
 
 /// Handles the initial INVITE of the current leg, which is internal.
 pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Message) {
     let legs = &mut setup.legs;
-    let (at, old) = match replaced_party(legs, invite) {
+    let (index, old_leg) = match replaced_party(legs, invite) {
         Ok(replaced) => replaced,
         Err(status) => return legs.call.respond(id, Reply::new(status)),
     };
-    legs.ivr()
-        .end_recordings(at, "left", |recording| recording.ext.leg.is_some());
-    legs.complete_requests(at, None, |_| true);
 
-    let (party, call) = (&mut legs.parties[at], &mut legs.call);
+    legs.ivr()
+        .end_recordings(index, "left", |recording| recording.ext.leg.is_some());
+    legs.complete_requests(index, None, |_| true);
+
+    let party = &mut legs.parties[index];
+    let call = &mut legs.call;
     if party.cdr.incoming || setup.origin.is_none() {
         call.push_command(Command::ContinueCall);
     }
+
     note_joined(call);
-    match call.at(old).open_invite().filter(|_| party.is_ringing()) {
-        Some((old_id, _)) => call.at(old).respond(old_id, Reply::new(487)), // RFC 3891 3
-        None => call.at(old).hang_up(),
+    match call.at(old_leg).open_invite() {
+        // RFC 3891 3: an early dialog ends with a 487.
+        Some((old_id, _)) if party.is_ringing() => {
+            call.at(old_leg).respond(old_id, Reply::new(487));
+        }
+        _ => call.at(old_leg).hang_up(),
     }
 
     let is_answered = party.is_up() || party.sdp.request.is_some();
-    (party.stage, party.leg) = (PartyStage::Ringing, Some(call.leg()));
-    (party.line, party.profile) = (setup.engine.new_line(), MediaProfile::default());
+    party.stage = PartyStage::Ringing;
+    party.leg = Some(call.leg());
+    party.line = setup.engine.new_line();
+    party.profile = MediaProfile::default();
     party.sdp = Negotiation::default();
     party.playing.take_if(|playing| !playing.is_prompt());
-    (party.ext.early_answer, party.ext.referral) = (None, None);
-    (party.ext.redial, party.ext.codecs) = (None, None);
+    party.early_answer = None;
+    party.pending_referral = None;
+    party.redial = None;
+    party.codecs = None;
+
     if is_answered {
         party.sdp.request = Some(id);
     } else {
         call.respond(id, Reply::new(180));
     }
-    legs.remember_codecs(at);
+    legs.remember_codecs(index);
 }

@@ -22,8 +22,10 @@ pub(super) fn expand(
     router: &dyn Router,
     seed: u64,
 ) -> Result<(), String> {
-    let (mut result, from) = (Ok(()), dial.from.clone());
+    let mut result = Ok(());
+    let from = dial.from.clone();
     let mut is_routed = false;
+
     for target in std::mem::take(&mut dial.to.0) {
         let Some(number) = target.strip_prefix(ROUTE_PREFIX) else {
             dial.to.0.push(target);
@@ -56,9 +58,12 @@ pub(super) fn complete_from(dial: &mut Dial) {
         .to
         .0
         .first()
-        .and_then(|one| Uri::parse(one).ok())
+        .and_then(|target| Uri::parse(target).ok())
         .filter(Uri::is_sip);
-    let user = dial.from.as_ref().and_then(|one| one.strip_suffix(NO_HOST));
+    let user = dial
+        .from
+        .as_ref()
+        .and_then(|from| from.strip_suffix(NO_HOST));
     if let Some((user, target)) = user.zip(first) {
         dial.from = Some(format!("{user}@{}", target.host));
     }

@@ -18,6 +18,7 @@ const WAITING_MAX: usize = 16;
 const WAITING_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 const TTL_DEFAULT: Ms = 86_400_000;
 
+/// What the stored value must be for a write to take effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Condition {
     #[default]
@@ -26,14 +27,19 @@ enum Condition {
     HasVersion(u64),
 }
 
-fn condition<'de, D: Deserializer<'de>>(from: D) -> Result<Condition, D::Error> {
-    let parse = |text: &str| u64::from_str_radix(text, 16).ok();
-    let message = "expected the `version` of a `shared` event, or null";
-    match Value::deserialize(from)? {
-        Value::Null => Ok(Condition::IsAbsent),
-        other => (other.as_str().and_then(parse).map(Condition::HasVersion))
-            .ok_or_else(|| de::Error::custom(message)),
+fn deserialize_condition<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Condition, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    if value.is_null() {
+        return Ok(Condition::IsAbsent);
     }
+
+    value
+        .as_str()
+        .and_then(|text| u64::from_str_radix(text, 16).ok())
+        .map(Condition::HasVersion)
+        .ok_or_else(|| de::Error::custom("expected the `version` of a `shared` event, or null"))
 }
 
 /// The arguments of the command.
@@ -43,14 +49,16 @@ pub(super) struct SharedCommand {
     name: Name,
     #[serde(default, deserialize_with = "given")]
     value: Option<Value>,
-    #[serde(default, deserialize_with = "condition")]
+    #[serde(default, deserialize_with = "deserialize_condition")]
     if_version: Condition,
     ttl_s: Option<Seconds>,
 }
 
 impl SharedCommand {
     pub(super) fn bytes(&self) -> usize {
-        self.value.as_ref().map_or(0, |one| one.to_string().len())
+        self.value
+            .as_ref()
+            .map_or(0, |value| value.to_string().len())
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -86,7 +94,7 @@ impl SharedQueue {
 
     /// Returns whether `count` more operations with values of `bytes` in total fit.
     pub(super) fn has_room(&self, count: usize, bytes: usize) -> bool {
-        let values = self.waiting.iter().flat_map(|one| &one.value);
+        let values = self.waiting.iter().flat_map(|operation| &operation.value);
         let bytes = bytes + values.map(String::len).sum::<usize>();
         self.waiting.len() + count <= WAITING_MAX && bytes <= WAITING_BYTES_MAX
     }
@@ -102,22 +110,28 @@ impl SharedQueue {
 
     /// Starts the oldest operation, unless it is running. Each application has its own names.
     pub(super) fn start(&mut self, call: &mut Call<'_, ()>, app: &str) {
-        let Some(next) = self.waiting.front().filter(|_| !self.is_running) else {
+        if self.is_running {
+            return;
+        }
+        let Some(next) = self.waiting.front() else {
             return;
         };
         self.is_running = true;
+
         let name = format!("app/{app}/{}", next.name);
-        let (record, ttl) = (call.shared(&name), Duration::from_millis(next.ttl));
-        let seen = match next.condition {
+        let record = call.shared(&name);
+        let ttl = Duration::from_millis(next.ttl);
+        let expected = match next.condition {
             Condition::HasVersion(version) => Some(SharedVersion(version)),
             Condition::None | Condition::IsAbsent => None,
         };
-        match (next.value.as_deref(), next.condition, seen) {
+
+        match (next.value.as_deref(), next.condition, expected) {
             (None, ..) | (Some("null"), Condition::IsAbsent, _) => record.get(SHARED_TASK),
-            (Some("null"), _, Some(seen)) => record.remove_if(SHARED_TASK, seen),
+            (Some("null"), _, Some(expected)) => record.remove_if(SHARED_TASK, expected),
             (Some("null"), ..) => record.remove(SHARED_TASK),
             (Some(value), Condition::None, _) => record.put(SHARED_TASK, value.to_owned(), ttl),
-            (Some(value), ..) => record.put_if(SHARED_TASK, seen, value.to_owned(), ttl),
+            (Some(value), ..) => record.put_if(SHARED_TASK, expected, value.to_owned(), ttl),
         }
     }
 
@@ -128,18 +142,21 @@ impl SharedQueue {
     ) -> Option<StoredEvent> {
         self.is_running = false;
         let operation = self.waiting.pop_front()?;
+
         let error = outcome.as_ref().err().map(ToString::to_string);
         let record = outcome.unwrap_or_default();
         let bytes = record.value.unwrap_or_default();
+
         // Removing a value on the condition that there is none needs no write.
         let was_absent = operation.condition == Condition::IsAbsent && record.version.is_none();
+
         let event = AppEvent::Shared {
             name: &operation.name,
             value: serde_json::from_slice(&bytes).unwrap_or_default(),
-            version: record.version.map(|one| format!("{:016x}", one.0)),
-            written: record.written || was_absent && error.is_none(),
+            version: record.version.map(|version| format!("{:016x}", version.0)),
+            written: record.written || (was_absent && error.is_none()),
             error,
         };
-        Some(event.to_stored(None))
+        Some(event.to_stored())
     }
 }

@@ -64,11 +64,12 @@ impl SignalHashes {
         self.0.len() < HASHES_MAX || age(self.0[0], now) >= ID_TTL_MIN
     }
 
-    /// Adds the ID of a signal that arrived `at`.
-    pub(super) fn push(&mut self, id: &str, at: Ms) {
+    /// Adds the ID of a signal.
+    pub(super) fn push(&mut self, id: &str, arrived_at: Ms) {
         if self.0.len() >= HASHES_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(hash(id) | (at / TICK) & TIME_BITS);
+        let time = (arrived_at / TICK) & TIME_BITS;
+        self.0.push_back(hash(id) | time);
     }
 }

@@ -16,34 +16,35 @@ const RECOGNISER_URL: &str = "speech:";
 /// For how long a listener waits for the next `collect`.
 const IDLE_MAX: Ms = 120_000;
 /// A prompt that has ended this recently belongs to a new `collect`.
-const QUESTION_AGE_MAX: Ms = 5_000;
-const QUESTION_BYTES_MAX: usize = 6 * 1024;
+const REPEATABLE_AGE_MAX: Ms = 5_000;
+const REPEATABLE_BYTES_MAX: usize = 6 * 1024;
 
-/// The prompts of a party's latest `play`.
+/// The prompts of a party's latest `play`, which a `collect` repeats if it has missed speech.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Question {
+pub(super) struct RepeatablePrompts {
     prompts: Vec<String>,
     pub(super) ended_at: Option<Ms>,
 }
 
-impl Question {
+impl RepeatablePrompts {
     /// Returns `None` if the prompts cannot be repeated. Digits never are.
     pub(super) fn of(prompts: &[String]) -> Option<Self> {
         let audio = prompts.iter().filter(|name| !name.starts_with(DTMF_PREFIX));
         let bytes: usize = audio.clone().map(String::len).sum();
-        (1..=QUESTION_BYTES_MAX).contains(&bytes).then(|| Self {
+        (1..=REPEATABLE_BYTES_MAX).contains(&bytes).then(|| Self {
             prompts: audio.cloned().collect(),
             ended_at: None,
         })
     }
 
     pub(super) fn has_just_ended(&self, now: Ms) -> bool {
-        self.ended_at.is_some_and(|at| now <= at + QUESTION_AGE_MAX)
+        self.ended_at
+            .is_some_and(|ended_at| now <= ended_at + REPEATABLE_AGE_MAX)
     }
 
     /// Returns the prompts that ask a caller to speak again.
-    pub(super) fn repetition(question: Option<&Self>) -> Vec<String> {
-        question.map_or_else(|| vec![BEEP.to_owned()], |known| known.prompts.clone())
+    pub(super) fn repetition(last: Option<&Self>) -> Vec<String> {
+        last.map_or_else(|| vec![BEEP.to_owned()], |last| last.prompts.clone())
     }
 }
 
@@ -78,7 +79,7 @@ impl SpeechListener {
     }
 }
 
-/// What a `collect` knows of its caller's speech.
+/// The progress of the speech in a `collect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Progress {
     Waiting,

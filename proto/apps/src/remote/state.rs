@@ -1,7 +1,7 @@
 //! The replicated state of a webhook application's call, and the validation of commands against it.
 //!
-//! Records hold the state in postcard, so the order of the fields in it and in its parts is fixed.
-//! New fields go into the extension, which `extension.rs` encodes.
+//! Records hold the state in postcard, so the order of the fields in its parts is fixed. New fields
+//! go into the extension, which `codec` encodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,7 +29,7 @@ use crate::media::line_session::LineSession;
 const LEGS_MAX: usize = 33;
 const TIMERS_MAX: usize = 32;
 
-/// `callee`, or the first of `callee2`, `callee3` and so on that is not taken.
+/// Returns `callee`, or the first of `callee2`, `callee3` and so on that is not taken.
 fn free_name(taken: &BTreeSet<String>) -> Name {
     let mut names = (1..).map(|count| match count {
         1 => "callee".to_owned(),
@@ -38,6 +38,16 @@ fn free_name(taken: &BTreeSet<String>) -> Name {
     Name(names.find(|name| !taken.contains(name)).unwrap_or_default())
 }
 
+/// Why a call has a new owner.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnerChange {
+    /// A successor has taken the call over.
+    Takeover,
+    /// Both sides of a partition have run the call, and it has been reconciled.
+    Heal,
+}
+
+/// How far a call has ended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Lifecycle {
     /// When a call without legs is closed. Once it is closed, when it is discarded.
@@ -52,7 +62,7 @@ pub(super) struct Lifecycle {
 #[derive(Clone, Default)]
 pub struct State {
     pub(super) app: AppState,
-    pub(super) life: Lifecycle,
+    pub(super) lifecycle: Lifecycle,
     pub(super) events: EventQueue,
     pub(super) parties: Parties,
     pub(super) origin: Option<CallOrigin>,
@@ -114,28 +124,43 @@ struct PendingEvent {
 
 impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let legs = self.parties.stages().into_iter();
-        let bridged = self.parties.bridged().into_iter();
-        let state = (!self.events.has_secret).then(|| match self.has_password {
-            true => hide_passwords(self.app.json()).into_owned(),
-            false => self.app.json().to_owned(),
-        });
+        let state = if self.events.has_secret {
+            None
+        } else if self.has_password {
+            Some(hide_passwords(self.app.json()).into_owned())
+        } else {
+            Some(self.app.json().to_owned())
+        };
+
         let snapshot = CallSnapshot {
-            legs: legs.map(|(name, stage)| (name.to_owned(), stage)).collect(),
-            bridged: bridged
-                .map(|(one, other)| (one.into(), other.into()))
+            legs: self
+                .parties
+                .stages()
+                .into_iter()
+                .map(|(name, stage)| (name.to_owned(), stage))
+                .collect(),
+            bridged: self
+                .parties
+                .bridged()
+                .into_iter()
+                .map(|(name, partner)| (name.into(), partner.into()))
                 .collect(),
             timers: self.timers.keys().cloned().collect(),
             events: self.cdr.events,
-            pending: self.events.in_flight.as_ref().map(|one| PendingEvent {
-                event: one.event.kind().to_owned(),
-                tries: one.tries,
-            }),
+            pending: self
+                .events
+                .in_flight
+                .as_ref()
+                .map(|in_flight| PendingEvent {
+                    event: in_flight.event.kind().to_owned(),
+                    tries: in_flight.tries,
+                }),
             queued: self.events.inbox.len(),
             uploading: self.is_uploading(),
             state_version: self.app.version.clone(),
             state: state.and_then(|json| RawValue::from_string(json).ok()),
         };
+
         f.write_str(&serde_json::to_string(&snapshot).map_err(|_| fmt::Error)?)
     }
 }
@@ -143,21 +168,27 @@ impl fmt::Debug for State {
 impl State {
     /// Checks that all commands can be executed, and assigns names to unnamed new legs.
     pub(super) fn check(&self, commands: &mut [Command]) -> Result<(), String> {
-        let staying = |one: &&Party| one.is_present() && !one.is_leaving;
-        let present = self.parties.iter().filter(staying);
-        let mut present: BTreeSet<String> = present.map(|one| one.name().to_owned()).collect();
+        let mut present: BTreeSet<String> = self
+            .parties
+            .iter()
+            .filter(|party| party.is_present() && !party.is_leaving)
+            .map(|party| party.name().to_owned())
+            .collect();
         let mut timers: BTreeSet<String> = self.timers.keys().cloned().collect();
-        let (mut shared, mut shared_bytes) = (0, 0);
-        for (at, Command { verb, leg }) in commands.iter_mut().enumerate() {
-            let invalid = |reason: &str| Err(format!("do[{at}]: {reason}"));
+        let mut shared_count = 0;
+        let mut shared_bytes = 0;
+
+        for (index, Command { verb, leg }) in commands.iter_mut().enumerate() {
+            let invalid = |reason: &str| Err(format!("do[{index}]: {reason}"));
             let mut named = verb.joined().iter().chain(leg.as_ref());
             let is_known = |name: &str| present.contains(name) || self.parties.has_had(name);
             if let Some(Name(name)) = named.find(|name| !is_known(&name.0)) {
                 return invalid(&format!("the call has never had a leg {name:?}"));
             }
+
             match verb {
                 Verb::Hangup {} => {
-                    present.retain(|one| leg.as_ref().is_some_and(|leg| leg.0 != *one));
+                    present.retain(|name| leg.as_ref().is_some_and(|leg| leg.0 != *name));
                 }
                 _ if self.events.inbox.is_flooded() => {
                     return invalid("too many events are queued for this call");
@@ -186,41 +217,46 @@ impl State {
                     return invalid("conference: too many earlier exits are still unconfirmed");
                 }
                 Verb::Shared(command) => {
-                    (shared, shared_bytes) = (shared + 1, shared_bytes + command.bytes());
-                    if !self.shared.has_room(shared, shared_bytes) {
+                    shared_count += 1;
+                    shared_bytes += command.bytes();
+                    if !self.shared.has_room(shared_count, shared_bytes) {
                         return invalid("shared: more than 16 commands or 16 KiB are waiting");
                     }
                 }
                 _ => {}
             }
+
             if present.len() > LEGS_MAX || timers.len() > TIMERS_MAX {
                 return invalid(&format!("more than {LEGS_MAX} legs or {TIMERS_MAX} timers"));
             }
         }
+
         Ok(())
     }
 
     /// Returns the first party that waits only for the application. Those that are bridged or
     /// connected to a bot do not.
     pub(super) fn first_waiting(&self) -> Option<usize> {
-        self.parties.indexes().find(|&at| {
-            let party = &self.parties[at];
-            let is_alone = party.leg.is_some() && self.parties.bound_to(at).is_empty();
+        self.parties.indexes().find(|&index| {
+            let party = &self.parties[index];
+            let is_alone = party.leg.is_some() && self.parties.bound_to(index).is_empty();
             let is_served = self.events.in_fallback && (party.is_prompted() || party.is_held);
             is_alone && !party.is_leaving && !is_served && party.two_way_stream().is_none()
         })
     }
 
-    /// Restarts the speech input of each `collect` for a new owner. Its listener is replaced if the
-    /// call `was_split`, or if the previous owner may have opened one that the record lacks.
-    pub(super) fn restart_speech(&mut self, was_split: bool) {
+    /// Restarts the speech input of each `collect` for a new owner. Its listener is replaced after
+    /// a heal, or if the previous owner may have opened one that the record lacks.
+    pub(super) fn restart_speech(&mut self, change: OwnerChange) {
         for party in self.parties.iter_mut() {
-            let Some(listener) = &party.ext.speech_listener else {
+            let Some(listener) = &party.speech_listener else {
                 continue;
             };
-            if was_split || !self.streams.has_token(listener.stream.number) {
+
+            if change == OwnerChange::Heal || !self.streams.has_token(listener.stream.number) {
                 party.renew_listener(&mut self.numbers);
             }
+
             if party.speech().is_some()
                 && let Some(collector) = &mut party.collecting
             {
@@ -237,15 +273,16 @@ impl State {
     /// Returns the CDR as the `over` event reports it.
     pub(super) fn final_cdr(&self) -> Cdr {
         let mut cdr = self.cdr.clone();
-        cdr.events += u32::from(!self.life.is_over);
+        cdr.events += u32::from(!self.lifecycle.is_over);
         cdr.ms = cdr.ended_ms();
         cdr
     }
 
+    /// Returns the earliest deadline of any part of the state.
     pub(super) fn deadline(&self) -> Option<Ms> {
         let in_flight = self.events.in_flight.as_ref();
         let own = [
-            self.life.until,
+            self.lifecycle.until,
             in_flight.and_then(InFlightEvent::deadline),
             self.engine.pause,
             self.signals.pause,
@@ -254,9 +291,15 @@ impl State {
             self.callbacks.pause,
             self.transcriptions.pause,
         ];
+
         let parties = self.parties.iter().flat_map(Party::deadlines);
         let recordings = self.recordings.iter().flat_map(Recording::deadlines);
-        let all = own.into_iter().flatten().chain(parties).chain(recordings);
-        all.chain(self.timers.values().copied()).min()
+        let timers = self.timers.values().copied();
+        own.into_iter()
+            .flatten()
+            .chain(parties)
+            .chain(recordings)
+            .chain(timers)
+            .min()
     }
 }

@@ -9,24 +9,86 @@ use super::party_stream::{Membership, Slot, Stream};
 use super::task_payloads::CONNECT_TASK;
 use crate::media::conference::{Exit, ROOM_FULL};
 
+/// Why a stream ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StreamEnd<'a> {
+    /// The application has stopped or replaced it.
+    Stopped,
+    /// Its bot has closed it.
+    Closed,
+    /// It has failed with this error.
+    Failed(&'a str),
+    RoomEnded,
+    RoomFull,
+    /// Its party was removed from the room through the API.
+    Removed,
+    /// Its party was bridged.
+    Joined,
+    /// Its party has ended.
+    Left,
+}
+
+impl<'a> StreamEnd<'a> {
+    /// Returns the value of the event's field `why`.
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Stopped => "stopped",
+            Self::Closed => "closed",
+            Self::Failed(_) => "failed",
+            Self::RoomEnded => "ended",
+            Self::RoomFull => "full",
+            Self::Removed => "removed",
+            Self::Joined => "joined",
+            Self::Left => "left",
+        }
+    }
+
+    /// Returns the value of the event's field `error`.
+    fn error(self) -> Option<&'a str> {
+        match self {
+            Self::Failed(error) => Some(truncate(error)),
+            _ => None,
+        }
+    }
+
+    /// Returns the cause as `callring why` shows it.
+    fn description(self) -> &'a str {
+        match self {
+            Self::Stopped => "the application has stopped it",
+            Self::Closed => "the bot has closed it",
+            Self::Failed(error) => truncate(error),
+            Self::RoomEnded => "the room has ended",
+            Self::RoomFull => ROOM_FULL,
+            Self::Removed => "the leg was removed from the room",
+            Self::Joined => "the leg was bridged",
+            Self::Left => "the leg has ended",
+        }
+    }
+}
+
 impl Legs<'_> {
     /// Ends the stream in one of the party's slots.
-    pub(super) fn end_slot(&mut self, at: usize, slot: Slot, why: &str, error: Option<&str>) {
+    pub(super) fn end_slot(&mut self, index: usize, slot: Slot, end: StreamEnd<'_>) {
         match slot {
-            Slot::Main => self.end_stream(at, why, error),
-            Slot::RoomBot => _ = self.end_bot(at, why, error),
-            Slot::Listener(index) => {
-                let listener = self.parties[at].ext.listeners.remove(index);
-                self.report_end(at, &listener, why, error);
+            Slot::Main => self.end_stream(index, end),
+            Slot::RoomBot => {
+                self.end_bot(index, end);
             }
-            Slot::Speech => self.parties[at].continue_without_speech(error.unwrap_or(why)),
-            Slot::Ringing if why == "ended" => {
-                self.end_stream(at, why, None);
-                self.hang_up(at);
+            Slot::Listener(position) => {
+                let listener = self.parties[index].listeners.remove(position);
+                self.report_end(index, &listener, end);
+            }
+            Slot::Speech => {
+                let reason = end.error().unwrap_or(end.as_str());
+                self.parties[index].continue_without_speech(reason);
+            }
+            Slot::Ringing if end == StreamEnd::RoomEnded => {
+                self.end_stream(index, end);
+                self.hang_up(index);
             }
             // The party can still enter the room when it answers.
             Slot::Ringing => {
-                if let Some(member) = self.parties[at].membership_mut() {
+                if let Some(member) = self.parties[index].membership_mut() {
                     member.ringing = None;
                 }
             }
@@ -34,89 +96,98 @@ impl Legs<'_> {
     }
 
     /// Ends the party's listener with this name, or all of them. Returns whether it had any.
-    pub(super) fn end_listeners(&mut self, at: usize, name: Option<&str>, why: &str) -> bool {
+    pub(super) fn end_listeners(
+        &mut self,
+        index: usize,
+        name: Option<&str>,
+        end: StreamEnd<'_>,
+    ) -> bool {
         let matches = |listener: &mut Stream| name.is_none() || listener.name.as_deref() == name;
-        let ended = Vec::from_iter(self.parties[at].ext.listeners.extract_if(.., matches));
+        let ended = Vec::from_iter(self.parties[index].listeners.extract_if(.., matches));
+
         for listener in &ended {
-            self.report_end(at, listener, why, None);
+            self.report_end(index, listener, end);
         }
         !ended.is_empty()
     }
 
     /// Ends the party's main stream, if it has one, and with it the party's bot in a room.
-    pub(super) fn end_stream(&mut self, at: usize, why: &str, error: Option<&str>) {
-        self.end_bot(at, "stopped", None);
-        let Some(stream) = self.parties[at].ext.stream.take() else {
+    pub(super) fn end_stream(&mut self, index: usize, end: StreamEnd<'_>) {
+        self.end_bot(index, StreamEnd::Stopped);
+        let Some(stream) = self.parties[index].main_stream.take() else {
             return;
         };
+
         if stream.is_connecting {
             self.call.cancel_task(CONNECT_TASK);
         }
-        self.report_end(at, &stream, why, error);
-        if !matches!(why, "ended" | "full" | "failed") {
+
+        self.report_end(index, &stream, end);
+        if !matches!(
+            end,
+            StreamEnd::RoomEnded | StreamEnd::RoomFull | StreamEnd::Failed(_)
+        ) {
             self.partings.extend(Parting::of(&stream));
         }
 
         if let Some(member) = stream.room {
-            self.parties[at].is_held = false;
-            if stream.began.is_some() && why != "full" {
+            self.parties[index].is_held = false;
+            if stream.began.is_some() && end != StreamEnd::RoomFull {
                 self.leave_room(*member);
             }
         }
     }
 
-    /// Removes the party's bot from its room, if it has one, and queues the `streamed` event.
-    pub(super) fn end_bot(&mut self, at: usize, why: &str, error: Option<&str>) -> Option<()> {
-        let following = self.parties[at].ext.room_bot.take();
-        let member = self.parties[at].membership_mut()?;
-        let ms = match following {
-            Some(bot) => bot.duration(self.now),
-            None => {
-                member.participant.bot.take()?;
-                self.now.saturating_sub(member.bot_began)
-            }
+    /// Removes the party's bot from its room, and queues the `streamed` event. Returns false if the
+    /// party has no such bot.
+    pub(super) fn end_bot(&mut self, index: usize, end: StreamEnd<'_>) -> bool {
+        let following = self.parties[index].room_bot.take();
+        let Some(member) = self.parties[index].membership_mut() else {
+            return false;
+        };
+
+        let ms = if let Some(bot) = following {
+            bot.duration(self.now)
+        } else if member.participant.bot.take().is_some() {
+            self.now.saturating_sub(member.bot_began)
+        } else {
+            return false;
         };
         member.has_changed = true;
 
         let event = AppEvent::Streamed {
             name: None,
             ms,
-            why,
-            error: error.map(truncate),
+            reason: end.as_str(),
+            error: end.error(),
         };
-        self.report(at, &event);
-        Some(())
+        self.report(index, &event);
+        true
     }
 
     /// Queues `streamed` or `conference_left`, and adds the cause to `callring why`.
-    fn report_end(&mut self, at: usize, stream: &Stream, why: &str, error: Option<&str>) {
-        let (ms, error) = (stream.duration(self.now), error.map(truncate));
+    fn report_end(&mut self, index: usize, stream: &Stream, end: StreamEnd<'_>) {
+        let ms = stream.duration(self.now);
+        let reason = end.as_str();
+        let error = end.error();
         let event = match &stream.room {
             Some(member) => AppEvent::ConferenceLeft {
                 room: &member.participant.room,
                 ms,
-                why,
+                reason,
                 error,
             },
             None => AppEvent::Streamed {
                 name: stream.name.as_deref(),
                 ms,
-                why,
+                reason,
                 error,
             },
         };
-        self.report(at, &event);
+        self.report(index, &event);
 
-        let cause = match why {
-            "ended" => "the room has ended",
-            "full" => ROOM_FULL,
-            "removed" => "the leg was removed from the room",
-            "closed" => "the bot has closed it",
-            "joined" => "the leg was bridged",
-            "left" => "the leg has ended",
-            _ => error.unwrap_or("the application has stopped it"),
-        };
-        let text = format!("ended {}: {cause}", stream.label(self.parties[at].name()));
+        let label = stream.label(self.parties[index].name());
+        let text = format!("ended {label}: {}", end.description());
         self.call.push_command(Command::StreamChanged(text));
     }
 
@@ -128,7 +199,7 @@ impl Legs<'_> {
             room: participant.room,
             number: participant.number,
             state: participant.state,
-            ends: member.ends && participant.state.id != 0,
+            ends: member.ends_on_exit && participant.state.id != 0,
         };
         self.exits.push(&exit);
     }

@@ -9,44 +9,49 @@ use super::legs::Legs;
 use super::party::Party;
 use super::party_stream::{Slot, Stream};
 use super::setup::LegSetup;
+use super::stream_end::StreamEnd;
 use super::task_payloads::CONNECT_TASK;
 use crate::media::commands::CONNECT_BOT;
 
-/// The most listeners of one leg.
+/// The maximum number of listeners of one leg.
 const LISTENERS_MAX: usize = 4;
 pub(super) const NO_ENGINE: &str = "no [[media]] engine is configured";
 
 /// Returns the user part of a SIP URI or the number of a tel URI, without parameters.
 pub(super) fn number_of(uri: &str) -> String {
-    let user = Uri::parse(uri).ok().and_then(|uri| match uri.is_sip() {
-        true => uri.user_text(),
-        false => Some(unescape(uri.opaque())),
+    let user = Uri::parse(uri).ok().and_then(|uri| {
+        if uri.is_sip() {
+            uri.user_text()
+        } else {
+            Some(unescape(uri.opaque()))
+        }
     });
     user.unwrap_or_default().split(';').take(1).collect()
 }
 
 /// Executes a `stream` command. Without a name, it replaces the party's main stream.
-pub(super) fn start(setup: &mut LegSetup<'_>, at: usize, command: arguments::Stream) {
+pub(super) fn start(setup: &mut LegSetup<'_>, index: usize, command: arguments::Stream) {
     if command.name.is_some() {
-        return add_listener(setup, at, command);
+        return add_listener(setup, index, command);
     }
 
     let legs = &mut setup.legs;
     let connects_first = command.connect_first == Some(true);
-    let party = &mut legs.parties[at];
-    let following = party.ext.room_bot.take_if(|bot| bot.is_to_bot(&command));
+    let party = &mut legs.parties[index];
+    let following = party.room_bot.take_if(|bot| bot.is_to_bot(&command));
     let stream =
         following.unwrap_or_else(|| Stream::new(legs.numbers.next(), command, party.name()));
-    replace(legs, at, stream, connects_first);
+    replace(legs, index, stream, connects_first);
 }
 
 /// Makes `stream` the party's main stream. If it `connects_first`, an unanswered call stays so
 /// until a bot accepts.
-pub(super) fn replace(legs: &mut Legs<'_>, at: usize, mut stream: Stream, connects_first: bool) {
-    legs.end_stream(at, "stopped", None);
+pub(super) fn replace(legs: &mut Legs<'_>, index: usize, mut stream: Stream, connects_first: bool) {
+    legs.end_stream(index, StreamEnd::Stopped);
 
     let is_source = stream.is_two_way() && legs.settings.media;
-    let is_unanswered = legs.parties[at].is_ringing() && legs.parties[at].sdp.request.is_none();
+    let is_unanswered =
+        legs.parties[index].is_ringing() && legs.parties[index].sdp.request.is_none();
     stream.is_connecting = is_source && is_unanswered && connects_first;
     if stream.is_connecting {
         let payload = postcard::to_stdvec(&(legs.settings.name, &stream.spec.urls));
@@ -54,63 +59,69 @@ pub(super) fn replace(legs: &mut Legs<'_>, at: usize, mut stream: Stream, connec
         let task = Task::new(CONNECT_BOT, payload.unwrap_or_default()).timeout(limit);
         legs.call.run_task(CONNECT_TASK, task);
     } else if is_source {
-        legs.answer_call(at);
-    }
-    if is_source {
-        legs.parties.unjoin(at);
-        legs.parties[at].is_held = false;
+        legs.answer_call(index);
     }
 
-    legs.parties[at].ext.stream = Some(stream);
+    if is_source {
+        legs.parties.unjoin(index);
+        legs.parties[index].is_held = false;
+    }
+
+    legs.parties[index].main_stream = Some(stream);
     if !legs.settings.media {
-        legs.end_stream(at, "failed", Some(NO_ENGINE));
+        legs.end_stream(index, StreamEnd::Failed(NO_ENGINE));
     }
 }
 
 /// Adds a listener to the party, in place of one with the same name.
-fn add_listener(setup: &mut LegSetup<'_>, at: usize, command: arguments::Stream) {
+fn add_listener(setup: &mut LegSetup<'_>, index: usize, command: arguments::Stream) {
     let legs = &mut setup.legs;
-    let mut listener = Stream::new(legs.numbers.next(), command, legs.parties[at].name());
+    let mut listener = Stream::new(legs.numbers.next(), command, legs.parties[index].name());
     listener.id = Some(setup.engine.new_line());
-    legs.end_listeners(at, listener.name.as_deref(), "stopped");
+    legs.end_listeners(index, listener.name.as_deref(), StreamEnd::Stopped);
 
-    let listeners = &mut legs.parties[at].ext.listeners;
-    let index = listeners.len();
+    let listeners = &mut legs.parties[index].listeners;
+    let position = listeners.len();
     listeners.push(listener);
-    let error = match legs.settings.media {
-        true if index < LISTENERS_MAX => return,
-        true => &format!("the leg has {LISTENERS_MAX} streams with a name already"),
-        false => NO_ENGINE,
+
+    let error = if !legs.settings.media {
+        NO_ENGINE
+    } else if position >= LISTENERS_MAX {
+        &format!("the leg has {LISTENERS_MAX} streams with a name already")
+    } else {
+        return;
     };
-    legs.end_slot(at, Slot::Listener(index), "failed", Some(error));
+    legs.end_slot(index, Slot::Listener(position), StreamEnd::Failed(error));
 }
 
 /// Removes and returns the party's bot, if it is the one that `command` names.
 pub(super) fn take_bot(party: &mut Party, command: &arguments::Stream) -> Option<Stream> {
-    let mut slots = [&mut party.ext.room_bot, &mut party.ext.stream].into_iter();
-    slots.find_map(|slot| slot.take_if(|stream| stream.is_to_bot(command)))
+    [&mut party.room_bot, &mut party.main_stream]
+        .into_iter()
+        .find_map(|slot| slot.take_if(|stream| stream.is_to_bot(command)))
 }
 
 /// Executes a `stop` command without a name. In a room, `stream` means the party's bot.
-pub(super) fn stop(legs: &mut Legs<'_>, at: usize, what: Option<Activity>) {
-    if what.is_none() {
-        legs.end_listeners(at, None, "stopped");
+pub(super) fn stop(legs: &mut Legs<'_>, index: usize, activity: Option<Activity>) {
+    if activity.is_none() {
+        legs.end_listeners(index, None, StreamEnd::Stopped);
     }
 
-    let activity = legs.parties[at]
-        .room()
-        .map_or(Activity::Stream, |_| Activity::Conference);
-    if what.is_none_or(|what| what == activity) {
-        legs.end_stream(at, "stopped", None);
-    } else if what == Some(Activity::Stream) {
-        legs.end_bot(at, "stopped", None);
+    let main_activity = match legs.parties[index].room() {
+        Some(_) => Activity::Conference,
+        None => Activity::Stream,
+    };
+    if activity.is_none_or(|activity| activity == main_activity) {
+        legs.end_stream(index, StreamEnd::Stopped);
+    } else if activity == Some(Activity::Stream) {
+        legs.end_bot(index, StreamEnd::Stopped);
     }
 }
 
 /// Executes a `stop` command that names a listener.
-pub(super) fn stop_listener(legs: &mut Legs<'_>, at: usize, name: &str) {
-    if !legs.end_listeners(at, Some(name), "stopped") {
-        let leg = legs.parties[at].name();
+pub(super) fn stop_listener(legs: &mut Legs<'_>, index: usize, name: &str) {
+    if !legs.end_listeners(index, Some(name), StreamEnd::Stopped) {
+        let leg = legs.parties[index].name();
         let reason = format!("the leg {leg:?} has no stream {name:?}");
         legs.warn(&reason, "cannot stop a stream");
     }
@@ -118,11 +129,19 @@ pub(super) fn stop_listener(legs: &mut Legs<'_>, at: usize, name: &str) {
 
 /// Handles the outcome of connecting to a bot before the call is answered.
 pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
-    let takes = |one: &mut Stream| std::mem::take(&mut one.is_connecting);
-    let mut parties = legs.parties.iter_mut();
-    let Some(at) = parties.position(|one| one.ext.stream.iter_mut().any(takes)) else {
+    let is_connecting = |party: &Party| {
+        party
+            .main_stream
+            .as_ref()
+            .is_some_and(|stream| stream.is_connecting)
+    };
+    let Some(index) = legs.parties.iter().position(is_connecting) else {
         return;
     };
+    if let Some(stream) = &mut legs.parties[index].main_stream {
+        stream.is_connecting = false;
+    }
+
     let result = outcome
         .map_err(|error| error.to_string())
         .and_then(|bytes| {
@@ -130,9 +149,9 @@ pub(super) fn on_connected(legs: &mut Legs<'_>, outcome: TaskOutcome) {
         });
     match result {
         // Another command may have answered the call, and the stream then keeps trying.
-        Err(reason) if legs.parties[at].is_ringing() => {
-            legs.end_stream(at, "failed", Some(&reason));
+        Err(reason) if legs.parties[index].is_ringing() => {
+            legs.end_stream(index, StreamEnd::Failed(&reason));
         }
-        _ => legs.answer_call(at),
+        _ => legs.answer_call(index),
     }
 }

@@ -35,9 +35,13 @@ pub(super) fn start_next(state: &mut State, call: &mut Call<'_, ()>) {
 pub(super) fn on_outcome(state: &mut State, outcome: &TaskOutcome, now: Ms) {
     let job = serde_json::from_slice::<TranscriptionJob>(&state.transcriptions.first());
     state.transcriptions.on_outcome(outcome, now);
-    let (Some(mut job), Ok(result)) = (job.ok().filter(|job| job.offset.is_some()), outcome) else {
+    let (Ok(mut job), Ok(result)) = (job, outcome) else {
         return;
     };
+    // A job without an offset has only deleted the audio.
+    if job.offset.is_none() {
+        return;
+    }
 
     let part = serde_json::from_slice(result).unwrap_or_else(|_| TranscribedPart {
         error: Some("the task has an unexpected result".to_owned()),
@@ -52,7 +56,7 @@ pub(super) fn on_outcome(state: &mut State, outcome: &TaskOutcome, now: Ms) {
     state
         .events
         .inbox
-        .push(InboxEntry::Event(event.to_stored(None)));
+        .push(InboxEntry::Event(event.to_stored()));
 
     job.offset = part.next_offset;
     state.transcriptions.push_front(json!(job).to_string());

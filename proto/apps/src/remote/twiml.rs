@@ -40,9 +40,10 @@ pub(super) fn interrupted_field(inbox: &Inbox) -> String {
         legs.extend(interrupted_by(&signal.to_json()["body"]).cloned());
     }
 
-    match legs.is_empty() {
-        true => String::new(),
-        false => format!(r#","interrupted":{}"#, Value::from(legs)),
+    if legs.is_empty() {
+        String::new()
+    } else {
+        format!(r#","interrupted":{}"#, Value::from(legs))
     }
 }
 
@@ -54,7 +55,8 @@ impl State {
         let waits = |payload: &String| {
             serde_json::from_str(payload).is_ok_and(|head: CallbackHead| head.after_uploads)
         };
-        (self.callbacks).try_start_first(|payload| !(is_uploading && waits(payload)))
+        self.callbacks
+            .try_start_first(|payload| !(is_uploading && waits(payload)))
     }
 
     /// Notes whether the interpreter's state has a URL with a password.
@@ -70,10 +72,12 @@ impl EventContext<'_> {
         for note in output.notes {
             self.call.push_command(CoreCommand::Note(note));
         }
+
         for warning in output.warnings {
             let message = "a TwiML application has a fault";
             self.legs().warn(&warning, message);
         }
+
         for callback in output.callbacks {
             if self.state.callbacks.bytes() < CALLBACK_BYTES_MAX {
                 self.state.callbacks.push_encoded(callback);
@@ -85,14 +89,17 @@ impl EventContext<'_> {
 
         for command in commands {
             if let (Verb::Stream(stream), Some(sid)) = (&mut command.verb, &output.stream_sid) {
-                (stream.parameters).insert(STREAM_SID_PARAMETER.to_owned(), sid.clone());
+                stream
+                    .parameters
+                    .insert(STREAM_SID_PARAMETER.to_owned(), sid.clone());
             }
         }
 
         let state = &mut self.state;
-        if let Some(at) = (output.early_media).and_then(|leg| state.parties.named(&leg)) {
-            state.parties[at].ext.early_media = true;
+        if let Some(index) = output.early_media.and_then(|leg| state.parties.named(&leg)) {
+            state.parties[index].passes_early_media = true;
         }
+
         for recording in &mut state.recordings {
             if output.skipped_pause.as_ref() == Some(&recording.name) {
                 recording.skip_pause(state.numbers.next());
@@ -102,11 +109,15 @@ impl EventContext<'_> {
 
     /// Returns whether this signal is an update of a leg that has ended or is being hung up.
     pub(super) fn is_late_update(&self, body: &Value) -> bool {
-        let Some(leg) = body["twilio"]["leg"].as_str().filter(|_| self.is_twiml) else {
+        if !self.is_twiml {
+            return false;
+        }
+        let Some(leg) = body["twilio"]["leg"].as_str() else {
             return false;
         };
+
         let parties = &self.state.parties;
-        let party = parties.named(leg).map(|at| &parties[at]);
+        let party = parties.named(leg).map(|index| &parties[index]);
         party.is_none_or(|party| !party.is_present() || party.is_leaving)
     }
 
@@ -114,8 +125,10 @@ impl EventContext<'_> {
     /// That ends its request, and discards a response that is already on its way.
     pub(super) fn interrupt_request(&mut self, body: &Value) {
         let events = &self.state.events;
-        let in_flight = events.in_flight.as_ref();
-        let Some(in_flight) = in_flight.filter(|_| self.is_twiml && events.is_delivering()) else {
+        if !self.is_twiml || !events.is_delivering() {
+            return;
+        }
+        let Some(in_flight) = &events.in_flight else {
             return;
         };
 
@@ -129,22 +142,24 @@ impl EventContext<'_> {
 
     /// Returns whether a party may transfer the call. A TwiML application gets no request about the
     /// new leg, so only its agents and the parties in `refer_from` may.
-    pub(super) fn may_refer(&mut self, at: usize) -> bool {
+    pub(super) fn may_refer(&mut self, index: usize) -> bool {
         let is_listed = |name: &str| self.refer_from.iter().any(|listed| listed == name);
         if !self.is_twiml || is_listed("*") {
             return true;
         }
 
-        let party = &self.state.parties[at];
+        let party = &self.state.parties[index];
         if party
             .leg
             .is_some_and(|leg| is_internal_leg(&self.call, leg))
         {
             return false; // Only the other call knows which party that is.
         }
-        let Some(leg) = party.leg.filter(|_| !party.cdr.incoming) else {
-            return party.cdr.peer.as_deref().is_some_and(is_listed);
+        let leg = match party.leg {
+            Some(leg) if !party.cdr.incoming => leg,
+            _ => return party.cdr.peer.as_deref().is_some_and(is_listed),
         };
+
         let call = self.call.at(leg);
         let source = call.source();
 
@@ -160,7 +175,7 @@ impl EventContext<'_> {
         match peer.or_else(|| self.router.peer_at(source.address)) {
             Some(peer) => is_listed(peer),
             // A route can lead to a trunk that is not a peer.
-            None => !party.ext.is_dialled_by_number,
+            None => !party.is_dialled_by_number,
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::media::commands::{LegAudio, RecordingDelivery, RecordingSource};
 use crate::media::ivr::{Recording, TranscriptionOptions};
 use crate::media::speech::TranscriptionJob;
 
-/// The most files of one part. Their locations are in the call's record.
+/// The maximum number of files in one part. Their locations are in the call's record.
 const FILES_MAX: usize = 8;
 
 /// A recording that an engine was asked to start, and whose last part is not queued yet.
@@ -71,11 +71,14 @@ impl OpenRecording {
 
     /// Notes that the engine is asked to start a file for this `take`.
     fn resume(&mut self, take: u32, now: Ms) {
-        (self.take, self.is_paused) = (Some(take), false);
+        self.take = Some(take);
+        self.is_paused = false;
 
         // The times of its packets show a pause between two files of a part.
         let has_audio = self.paused_files.count_ones() as usize != self.files;
-        if let Some(paused_at) = self.paused_at.take().filter(|_| !has_audio) {
+        if let Some(paused_at) = self.paused_at.take()
+            && !has_audio
+        {
             self.leading_pause = now.saturating_sub(paused_at);
         }
     }
@@ -91,7 +94,9 @@ pub(super) struct OpenRecordings {
 impl OpenRecordings {
     /// Returns whether a recording has ended, and its last part is not queued yet.
     pub(super) fn is_finishing(&self, running: &[Recording]) -> bool {
-        (self.all.iter()).any(|open| !running.iter().any(|recording| open.is_of(recording)))
+        self.all
+            .iter()
+            .any(|open| !running.iter().any(|recording| open.is_of(recording)))
     }
 }
 
@@ -106,10 +111,18 @@ impl Uploads<'_> {
     /// Returns whether the engine's file is for exactly the recordings that are due.
     pub(super) fn is_file_current(&self, recordings: &[Recording]) -> bool {
         let wanted = || recordings.iter().filter_map(Recording::running_take);
-        let running = || self.open.all.iter().filter(|open| !open.is_paused);
-        let open = || running().filter_map(|open| open.take);
+        let open = || {
+            self.open
+                .all
+                .iter()
+                .filter(|open| !open.is_paused)
+                .filter_map(|open| open.take)
+        };
+
         let count = wanted().count();
-        count > 0 && count == open().count() && wanted().all(|take| open().any(|one| one == take))
+        count > 0
+            && count == open().count()
+            && wanted().all(|take| open().any(|open_take| open_take == take))
     }
 
     /// Notes that the engine is asked to start a file for the recordings that are due.
@@ -142,7 +155,9 @@ impl Uploads<'_> {
 
     /// Notes that the engine has refused to record. A recording without audio needs no last part.
     pub(super) fn on_file_refused(&mut self) {
-        self.open.all.retain(|one| one.has_parts || one.files > 0);
+        self.open
+            .all
+            .retain(|open| open.has_parts || open.files > 0);
     }
 
     /// Adds the file that the engine has finished at `place`.
@@ -158,40 +173,51 @@ impl Uploads<'_> {
     /// Queues the parts that are complete. Call it only when the engine has no file that is due to
     /// be finished.
     pub(super) fn queue_parts(&mut self, legs: &mut Legs<'_>) {
-        for at in (0..self.open.all.len()).rev() {
-            let open = &mut self.open.all[at];
-            let wanted = legs.recordings.iter_mut().find(|one| open.is_of(one));
+        for index in (0..self.open.all.len()).rev() {
+            let open = &mut self.open.all[index];
+            let wanted = legs
+                .recordings
+                .iter_mut()
+                .find(|recording| open.is_of(recording));
             let is_last = wanted.is_none();
+
             let is_silent =
                 |wanted: &&mut Recording| wanted.ext.is_paused && !wanted.ext.skips_pause;
             if wanted.as_ref().is_some_and(is_silent) {
                 open.paused_at.get_or_insert(legs.now);
             }
-            if let Some(wanted) = wanted.filter(|one| one.take.is_some() && one.take == open.take) {
+
+            if let Some(wanted) =
+                wanted.filter(|wanted| wanted.take.is_some() && wanted.take == open.take)
+            {
                 if open.files < FILES_MAX {
                     continue;
                 }
                 wanted.take = Some(legs.numbers.next());
             }
+
             if is_last || open.files > 0 {
-                self.queue_part(legs, at, is_last);
+                self.queue_part(legs, index, is_last);
             }
-            self.open.all[at].take = None;
+            self.open.all[index].take = None;
             if is_last {
-                self.open.all.remove(at);
+                self.open.all.remove(index);
             }
         }
     }
 
-    fn queue_part(&mut self, legs: &mut Legs<'_>, at: usize, is_last: bool) {
+    /// Queues the upload of the current part of an open recording, and its transcription.
+    fn queue_part(&mut self, legs: &mut Legs<'_>, index: usize, is_last: bool) {
         let OpenRecordings { all, files } = &mut *self.open;
-        let count = std::mem::take(&mut all[at].files);
+        let count = std::mem::take(&mut all[index].files);
         let mut earlier = files[files.len().saturating_sub(count)..].to_vec();
-        let kept = all.iter().map(|one| one.files).max().unwrap_or_default();
+        let kept = all.iter().map(|open| open.files).max().unwrap_or_default();
         files.drain(..files.len().saturating_sub(kept));
-        let open = &mut all[at];
+
+        let open = &mut all[index];
         open.has_parts = true;
         legs.cdr.add_recording(&open.name);
+
         let part = RecordingDelivery {
             app: legs.settings.name.to_owned(),
             name: open.name.clone(),
@@ -199,7 +225,11 @@ impl Uploads<'_> {
             place: earlier.pop().unwrap_or_default(),
             is_last,
         };
-        let paused_at = open.paused_at.filter(|_| is_last);
+
+        let trailing_pause_ms = match open.paused_at {
+            Some(paused_at) if is_last => legs.now.saturating_sub(paused_at),
+            _ => 0,
+        };
         let source = RecordingSource {
             earlier,
             kept: kept.min(count),
@@ -209,7 +239,7 @@ impl Uploads<'_> {
             finished: None,
             is_transcribed: open.transcription.is_some(),
             leading_pause_ms: std::mem::take(&mut open.leading_pause),
-            trailing_pause_ms: paused_at.map_or(0, |at| legs.now.saturating_sub(at)),
+            trailing_pause_ms,
         };
         self.outbox.push_encoded(part.encode(&source));
 

@@ -1,0 +1,318 @@
+//! The encoding of [`State`] in a call's record.
+//!
+//! The original layout is positional (postcard) and frozen. The fields that were added later follow
+//! it as one JSON object, the extension, which is omitted if all have their default. An earlier
+//! release ignores the trailing bytes, so it can still continue the call, and a later release can
+//! add fields without a new state version.
+//!
+//! The layout types borrow from the state while it is encoded, and own their fields while it is
+//! decoded.
+
+mod party;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use callring_base::extension::last_section;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_bytes::ByteBuf;
+
+use self::party::{DialingExtension, PartyExtension, StoredParties};
+use super::caller_identity::CallerIdentity;
+use super::open_streams::OpenStreams;
+use super::outbox::Outbox;
+use super::parting::Parting;
+use super::shared::SharedQueue;
+use super::signal_ids::SignalHashes;
+use super::state::State;
+use super::uploads::OpenRecording;
+use crate::common::is_default;
+use crate::media::ivr::{Recording, RecordingExtension};
+
+impl Serialize for State {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let extension = StateExtension::of(self);
+        let trailer = if is_default(&extension) {
+            Vec::new()
+        } else {
+            serde_json::to_vec(&extension).map_err(ser::Error::custom)?
+        };
+
+        let fields = (
+            &self.app,
+            &self.lifecycle,
+            &self.events,
+            party::borrow_parties(&self.parties),
+            &self.origin,
+            &self.timers,
+            &self.engine,
+            call_recording(self),
+            &self.signals,
+            &self.uploads,
+            &self.cdr,
+            &self.numbers,
+            ByteBuf::from(trailer),
+        );
+        fields.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for State {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut state = Self::default();
+        let parties: StoredParties<'_>;
+        let recording: Option<Recording>;
+        let trailer: Trailer;
+        (
+            state.app,
+            state.lifecycle,
+            state.events,
+            parties,
+            state.origin,
+            state.timers,
+            state.engine,
+            recording,
+            state.signals,
+            state.uploads,
+            state.cdr,
+            state.numbers,
+            trailer,
+        ) = Deserialize::deserialize(deserializer)?;
+        state.recordings.extend(recording);
+
+        let mut extension = match trailer.0 {
+            None => StateExtension::for_earlier_release(&state),
+            Some(json) if json.is_empty() => StateExtension::default(),
+            Some(json) => serde_json::from_slice(&json).map_err(de::Error::custom)?,
+        };
+        state.parties = parties.into_parties(&mut extension.parties, &mut extension.dialing);
+        extension.apply(&mut state);
+
+        Ok(state)
+    }
+}
+
+/// Returns the recording of the whole call, which is the only one in the original layout.
+fn call_recording(state: &State) -> Option<&Recording> {
+    state
+        .recordings
+        .iter()
+        .find(|recording| recording.ext.leg.is_none())
+}
+
+/// The extension's JSON. `None` if the state ends before it.
+struct Trailer(Option<Vec<u8>>);
+
+impl<'de> Deserialize<'de> for Trailer {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            Option::deserialize(deserializer).map(Self)
+        } else {
+            last_section(deserializer).map(Self)
+        }
+    }
+}
+
+/// The parts of a [`State`] that the original layout lacks. The field names are the JSON keys.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct StateExtension<'a> {
+    /// By party number.
+    #[serde(skip_serializing_if = "is_default")]
+    parties: BTreeMap<u32, PartyExtension<'a>>,
+    /// Completes the recording of the whole call.
+    #[serde(skip_serializing_if = "is_default")]
+    recording: Option<Cow<'a, RecordingExtension>>,
+    #[serde(skip_serializing_if = "is_default")]
+    open_recording: Option<Cow<'a, OpenRecording>>,
+    #[serde(skip_serializing_if = "is_default")]
+    streams: Cow<'a, OpenStreams>,
+    /// By party number.
+    #[serde(skip_serializing_if = "is_default")]
+    dialing: BTreeMap<u32, DialingExtension<'a>>,
+    #[serde(skip_serializing_if = "is_default")]
+    identity: Cow<'a, CallerIdentity>,
+    #[serde(skip_serializing_if = "is_default")]
+    leg_recordings: Vec<(Cow<'a, Recording>, Cow<'a, RecordingExtension>)>,
+    #[serde(skip_serializing_if = "is_default")]
+    open_leg_recordings: Vec<Cow<'a, OpenRecording>>,
+    #[serde(skip_serializing_if = "is_default")]
+    recorded_files: Cow<'a, [String]>,
+    #[serde(skip_serializing_if = "is_default")]
+    loads: Cow<'a, [u32]>,
+    #[serde(skip_serializing_if = "is_default")]
+    shared: Cow<'a, SharedQueue>,
+    #[serde(skip_serializing_if = "is_default")]
+    signal_ids: Cow<'a, SignalHashes>,
+    #[serde(skip_serializing_if = "is_default")]
+    exits: Cow<'a, Outbox>,
+    #[serde(skip_serializing_if = "is_default")]
+    callbacks: Cow<'a, Outbox<String>>,
+    #[serde(skip_serializing_if = "is_default")]
+    partings: Cow<'a, [Parting]>,
+    #[serde(skip_serializing_if = "is_default")]
+    has_password: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    transcriptions: Cow<'a, Outbox<String>>,
+}
+
+impl<'a> StateExtension<'a> {
+    fn of(state: &'a State) -> Self {
+        let mut parties = BTreeMap::new();
+        let mut dialing = BTreeMap::new();
+        for party in state.parties.iter() {
+            let extension = PartyExtension::of(party);
+            if !is_default(&extension) {
+                parties.insert(party.number, extension);
+            }
+
+            if let Some(extension) = party.dialing.as_ref().map(DialingExtension::of)
+                && !is_default(&extension)
+            {
+                dialing.insert(party.number, extension);
+            }
+        }
+
+        let leg_recordings = state
+            .recordings
+            .iter()
+            .filter(|recording| recording.ext.leg.is_some())
+            .map(|recording| (Cow::Borrowed(recording), Cow::Borrowed(&recording.ext)))
+            .collect();
+
+        let mut open_recording = None;
+        let mut open_leg_recordings = Vec::new();
+        for open in &state.open_recordings.all {
+            match open.leg {
+                Some(_) => open_leg_recordings.push(Cow::Borrowed(open)),
+                None => open_recording = Some(Cow::Borrowed(open)),
+            }
+        }
+
+        Self {
+            parties,
+            recording: call_recording(state).map(|recording| Cow::Borrowed(&recording.ext)),
+            open_recording,
+            streams: Cow::Borrowed(&state.streams),
+            dialing,
+            identity: match &state.origin {
+                Some(origin) => Cow::Borrowed(&origin.identity),
+                None => Cow::default(),
+            },
+            leg_recordings,
+            open_leg_recordings,
+            recorded_files: Cow::Borrowed(&state.open_recordings.files),
+            loads: Cow::Borrowed(&state.loads),
+            shared: Cow::Borrowed(&state.shared),
+            signal_ids: Cow::Borrowed(&state.events.inbox.older_ids),
+            exits: Cow::Borrowed(&state.exits),
+            callbacks: Cow::Borrowed(&state.callbacks),
+            partings: Cow::Borrowed(&state.partings),
+            has_password: state.has_password,
+            transcriptions: Cow::Borrowed(&state.transcriptions),
+        }
+    }
+
+    /// Derives the extension of a state that an earlier release wrote.
+    fn for_earlier_release(state: &State) -> Self {
+        let started = call_recording(state).filter(|recording| recording.began.is_some());
+        let Some(recording) = started else {
+            return Self::default();
+        };
+
+        Self {
+            recording: Some(Cow::Owned(RecordingExtension {
+                is_started: true,
+                ..RecordingExtension::default()
+            })),
+            open_recording: Some(Cow::Owned(OpenRecording::new(&recording.name))),
+            ..Self::default()
+        }
+    }
+
+    /// Moves the fields into a decoded state, except those that belong to its parties.
+    fn apply(self, state: &mut State) {
+        if let Some(origin) = &mut state.origin {
+            origin.identity = self.identity.into_owned();
+        }
+
+        if let Some(recording) = state.recordings.first_mut() {
+            recording.ext = self.recording.unwrap_or_default().into_owned();
+        }
+        for (recording, extension) in self.leg_recordings {
+            state.recordings.push(Recording {
+                ext: extension.into_owned(),
+                ..recording.into_owned()
+            });
+        }
+
+        // An earlier release does not store which part the engine's file belongs to.
+        let mut open_recording = self.open_recording.map(Cow::into_owned);
+        if let Some(open) = &mut open_recording
+            && self.open_leg_recordings.is_empty()
+        {
+            open.take = open.take.or(state.engine.recording_take());
+        }
+        state.open_recordings.all = open_recording
+            .into_iter()
+            .chain(self.open_leg_recordings.into_iter().map(Cow::into_owned))
+            .collect();
+        state.open_recordings.files = self.recorded_files.into_owned();
+
+        state.streams = self.streams.into_owned();
+        state.loads = self.loads.into_owned();
+        state.shared = self.shared.into_owned();
+        state.events.inbox.older_ids = self.signal_ids.into_owned();
+        state.exits = self.exits.into_owned();
+        state.callbacks = self.callbacks.into_owned();
+        state.partings = self.partings.into_owned();
+        state.has_password = self.has_password;
+        state.transcriptions = self.transcriptions.into_owned();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postcard::{from_bytes, to_stdvec};
+
+    use super::super::party::Party;
+    use super::*;
+
+    #[test]
+    fn extension_follows_the_original_layout_and_is_optional() {
+        let mut state = State::default();
+        state.parties.add(Party::default());
+        let plain = to_stdvec(&state).unwrap();
+        let (empty_trailer, original) = plain.split_last().unwrap();
+        assert_eq!(*empty_trailer, 0);
+        let loaded: State = from_bytes(original).unwrap();
+        assert_eq!(to_stdvec(&loaded).unwrap(), plain);
+
+        state.parties[0].survives.insert(7);
+        state.open_recordings.all = vec![OpenRecording::new("message")];
+        let extended = to_stdvec(&state).unwrap();
+        assert!(extended.starts_with(original));
+        let loaded: State = from_bytes(&extended).unwrap();
+        assert_eq!(
+            PartyExtension::of(&loaded.parties[0]),
+            PartyExtension::of(&state.parties[0])
+        );
+        assert_eq!(loaded.open_recordings.all, state.open_recordings.all);
+    }
+
+    #[test]
+    fn released_state_is_read_unless_it_is_damaged() {
+        let golden = include_bytes!("../../../tests/golden/46a28dd8/webhook-state.bin");
+        let mut state = State::default();
+        state.parties.add(Party::default());
+        let original = to_stdvec(&state).unwrap().len() - 1;
+        state.parties[0].survives.insert(7);
+        state.open_recordings.all = vec![OpenRecording::new("message")];
+        assert_eq!(to_stdvec(&state).unwrap(), golden);
+        let loaded: State = from_bytes(golden).unwrap();
+        assert_eq!(to_stdvec(&loaded).unwrap(), golden);
+        for cut in original + 1..golden.len() {
+            assert!(from_bytes::<State>(&golden[..cut]).is_err(), "{cut} bytes");
+        }
+    }
+}
