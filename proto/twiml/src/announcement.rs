@@ -5,7 +5,7 @@ use crate::prompts::prompts_of;
 use crate::requests::verbs_of;
 use crate::webhook::{Reply, Target};
 
-/// The most prompts of one announcement.
+/// The maximum number of prompts in one announcement.
 const PROMPTS_MAX: usize = 128;
 
 /// One prompt, with the `voice` and the `language` of its `Say`.
@@ -26,7 +26,7 @@ pub struct Announcement {
     pub prompts: Vec<Prompt>,
     /// The document that follows.
     pub next: Option<Target>,
-    /// What the document has that is ignored.
+    /// Warnings about the ignored parts of the document.
     pub warnings: Vec<String>,
 }
 

@@ -43,8 +43,12 @@ impl Interpreter<'_> {
     }
 
     /// Handles the record of the leg with this SID, for each of the call's legs that coaches it.
-    pub(crate) fn on_coached_read(&mut self, sid: &str) -> Option<()> {
-        let found = Some(&self.event["value"]).filter(|value| value.is_object())?;
+    pub(crate) fn on_coached_read(&mut self, sid: &str) {
+        let found = &self.event["value"];
+        if !found.is_object() {
+            return;
+        }
+
         let mut changes = Vec::new();
         for (name, leg) in &mut self.session.legs {
             if let Some(room) = leg.room.as_mut().filter(|room| room.coach() == Some(sid)) {
@@ -56,6 +60,5 @@ impl Interpreter<'_> {
         for (name, options) in changes {
             self.command_for(&name, "conference", options);
         }
-        Some(())
     }
 }

@@ -9,7 +9,8 @@ use crate::conference_end::ENDING;
 use crate::document::Element;
 use crate::form::Form;
 use crate::interpreter::{Interpreter, Settings};
-use crate::recording::recording_mode;
+use crate::recording::{RecordingEvent, recording_mode};
+use crate::requests::WithoutAction;
 use crate::session::{Activity, Fetch, Room, RoomCallbacks};
 use crate::sid::{conference_sid, room_name};
 use crate::webhook::{Params, Target, params};
@@ -37,9 +38,12 @@ impl Room {
 
     /// Returns the URL of what the participant gets while it is on hold or waits for the start.
     fn background(&self) -> Option<&Target> {
-        match self.is_held {
-            true => self.hold_url.as_ref(),
-            false => self.wait_url.as_ref().filter(|_| !self.has_started),
+        if self.is_held {
+            self.hold_url.as_ref()
+        } else if self.has_started {
+            None
+        } else {
+            self.wait_url.as_ref()
         }
     }
 
@@ -68,23 +72,33 @@ impl Room {
     }
 
     /// Applies the form of a request that updates a participant.
-    fn update(&mut self, form: &Form) -> Option<()> {
-        let attributes = &mut self.verb.children.first_mut()?.attributes;
+    fn update(&mut self, form: &Form) {
+        let Some(noun) = self.verb.children.first_mut() else {
+            return;
+        };
+
+        let attributes = &mut noun.attributes;
         for (field, attribute) in [
             ("Muted", "muted"),
             ("EndConferenceOnExit", "endConferenceOnExit"),
         ] {
-            let value = form.flag(field);
-            attributes.extend(value.map(|value| (attribute.to_owned(), value.to_string())));
+            if let Some(value) = form.flag(field) {
+                attributes.insert(attribute.to_owned(), value.to_string());
+            }
         }
-        let coached = form.get("CallSidToCoach");
-        attributes.extend(coached.map(|sid| ("coach".to_owned(), sid.to_owned())));
-        attributes.retain(|name, _| name != "coach" || form.flag("Coaching") != Some(false));
+        if let Some(sid) = form.get("CallSidToCoach") {
+            attributes.insert("coach".to_owned(), sid.to_owned());
+        }
+        if form.flag("Coaching") == Some(false) {
+            attributes.remove("coach");
+        }
 
         self.is_held = form.flag("Hold").unwrap_or(self.is_held);
-        let hold_url = form.target("HoldUrl", "HoldMethod").unwrap_or_default();
-        self.hold_url = hold_url.or(self.hold_url.take()).filter(|_| self.is_held);
-        Some(())
+        if !self.is_held {
+            self.hold_url = None;
+        } else if let Ok(Some(hold_url)) = form.target("HoldUrl", "HoldMethod") {
+            self.hold_url = Some(hold_url);
+        }
     }
 }
 
@@ -96,17 +110,18 @@ impl Interpreter<'_> {
         }
 
         let noun = &verb.children[0];
-        self.target(name, &verb, ["action", "method"])?;
+        self.action(name, &verb)?;
         let is_recorded = matches!(noun.get("record"), Some("true" | "record-from-start"));
         let callbacks = RoomCallbacks {
             status: self.callback(name, noun, "statusCallback", "start end"),
-            recording: match is_recorded {
-                true => self.check_recording(name, noun)?,
-                false => None,
+            recording: if is_recorded {
+                self.check_recording(name, noun)?
+            } else {
+                None
             },
         };
         let room = Room {
-            wait_url: self.optional_target(name, noun, ["waitUrl", "waitMethod"]),
+            wait_url: self.optional_target(name, noun, "waitUrl", "waitMethod"),
             verb: verb.clone(),
             callbacks,
             ..Room::default()
@@ -120,7 +135,8 @@ impl Interpreter<'_> {
         self.command_for(name, "conference", options);
 
         let leg = self.leg(name);
-        (leg.activity, leg.room) = (Activity::Passive, Some(room));
+        leg.activity = Activity::Passive;
+        leg.room = Some(room);
         if leg.direction == "inbound" || leg.answered_at.is_some() {
             self.watch_room(name);
         }
@@ -128,15 +144,22 @@ impl Interpreter<'_> {
     }
 
     /// Starts what the `Dial` of an answered participant has besides the room.
-    pub(crate) fn watch_room(&mut self, name: &str) -> Option<()> {
-        let verb = self.leg(name).room.as_ref()?.verb.clone();
+    pub(crate) fn watch_room(&mut self, name: &str) {
+        let Some(room) = &self.leg(name).room else {
+            return;
+        };
+        let verb = room.verb.clone();
+
         self.on_answer(name);
         self.watch_dial(name, &verb);
         match self.record_call(name, &verb, "DialVerb") {
-            Ok(recording) => self.leg(name).room.as_mut()?.recording = recording,
+            Ok(recording) => {
+                if let Some(room) = &mut self.leg(name).room {
+                    room.recording = recording;
+                }
+            }
             Err(reason) => self.warn(reason),
         }
-        Some(())
     }
 
     /// Lets one participant report the start: the first that writes a shared record.
@@ -146,6 +169,7 @@ impl Interpreter<'_> {
             || recording
                 .iter()
                 .any(|callback| callback.wants("in-progress"));
+
         if room.is_reported && room.has_started && is_wanted {
             let name = format!("start {}", room.id);
             self.command(json!({"shared": {"name": name, "value": true, "if_version": null}}));
@@ -172,7 +196,10 @@ impl Interpreter<'_> {
     fn play_document(&mut self, name: &str, room: &mut Room, target: Option<Target>) {
         self.resume(name, room);
         let leg = self.leg(name);
-        let Some(target) = target.filter(|_| leg.activity == Activity::Passive) else {
+        if leg.activity != Activity::Passive {
+            return;
+        }
+        let Some(target) = target else {
             return;
         };
 
@@ -195,27 +222,32 @@ impl Interpreter<'_> {
     }
 
     /// Handles the end or the failure of a document that a participant gets.
-    pub(crate) fn on_room_document_ended(&mut self, name: &str) -> Option<()> {
-        let mut room = self.leg(name).room.take()?;
+    pub(crate) fn on_room_document_ended(&mut self, name: &str) {
+        let Some(mut room) = self.leg(name).room.take() else {
+            return;
+        };
+
         self.leg(name).activity = Activity::Passive;
-        match room.is_announcing {
-            true => self.play_background(name, &mut room),
-            false => self.await_star(name, &room.verb),
+        if room.is_announcing {
+            self.play_background(name, &mut room);
+        } else {
+            self.await_star(name, &room.verb);
         }
         self.leg(name).room = Some(room);
-        Some(())
     }
 
     pub(crate) fn on_room_event(&mut self, name: &str, kind: &str) {
         let Some(mut room) = self.leg(name).room.take() else {
             return;
         };
+
         match kind {
             "conference_joined" => {
                 self.text("conference_id").clone_into(&mut room.id);
                 let mut shared = json!({"name": format!("room {}", room.id)});
                 if room.callbacks != RoomCallbacks::default() {
-                    (shared["value"], shared["if_version"]) = (json!(room.callbacks), Value::Null);
+                    shared["value"] = json!(room.callbacks);
+                    shared["if_version"] = Value::Null;
                 }
                 self.command(json!({"shared": shared}));
                 self.publish_leg(name);
@@ -231,47 +263,67 @@ impl Interpreter<'_> {
             }
             _ => return self.on_room_left(name, room),
         }
+
         self.leg(name).room = Some(room);
     }
 
     /// Handles the result of a `shared` command.
-    pub(crate) fn on_shared(&mut self) -> Option<()> {
-        let (kind, id) = self.text("name").split_once(' ')?;
+    pub(crate) fn on_shared(&mut self) {
+        let Some((kind, id)) = self.text("name").split_once(' ') else {
+            return;
+        };
+
         match kind {
-            SEQUENCE => {
-                self.on_number();
-                return Some(());
-            }
-            ENDING => return self.on_ending_read(id),
-            COACHED => return self.on_coached_read(id),
-            _ => {}
+            SEQUENCE => self.on_number(),
+            ENDING => self.on_ending_read(id),
+            COACHED => self.on_coached_read(id),
+            "start" => self.on_start_claimed(id),
+            _ => self.on_callbacks_read(id),
+        }
+    }
+
+    /// Reports the start of the conference with this ID, if [`Self::claim_start`] has succeeded.
+    fn on_start_claimed(&mut self, id: &str) {
+        if self.event["written"] != true {
+            return;
         }
 
-        let is_waiting = |room: &Room| room.id == id && (kind == "start" || !room.is_reported);
-        let mut legs = self.session.legs.iter();
-        let found =
-            legs.find_map(|(name, leg)| Some((name.clone(), leg.room.clone().filter(is_waiting)?)));
-        if kind == "start" {
-            let left = || self.session.last_room.clone().filter(is_waiting);
-            let room = found.map(|(_, room)| room).or_else(left);
-            let room = room.filter(|_| self.event["written"] == true)?;
+        // The leg may have left the room since its claim.
+        let room = self
+            .session
+            .legs
+            .values()
+            .filter_map(|leg| leg.room.as_ref())
+            .chain(&self.session.last_room)
+            .find(|room| room.id == id)
+            .cloned();
+        if let Some(room) = room {
             self.report_room(&room, RoomEvent::START, Vec::new());
-            self.report_room_recording(&room, &room.id, true);
-            return Some(());
+            self.report_room_recording(&room, &room.id, RecordingEvent::Started);
         }
+    }
 
-        let (name, mut room) = found?;
+    /// Adopts the callbacks that the first participant has stored, and reports the leg's entry.
+    fn on_callbacks_read(&mut self, id: &str) {
+        let waiting = self.session.legs.iter().find_map(|(name, leg)| {
+            let room = leg.room.as_ref()?;
+            (room.id == id && !room.is_reported).then(|| (name.clone(), room.clone()))
+        });
+        let Some((name, mut room)) = waiting else {
+            return;
+        };
+
         let first = RoomCallbacks::deserialize(&self.event["value"]).unwrap_or_default();
         room.callbacks.status = first.status.or(room.callbacks.status.take());
         room.callbacks.recording = first.recording.or(room.callbacks.recording.take());
         room.is_reported = true;
+
         self.report_participant(&room, &name, RoomEvent::JOIN);
         self.claim_start(&room);
         if room.suspended.is_none() {
             self.play_background(&name, &mut room);
         }
         self.leg(&name).room = Some(room);
-        Some(())
     }
 
     /// Reports a leg's exit, and ends what its `Dial` has started.
@@ -297,36 +349,43 @@ impl Interpreter<'_> {
     }
 
     fn on_room_left(&mut self, name: &str, room: Room) {
-        let (room, why) = (self.leave_room(name, room), self.text("why"));
-        let has_failed = matches!(why, "full" | "failed");
+        let room = self.leave_room(name, room);
+        let has_failed = matches!(self.text("why"), "full" | "failed");
         if has_failed {
             let reason = self.event["error"].as_str().unwrap_or("the room is full");
             self.warn(format!("line {}: <Conference>: {reason}", room.verb.line));
         }
+
         let status = if has_failed { "failed" } else { "answered" };
         let mut more: Params = params([
             ("DialCallStatus", status),
             ("DialBridged", &(!has_failed).to_string()),
         ]);
-        more.extend((!room.id.is_empty()).then(|| ("ConferenceSid".into(), room.sid())));
+        if !room.id.is_empty() {
+            more.push(("ConferenceSid".into(), room.sid()));
+        }
+
         if self.leg(name).activity != Activity::Ending {
-            self.finish_verb(name, &room.verb, more, false);
+            self.finish_verb(name, &room.verb, more, WithoutAction::NextVerb);
         }
     }
 
     /// Sends the callback for the start or the completion of the recording of the room with `id`.
-    pub(crate) fn report_room_recording(&mut self, room: &Room, id: &str, is_start: bool) {
+    pub(crate) fn report_room_recording(&mut self, room: &Room, id: &str, event: RecordingEvent) {
         if let Some(callback) = &room.callbacks.recording {
             let owner = conference_sid(room.name(), id);
             let sid = self.recording_sid(&owner, id);
             let more = params([("ConferenceSid", &owner), ("RecordingSource", "Conference")]);
-            self.recording_callback(callback, &sid, more, is_start);
+            self.recording_callback(callback, &sid, more, event);
         }
     }
 
     /// Applies the form of a request that updates a participant.
-    pub(crate) fn update_participant(&mut self, name: &str, form: &Form) -> Option<()> {
-        let before = self.leg(name).room.take()?;
+    pub(crate) fn update_participant(&mut self, name: &str, form: &Form) {
+        let Some(before) = self.leg(name).room.take() else {
+            return;
+        };
+
         let mut room = before.clone();
         room.update(form);
         self.command_for(name, "conference", room.options(self.settings));
@@ -355,16 +414,16 @@ impl Interpreter<'_> {
             self.report_changes(name, &before, &room);
         }
         self.leg(name).room = Some(room);
-        Some(())
     }
 
+    /// Sends the callbacks for the options that an update has changed.
     fn report_changes(&mut self, leg: &str, before: &Room, room: &Room) {
-        for (kind, was, is) in [
+        for (kind, was_set, is_set) in [
             ("mute", before.flag("muted"), room.flag("muted")),
             ("hold", before.is_held, room.is_held),
         ] {
-            if was != is {
-                let name = &format!("participant-{}{kind}", if is { "" } else { "un" });
+            if was_set != is_set {
+                let name = &format!("participant-{}{kind}", if is_set { "" } else { "un" });
                 self.report_participant(room, leg, RoomEvent { kind, name });
             }
         }

@@ -17,7 +17,7 @@ pub(crate) const SEQUENCE: &str = "sequence";
 const WAITING_MAX: usize = 12;
 /// The same applies after this many failed operations.
 const ERRORS_MAX: u32 = 3;
-/// The longest wait after a conflict doubles from this many ms, as when a whole room leaves.
+/// The longest wait doubles from this many ms with each conflict, as when a whole room leaves.
 const BACKOFF_MS: u64 = 10;
 const DOUBLINGS_MAX: u32 = 8;
 
@@ -27,7 +27,7 @@ const DOUBLINGS_MAX: u32 = 8;
 pub(crate) struct Sequencer {
     /// Each with the ID of its conference.
     waiting: VecDeque<(String, Request)>,
-    /// How many callbacks the call has sent. It tells the call's writes apart.
+    /// How many callbacks the call has sent. It distinguishes the call's writes.
     sent: u32,
     /// The conference whose record was seen last, with its number and its version.
     id: String,
@@ -58,7 +58,7 @@ impl RoomEvent<'_> {
 }
 
 impl Interpreter<'_> {
-    /// Sends a callback about one participant, if the room's callback wants it.
+    /// Sends a callback about one participant, if the room's callback subscribes to it.
     pub(crate) fn report_participant(&mut self, room: &Room, leg: &str, event: RoomEvent<'_>) {
         let Some(noun) = room.noun() else {
             return;
@@ -89,17 +89,22 @@ impl Interpreter<'_> {
     /// Returns the parameters that only `participant-leave` has.
     fn exit_params(&self, room: &Room, leg: &str) -> Params {
         // An update, which replaces the verbs, has no `why`.
-        let (why, own) = (self.text("why"), self.session.legs.get(leg));
-        let has_verbs = own.is_some_and(|own| !own.program.verbs.is_empty());
-        let continues = why.is_empty() || has_verbs || room.verb.get("action").is_some();
-        let status = match self.is_present(leg) && continues {
-            true => "in-progress",
-            false => "completed",
+        let exit = self.text("why");
+        let has_verbs = self
+            .session
+            .legs
+            .get(leg)
+            .is_some_and(|leg| !leg.program.verbs.is_empty());
+        let continues = exit.is_empty() || has_verbs || room.verb.get("action").is_some();
+        let status = if self.is_present(leg) && continues {
+            "in-progress"
+        } else {
+            "completed"
         };
 
         let mut all = params([("ParticipantCallStatus", status)]);
-        let reason = match why {
-            // The call cannot tell whether a participant or the API has ended the conference.
+        let reason = match exit {
+            // The call does not know whether a participant or the API has ended the conference.
             "ended" => return all,
             "removed" => "participant_updated_via_api",
             _ if self.text("event") == "signal" => "participant_updated_via_api",
@@ -110,7 +115,7 @@ impl Interpreter<'_> {
         all
     }
 
-    /// Sends a callback with these further parameters, if the room's callback wants it.
+    /// Sends a callback with these further parameters, if the room's callback subscribes to it.
     pub(crate) fn report_room(&mut self, room: &Room, event: RoomEvent<'_>, more: Params) {
         let callback = room.callbacks.status.as_ref();
         let Some(callback) = callback.filter(|callback| callback.wants(event.kind)) else {
@@ -154,7 +159,9 @@ impl Interpreter<'_> {
             return;
         };
         if sequencer.id != *id {
-            (sequencer.id, sequencer.number, sequencer.version) = (id.clone(), 0, None);
+            sequencer.id = id.clone();
+            sequencer.number = 0;
+            sequencer.version = None;
         }
 
         sequencer.is_reading = false;
@@ -174,23 +181,31 @@ impl Interpreter<'_> {
         self.command(json!({"shared": {"name": name}}));
     }
 
+    /// Sends the first waiting callback with this `SequenceNumber`.
     fn send_numbered(&mut self, number: u64) {
         let sequencer = &mut self.session.sequencer;
         let Some((_, mut request)) = sequencer.waiting.pop_front() else {
             return;
         };
-        (sequencer.sent, sequencer.number) = (sequencer.sent + 1, number);
-        (sequencer.conflicts, sequencer.errors) = (0, 0);
 
-        (request.params).extend(params([("SequenceNumber", &number.to_string())]));
+        sequencer.sent = sequencer.sent + 1;
+        sequencer.number = number;
+        sequencer.conflicts = 0;
+        sequencer.errors = 0;
+
+        request
+            .params
+            .extend(params([("SequenceNumber", &number.to_string())]));
         self.effect(Effect::Callback(request));
     }
 
     /// Handles the result of an operation on the record.
     pub(crate) fn on_number(&mut self) {
-        let (event, writer) = (self.event, self.writer());
+        let event = self.event;
+        let writer = self.writer();
         let jitter = digest(self.text("id"));
         let sequencer = &mut self.session.sequencer;
+
         if event["error"].is_string() {
             sequencer.errors += 1;
             if sequencer.errors == ERRORS_MAX {
@@ -202,6 +217,7 @@ impl Interpreter<'_> {
 
         sequencer.number = event["value"]["number"].as_u64().unwrap_or(0);
         sequencer.version = event["version"].as_str().map(str::to_owned);
+
         // A successor repeats a write, and then finds its result.
         if event["value"]["writer"] == writer {
             self.send_numbered(self.session.sequencer.number);
@@ -213,6 +229,7 @@ impl Interpreter<'_> {
                 return self.command(json!({"timer": {SEQUENCE: Value::from(ms as f64 / 1e3)}}));
             }
         }
+
         self.write_number();
     }
 }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::conference_callbacks::RoomEvent;
 use crate::interpreter::Interpreter;
+use crate::recording::RecordingEvent;
 use crate::resource::complete_resource;
 use crate::session::Room;
 use crate::sid::{conference_sid, room_name};
@@ -50,7 +51,8 @@ impl Interpreter<'_> {
     }
 
     pub(crate) fn on_conference_ended(&mut self) {
-        let (name, id) = (self.text("room"), self.text("conference_id"));
+        let name = self.text("room");
+        let id = self.text("conference_id");
         let room = self.session.last_room.take();
         let room = room.filter(|room| room_name(room.name()) == name);
         let ended = EndedRoom {
@@ -73,10 +75,12 @@ impl Interpreter<'_> {
     }
 
     /// Handles the record of the room with this ID.
-    pub(crate) fn on_ending_read(&mut self, id: &str) -> Option<()> {
-        let mut waiting = self.session.ended_rooms.iter();
-        let at = waiting.position(|ended| ended.room.id == id)?;
-        let mut ended = self.session.ended_rooms.remove(at);
+    pub(crate) fn on_ending_read(&mut self, id: &str) {
+        let waiting = &mut self.session.ended_rooms;
+        let Some(index) = waiting.iter().position(|ended| ended.room.id == id) else {
+            return;
+        };
+        let mut ended = waiting.remove(index);
 
         // After an error, the reason is unknown.
         if self.event["error"].is_null() {
@@ -84,13 +88,16 @@ impl Interpreter<'_> {
             ended.room.ending = Params::deserialize(&self.event["value"]).unwrap_or_else(by_api);
         }
         self.report_end(&ended);
-        Some(())
     }
 
     fn report_end(&mut self, ended: &EndedRoom) {
         let EndedRoom { name, id, room } = ended;
         if self.settings.has_storage {
-            let ending = |at: usize| room.ending.get(at).map(|(_, value)| Value::from(&**value));
+            let ending = |index: usize| {
+                room.ending
+                    .get(index)
+                    .map(|(_, value)| Value::from(&**value))
+            };
             let own = json!({
                 "sid": conference_sid(name, id),
                 "friendly_name": name,
@@ -104,6 +111,6 @@ impl Interpreter<'_> {
         }
 
         self.report_room(room, RoomEvent::END, room.ending.clone());
-        self.report_room_recording(room, id, false);
+        self.report_room_recording(room, id, RecordingEvent::Completed);
     }
 }

@@ -1,4 +1,4 @@
-//! The cookies of cookie call (RFC 6265). They are sent only to the host that has set them.
+//! The cookies of one call (RFC 6265). They are sent only to the host that has set them.
 
 use serde::{Deserialize, Serialize};
 use url::Url;
@@ -25,10 +25,10 @@ pub(crate) struct Cookies(Vec<Cookie>);
 fn parse(url: &Url, header: &str, now: u64) -> Option<Cookie> {
     // Servers also write the zone of Expires in these ways, and RFC 6265 5.1.1 ignores it.
     let (pair, attributes) = header.split_once(';').unwrap_or((header, ""));
-    let zones = [" UTC", " +0000", " -0000"].into_iter();
-    let attributes = zones.fold(attributes.to_owned(), |text, zone| {
-        text.replace(zone, " GMT")
-    });
+    let mut attributes = attributes.to_owned();
+    for zone in [" UTC", " +0000", " -0000"] {
+        attributes = attributes.replace(zone, " GMT");
+    }
     let parsed = cookie::Cookie::parse(format!("{pair};{attributes}")).ok()?;
 
     let ms = |seconds: i64| seconds.saturating_mul(1_000);
@@ -37,9 +37,11 @@ fn parse(url: &Url, header: &str, now: u64) -> Option<Cookie> {
         .map(|age| now.saturating_add_signed(ms(age.whole_seconds())));
     let expires = parsed
         .expires_datetime()
-        .map(|at| ms(at.unix_timestamp()).max(0) as u64);
+        .map(|time| ms(time.unix_timestamp()).max(0) as u64);
+
     let directory = url.path().rsplit_once('/').map(|(directory, _)| directory);
     let path = parsed.path().filter(|path| path.starts_with('/'));
+
     Some(Cookie {
         host: url.host_str()?.to_owned(),
         path: path.or(directory)?.trim_end_matches('/').to_owned(),
@@ -63,11 +65,12 @@ impl Cookies {
             });
             self.0.push(new);
         }
+
         self.0
             .retain(|cookie| cookie.until.is_none_or(|until| now < until));
-        let (count, size) = (self.0.len(), |cookie: &Cookie| {
-            serde_json::to_vec(cookie).map_or(0, |json| json.len())
-        });
+
+        let count = self.0.len();
+        let size = |cookie: &Cookie| serde_json::to_vec(cookie).map_or(0, |json| json.len());
         while self.0.iter().map(size).sum::<usize>() > BYTES_MAX {
             self.0.remove(0);
         }
@@ -79,6 +82,7 @@ impl Cookies {
         let Ok(url) = Url::parse(url) else {
             return String::new();
         };
+
         let applies = |cookie: &&Cookie| {
             let rest = url.path().strip_prefix(cookie.path.trim_end_matches('/'));
             url.host_str() == Some(&cookie.host)
@@ -86,12 +90,13 @@ impl Cookies {
                 && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
                 && cookie.until.is_none_or(|until| now < until)
         };
-        Vec::from_iter(
-            self.0
-                .iter()
-                .filter(applies)
-                .map(|cookie| format!("{}={}", cookie.name, cookie.value)),
-        )
-        .join("; ")
+
+        let pairs: Vec<String> = self
+            .0
+            .iter()
+            .filter(applies)
+            .map(|cookie| format!("{}={}", cookie.name, cookie.value))
+            .collect();
+        pairs.join("; ")
     }
 }

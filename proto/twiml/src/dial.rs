@@ -6,9 +6,10 @@ use url::form_urlencoded;
 use crate::document::Element;
 use crate::interpreter::{Interpreter, Settings};
 use crate::recording::OUTBOUND_API;
+use crate::requests::WithoutAction;
 use crate::session::{Activity, Callback, Dialling, Fetch, Leg, Program};
 use crate::sid::{FIRST_LEG, LEGS_MAX, RecordingName, leg_name};
-use crate::webhook::{Params, params};
+use crate::webhook::{Params, Target, params};
 
 /// The host of a caller ID that is only a number. A route replaces it with its target's host.
 const NO_HOST: &str = "callring.invalid";
@@ -16,17 +17,21 @@ const NO_HOST: &str = "callring.invalid";
 const URI_DELIMITERS: [char; 4] = [':', '@', ';', '?'];
 /// For how long `hangupOnStar` waits for a digit, in seconds.
 const STAR_WAIT: u64 = 86_400;
+/// The default `timeLimit` of a `Dial`, in seconds.
+const TIME_LIMIT_DEFAULT: u64 = 14_400;
 
 /// Returns how Twilio names the party with this URI: by its number, or else by the URI.
 fn party(settings: &Settings, uri: &str) -> String {
-    let user = uri
-        .split_once(':')
-        .and_then(|(_, rest)| rest.split(['@', ';']).next());
     let has_user = uri.contains('@') || uri.starts_with("tel:");
-    let found = user
-        .filter(|_| has_user)
-        .and_then(|user| settings.number(&user.replace("%2B", "+").replace("%2b", "+")));
-    found.unwrap_or_else(|| uri.to_owned())
+    if has_user
+        && let Some((_, rest)) = uri.split_once(':')
+        && let Some(user) = rest.split(['@', ';']).next()
+        && let Some(number) = settings.number(&user.replace("%2B", "+").replace("%2b", "+"))
+    {
+        return number;
+    }
+
+    uri.to_owned()
 }
 
 /// Returns the URI that presents a caller ID.
@@ -34,7 +39,9 @@ pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String
     let user = settings
         .number(id)
         .unwrap_or_else(|| id.trim_start_matches("client:").to_owned());
-    let is_plain = |one: char| one.is_ascii_alphanumeric() || "+-_.".contains(one);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "+-_.".contains(character);
+
     match id.split_once(':') {
         Some(("sip" | "sips", _)) if is_uri(id) && !id.contains('?') => Ok(id.to_owned()),
         Some(("client", _)) if user.chars().all(is_plain) => Ok(format!(
@@ -52,7 +59,7 @@ pub(crate) fn caller_uri(settings: &Settings, id: &str) -> Result<String, String
 
 fn is_uri(text: &str) -> bool {
     text.chars()
-        .all(|one| one.is_ascii_graphic() && !"<>\"".contains(one))
+        .all(|character| character.is_ascii_graphic() && !"<>\"".contains(character))
 }
 
 /// Returns whether a header has only an application's own data.
@@ -91,8 +98,10 @@ impl Destination {
 
     /// Each parameter becomes an `X-` header.
     fn client(settings: &Settings, user: &str, parameters: Params) -> Result<Self, String> {
-        let domain = settings.domain.as_ref();
-        let domain = domain.ok_or("a client needs a [registrar] with `domains`")?;
+        let domain = settings
+            .domain
+            .as_ref()
+            .ok_or("a client needs a [registrar] with `domains`")?;
         if user.is_empty() || !is_uri(user) || user.contains(URI_DELIMITERS) {
             return Err(format!("{user:?} is not the name of a client"));
         }
@@ -149,25 +158,42 @@ impl Destination {
         match &*noun.name {
             "Sip" => Self::sip(&noun.text),
             "Client" => {
-                let parameters = noun.parameters().into_iter();
-                let parameters = parameters.map(|(name, value)| (name.into(), value.into()));
-                Self::client(settings, &noun.text, parameters.collect())
+                let parameters = noun
+                    .parameters()
+                    .into_iter()
+                    .map(|(name, value)| (name.into(), value.into()))
+                    .collect();
+                Self::client(settings, &noun.text, parameters)
             }
             _ => Self::number(settings, &noun.text),
         }
     }
 }
 
-/// Returns the verbs that a leg runs at its answer: its digits, and then the document at `url`.
-pub(crate) fn first_verbs(digits: Option<&str>, url: Option<&str>, is_get: bool) -> Vec<Element> {
-    let with = |mut verb: Element, name: &str, value: &str| {
-        verb.attributes.insert(name.to_owned(), value.to_owned());
-        verb
-    };
-    let play = digits.map(|digits| with(Element::new("Play", ""), "digits", digits));
-    let method = if is_get { "GET" } else { "POST" };
-    let redirect = url.map(|url| with(Element::new("Redirect", url), "method", method));
-    play.into_iter().chain(redirect).collect()
+/// Returns a verb that sends these DTMF digits.
+pub(crate) fn play_digits(digits: &str) -> Element {
+    Element::new("Play", "").with_attribute("digits", digits)
+}
+
+/// Returns a verb that continues with the document at `target`.
+pub(crate) fn redirect_to(target: &Target) -> Element {
+    Element::new("Redirect", &target.url).with_attribute("method", target.method())
+}
+
+/// Returns a header's name as Twilio spells it, with a capital at the start of each word.
+fn capitalise(name: &str) -> String {
+    let mut capitalised = String::new();
+    let mut starts_word = true;
+    for character in name.chars() {
+        capitalised.push(if starts_word {
+            character.to_ascii_uppercase()
+        } else {
+            character
+        });
+        starts_word = character == '-';
+    }
+
+    capitalised.replace("-To-User", "-to-User")
 }
 
 /// Returns the parameters that only an incoming call has.
@@ -175,34 +201,22 @@ fn details(settings: &Settings, event: &Value) -> Params {
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let diversion = event["headers"]["diversion"]
         .as_str()
-        .and_then(|one| one.split(['<', '>']).nth(1));
+        .and_then(|header| header.split(['<', '>']).nth(1));
     let known = [
         ("CallerName", text(&event["from_name"])),
         ("ForwardedFrom", diversion.map(|uri| party(settings, uri))),
         ("SipCallId", text(&event["call_id"])),
     ];
-    let mut all = Vec::from_iter(
-        known
-            .into_iter()
-            .filter_map(|(name, value)| Some((name.to_owned(), value?))),
-    );
+    let mut all: Params = known
+        .into_iter()
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+        .collect();
+
     for (name, value) in event["headers"].as_object().into_iter().flatten() {
-        let capitalise = |word: &str| {
-            word.char_indices()
-                .map(|(at, one)| {
-                    if at == 0 {
-                        one.to_ascii_uppercase()
-                    } else {
-                        one
-                    }
-                })
-                .collect::<String>()
-        };
-        if is_custom_header(name) {
-            let name = Vec::from_iter(name.split('-').map(capitalise))
-                .join("-")
-                .replace("-To-User", "-to-User");
-            all.extend(text(value).map(|value| (format!("SipHeader_{name}"), value)));
+        if is_custom_header(name)
+            && let Some(value) = text(value)
+        {
+            all.push((format!("SipHeader_{}", capitalise(name)), value));
         }
     }
     all
@@ -212,6 +226,7 @@ impl Interpreter<'_> {
     pub(crate) fn on_incoming(&mut self) {
         let settings = self.settings;
         let [from, uri, to] = ["from", "uri", "to"].map(|field| party(settings, self.text(field)));
+
         // A trunk may put its account's name into the Request-URI, and the number into To.
         let rank = |text: &str| {
             (
@@ -225,6 +240,7 @@ impl Interpreter<'_> {
             Some(own) => (&own.voice, &own.fallback, &own.status),
             None => (&settings.voice, &settings.fallback, &settings.status),
         };
+
         *self.leg(FIRST_LEG) = Leg {
             from,
             to: settings
@@ -242,10 +258,12 @@ impl Interpreter<'_> {
             }),
             ..Leg::default()
         };
+
         // The record gets the leg first, so that the handler finds its call in the REST API.
         self.defer(FIRST_LEG, Activity::Fetch(Fetch::of(voice.clone())));
     }
 
+    /// Returns the leg's `Dial`, if it is running one.
     fn dialling(&mut self, name: &str) -> Option<&mut Dialling> {
         match &mut self.session.legs.get_mut(name)?.activity {
             Activity::Dial(dialling) => Some(dialling),
@@ -261,18 +279,20 @@ impl Interpreter<'_> {
         noun: &Element,
     ) -> Result<(Leg, Value), String> {
         let destination = Destination::of(self.settings, noun)?;
-        let given = verb.get("callerId").filter(|one| !one.is_empty());
+        let given = verb.get("callerId").filter(|id| !id.is_empty());
         let from = given.map(|id| caller_uri(self.settings, id)).transpose()?;
-        let url = self.target(name, noun, ["url", "method"])?;
-        let is_get = url.as_ref().is_some_and(|one| one.is_get);
-        let verbs = first_verbs(
-            noun.get("sendDigits"),
-            url.as_ref().map(|one| &*one.url),
-            is_get,
-        );
+
+        let url = self.target(name, noun, "url", "method")?;
+        let digits = noun.get("sendDigits").map(play_digits);
+        let verbs = digits
+            .into_iter()
+            .chain(url.as_ref().map(redirect_to))
+            .collect();
         let callback = self.callback(name, noun, "statusCallback", "completed");
+
         let created_at = self.now;
         let given = given.map(|id| self.settings.number(id).unwrap_or_else(|| id.to_owned()));
+
         let parent = self.leg(name);
         let leg = Leg {
             from: given.unwrap_or(parent.from.clone()),
@@ -284,26 +304,28 @@ impl Interpreter<'_> {
             is_callee: true,
             program: Program {
                 url: parent.program.url.clone(),
-                verbs: verbs.into(),
+                verbs,
             },
             callback,
             ..Leg::default()
         };
+
         let ring_s = verb.number("timeout").unwrap_or(30);
-        Ok((
-            leg,
-            json!({"to": destination.target, "headers": destination.headers, "ring_s": ring_s}),
-        ))
+        let arguments =
+            json!({"to": destination.target, "headers": destination.headers, "ring_s": ring_s});
+        Ok((leg, arguments))
     }
 
     pub(crate) fn start_dial(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        self.target(name, &verb, ["action", "method"])?;
+        self.action(name, &verb)?;
+
         if verb
             .get("record")
-            .is_some_and(|one| one.starts_with("record") || one == "true")
+            .is_some_and(|mode| mode.starts_with("record") || mode == "true")
         {
             self.check_recording(name, &verb)?;
         }
+
         let given = verb.get("callerId").filter(|id| !id.is_empty());
         if let Some(Err(reason)) = given.map(|id| caller_uri(self.settings, id)) {
             self.warn(verb.fault(&reason));
@@ -315,16 +337,19 @@ impl Interpreter<'_> {
             noun.get("sendDigits").is_some() || noun.get("url").is_some_and(|url| !url.is_empty())
         };
         let is_screened = verb.children.iter().any(has_verbs);
+
         if !verb.flag("answerOnBridge", false) && self.leg(name).answered_at.is_none() {
             self.command_for(name, "answer", json!({}));
             self.on_answer(name);
         }
+
         self.leg(name).activity = Activity::Dial(Dialling {
             verb,
             is_screened,
             bridged: None,
             recording: None,
         });
+
         if is_screened {
             self.play_ringback(name);
         }
@@ -337,12 +362,14 @@ impl Interpreter<'_> {
         // This command makes the next verb wait for an event of its own.
         self.set_timer(&format!("limit {name}"), None);
         let more = params([("DialCallStatus", "failed"), ("DialBridged", "false")]);
-        self.finish_verb(name, verb, more, false);
+        self.finish_verb(name, verb, more, WithoutAction::NextVerb);
     }
 
     /// Covers the wait for a callee that is not joined to the caller while it rings.
     pub(crate) fn play_ringback(&mut self, name: &str) {
-        let is_screened = self.dialling(name).is_some_and(|one| one.is_screened);
+        let is_screened = self
+            .dialling(name)
+            .is_some_and(|dialling| dialling.is_screened);
         let is_needed = is_screened && self.text("why") != "failed";
         match self.leg(name).answered_at {
             _ if !is_needed => {}
@@ -351,39 +378,51 @@ impl Interpreter<'_> {
         }
     }
 
-    /// Dials the remaining nouns, or with `sequential` the first. Returns `None` if there is none.
-    fn dial_next(&mut self, name: &str) -> Option<()> {
-        let Dialling {
-            verb, is_screened, ..
-        } = self.dialling(name)?;
-        let count = if verb.flag("sequential", false) {
-            1
-        } else {
-            usize::MAX
+    /// Dials the remaining nouns, or with `sequential` the first. Returns false if there is none,
+    /// or if one is invalid.
+    fn dial_next(&mut self, name: &str) -> bool {
+        let Some(dialling) = self.dialling(name) else {
+            return false;
         };
-        let nouns = Vec::from_iter(verb.children.drain(..count.min(verb.children.len())));
-        let (verb, is_screened) = (verb.clone(), *is_screened);
+
+        let remaining = dialling.verb.children.len();
+        let count = if dialling.verb.flag("sequential", false) {
+            remaining.min(1)
+        } else {
+            remaining
+        };
+        let nouns = Vec::from_iter(dialling.verb.children.drain(..count));
+        let verb = dialling.verb.clone();
+        let is_screened = dialling.is_screened;
+
         for noun in &nouns {
-            let (leg, mut dial) = self.callee(name, &verb, noun).ok()?;
+            let Ok((leg, mut dial)) = self.callee(name, &verb, noun) else {
+                return false;
+            };
             self.session.dialled = self.session.dialled % LEGS_MAX + 1;
             let callee = leg_name(self.session.dialled);
+
             dial["as"] = json!(callee);
             // The caller's own leg also passes on its name and its privacy.
             let parent = self.leg(name);
             if is_screened || parent.direction != "inbound" || leg.caller_id != parent.caller_id {
                 dial["from"] =
-                    json!(Some(&leg.caller_id).filter(|one| is_uri(one) && one.contains(':')));
+                    json!(Some(&leg.caller_id).filter(|id| is_uri(id) && id.contains(':')));
             }
+
             if !is_screened {
-                (dial["join"], dial["keep"]) = (json!(name), json!(name));
+                dial["join"] = json!(name);
+                dial["keep"] = json!(name);
                 dial["early_media"] = json!(parent.answered_at.is_none());
             }
+
             self.command(json!({"dial": dial}));
             self.note(name, &format!("dialled {} as {callee}", leg.to));
             *self.leg(&callee) = leg;
             self.report(&callee, "initiated", "initiated", Vec::new());
         }
-        nouns.first().map(drop)
+
+        !nouns.is_empty()
     }
 
     pub(crate) fn on_answered(&mut self, name: &str) {
@@ -394,9 +433,10 @@ impl Interpreter<'_> {
                 self.warn(reason);
             }
         }
+
         // A callee without verbs has been bridged, even if it has hung up since.
         match self.leg(name) {
-            leg if leg.room.is_some() => _ = self.watch_room(name),
+            leg if leg.room.is_some() => self.watch_room(name),
             leg if leg.is_redirected => {
                 let verbs = std::mem::take(&mut leg.program.verbs);
                 self.replace_verbs(name, verbs.into());
@@ -409,26 +449,33 @@ impl Interpreter<'_> {
     /// Bridges a callee that has answered and has run its own verbs.
     pub(crate) fn bridge(&mut self, callee: &str) {
         let name = &self.leg(callee).parent.clone().unwrap_or_default();
-        let Some(dialling) = self.dialling(name).filter(|one| one.bridged.is_none()) else {
+        let Some(dialling) = self
+            .dialling(name)
+            .filter(|dialling| dialling.bridged.is_none())
+        else {
             return self.hang_up(callee);
         };
+
         dialling.bridged = Some(callee.to_owned());
         let Dialling {
             verb, is_screened, ..
         } = dialling.clone();
+
         if is_screened {
             self.command_for(name, "stop", json!({"what": "play"}));
             self.command(json!({"join": [name, callee], "keep": name}));
         }
-        self.session
-            .callees(name)
-            .iter()
-            .filter(|one| *one != callee)
-            .for_each(|one| self.hang_up(one));
+        for other in self.session.callees(name) {
+            if other != callee {
+                self.hang_up(&other);
+            }
+        }
+
         self.leg(callee).activity = Activity::Passive;
         self.on_answer(name);
         self.leg(name).requests = 0;
         self.watch_dial(name, &verb);
+
         let recording = self.record_call(name, &verb, "DialVerb").ok().flatten();
         if let Some(dialling) = self.dialling(name) {
             dialling.recording = recording;
@@ -437,19 +484,19 @@ impl Interpreter<'_> {
 
     /// Starts `timeLimit` and `hangupOnStar`.
     pub(crate) fn watch_dial(&mut self, name: &str, verb: &Element) {
-        self.set_timer(
-            &format!("limit {name}"),
-            Some(verb.number("timeLimit").unwrap_or(14_400)),
-        );
+        let limit = verb.number("timeLimit").unwrap_or(TIME_LIMIT_DEFAULT);
+        self.set_timer(&format!("limit {name}"), Some(limit));
         self.await_star(name, verb);
     }
 
+    /// Collects the next digit, if the `Dial` has `hangupOnStar`.
     pub(crate) fn await_star(&mut self, name: &str, verb: &Element) {
         if verb.flag("hangupOnStar", false) {
             self.command_for(name, "collect", json!({"max": 1, "first_s": STAR_WAIT}));
         }
     }
 
+    /// Ends what [`Self::watch_dial`] has started.
     pub(crate) fn unwatch_dial(&mut self, name: &str, verb: &Element) {
         self.set_timer(&format!("limit {name}"), None);
         if verb.flag("hangupOnStar", false) {
@@ -470,10 +517,9 @@ impl Interpreter<'_> {
         if self.leg(name).room.is_some() {
             self.command_for(name, "stop", json!({"what": "conference"}));
         }
-        self.session
-            .callees(name)
-            .iter()
-            .for_each(|one| self.hang_up(one));
+        for callee in self.session.callees(name) {
+            self.hang_up(&callee);
+        }
     }
 
     /// Ends what the `Dial` has started besides its legs, and returns it.
@@ -483,6 +529,7 @@ impl Interpreter<'_> {
             self.leg(&callee).is_callee = false;
             self.hang_up(&callee);
         }
+
         self.unwatch_dial(name, &dialling.verb);
         if dialling.is_screened {
             self.command_for(name, "stop", json!({"what": "play"}));
@@ -495,10 +542,17 @@ impl Interpreter<'_> {
         Some(dialling)
     }
 
-    fn finish_dial(&mut self, name: &str, callee: &str) -> Option<()> {
-        let (dialling, now) = (self.stop_dial(name)?, self.now);
+    /// Ends the leg's `Dial` with the outcome of this callee.
+    fn finish_dial(&mut self, name: &str, callee: &str) {
+        let Some(dialling) = self.stop_dial(name) else {
+            return;
+        };
+
+        let now = self.now;
         let is_bridged = dialling.bridged.as_deref() == Some(callee);
-        let (sid, leg) = (self.sid(callee), self.leg(callee));
+        let sid = self.sid(callee);
+        let leg = self.leg(callee);
+
         let status = match &*leg.status {
             _ if is_bridged => "completed",
             // The callee has declined in its own document.
@@ -507,59 +561,72 @@ impl Interpreter<'_> {
             _ => "canceled",
         };
         let has_rung = status == "no-answer" && now >= leg.created_at + 1_000;
+
         let mut more = params([
             ("DialCallSid", &sid),
             ("DialCallStatus", status),
             ("DialBridged", &is_bridged.to_string()),
         ]);
-        more.extend(is_bridged.then(|| ("DialCallDuration".into(), leg.duration(now).to_string())));
-        let recording = dialling.recording.as_deref().and_then(RecordingName::parse);
-        more.extend(
-            recording
-                .into_iter()
-                .flat_map(|one| self.recording_params(&one.sid)),
-        );
+        if is_bridged {
+            more.push(("DialCallDuration".into(), leg.duration(now).to_string()));
+        }
+        if let Some(recording) = dialling.recording.as_deref().and_then(RecordingName::parse) {
+            more.extend(self.recording_params(&recording.sid));
+        }
+
         if has_rung {
             self.leg(name).requests = 0;
         }
-        self.finish_verb(name, &dialling.verb, more, false);
-        Some(())
+        self.finish_verb(name, &dialling.verb, more, WithoutAction::NextVerb);
     }
 
     /// Handles the end of a leg during its `Dial`.
     pub(crate) fn abandon_dial(&mut self, name: &str) {
-        let bridged = self.dialling(name).and_then(|one| one.bridged.clone());
+        let bridged = self
+            .dialling(name)
+            .and_then(|dialling| dialling.bridged.clone());
         if let Some(callee) = bridged.or(self.session.callees(name).pop()) {
             self.finish_dial(name, &callee);
         }
     }
 
     /// Handles a leg that has ended, or that no longer belongs to its `Dial`.
-    pub(crate) fn on_callee_ended(&mut self, callee: &str) -> Option<()> {
+    pub(crate) fn on_callee_ended(&mut self, callee: &str) {
         let leg = self.leg(callee);
-        let name = &leg
-            .parent
-            .clone()
-            .filter(|_| std::mem::take(&mut leg.is_callee))?;
-        let is_over = match self.dialling(name)?.bridged.clone() {
-            Some(bridged) => bridged == callee,
-            None => {
-                self.session.callees(name).is_empty()
-                    && (!self.is_present(name) || self.dial_next(name).is_none())
-            }
+        let Some(name) = &leg.parent.clone() else {
+            return;
         };
-        is_over.then(|| self.finish_dial(name, callee))?
+        if !leg.is_callee {
+            return;
+        }
+        leg.is_callee = false;
+
+        let Some(dialling) = self.dialling(name) else {
+            return;
+        };
+        let is_over = match dialling.bridged.clone() {
+            Some(bridged) => bridged == callee,
+            None if !self.session.callees(name).is_empty() => false,
+            None if !self.is_present(name) => true,
+            None => !self.dial_next(name),
+        };
+
+        if is_over {
+            self.finish_dial(name, callee);
+        }
     }
 
     pub(crate) fn start_refer(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        self.target(name, &verb, ["action", "method"])?;
+        self.action(name, &verb)?;
         let destination = Destination::of(self.settings, &verb.children[0])?;
+
         self.command_for(name, "answer", json!({}));
         self.command_for(
             name,
             "transfer",
             json!({"to": destination.target, "headers": destination.headers}),
         );
+
         self.on_answer(name);
         self.leg(name).activity = Activity::Await(verb);
         Ok(())
@@ -574,8 +641,9 @@ impl Interpreter<'_> {
             Some(487) => "canceled",
             _ => "failed",
         };
+
         let mut more = params([("ReferCallStatus", status)]);
         more.extend(code.map(|code| ("NotifySipResponseCode".to_owned(), code.to_string())));
-        self.finish_verb(name, verb, more, false);
+        self.finish_verb(name, verb, more, WithoutAction::NextVerb);
     }
 }

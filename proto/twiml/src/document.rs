@@ -40,18 +40,25 @@ impl Element {
         }
     }
 
+    pub(crate) fn with_attribute(mut self, name: &str, value: &str) -> Self {
+        self.attributes.insert(name.to_owned(), value.to_owned());
+        self
+    }
+
+    /// Returns the value of an attribute.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.attributes.get(name).map(String::as_str)
     }
 
     /// Returns the names and values of its `Parameter` elements.
     pub(crate) fn parameters(&self) -> BTreeMap<&str, &str> {
-        let all = self.children.iter();
-        all.filter_map(|one| Some((one.get("name")?, one.get("value").unwrap_or_default())))
+        self.children
+            .iter()
+            .filter_map(|child| Some((child.get("name")?, child.get("value").unwrap_or_default())))
             .collect()
     }
 
-    /// Returns a message about it that has its line.
+    /// Returns a message about it that starts with its line and its name.
     pub(crate) fn fault(&self, reason: &str) -> String {
         format!("line {}: <{}>: {reason}", self.line, self.name)
     }
@@ -65,7 +72,7 @@ impl Element {
     }
 }
 
-/// The verbs of a document, and what it has that is ignored.
+/// The verbs of a document, and warnings about its ignored parts.
 #[derive(Debug, Default)]
 pub(crate) struct Document {
     pub(crate) verbs: Vec<Element>,
@@ -80,25 +87,28 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
     };
     let head = bytes[..bytes.len().min(100)].to_ascii_lowercase();
     let is_latin = String::from_utf8_lossy(&head).contains("iso-8859-1");
+
     match (bytes, str::from_utf8(bytes)) {
         ([0xff, 0xfe, rest @ ..], _) => utf16(rest, u16::from_le_bytes),
         ([0xfe, 0xff, rest @ ..], _) => utf16(rest, u16::from_be_bytes),
         (_, Ok(text)) => Ok(text.trim_start_matches('\u{feff}').to_owned()),
-        _ if is_latin => Ok(bytes.iter().map(|one| char::from(*one)).collect()),
+        _ if is_latin => Ok(bytes.iter().map(|byte| char::from(*byte)).collect()),
         (_, Err(error)) => {
             let line = bytes[..error.valid_up_to()]
-                .split(|one| *one == b'\n')
+                .split(|byte| *byte == b'\n')
                 .count();
             Err(format!("line {line}: invalid UTF-8"))
         }
     }
 }
 
+/// Returns the element of a start tag, without text and children.
 fn open(start: &BytesStart<'_>, line: usize) -> Result<Element, String> {
     let mut element = Element {
         line,
         ..Element::new(start.name().as_ref(), "")
     };
+
     for attribute in start.attributes() {
         let attribute = attribute.map_err(|error| error.to_string())?;
         let value =
@@ -113,6 +123,7 @@ fn open(start: &BytesStart<'_>, line: usize) -> Result<Element, String> {
 /// Builds the tree. The text of the SSML elements in `Say` becomes part of its own.
 #[derive(Default)]
 struct Builder {
+    /// The elements that are not closed yet, outermost first.
     open: Vec<Element>,
     root: Option<Element>,
     warnings: Vec<String>,
@@ -141,14 +152,18 @@ impl Builder {
         let Some(element) = self.open.pop() else {
             return;
         };
-        let is_ssml = self.open.iter().any(|one| one.name == "Say");
+
+        let is_ssml = self.open.iter().any(|ancestor| ancestor.name == "Say");
         match self.open.last_mut() {
             None => self.root = Some(element),
             Some(parent) if is_ssml => {
                 let is_block = matches!(&*element.name, "break" | "p" | "s");
                 parent.text += element.get("alias").unwrap_or(&element.text);
-                parent.text.extend(is_block.then_some(' '));
-                let (line, name) = (element.line, &element.name);
+                if is_block {
+                    parent.text.push(' ');
+                }
+
+                let Element { line, name, .. } = &element;
                 self.warnings.push(format!(
                     "line {line}: the SSML element <{name}> is spoken as plain text"
                 ));
@@ -160,7 +175,11 @@ impl Builder {
     fn on_event(&mut self, event: Event<'_>, line: usize) -> Result<(), String> {
         match event {
             Event::Start(start) => self.start(open(&start, line)?),
-            Event::Empty(start) => self.start(open(&start, line)?).map(|()| self.end()),
+            Event::Empty(start) => {
+                self.start(open(&start, line)?)?;
+                self.end();
+                Ok(())
+            }
             Event::End(_) => {
                 self.end();
                 Ok(())
@@ -169,7 +188,7 @@ impl Builder {
             Event::CData(text) => self.text(&text),
             Event::GeneralRef(name) => {
                 match name.resolve_char_ref().map_err(|error| error.to_string())? {
-                    Some(one) => self.text(one.encode_utf8(&mut [0; 4])),
+                    Some(character) => self.text(character.encode_utf8(&mut [0; 4])),
                     None => self.text(
                         resolve_predefined_entity(&name)
                             .ok_or(format!("unknown entity &{};", &*name))?,
@@ -182,21 +201,22 @@ impl Builder {
     }
 }
 
-/// Parses a document. An error begins with its line.
-pub(crate) fn parse(bytes: &[u8]) -> Result<Document, String> {
-    if bytes.len() > DOCUMENT_MAX {
-        return Err("the document is larger than 64 KiB".to_owned());
-    }
-    let text = decode(bytes)?;
-    let (mut reader, mut builder) = (Reader::from_str(&text), Builder::default());
-    let (mut line, mut counted) = (1, 0);
+/// Parses XML into its root element, and the warnings so far. An error begins with its line.
+fn parse_tree(text: &str) -> Result<(Element, Vec<String>), String> {
+    let mut reader = Reader::from_str(text);
+    let mut builder = Builder::default();
+    let mut line = 1;
+    // The number of bytes whose line breaks `line` includes.
+    let mut counted = 0;
+
     loop {
         let position = (reader.buffer_position() as usize).clamp(counted, text.len());
         line += text.as_bytes()[counted..position]
             .iter()
-            .filter(|one| **one == b'\n')
+            .filter(|byte| **byte == b'\n')
             .count();
         counted = position;
+
         let event = reader
             .read_event()
             .map_err(|error| format!("line {line}: {error}"))?;
@@ -207,19 +227,33 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Document, String> {
             .on_event(event, line)
             .map_err(|error| format!("line {line}: {error}"))?;
     }
+
     if let Some(Element { line, name, .. }) = builder.open.last() {
         return Err(format!("line {line}: <{name}> is not closed"));
     }
-    let mut root = builder
+
+    let root = builder
         .root
         .ok_or(format!("line {line}: expected <Response>"))?;
+    Ok((root, builder.warnings))
+}
+
+/// Parses a document. An error begins with its line.
+pub(crate) fn parse(bytes: &[u8]) -> Result<Document, String> {
+    if bytes.len() > DOCUMENT_MAX {
+        return Err("the document is larger than 64 KiB".to_owned());
+    }
+
+    let (mut root, mut warnings) = parse_tree(&decode(bytes)?)?;
     if root.name != "Response" {
         return Err(format!(
             "line {}: expected <Response>, not <{}>",
             root.line, root.name
         ));
     }
-    check(&mut root, &mut builder.warnings)?;
+
+    check(&mut root, &mut warnings)?;
+
     let mut size = 0;
     for verb in &root.children {
         size += serde_json::to_vec(verb).map_or(0, |json| json.len() + 1);
@@ -230,8 +264,9 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Document, String> {
             ));
         }
     }
+
     Ok(Document {
         verbs: root.children,
-        warnings: builder.warnings,
+        warnings,
     })
 }

@@ -3,13 +3,18 @@
 use serde::{Deserialize, Serialize};
 use url::form_urlencoded;
 
-use crate::dial::first_verbs;
+use crate::dial::redirect_to;
 use crate::document::{Element, parse};
 use crate::session::Callback;
 use crate::webhook::{Params, Target};
 
 /// Twilio's error code and a message.
 pub type Invalid = (u32, String);
+
+/// Twilio's error codes.
+pub(crate) const INVALID_PARAMETER: u32 = 20_001;
+pub(crate) const INVALID_URL: u32 = 21_205;
+const PARSE_FAILED: u32 = 12_100;
 
 /// The parameters of a request to the REST API.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -27,7 +32,7 @@ impl Form {
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
-            .find(|(own, value)| own == name && !value.is_empty())
+            .find(|(key, value)| key == name && !value.is_empty())
             .map(|(_, value)| &**value)
     }
 
@@ -40,18 +45,27 @@ impl Form {
 
     /// Returns all values of a parameter, separated by spaces.
     pub(crate) fn joined(&self, name: &str) -> Option<String> {
-        let values = Vec::from_iter(
-            self.0
-                .iter()
-                .filter(|(own, _)| own == name)
-                .map(|(_, value)| &**value),
-        );
+        let values: Vec<&str> = self
+            .0
+            .iter()
+            .filter(|(key, _)| key == name)
+            .map(|(_, value)| &**value)
+            .collect();
         (!values.is_empty()).then(|| values.join(" "))
     }
 
     pub(crate) fn number(&self, name: &str, max: u64) -> Result<Option<u64>, Invalid> {
-        let parse = |text: &str| text.parse().ok().filter(|one| (1..=max).contains(one));
-        let invalid = || (20_001, format!("{name} must be a number from 1 to {max}"));
+        let parse = |text: &str| {
+            text.parse()
+                .ok()
+                .filter(|number| (1..=max).contains(number))
+        };
+        let invalid = || {
+            (
+                INVALID_PARAMETER,
+                format!("{name} must be a number from 1 to {max}"),
+            )
+        };
         self.get(name)
             .map(|text| parse(text).ok_or_else(invalid))
             .transpose()
@@ -63,9 +77,10 @@ impl Form {
     /// If it has another.
     pub fn choice(&self, name: &str, choices: &[&str]) -> Result<Option<&str>, Invalid> {
         match self.get(name) {
-            Some(value) if !choices.contains(&value) => {
-                Err((20_001, format!("{name} must be {}", choices.join(" or "))))
-            }
+            Some(value) if !choices.contains(&value) => Err((
+                INVALID_PARAMETER,
+                format!("{name} must be {}", choices.join(" or ")),
+            )),
             value => Ok(value),
         }
     }
@@ -77,12 +92,11 @@ impl Form {
     pub fn target(&self, url: &str, method: &str) -> Result<Option<Target>, Invalid> {
         let is_get = self
             .get(method)
-            .is_some_and(|one| one.eq_ignore_ascii_case("GET"));
-        let target = self
-            .get(url)
-            .map(|one| Target::resolve("", one, is_get))
-            .transpose();
-        target.map_err(|reason| (21_205, format!("{url}: {reason}")))
+            .is_some_and(|value| value.eq_ignore_ascii_case("GET"));
+        self.get(url)
+            .map(|text| Target::resolve("", text, is_get))
+            .transpose()
+            .map_err(|reason| (INVALID_URL, format!("{url}: {reason}")))
     }
 
     pub(crate) fn callback(&self) -> Result<Option<Callback>, Invalid> {
@@ -99,26 +113,24 @@ impl Form {
         &self,
         warnings: &mut Vec<String>,
     ) -> Result<Option<Vec<Element>>, Invalid> {
-        if let Some(Target { url, is_get }) = self.target("Url", "Method")? {
-            return Ok(Some(first_verbs(None, Some(&url), is_get)));
+        if let Some(target) = self.target("Url", "Method")? {
+            return Ok(Some(vec![redirect_to(&target)]));
         }
-        let document = self
-            .get("Twiml")
-            .map(|text| parse(text.as_bytes()))
-            .transpose();
-        let document = document.map_err(|reason| (12_100, format!("Twiml: {reason}")))?;
-        Ok(document.map(|one| {
-            warnings.extend(one.warnings);
-            one.verbs
-        }))
+        let Some(twiml) = self.get("Twiml") else {
+            return Ok(None);
+        };
+
+        let document =
+            parse(twiml.as_bytes()).map_err(|reason| (PARSE_FAILED, format!("Twiml: {reason}")))?;
+        warnings.extend(document.warnings);
+        Ok(Some(document.verbs))
     }
 
+    /// Returns warnings about the first parameters that are not among the names in `known`.
     pub(crate) fn ignored(&self, known: &str) -> Vec<String> {
-        let unknown = self
-            .0
+        self.0
             .iter()
-            .filter(|(name, _)| known.split_whitespace().all(|one| one != name));
-        unknown
+            .filter(|(name, _)| known.split_whitespace().all(|known| known != name))
             .take(8)
             .map(|(name, _)| format!("the parameter {name:.64} is not supported, and is ignored"))
             .collect()
@@ -145,9 +157,10 @@ impl Form {
             ("recordingStatusCallbackMethod", method),
             ("recordingStatusCallbackEvent", events),
         ];
-        let attributes = attributes.into_iter();
+
         Ok(Element {
             attributes: attributes
+                .into_iter()
                 .filter_map(|(name, value)| Some((name.to_owned(), value?)))
                 .collect(),
             ..Element::default()

@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 
 use crate::document::Element;
 use crate::interpreter::Interpreter;
+use crate::prompts::ALL_PLAYED;
+use crate::requests::WithoutAction;
 use crate::webhook::params;
 
 /// The range of the pause that ends an utterance, in seconds.
@@ -28,12 +30,11 @@ pub(crate) fn timeout(verb: &Element) -> u64 {
 
 /// Returns the phrases of `hints`, without Twilio's classes.
 fn phrases(verb: &Element) -> impl Iterator<Item = &str> {
-    let all = verb
-        .get("hints")
+    verb.get("hints")
         .unwrap_or_default()
         .split(',')
-        .map(str::trim);
-    all.filter(|phrase| !phrase.is_empty() && !phrase.starts_with('$'))
+        .map(str::trim)
+        .filter(|phrase| !phrase.is_empty() && !phrase.starts_with('$'))
 }
 
 /// Returns the first phrases that fit into a command.
@@ -85,6 +86,7 @@ impl Interpreter<'_> {
         if !takes_speech(verb) {
             return Ok(());
         }
+
         if !self.settings.has_recogniser {
             let reason = "speech needs `stt_url` in [app.NAME]";
             if !has_input(verb, "dtmf") {
@@ -108,17 +110,19 @@ impl Interpreter<'_> {
         Ok(())
     }
 
-    /// Handles `digits` or `speech` during a `Gather`, whose prompts continue at the index `at`.
-    pub(crate) fn on_gathered(&mut self, name: &str, mut verb: Element, at: usize) {
-        let (digits, text, why) = (self.text("digits"), self.text("text"), self.text("why"));
-        if why == "failed" && has_input(&verb, "dtmf") {
+    /// Handles `digits` or `speech` during a `Gather`, whose prompts continue at `next_prompt`.
+    pub(crate) fn on_gathered(&mut self, name: &str, mut verb: Element, next_prompt: usize) {
+        let digits = self.text("digits");
+        let text = self.text("text");
+        let reason = self.text("why");
+        if reason == "failed" && has_input(&verb, "dtmf") {
             verb.attributes.insert(WITHOUT_SPEECH.into(), String::new());
             return self.play(name, verb, 0);
         }
 
         let is_empty = digits.is_empty() && text.is_empty();
-        if is_empty && why == "time" && at != usize::MAX {
-            return self.play(name, verb, at);
+        if is_empty && reason == "time" && next_prompt != ALL_PLAYED {
+            return self.play(name, verb, next_prompt);
         }
         if is_empty && !verb.flag("actionOnEmptyResult", false) {
             return self.run(name);
@@ -127,7 +131,7 @@ impl Interpreter<'_> {
         let mut result = Vec::new();
         if text.is_empty() {
             let key = verb.get("finishOnKey").unwrap_or("#");
-            let key = if why == "end" { key } else { "" };
+            let key = if reason == "end" { key } else { "" };
             result.extend(params([("Digits", digits), ("FinishedOnKey", key)]));
         }
         if has_input(&verb, "speech") {
@@ -136,6 +140,7 @@ impl Interpreter<'_> {
         if let Value::Number(confidence) = &self.event["confidence"] {
             result.extend(params([("Confidence", &confidence.to_string())]));
         }
-        self.finish_verb(name, &verb, result, true);
+
+        self.finish_verb(name, &verb, result, WithoutAction::RepeatDocument);
     }
 }

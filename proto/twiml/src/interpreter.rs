@@ -15,8 +15,9 @@ use crate::webhook::{Effect, Params, Queued, Request, Target, date, params};
 
 /// The size limit of a call's state, which leaves room for its legs and callbacks in the record.
 const STATE_MAX: usize = 32 * 1024;
-/// The most legs that are kept after their end.
+/// The maximum number of legs that are kept after their end.
 const ENDED_MAX: usize = 10;
+/// The maximum number of warnings that one response lists.
 const WARNINGS_MAX: usize = 8;
 
 /// The settings of a TwiML application.
@@ -76,9 +77,11 @@ pub struct Interpreter<'a> {
     pub(crate) session: Session,
     commands: Vec<Value>,
     pub(crate) output: Output,
-    /// The leg whose request is to be sent now.
+    /// The leg whose request is to be sent now, and that request.
     pub(crate) fetching: Option<(String, Fetch)>,
+    /// Whether this event has started a request.
     pub(crate) has_fetched: bool,
+    /// Why the call needs its `fallback` commands.
     failure: Option<String>,
 }
 
@@ -91,15 +94,12 @@ impl<'a> Interpreter<'a> {
         event: &'a Value,
         now: u64,
     ) -> Self {
-        let session = Session::deserialize(&event["state"])
-            .map_err(|error| format!("invalid state: {error}"));
-        let failure = session
-            .as_ref()
-            .err()
-            .cloned()
-            .or(event["refused"].as_str().map(str::to_owned));
-        let mut session = session.unwrap_or_default();
-        let mut this = Self {
+        let (mut session, failure) = match Session::deserialize(&event["state"]) {
+            Ok(session) => (session, event["refused"].as_str().map(str::to_owned)),
+            Err(error) => (Session::default(), Some(format!("invalid state: {error}"))),
+        };
+
+        let mut interpreter = Self {
             settings,
             keyed_hash,
             event,
@@ -114,10 +114,11 @@ impl<'a> Interpreter<'a> {
             has_fetched: false,
             failure,
         };
-        if this.failure.is_none() {
-            this.on_event();
+
+        if interpreter.failure.is_none() {
+            interpreter.on_event();
         }
-        this
+        interpreter
     }
 
     /// Returns the response to the event. Its field `twiml` has what is not a command.
@@ -128,14 +129,19 @@ impl<'a> Interpreter<'a> {
         if let Some(failure) = self.failure {
             return Err(failure);
         }
+
         let state = serde_json::to_string(&self.session).map_err(|error| error.to_string())?;
         if self.has_fetched && state.len() > STATE_MAX {
             return Err("the documents and cookies of the call's legs exceed 32 KiB".to_owned());
         }
 
         let warnings = &mut self.output.warnings;
-        let omitted = warnings.drain(WARNINGS_MAX.min(warnings.len())..).count();
-        warnings.extend((omitted > 0).then(|| format!("{omitted} more warnings")));
+        if warnings.len() > WARNINGS_MAX {
+            let omitted = warnings.len() - WARNINGS_MAX;
+            warnings.truncate(WARNINGS_MAX);
+            warnings.push(format!("{omitted} more warnings"));
+        }
+
         let twiml = json!(self.output);
         Ok(format!(
             r#"{{"state":{state},"do":{},"twiml":{twiml}}}"#,
@@ -143,14 +149,17 @@ impl<'a> Interpreter<'a> {
         ))
     }
 
+    /// Returns a string field of the event, which is empty if the event lacks it.
     pub(crate) fn text(&self, field: &str) -> &'a str {
         self.event[field].as_str().unwrap_or_default()
     }
 
+    /// Returns the leg with this name, and creates it if necessary.
     pub(crate) fn leg(&mut self, name: &str) -> &mut Leg {
         self.session.legs.entry(name.to_owned()).or_default()
     }
 
+    /// Returns the leg's `CallSid`.
     pub(crate) fn sid(&self, leg: &str) -> String {
         call_sid(self.text("call"), leg_number(leg))
     }
@@ -204,8 +213,9 @@ impl<'a> Interpreter<'a> {
 
     /// Returns whether an update is queued that replaces the leg's verbs or ends it.
     pub(crate) fn is_interrupted(&self, leg: &str) -> bool {
-        let mut legs = self.event["interrupted"].as_array().into_iter().flatten();
-        legs.any(|interrupted| interrupted == leg)
+        self.event["interrupted"]
+            .as_array()
+            .is_some_and(|legs| legs.iter().any(|interrupted| interrupted == leg))
     }
 
     /// Builds a request with the leg's parameters, which `more` extends and overrides.
@@ -216,6 +226,7 @@ impl<'a> Interpreter<'a> {
         });
         all.retain(|(name, _)| more.iter().all(|(other, _)| other != name));
         all.extend(more);
+
         Request {
             target: target.clone(),
             params: all,
@@ -223,24 +234,28 @@ impl<'a> Interpreter<'a> {
         }
     }
 
-    /// Resolves the URL in an attribute. `method` is the attribute with its method.
+    /// Resolves the URL in an attribute against the URL of the leg's document.
     pub(crate) fn target(
         &mut self,
         leg: &str,
         element: &Element,
-        [url, method]: [&str; 2],
+        url_attribute: &str,
+        method_attribute: &str,
     ) -> Result<Option<Target>, String> {
-        let (base, is_get) = (
-            &self.leg(leg).program.url,
-            element.get(method) == Some("GET"),
-        );
-        let resolve = |url| Target::resolve(base, url, is_get);
-        let target = element
-            .get(url)
-            .filter(|one| !one.is_empty())
-            .map(resolve)
-            .transpose();
-        target.map_err(|reason| format!("`{url}`: {reason}"))
+        let base = &self.leg(leg).program.url;
+        let Some(url) = element.get(url_attribute).filter(|url| !url.is_empty()) else {
+            return Ok(None);
+        };
+
+        let is_get = element.get(method_attribute) == Some("GET");
+        Target::resolve(base, url, is_get)
+            .map(Some)
+            .map_err(|reason| format!("`{url_attribute}`: {reason}"))
+    }
+
+    /// Resolves the `action` of a verb.
+    pub(crate) fn action(&mut self, leg: &str, verb: &Element) -> Result<Option<Target>, String> {
+        self.target(leg, verb, "action", "method")
     }
 
     /// Like [`Self::target`], for a URL without which the verb can run.
@@ -248,13 +263,14 @@ impl<'a> Interpreter<'a> {
         &mut self,
         leg: &str,
         element: &Element,
-        attributes: [&str; 2],
+        url_attribute: &str,
+        method_attribute: &str,
     ) -> Option<Target> {
-        let target = self.target(leg, element, attributes);
-        target.unwrap_or_else(|reason| {
-            self.warn(element.fault(&format!("{reason}, and is ignored")));
-            None
-        })
+        self.target(leg, element, url_attribute, method_attribute)
+            .unwrap_or_else(|reason| {
+                self.warn(element.fault(&format!("{reason}, and is ignored")));
+                None
+            })
     }
 
     /// Reads the attributes `NAME`, `NAMEMethod` and `NAMEEvent`.
@@ -267,31 +283,34 @@ impl<'a> Interpreter<'a> {
     ) -> Option<Callback> {
         let events = element.get(&format!("{name}Event")).unwrap_or(default);
         Some(Callback {
-            target: self.optional_target(leg, element, [name, &format!("{name}Method")])?,
+            target: self.optional_target(leg, element, name, &format!("{name}Method"))?,
             events: events.to_owned(),
         })
     }
 
-    /// Changes a leg's status, and reports that as `event` if its callback wants it.
+    /// Changes a leg's status, and reports that as `event` if its callback subscribes to it.
     pub(crate) fn report(&mut self, name: &str, status: &str, event: &str, mut more: Params) {
         let now = self.now;
         let leg = self.leg(name);
         status.clone_into(&mut leg.status);
-        if let Some(callback) = leg.callback.clone().filter(|one| one.wants(event)) {
-            let sequence = &leg.sequence.to_string();
-            leg.sequence += 1;
-            let source = ("CallbackSource", "call-progress-events");
-            more.extend(params([
-                source,
-                ("SequenceNumber", sequence),
-                ("Timestamp", &date(now)),
-            ]));
-            self.effect(Effect::Callback(self.request_of(
-                name,
-                &callback.target,
-                more,
-            )));
-        }
+
+        let Some(callback) = leg
+            .callback
+            .clone()
+            .filter(|callback| callback.wants(event))
+        else {
+            return;
+        };
+
+        more.extend(params([
+            ("CallbackSource", "call-progress-events"),
+            ("SequenceNumber", &leg.sequence.to_string()),
+            ("Timestamp", &date(now)),
+        ]));
+        leg.sequence += 1;
+
+        let request = self.request_of(name, &callback.target, more);
+        self.effect(Effect::Callback(request));
     }
 
     /// Notes that a leg is answered, or that a command answers it.
@@ -306,8 +325,11 @@ impl<'a> Interpreter<'a> {
     /// more than their own leg is left.
     fn has_fallback_ended(&self) -> bool {
         let kind = self.text("event");
-        let mut legs = self.session.legs.values();
-        let has_failed = legs.any(|leg| matches!(leg.activity, Activity::Failed(_)));
+        let has_failed = self
+            .session
+            .legs
+            .values()
+            .any(|leg| matches!(leg.activity, Activity::Failed(_)));
         let is_last = match kind {
             "played" | "digits" | "speech" | "recorded" | "done" | "failed" | "left" => true,
             // A listener has a name.
@@ -320,31 +342,28 @@ impl<'a> Interpreter<'a> {
     }
 
     fn on_event(&mut self) {
-        let (kind, name) = (self.text("event"), self.text("leg"));
-        if self
-            .session
-            .legs
-            .get(FIRST_LEG)
-            .is_some_and(|leg| leg.status == "queued")
-        {
+        let kind = self.text("event");
+        let name = self.text("leg");
+        let first_leg = self.session.legs.get(FIRST_LEG);
+        if first_leg.is_some_and(|leg| leg.status == "queued") {
             self.on_created();
         }
+
         match kind {
             "incoming" => return self.on_incoming(),
             "timer" => return self.on_timer(self.text("name")),
             "signal" => return self.on_signal(&self.event["body"]),
-            "shared" => {
-                self.on_shared();
-                return;
-            }
+            "shared" => return self.on_shared(),
             "conference_ended" => return self.on_conference_ended(),
             "transcribed" => return self.on_transcribed(),
             "recorded" => self.report_recording(),
             _ => {}
         }
+
         if self.has_fallback_ended() {
             self.command(json!({"hangup": {}}));
         }
+
         let Some(activity) = self.session.legs.get(name).map(|leg| leg.activity.clone()) else {
             return;
         };
@@ -358,17 +377,19 @@ impl<'a> Interpreter<'a> {
             ("conference_joined" | "conference_started" | "conference_left", _) => {
                 self.on_room_event(name, kind);
             }
-            ("played", Activity::Prompts(verb, at)) if verb.name != "Gather" => {
-                self.play(name, verb, at);
+            ("played", Activity::Prompts(verb, next_prompt)) if verb.name != "Gather" => {
+                self.play(name, verb, next_prompt);
             }
-            ("digits" | "speech", Activity::Prompts(verb, at)) if verb.name == "Gather" => {
-                self.on_gathered(name, verb, at);
+            ("digits" | "speech", Activity::Prompts(verb, next_prompt))
+                if verb.name == "Gather" =>
+            {
+                self.on_gathered(name, verb, next_prompt);
             }
             // With `hangupOnStar`, this event ends a participant's prompts in place of `played`.
-            ("digits", Activity::Prompts(verb, at)) if self.text("digits") != "*" => {
-                self.play(name, verb, at);
+            ("digits", Activity::Prompts(verb, next_prompt)) if self.text("digits") != "*" => {
+                self.play(name, verb, next_prompt);
             }
-            ("recorded", Activity::Record(verb, own)) if own == self.text("name") => {
+            ("recorded", Activity::Record(verb, recording)) if recording == self.text("name") => {
                 self.on_recorded(name, &verb);
             }
             ("done", Activity::Await(verb)) if verb.name == "Refer" => {
@@ -380,6 +401,7 @@ impl<'a> Interpreter<'a> {
         }
     }
 
+    /// Handles a timer. One that has the name of a leg continues that leg's activity.
     fn on_timer(&mut self, name: &str) {
         if let Some(leg) = name.strip_prefix("limit ") {
             return self.end_dial(leg);
@@ -393,6 +415,7 @@ impl<'a> Interpreter<'a> {
         if name.starts_with(ENDING) {
             return self.read_ending(name);
         }
+
         match self.session.legs.get(name).map(|leg| leg.activity.clone()) {
             Some(Activity::Failed(_)) if self.is_interrupted(name) => self.set_timer(name, Some(0)),
             Some(Activity::Next) => self.run(name),
@@ -422,9 +445,10 @@ impl<'a> Interpreter<'a> {
         if self.is_interrupted(name) {
             return self.defer(name, Activity::Next);
         }
+
         let Some(mut verb) = self.leg(name).program.verbs.pop_front() else {
             return match self.leg(name) {
-                leg if leg.room.is_some() => _ = self.on_room_document_ended(name),
+                leg if leg.room.is_some() => self.on_room_document_ended(name),
                 leg if leg.is_callee => self.bridge(name),
                 _ => self.hang_up(name),
             };
@@ -434,6 +458,7 @@ impl<'a> Interpreter<'a> {
         if verb.line > 0 {
             self.note(name, &format!("<{}> in line {}", verb.name, verb.line));
         }
+
         let leg = self.leg(name);
         let allowed = match (leg.room.is_some(), leg.is_callee) {
             (true, _) => "Say Play Pause Redirect",
@@ -454,15 +479,18 @@ impl<'a> Interpreter<'a> {
     /// Removes the nouns whose text no command would accept, each with a warning.
     fn remove_invalid_nouns(&mut self, name: &str, verb: &mut Element) {
         if matches!(&*verb.name, "Dial" | "Refer" | "Connect" | "Start") {
-            verb.children.retain(|noun| {
-                let checked = self.check_noun(name, &verb.name, noun);
-                let warn =
-                    |reason: &String| self.warn(noun.fault(&format!("{reason}; skipping it")));
-                checked.inspect_err(warn).is_ok()
-            });
+            verb.children
+                .retain(|noun| match self.check_noun(name, &verb.name, noun) {
+                    Ok(()) => true,
+                    Err(reason) => {
+                        self.warn(noun.fault(&format!("{reason}; skipping it")));
+                        false
+                    }
+                });
         }
     }
 
+    /// Checks a noun by validating the command that it would become.
     fn check_noun(&mut self, name: &str, verb: &str, noun: &Element) -> Result<(), String> {
         let command = match &*noun.name {
             "Conference" => json!({"conference": {"name": room_name(&noun.text)}}),
@@ -470,12 +498,14 @@ impl<'a> Interpreter<'a> {
                 json!({"stream": {"url": noun.get("url"), "parameters": noun.parameters()}})
             }
             _ => {
-                self.target(name, noun, ["url", "method"])?;
+                self.target(name, noun, "url", "method")?;
                 let to = Destination::of(self.settings, noun)?;
                 let command = if verb == "Refer" { "transfer" } else { "dial" };
                 json!({command: {"to": to.target, "headers": to.headers}})
             }
         };
+
+        // An error starts with the position and the name of the command, which the document lacks.
         check_commands(&json!([command]).to_string())
             .map_err(|reason| reason.splitn(3, ": ").last().unwrap_or_default().to_owned())
     }
@@ -487,36 +517,13 @@ impl<'a> Interpreter<'a> {
                 self.defer(name, Activity::Next);
             }
             "Say" | "Play" | "Gather" => self.start_prompts(name, verb)?,
-            "Pause" => {
-                if self.leg(name).answered_at.is_none() {
-                    self.command_for(name, "ring", json!({}));
-                }
-                let seconds = verb.number("length").unwrap_or(1);
-                let leg = self.leg(name);
-                (leg.activity, leg.requests) =
-                    (Activity::Next, leg.requests * u8::from(seconds == 0));
-                self.set_timer(name, Some(seconds));
-            }
+            "Pause" => self.start_pause(name, &verb),
             "Redirect" => {
-                let target = Target::resolve(
-                    &self.leg(name).program.url,
-                    &verb.text,
-                    verb.get("method") == Some("GET"),
-                )?;
+                let is_get = verb.get("method") == Some("GET");
+                let target = Target::resolve(&self.leg(name).program.url, &verb.text, is_get)?;
                 self.fetch(name, Fetch::of(target));
             }
-            "Reject" if self.leg(name).answered_at.is_none() => {
-                let status = if verb.get("reason") == Some("busy") {
-                    486
-                } else {
-                    404
-                };
-                if status == 486 {
-                    "busy".clone_into(&mut self.leg(name).status);
-                }
-                self.command(json!({"reject": {"status": status}}));
-                self.hang_up(name);
-            }
+            "Reject" if self.leg(name).answered_at.is_none() => self.reject(name, &verb),
             "Record" => self.start_record(name, verb)?,
             "Dial" if verb.children[0].name == "Conference" => self.start_conference(name, verb)?,
             "Dial" => self.start_dial(name, verb)?,
@@ -529,29 +536,66 @@ impl<'a> Interpreter<'a> {
         Ok(())
     }
 
-    /// Handles `left` and `failed`.
-    fn on_ended(&mut self, name: &str) {
-        let (now, code) = (self.now, self.event["status"].as_u64());
-        let (is_up, cause) = (self.leg(name).answered_at.is_some(), self.text("cause"));
-        let status = match code {
+    fn start_pause(&mut self, name: &str, verb: &Element) {
+        if self.leg(name).answered_at.is_none() {
+            self.command_for(name, "ring", json!({}));
+        }
+
+        let seconds = verb.number("length").unwrap_or(1);
+        let leg = self.leg(name);
+        leg.activity = Activity::Next;
+        if seconds > 0 {
+            leg.requests = 0;
+        }
+        self.set_timer(name, Some(seconds));
+    }
+
+    fn reject(&mut self, name: &str, verb: &Element) {
+        let is_busy = verb.get("reason") == Some("busy");
+        if is_busy {
+            "busy".clone_into(&mut self.leg(name).status);
+        }
+
+        let status = if is_busy { 486 } else { 404 };
+        self.command(json!({"reject": {"status": status}}));
+        self.hang_up(name);
+    }
+
+    /// Returns the `CallStatus` of a leg that has ended, with the SIP `code` if it has failed.
+    fn final_status(&mut self, name: &str, code: Option<u64>) -> &'static str {
+        let cause = self.text("cause");
+        let leg = self.leg(name);
+        match code {
             Some(486 | 600 | 603) => "busy",
             Some(408 | 480 | 487) => "no-answer",
             Some(_) => "failed",
-            None if self.leg(name).status == "busy" && !is_up => "busy",
-            None if is_up => "completed",
+            None if leg.answered_at.is_some() => "completed",
+            None if leg.status == "busy" => "busy",
             None if matches!(cause, "cancelled" | "rejected") => "no-answer",
             None => "canceled",
-        };
+        }
+    }
+
+    /// Handles `left` and `failed`.
+    fn on_ended(&mut self, name: &str) {
+        let now = self.now;
+        let code = self.event["status"].as_u64();
+        let status = self.final_status(name, code);
+
         match self.leg(name).activity.clone() {
             Activity::Fetch(fetch) => self.fetch(name, fetch),
             Activity::Dial(_) => self.abandon_dial(name),
             _ => {}
         }
+
         let timers = ["", "limit ", "end "].map(|kind| (format!("{kind}{name}"), Value::Null));
         self.command(json!({"timer": Value::from_iter(timers)}));
+
         let leg = self.leg(name);
-        (leg.ended_at, leg.activity, leg.program) =
-            (Some(now), Activity::Ending, Program::default());
+        leg.ended_at = Some(now);
+        leg.activity = Activity::Ending;
+        leg.program = Program::default();
+
         let seconds = leg.duration(now);
         let mut more = params([
             ("CallDuration", &seconds.to_string()),
@@ -560,24 +604,36 @@ impl<'a> Interpreter<'a> {
         more.append(&mut leg.recording);
         more.extend(code.map(|code| ("SipResponseCode".to_owned(), code.to_string())));
         self.report(name, status, "completed", more);
+
         if self.settings.has_storage {
-            let (account_sid, leg) = (&self.settings.account_sid, &self.session.legs[name]);
+            let account_sid = &self.settings.account_sid;
+            let leg = &self.session.legs[name];
             let resource = leg.resource(account_sid, self.text("call"), name);
             self.effect(Effect::Archive(resource));
         }
+
         self.on_callee_ended(name);
+
         let leg = self.leg(name);
-        (leg.callback, leg.fallback, leg.on_answer) = (None, None, None);
+        leg.callback = None;
+        leg.fallback = None;
+        leg.on_answer = None;
+        self.forget_oldest_ended_leg();
+    }
+
+    /// Removes the dialled leg that has ended first, if too many are kept.
+    fn forget_oldest_ended_leg(&mut self) {
         let ended = self
             .session
             .legs
             .iter()
             .filter(|(name, leg)| leg.ended_at.is_some() && *name != FIRST_LEG);
-        let oldest = ended
-            .clone()
-            .min_by_key(|(_, leg)| leg.ended_at)
-            .map(|(name, _)| name.clone());
-        if let Some(oldest) = oldest.filter(|_| ended.count() > ENDED_MAX) {
+        if ended.clone().count() <= ENDED_MAX {
+            return;
+        }
+
+        if let Some((oldest, _)) = ended.min_by_key(|(_, leg)| leg.ended_at) {
+            let oldest = oldest.clone();
             self.session.legs.remove(&oldest);
         }
     }

@@ -116,11 +116,10 @@ impl PhoneNumber {
         let sid = self.sid(account_sid);
         let url = |target: Option<&Target>| target.map(|target| target.split_login().0);
         let method = |target: Option<&Target>| target.map_or("POST", Target::method);
-        let (voice, fallback, status) = (
-            Some(&self.voice),
-            self.fallback.as_ref(),
-            self.status.as_ref(),
-        );
+        let voice = Some(&self.voice);
+        let fallback = self.fallback.as_ref();
+        let status = self.status.as_ref();
+
         let mut resource = json!({
             "sid": sid,
             "account_sid": account_sid,
@@ -143,6 +142,7 @@ impl PhoneNumber {
             "beta": false,
             "uri": format!("/{API_VERSION}/Accounts/{account_sid}/IncomingPhoneNumbers/{sid}.json"),
         });
+
         for name in NULL_FIELDS.split_whitespace() {
             resource[name] = Value::Null;
         }

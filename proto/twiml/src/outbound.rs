@@ -3,12 +3,19 @@
 use quick_xml::escape::escape;
 use serde_json::{Value, json};
 
-use crate::dial::{Destination, caller_uri, first_verbs};
-use crate::form::{Form, Invalid};
+use crate::dial::{Destination, caller_uri, play_digits, redirect_to};
+use crate::form::{Form, INVALID_PARAMETER, INVALID_URL, Invalid};
 use crate::interpreter::{Interpreter, Settings};
 use crate::session::{Leg, Program, Session};
 use crate::sid::FIRST_LEG;
 use crate::vocabulary::{ROOM_CHARS_MAX, is_dtmf};
+
+/// Twilio's error codes.
+const NO_TO: u32 = 21_201;
+const INVALID_DIGITS: u32 = 21_206;
+const INVALID_TO: u32 = 21_211;
+const INVALID_FROM: u32 = 21_212;
+const NO_FROM: u32 = 21_213;
 
 /// The parameters of a new call that have an effect.
 const CREATE: &str = "To From Url Method Twiml ApplicationSid FallbackUrl FallbackMethod StatusCallback \
@@ -51,31 +58,41 @@ const PARTICIPANT: [(&str, &str); 16] = [
 pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Invalid> {
     let to = form
         .get("To")
-        .ok_or((21_201, "No 'To' number is specified".to_owned()))?;
+        .ok_or((NO_TO, "No 'To' number is specified".to_owned()))?;
     let from = form
         .get("From")
-        .ok_or((21_213, "No 'From' number is specified".to_owned()))?;
+        .ok_or((NO_FROM, "No 'From' number is specified".to_owned()))?;
     let destination =
-        Destination::parse(settings, to).map_err(|reason| (21_211, format!("To: {reason}")))?;
-    let caller_id = caller_uri(settings, form.get("CallerId").unwrap_or(from));
-    let caller_id = caller_id.map_err(|reason| (21_212, format!("From: {reason}")))?;
-    let (mut warnings, voice) = (form.ignored(CREATE), &settings.voice);
+        Destination::parse(settings, to).map_err(|reason| (INVALID_TO, format!("To: {reason}")))?;
+    let caller_id = caller_uri(settings, form.get("CallerId").unwrap_or(from))
+        .map_err(|reason| (INVALID_FROM, format!("From: {reason}")))?;
+
+    let mut warnings = form.ignored(CREATE);
     let default = form
         .get("ApplicationSid")
-        .map(|_| first_verbs(None, Some(&voice.url), voice.is_get));
+        .map(|_| vec![redirect_to(&settings.voice)]);
     let verbs = form
         .verbs(&mut warnings)?
         .or(default)
-        .ok_or((21_205, "Url or Twiml is required".to_owned()))?;
+        .ok_or((INVALID_URL, "Url or Twiml is required".to_owned()))?;
+
     let digits = form.get("SendDigits");
     if !is_dtmf(digits.unwrap_or_default()) {
         return Err((
-            21_206,
+            INVALID_DIGITS,
             "SendDigits may have only 0 to 9, *, #, A to D, w and W".to_owned(),
         ));
     }
     if form.flag("Record") == Some(true) && !settings.has_storage {
-        return Err((20_001, "Record needs `storage` in [app.NAME]".to_owned()));
+        return Err((
+            INVALID_PARAMETER,
+            "Record needs `storage` in [app.NAME]".to_owned(),
+        ));
+    }
+
+    let mut details = Vec::new();
+    if form.get("MachineDetection").is_some() {
+        details.push(("AnsweredBy".into(), "unknown".into()));
     }
     let leg = Leg {
         from: settings.number(from).unwrap_or_else(|| from.to_owned()),
@@ -83,32 +100,28 @@ pub fn new_call(settings: &Settings, form: &Form, now: u64) -> Result<Value, Inv
         caller_id: caller_id.clone(),
         direction: "outbound-api".to_owned(),
         status: "queued".to_owned(),
-        details: Vec::from_iter(
-            form.get("MachineDetection")
-                .map(|_| ("AnsweredBy".into(), "unknown".into())),
-        ),
+        details,
         created_at: now,
         program: Program {
             url: String::new(),
-            verbs: first_verbs(digits, None, false)
-                .into_iter()
-                .chain(verbs)
-                .collect(),
+            verbs: digits.map(play_digits).into_iter().chain(verbs).collect(),
         },
         fallback: form.target("FallbackUrl", "FallbackMethod")?,
         callback: form.callback()?,
         on_answer: Some(form.call_options()?),
         ..Leg::default()
     };
+
     let session = Session {
         legs: [(FIRST_LEG.to_owned(), leg)].into(),
         warnings,
         ..Session::default()
     };
+
     let ring_s = form.number("Timeout", 600)?.unwrap_or(60);
     Ok(json!({
-        "to": destination.target, "as": FIRST_LEG, "from": caller_id, "headers": destination.headers,
-        "ring_s": ring_s, "state": session,
+        "to": destination.target, "as": FIRST_LEG, "from": caller_id,
+        "headers": destination.headers, "ring_s": ring_s, "state": session,
     }))
 }
 
@@ -124,7 +137,7 @@ pub fn new_participant(
 ) -> Result<Value, Invalid> {
     if room.chars().count() > ROOM_CHARS_MAX || room.trim().is_empty() {
         return Err((
-            20_001,
+            INVALID_PARAMETER,
             "a conference needs a name of at most 128 characters".to_owned(),
         ));
     }
@@ -146,9 +159,9 @@ pub fn new_participant(
     });
     call.0.push(("Twiml".to_owned(), twiml));
 
-    let mut order = new_call(settings, &call, now)?;
-    order["state"]["early_media"] = json!(form.flag("EarlyMedia") != Some(false));
-    Ok(order)
+    let mut request = new_call(settings, &call, now)?;
+    request["state"]["early_media"] = json!(form.flag("EarlyMedia") != Some(false));
+    Ok(request)
 }
 
 impl Interpreter<'_> {

@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::document::Element;
-use crate::form::{Form, Invalid};
+use crate::form::{Form, INVALID_PARAMETER, Invalid};
 use crate::interpreter::{Interpreter, Settings};
+use crate::requests::WithoutAction;
 use crate::resource::complete_resource;
 use crate::session::{Activity, Callback};
 use crate::sid::{RecordingName, Track, call_sid, is_sid, leg_number, recording_sid};
@@ -26,6 +27,13 @@ const REST_API: &str = "StartCallRecordingAPI";
 const START: &str = "RecordingChannels RecordingTrack RecordingStatusCallback \
                      RecordingStatusCallbackMethod RecordingStatusCallbackEvent";
 
+/// What a recording's callback reports.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordingEvent {
+    Started,
+    Completed,
+}
+
 /// A recording that is running or paused.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RunningRecording {
@@ -42,6 +50,7 @@ impl RunningRecording {
         let Some(name) = RecordingName::parse(&self.name) else {
             return Value::Null;
         };
+
         let own = json!({
             "sid": name.sid,
             "call_sid": call_sid(key, name.leg),
@@ -70,13 +79,19 @@ fn describe(sid: &str, leg: &str, verb: &Element, source: &str) -> (RecordingNam
     let is_dual = verb
         .get("record")
         .is_some_and(|mode| mode.ends_with("dual"));
+
     let name = RecordingName {
         sid: sid.to_owned(),
         leg: leg_number(leg),
         source: source.to_owned(),
         track,
     };
-    (name, 1 + u64::from(is_dual && track == Track::Both))
+    let channels = if is_dual && track == Track::Both {
+        2
+    } else {
+        1
+    };
+    (name, channels)
 }
 
 /// Returns the resource of the recording that an update starts in the call with this key.
@@ -89,12 +104,19 @@ pub fn new_recording(
     update: &Update,
     now: u64,
 ) -> Result<Value, Invalid> {
-    let (leg, update) = (&update.leg, update.recording.clone().unwrap_or_default());
+    let leg = &update.leg;
+    let update = update.recording.clone().unwrap_or_default();
     if !settings.has_storage {
-        return Err((20_001, "recording needs `storage` in [app.NAME]".to_owned()));
+        return Err((
+            INVALID_PARAMETER,
+            "recording needs `storage` in [app.NAME]".to_owned(),
+        ));
     }
     if update.form.get("Status").is_some() {
-        return Err((20_001, "a new recording has no Status".to_owned()));
+        return Err((
+            INVALID_PARAMETER,
+            "a new recording has no Status".to_owned(),
+        ));
     }
 
     let (name, channels) = describe(&update.sid, leg, &options_of(&update.form)?, REST_API);
@@ -119,45 +141,54 @@ fn recorded_seconds(event: &Value) -> String {
 }
 
 impl Interpreter<'_> {
-    /// Returns the SID of a recording of a call or a conference. Nobody can guess it, because its
+    /// Returns the SID of a recording of a call or a conference. It is unguessable, because its
     /// audio is served without authentication.
     pub(crate) fn recording_sid(&self, owner: &str, id: &str) -> String {
         recording_sid(owner, (self.keyed_hash)(id))
     }
 
     pub(crate) fn recording_params(&self, sid: &str) -> Params {
-        let (base, account) = (&self.settings.api_url, &self.settings.account_sid);
+        let base = &self.settings.api_url;
+        let account = &self.settings.account_sid;
         let url = format!("{base}/{API_VERSION}/Accounts/{account}/Recordings/{sid}");
         params([("RecordingSid", sid), ("RecordingUrl", &url)])
     }
 
-    /// Sends a recording's callback for the event `in-progress`, or else for its completion.
+    /// Sends a recording's callback if that subscribes to the event.
     pub(crate) fn recording_callback(
         &mut self,
         callback: &Callback,
         sid: &str,
         mut more: Params,
-        is_start: bool,
+        event: RecordingEvent,
     ) {
         more.extend(params([("AccountSid", &self.settings.account_sid)]));
         more.extend(self.recording_params(sid));
-        if is_start {
+        if event == RecordingEvent::Started {
             more.extend(params([
                 ("RecordingStatus", "in-progress"),
                 ("RecordingStartTime", &date(self.now)),
             ]));
         }
+
         let cookie = self.session.cookies.header(&callback.target.url, self.now);
         let request = Request {
             target: callback.target.clone(),
             params: more,
             cookie,
         };
-        if is_start && callback.wants("in-progress") {
-            self.effect(Effect::Callback(request));
-        } else if !is_start && (callback.wants("completed") || callback.wants("absent")) {
-            let effect = Effect::RecordingCallback(sid.to_owned(), request);
-            self.effect_for(effect, Some(callback.events.clone()));
+
+        match event {
+            RecordingEvent::Started if callback.wants("in-progress") => {
+                self.effect(Effect::Callback(request));
+            }
+            RecordingEvent::Completed
+                if callback.wants("completed") || callback.wants("absent") =>
+            {
+                let effect = Effect::RecordingCallback(sid.to_owned(), request);
+                self.effect_for(effect, Some(callback.events.clone()));
+            }
+            _ => {}
         }
     }
 
@@ -191,7 +222,9 @@ impl Interpreter<'_> {
         let callback = self.check_recording(leg, verb)?;
         let (recording, channels) = describe(sid, leg, verb, source);
         let name = recording.to_string();
-        (arguments["name"], arguments["scope"]) = (json!(name), json!("leg"));
+
+        arguments["name"] = json!(name);
+        arguments["scope"] = json!("leg");
         arguments["channels"] = json!(channels);
         if matches!(source, OUTBOUND_API | REST_API) {
             arguments["prompts"] = json!(true);
@@ -207,7 +240,7 @@ impl Interpreter<'_> {
         if let Some(callback) = callback {
             let mut more = self.owner_params(&recording);
             more.extend(params([("RecordingChannels", &channels.to_string())]));
-            self.recording_callback(&callback, sid, more, true);
+            self.recording_callback(&callback, sid, more, RecordingEvent::Started);
             self.session.recordings.insert(name.clone(), callback);
         }
         Ok(name)
@@ -241,8 +274,12 @@ impl Interpreter<'_> {
     /// Starts, pauses, resumes or stops a recording for the REST API.
     pub(crate) fn update_recording(&mut self, leg: &str, update: &RecordingUpdate) {
         let RecordingUpdate { sid, form } = update;
-        let mut all = self.session.running.iter_mut();
-        let running = all.find(|running| running.name.starts_with(sid));
+        let running = self
+            .session
+            .running
+            .iter_mut()
+            .find(|running| running.name.starts_with(sid));
+
         match (running, form.get("Status")) {
             _ if !is_sid(sid, "RE") => self.warn("the SID of a recording is invalid".to_owned()),
             (None, None) => {
@@ -282,6 +319,7 @@ impl Interpreter<'_> {
         if let Some(transcription) = self.session.transcriptions.get_mut(ended) {
             transcription.duration = recorded_seconds(self.event);
         }
+
         let Some(name) = RecordingName::parse(self.text("name")) else {
             return;
         };
@@ -294,22 +332,28 @@ impl Interpreter<'_> {
             self.leg(leg).recording = recording;
         }
         if let Some(callback) = callback {
-            self.recording_callback(&callback, &name.sid, self.owner_params(&name), false);
+            self.recording_callback(
+                &callback,
+                &name.sid,
+                self.owner_params(&name),
+                RecordingEvent::Completed,
+            );
         }
     }
 
     pub(crate) fn start_record(&mut self, name: &str, verb: Element) -> Result<(), String> {
-        self.target(name, &verb, ["action", "method"])?;
+        self.action(name, &verb)?;
         self.check_recording(name, &verb)?;
         if verb.flag("playBeep", true) {
             self.command_for(name, "play", json!("tone:beep"));
         }
-        let silence =
-            Some(verb.number("timeout").unwrap_or(5).min(SILENCE_MAX)).filter(|one| *one > 0);
+
+        let silence = Some(verb.number("timeout").unwrap_or(5).min(SILENCE_MAX))
+            .filter(|seconds| *seconds > 0);
         let end = verb
             .get("finishOnKey")
             .unwrap_or(KEYS)
-            .replace(|one| !KEYS.contains(one), "");
+            .replace(|key| !KEYS.contains(key), "");
         let is_transcribed = transcription::is_requested(&verb);
         let max_s = verb
             .number("maxLength")
@@ -318,25 +362,29 @@ impl Interpreter<'_> {
         if is_transcribed {
             arguments["transcribe"] = json!(true);
         }
+
         let sid = self.new_recording_sid(name, "RecordVerb");
         let recording = self.record(name, &sid, &verb, "RecordVerb", arguments)?;
         if is_transcribed {
             self.await_transcription(name, &verb, &recording);
         }
+
         self.on_answer(name);
         let leg = self.leg(name);
-        (leg.activity, leg.requests) = (Activity::Record(verb, recording), 0);
+        leg.activity = Activity::Record(verb, recording);
+        leg.requests = 0;
         Ok(())
     }
 
     pub(crate) fn on_recorded(&mut self, name: &str, verb: &Element) {
-        let why = self.text("why");
-        let Some(recording) = RecordingName::parse(self.text("name")).filter(|_| why != "failed")
-        else {
-            return self.fail_verb(name, verb, "the recording has failed");
+        let reason = self.text("why");
+        let recording = match RecordingName::parse(self.text("name")) {
+            Some(recording) if reason != "failed" => recording,
+            _ => return self.fail_verb(name, verb, "the recording has failed"),
         };
+
         let mut more = self.recording_params(&recording.sid);
-        let digits = if why == "left" {
+        let digits = if reason == "left" {
             "hangup"
         } else {
             self.text("digit")
@@ -345,6 +393,6 @@ impl Interpreter<'_> {
             ("RecordingDuration", &recorded_seconds(self.event)),
             ("Digits", digits),
         ]));
-        self.finish_verb(name, verb, more, true);
+        self.finish_verb(name, verb, more, WithoutAction::RepeatDocument);
     }
 }

@@ -8,8 +8,9 @@ use crate::session::{Activity, Fetch, Program};
 use crate::sid::digest;
 use crate::webhook::{Effect, Params, Reply, Request, Target, params};
 
-/// The most HTTP redirects of one request, and the most documents in a row that take no time.
+/// The maximum number of HTTP redirects of one request.
 const REDIRECTS_MAX: u8 = 10;
+/// The maximum number of documents in a row that take no time.
 const REQUESTS_MAX: u8 = 30;
 /// Verbs that fail take no time either. After a burst, a leg requests one document in this many ms.
 const REQUEST_INTERVAL: u64 = 1_000;
@@ -20,10 +21,19 @@ const TOO_MANY_REDIRECTS: u16 = 11_215;
 const PARSE_FAILED: u16 = 12_100;
 const INVALID_VERB: u16 = 12_200;
 
+/// What follows a verb that has no `action`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WithoutAction {
+    NextVerb,
+    /// The verb's own document is requested again, if it has a URL.
+    RepeatDocument,
+}
+
 /// Reads a successful response: TwiML, audio that is played, or plain text that is spoken.
 pub(crate) fn verbs_of(target: &Target, reply: &Reply) -> Result<Document, String> {
     let text = String::from_utf8_lossy(&reply.body);
     let text = text.trim_start_matches('\u{feff}').trim();
+
     let mut document = Document::default();
     if reply.has_type("audio/") {
         document.verbs.push(Element::new("Play", &target.url));
@@ -45,15 +55,12 @@ impl Interpreter<'_> {
     #[must_use]
     pub fn request(&self) -> Option<(Request, String)> {
         let (leg, fetch) = self.fetching.as_ref()?;
-        let (number, url) = (
-            self.session.legs.get(leg)?.fetches,
-            digest(&fetch.target.url),
-        );
-        let token = format!("{}-{number}-{url:016x}", self.sid(leg));
-        Some((
-            self.request_of(leg, &fetch.target, fetch.params.clone()),
-            token,
-        ))
+        let number = self.session.legs.get(leg)?.fetches;
+        let url_digest = digest(&fetch.target.url);
+        let token = format!("{}-{number}-{url_digest:016x}", self.sid(leg));
+
+        let request = self.request_of(leg, &fetch.target, fetch.params.clone());
+        Some((request, token))
     }
 
     /// Requests the leg's next document. Nothing that this event has done waits for the response.
@@ -71,7 +78,8 @@ impl Interpreter<'_> {
 
         let delay = self.delay(name, &fetch);
         if delay == 0 && self.is_idle() && !self.is_interrupted(name) {
-            (self.fetching, self.has_fetched) = (Some((name.to_owned(), fetch)), true);
+            self.fetching = Some((name.to_owned(), fetch));
+            self.has_fetched = true;
         } else {
             self.leg(name).activity = Activity::Fetch(fetch);
             self.command(json!({"timer": {name: delay as f64 / 1e3}}));
@@ -81,63 +89,74 @@ impl Interpreter<'_> {
     /// Returns for how many ms a request must wait. A caller's digits never do, and redirects have
     /// limits of their own.
     fn delay(&mut self, name: &str, fetch: &Fetch) -> u64 {
-        let (now, leg) = (self.now, self.leg(name));
+        let now = self.now;
+        let leg = self.leg(name);
         // The clock of a previous owner may have been ahead.
         leg.paced_until = leg.paced_until.min(now + BURST + REQUEST_INTERVAL);
 
-        let has_digits =
-            (fetch.params.iter()).any(|(name, value)| name == "Digits" && !value.is_empty());
-        match has_digits || leg.requests > 0 {
-            true => 0,
-            false => leg.paced_until.saturating_sub(now + BURST),
+        let has_digits = fetch
+            .params
+            .iter()
+            .any(|(name, value)| name == "Digits" && !value.is_empty());
+        if has_digits || leg.requests > 0 {
+            0
+        } else {
+            leg.paced_until.saturating_sub(now + BURST)
         }
     }
 
-    /// Requests the `action` of a verb that has ended. Without one, the next verb runs, unless the
-    /// verb `repeats` its own document.
+    /// Requests the `action` of a verb that has ended, with these parameters.
     pub(crate) fn finish_verb(
         &mut self,
         name: &str,
         verb: &Element,
         params: Params,
-        repeats: bool,
+        without_action: WithoutAction,
     ) {
-        let own = Target {
-            url: self.leg(name).program.url.clone(),
-            is_get: verb.get("method") == Some("GET"),
+        let action = match self.action(name, verb) {
+            Ok(action) => action,
+            Err(reason) => return self.fail_verb(name, verb, &reason),
         };
-        match self.target(name, verb, ["action", "method"]) {
-            Ok(action) => match action.or(Some(own).filter(|own| repeats && !own.url.is_empty())) {
-                Some(target) => self.fetch(
-                    name,
-                    Fetch {
-                        target,
-                        params,
-                        ..Fetch::default()
-                    },
-                ),
-                // The events of what the verb has stopped come first.
-                None if !self.is_idle() => self.defer(name, Activity::Next),
-                None => self.run(name),
+
+        let document_url = &self.leg(name).program.url;
+        let repeats = without_action == WithoutAction::RepeatDocument && !document_url.is_empty();
+        let target = match action {
+            Some(action) => action,
+            None if repeats => Target {
+                url: document_url.clone(),
+                is_get: verb.get("method") == Some("GET"),
             },
-            Err(reason) => self.fail_verb(name, verb, &reason),
-        }
+            // The events of what the verb has stopped come first.
+            None if !self.is_idle() => return self.defer(name, Activity::Next),
+            None => return self.run(name),
+        };
+
+        self.fetch(
+            name,
+            Fetch {
+                params,
+                ..Fetch::of(target)
+            },
+        );
     }
 
-    /// Handles the result of [`Self::request`]. An error says why there is no response.
+    /// Handles the result of [`Self::request`]. An error is the reason why there is no response.
     pub fn on_reply(&mut self, reply: Result<Reply, String>, now: u64) {
         self.now = now;
         let Some((name, mut fetch)) = self.fetching.take() else {
             return;
         };
+
         self.leg(&name).fetches += 1;
-        let (name, shown) = (&*name, fetch.target.shown());
+        let name = &*name;
+        let shown = fetch.target.shown();
         let reply = match reply {
             Ok(reply) => reply,
             Err(reason) => return self.fail(name, &fetch, RETRIEVAL_FAILED, &reason),
         };
 
-        let (method, status) = (fetch.target.method(), reply.status);
+        let method = fetch.target.method();
+        let status = reply.status;
         self.note(name, &format!("{method} {shown} returned {status}"));
         for cookie in &reply.cookies {
             if !self.session.cookies.set(&fetch.target.url, cookie, now) {
@@ -154,7 +173,8 @@ impl Interpreter<'_> {
                 (TOO_MANY_REDIRECTS, "more than 10 HTTP redirects".to_owned())
             }
             Some(Ok(target)) => {
-                (fetch.target, fetch.redirects) = (target, fetch.redirects + 1);
+                fetch.target = target;
+                fetch.redirects = fetch.redirects + 1;
                 return self.fetch(name, fetch);
             }
             Some(Err(reason)) => (RETRIEVAL_FAILED, reason),
@@ -164,7 +184,8 @@ impl Interpreter<'_> {
 
     /// Runs a successful response.
     fn load(&mut self, name: &str, fetch: &Fetch, reply: &Reply) {
-        let (now, leg) = (self.now, self.leg(name));
+        let now = self.now;
+        let leg = self.leg(name);
         if leg.requests == 0 {
             leg.paced_until = leg.paced_until.max(now) + REQUEST_INTERVAL;
         }
@@ -210,13 +231,15 @@ impl Interpreter<'_> {
             shown => format!("{shown}: {reason}"),
         };
         let has_other_legs = (self.event["legs"].as_object()).is_some_and(|legs| legs.len() > 1);
+
         let leg = self.leg(name);
         leg.program.verbs.clear();
         leg.requests = 0;
 
         // A verb of the fallback document must not request that document again.
         let fallback = leg.fallback.clone();
-        let fallback = fallback.filter(|own| !fetch.is_fallback && own.url != fetch.target.url);
+        let fallback =
+            fallback.filter(|target| !fetch.is_fallback && target.url != fetch.target.url);
         if leg.room.is_some() {
             self.on_room_document_ended(name);
         } else if let Some(target) = fallback {
@@ -236,6 +259,7 @@ impl Interpreter<'_> {
         } else {
             return self.defer(name, Activity::Failed(reason));
         }
+
         self.warn(reason);
     }
 }

@@ -16,8 +16,11 @@ pub fn complete_resource(account_sid: &str, mut own: Value) -> Value {
     let sid = own["sid"].as_str().unwrap_or_default();
     let path = |kind| format!("/{API_VERSION}/Accounts/{account_sid}/{kind}/{sid}");
     let first_date = |names: &[&str]| {
-        let mut dates = names.iter().map(|name| &own[name]);
-        dates.find(|date| !date.is_null()).cloned()
+        names
+            .iter()
+            .map(|name| &own[name])
+            .find(|date| !date.is_null())
+            .cloned()
     };
 
     let derived = match sid.get(..2) {
@@ -25,8 +28,10 @@ pub fn complete_resource(account_sid: &str, mut own: Value) -> Value {
             "from_formatted": own["from"],
             "to_formatted": own["to"],
             // A call that has ended without an answer has started when it was created.
-            "start_time": first_date(&["start_time", "date_created"])
-                .filter(|_| !own["end_time"].is_null()),
+            "start_time": match own["end_time"] {
+                Value::Null => None,
+                _ => first_date(&["start_time", "date_created"]),
+            },
             "date_updated": first_date(&["end_time", "start_time", "date_created"]),
             "phone_number_sid": null, "group_sid": null, "trunk_sid": null, "stir_verstat": null,
             "annotation": null, "queue_time": "0", "price": null, "price_unit": "USD",
@@ -88,6 +93,7 @@ impl Leg {
             "initiated" => "queued",
             status => status,
         };
+
         let own = json!({
             "sid": call_sid(key, leg_number(name)),
             "parent_call_sid": self.parent_sid(key),
@@ -98,7 +104,7 @@ impl Leg {
             "date_created": date(self.created_at),
             "start_time": self.answered_at.map(date),
             "end_time": self.ended_at.map(date),
-            "duration": self.ended_at.map(|at| self.duration(at).to_string()),
+            "duration": self.ended_at.map(|end| self.duration(end).to_string()),
             "answered_by": detail("AnsweredBy"),
             "caller_name": detail("CallerName"),
             "forwarded_from": detail("ForwardedFrom"),
@@ -135,8 +141,10 @@ impl CallState {
     /// Returns the resource of each leg.
     #[must_use]
     pub fn calls(&self) -> Vec<Value> {
-        let legs = self.session.legs.iter();
-        legs.map(|(name, leg)| leg.resource(&self.account_sid, &self.key, name))
+        self.session
+            .legs
+            .iter()
+            .map(|(name, leg)| leg.resource(&self.account_sid, &self.key, name))
             .collect()
     }
 
@@ -182,12 +190,11 @@ impl CallState {
             "initiated" => "connecting",
             _ => "connected",
         };
-        let (sid, conference) = (
-            call_sid(&self.key, leg_number(name)),
-            conference_sid(room, id),
-        );
+        let sid = call_sid(&self.key, leg_number(name));
+        let conference = conference_sid(room, id);
         let account_sid = &self.account_sid;
         let path = format!("/{API_VERSION}/Accounts/{account_sid}/Conferences/{conference}");
+
         Some(json!({
             "account_sid": account_sid,
             "call_sid": sid,

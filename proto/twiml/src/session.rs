@@ -44,7 +44,7 @@ pub(crate) struct Session {
     pub(crate) last_room: Option<Room>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) ended_rooms: Vec<EndedRoom>,
-    /// What the request that has created the call had that is ignored.
+    /// Warnings about the ignored parts of the request that has created the call.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
 }
@@ -52,9 +52,11 @@ pub(crate) struct Session {
 impl Session {
     /// Returns the legs that belong to this leg's `Dial`.
     pub(crate) fn callees(&self, name: &str) -> Vec<String> {
-        let legs = self.legs.iter();
-        let found = legs.filter(|(_, leg)| leg.is_callee && leg.parent.as_deref() == Some(name));
-        found.map(|(name, _)| name.clone()).collect()
+        self.legs
+            .iter()
+            .filter(|(_, leg)| leg.is_callee && leg.parent.as_deref() == Some(name))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 }
 
@@ -67,8 +69,11 @@ pub(crate) struct Callback {
 }
 
 impl Callback {
+    /// Returns whether it subscribes to this event.
     pub(crate) fn wants(&self, event: &str) -> bool {
-        self.events.split([' ', ',']).any(|one| one == event)
+        self.events
+            .split([' ', ','])
+            .any(|subscribed| subscribed == event)
     }
 }
 
@@ -248,8 +253,9 @@ impl Leg {
     /// Returns the whole seconds since its answer.
     pub(crate) fn duration(&self, now: u64) -> u64 {
         let end = self.ended_at.unwrap_or(now);
-        self.answered_at
-            .map_or(0, |at| end.saturating_sub(at).div_ceil(1_000))
+        self.answered_at.map_or(0, |answered_at| {
+            end.saturating_sub(answered_at).div_ceil(1_000)
+        })
     }
 
     pub(crate) fn parent_sid(&self, key: &str) -> Option<String> {
@@ -271,10 +277,10 @@ impl Leg {
             ("Caller", &self.from),
             ("Called", &self.to),
         ]);
-        all.extend(
-            self.parent_sid(key)
-                .map(|sid| ("ParentCallSid".to_owned(), sid)),
-        );
+
+        if let Some(sid) = self.parent_sid(key) {
+            all.push(("ParentCallSid".to_owned(), sid));
+        }
         all.extend(self.details.iter().cloned());
         all
     }

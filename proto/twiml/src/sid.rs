@@ -57,6 +57,7 @@ pub fn room_name(friendly_name: &str) -> String {
     if friendly_name.len() <= ROOM_BYTES_MAX {
         return friendly_name.to_owned();
     }
+
     let suffix = format!("~{:016x}", digest(friendly_name));
     let kept = friendly_name.floor_char_boundary(ROOM_BYTES_MAX - suffix.len());
     format!("{}{suffix}", &friendly_name[..kept])
@@ -113,7 +114,7 @@ impl Track {
     }
 }
 
-/// The name of a recording in a `record` command, from which its upload learns what it is.
+/// The name of a recording in a `record` command, which describes the recording to its upload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordingName {
     /// Its `RecordingSid`.

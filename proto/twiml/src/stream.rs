@@ -4,10 +4,11 @@ use serde_json::json;
 
 use crate::document::Element;
 use crate::interpreter::Interpreter;
+use crate::requests::WithoutAction;
 use crate::session::{Activity, Stream};
 use crate::webhook::{Effect, date, params};
 
-/// The most listeners that the `stream` command allows for one leg.
+/// The maximum number of listeners that the `stream` command allows for one leg.
 const LISTENERS_MAX: usize = 4;
 
 impl Interpreter<'_> {
@@ -15,6 +16,7 @@ impl Interpreter<'_> {
         let Some(target) = &stream.callback else {
             return;
         };
+
         let mut more = params([
             ("StreamSid", &stream.sid),
             ("StreamName", &stream.name),
@@ -34,6 +36,7 @@ impl Interpreter<'_> {
         if self.leg(name).stream.is_none() {
             return false;
         }
+
         self.warn(format!(
             "line {}: <{}> ends the <Stream> that an earlier release has started",
             verb.line, verb.name
@@ -46,7 +49,7 @@ impl Interpreter<'_> {
 
     /// Reads a `Stream` noun. An event starts at most one, so its ID makes the SID unique.
     fn new_stream(&mut self, name: &str, noun: &Element) -> Stream {
-        let callback = self.optional_target(name, noun, ["statusCallback", "statusCallbackMethod"]);
+        let callback = self.optional_target(name, noun, "statusCallback", "statusCallbackMethod");
         let sid = format!("MZ{}", self.text("id"));
         self.output.stream_sid = Some(sid.clone());
         Stream {
@@ -61,8 +64,9 @@ impl Interpreter<'_> {
         if self.yields_stream(name, &verb) {
             return Ok(());
         }
+
         let noun = &verb.children[0];
-        self.target(name, &verb, ["action", "method"])?;
+        self.action(name, &verb)?;
         let stream = self.new_stream(name, noun);
 
         let arguments = json!({"url": noun.get("url"), "parameters": noun.parameters()});
@@ -72,7 +76,9 @@ impl Interpreter<'_> {
         self.report_stream(name, &stream, "stream-started", None);
 
         let leg = self.leg(name);
-        (leg.stream, leg.activity, leg.requests) = (Some(stream), Activity::Await(verb), 0);
+        leg.stream = Some(stream);
+        leg.activity = Activity::Await(verb);
+        leg.requests = 0;
         Ok(())
     }
 
@@ -87,8 +93,13 @@ impl Interpreter<'_> {
         }
 
         self.stop_streams(name, |running| running.name == stream.name);
-        let listeners = self.leg(name).listeners.iter();
-        if listeners.filter(|other| other.name != stream.name).count() < LISTENERS_MAX {
+        let others = self
+            .leg(name)
+            .listeners
+            .iter()
+            .filter(|other| other.name != stream.name)
+            .count();
+        if others < LISTENERS_MAX {
             let track = noun.get("track").unwrap_or("inbound").split('_').next();
             let arguments = json!({
                 "name": stream.sid, "url": noun.get("url"), "parameters": noun.parameters(),
@@ -109,10 +120,16 @@ impl Interpreter<'_> {
     /// Stops the leg's streams that match. Returns whether there are any.
     fn stop_streams(&mut self, name: &str, matches: impl Fn(&&Stream) -> bool) -> bool {
         let leg = self.leg(name);
-        let unnamed = leg.stream.iter().filter(&matches);
-        let unnamed = unnamed.map(|_| json!({"what": "stream"}));
-        let named = leg.listeners.iter().filter(&matches);
-        let named = named.map(|stream| json!({"what": "stream", "name": stream.sid}));
+        let unnamed = leg
+            .stream
+            .iter()
+            .filter(&matches)
+            .map(|_| json!({"what": "stream"}));
+        let named = leg
+            .listeners
+            .iter()
+            .filter(&matches)
+            .map(|stream| json!({"what": "stream", "name": stream.sid}));
         let stops = Vec::from_iter(unnamed.chain(named));
 
         let has_any = !stops.is_empty();
@@ -136,14 +153,22 @@ impl Interpreter<'_> {
     }
 
     pub(crate) fn on_streamed(&mut self, name: &str) {
-        let (error, listener) = (self.event["error"].as_str(), self.event["name"].as_str());
+        let error = self.event["error"].as_str();
+        let listener = self.event["name"].as_str();
         let leg = self.leg(name);
         let ended = match listener {
-            Some(sid) => (leg.listeners.extract_if(.., |stream| stream.sid == sid)).next(),
+            Some(sid) => leg
+                .listeners
+                .extract_if(.., |stream| stream.sid == sid)
+                .next(),
             None => leg.stream.take(),
         };
         if let Some(stream) = ended {
-            let event = error.map_or("stream-stopped", |_| "stream-error");
+            let event = if error.is_some() {
+                "stream-error"
+            } else {
+                "stream-stopped"
+            };
             self.report_stream(name, &stream, event, error);
         }
 
@@ -151,8 +176,17 @@ impl Interpreter<'_> {
             && verb.name == "Connect"
             && listener.is_none()
         {
-            let status = error.map_or("completed", |_| "failed");
-            self.finish_verb(name, &verb, params([("StreamStatus", status)]), false);
+            let status = if error.is_some() {
+                "failed"
+            } else {
+                "completed"
+            };
+            self.finish_verb(
+                name,
+                &verb,
+                params([("StreamStatus", status)]),
+                WithoutAction::NextVerb,
+            );
         }
     }
 }

@@ -30,7 +30,7 @@ impl Interpreter<'_> {
     /// Expects the transcription of the recording with this name.
     pub(crate) fn await_transcription(&mut self, leg: &str, verb: &Element, recording: &str) {
         let transcription = Transcription {
-            callback: self.optional_target(leg, verb, ["transcribeCallback", ""]),
+            callback: self.optional_target(leg, verb, "transcribeCallback", ""),
             ..Transcription::default()
         };
         self.session
@@ -52,23 +52,27 @@ impl Interpreter<'_> {
         transcription.text = joined[..joined.floor_char_boundary(TEXT_MAX)].to_owned();
         transcription.has_failed |= self.event["error"].is_string();
 
-        match RecordingName::parse(name).filter(|_| self.event["last"] == true) {
-            Some(recording) => self.report_transcription(&recording, &transcription),
-            None => {
-                let unfinished = &mut self.session.transcriptions;
-                unfinished.insert(name.to_owned(), transcription);
-            }
+        if self.event["last"] == true
+            && let Some(recording) = RecordingName::parse(name)
+        {
+            self.report_transcription(&recording, &transcription);
+        } else {
+            self.session
+                .transcriptions
+                .insert(name.to_owned(), transcription);
         }
     }
 
     fn report_transcription(&mut self, recording: &RecordingName, transcription: &Transcription) {
-        let (base, account) = (&self.settings.api_url, &self.settings.account_sid);
+        let base = &self.settings.api_url;
+        let account = &self.settings.account_sid;
         let sid = transcription_sid(&recording.sid);
         let status = if transcription.has_failed {
             "failed"
         } else {
             "completed"
         };
+
         let own = json!({
             "sid": sid,
             "recording_sid": recording.sid,
@@ -82,6 +86,7 @@ impl Interpreter<'_> {
         let Some(target) = &transcription.callback else {
             return;
         };
+
         let url = format!("{base}/{API_VERSION}/Accounts/{account}/Transcriptions/{sid}");
         let leg = leg_name(recording.leg);
         let mut more = self.recording_params(&recording.sid);

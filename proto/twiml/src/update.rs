@@ -65,8 +65,9 @@ impl Form {
     /// document, which can dial.
     #[must_use]
     pub fn updates_call(&self) -> bool {
-        let mut names = UPDATE_CALL.split_whitespace();
-        names.any(|name| self.get(name).is_some())
+        UPDATE_CALL
+            .split_whitespace()
+            .any(|name| self.get(name).is_some())
     }
 
     /// Returns whether this update ends the leg's verb.
@@ -101,7 +102,9 @@ impl Interpreter<'_> {
             let warning = "a signal is not an update of a leg that exists, and is ignored";
             return self.warn(warning.to_owned());
         };
-        let (name, form) = (&*update.leg, &update.form);
+
+        let name = &*update.leg;
+        let form = &update.form;
         self.note(name, "updated through the REST API");
         if let Some(recording) = &update.recording {
             return self.update_recording(name, recording);
@@ -109,7 +112,9 @@ impl Interpreter<'_> {
 
         let mut warnings = form.ignored(&format!("{UPDATE_CALL} {UPDATE_PARTICIPANT}"));
         let verbs = form.verbs(&mut warnings).unwrap_or_default();
-        warnings.into_iter().for_each(|warning| self.warn(warning));
+        for warning in warnings {
+            self.warn(warning);
+        }
         if let Ok(Some(seconds)) = form.number("TimeLimit", 86_400) {
             self.limit_time(name, seconds);
         }
@@ -135,18 +140,21 @@ impl Interpreter<'_> {
                 }
                 self.replace_verbs(name, verbs);
             }
-            (None, None) => _ = self.update_participant(name, form),
+            (None, None) => self.update_participant(name, form),
         }
     }
 
     /// Ends a leg this many seconds after its answer.
     fn limit_time(&mut self, name: &str, seconds: u64) {
-        let (now, leg) = (self.now, self.leg(name));
+        let now = self.now;
+        let leg = self.leg(name);
         if let Some(options) = &mut leg.on_answer {
-            (options.attributes).insert("timeLimit".to_owned(), seconds.to_string());
+            options
+                .attributes
+                .insert("timeLimit".to_owned(), seconds.to_string());
         } else {
-            let left = seconds.saturating_sub(leg.duration(now));
-            self.set_timer(&format!("end {name}"), Some(left));
+            let remaining = seconds.saturating_sub(leg.duration(now));
+            self.set_timer(&format!("end {name}"), Some(remaining));
         }
     }
 
@@ -160,11 +168,13 @@ impl Interpreter<'_> {
             self.command_for(name, "hold", json!({}));
             self.on_callee_ended(name);
         }
+
         self.stop_dial(name);
         if let Some(room) = self.leg(name).room.take() {
             self.leave_room(name, room);
             self.command_for(name, "stop", json!({"what": "conference"}));
         }
+
         match self.leg(name).activity.clone() {
             Activity::Record(_, recording) => {
                 self.command_for(name, "stop", json!({"what": "record", "name": recording}));
@@ -176,7 +186,8 @@ impl Interpreter<'_> {
         }
 
         let leg = self.leg(name);
-        (leg.program.verbs, leg.requests) = (verbs.into(), 0);
+        leg.program.verbs = verbs.into();
+        leg.requests = 0;
         leg.is_redirected = is_dialled;
         if !is_dialled {
             self.command_for(name, "stop", json!({"what": "collect"}));

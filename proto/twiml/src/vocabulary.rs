@@ -82,13 +82,13 @@ const UNSUPPORTED: &str = "Application Assistant Autopilot Conversation Conversa
                            VirtualAgent WhatsApp";
 /// The elements whose text has a meaning.
 const WITH_TEXT: &str = "Say Play Dial Number Sip Client Identity Conference Redirect";
-/// The most targets of one `Dial`.
+/// The maximum number of targets of one `Dial`.
 const NOUNS_MAX: usize = 10;
 /// The longest name of a conference.
 pub(crate) const ROOM_CHARS_MAX: usize = 128;
 
 fn is_among(list: &str, name: &str) -> bool {
-    list.split(' ').any(|one| one == name)
+    list.split(' ').any(|listed| listed == name)
 }
 
 fn is_name(text: &str) -> bool {
@@ -101,10 +101,10 @@ pub(crate) fn is_dtmf(text: &str) -> bool {
 
 /// Returns the value in its normal form, or why it is ignored.
 fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
-    let mut rules = known
+    let rule = known
         .split_whitespace()
-        .filter_map(|one| one.strip_prefix(name));
-    let rule = rules.find(|rest| rest.is_empty() || rest.starts_with(['=', '?']));
+        .filter_map(|attribute| attribute.strip_prefix(name))
+        .find(|rest| rest.is_empty() || rest.starts_with(['=', '?']));
     let choices = match rule.ok_or("is not supported")? {
         "" if matches!(name, "voice" | "language") && !is_name(value) => {
             return Err("must be 1 to 64 bytes".to_owned());
@@ -116,6 +116,7 @@ fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
         "?" => "true|false",
         rule => &rule[1..],
     };
+
     let value = value.trim();
     let range = choices
         .split_once("..")
@@ -124,13 +125,14 @@ fn check_value(known: &str, name: &str, value: &str) -> Result<String, String> {
         Some(range) => value
             .parse::<u64>()
             .ok()
-            .filter(|one| range.contains(one))
-            .map(|one| one.to_string()),
+            .filter(|number| range.contains(number))
+            .map(|number| number.to_string()),
         None => choices
             .split('|')
-            .find(|one| one.eq_ignore_ascii_case(value))
+            .find(|choice| choice.eq_ignore_ascii_case(value))
             .map(str::to_owned),
     };
+
     found.ok_or_else(|| {
         format!(
             "must be {}",
@@ -171,9 +173,11 @@ fn limit_nouns(verb: &mut Element, warnings: &mut Vec<String>) {
     let mut count = 0;
     verb.children.retain(|noun| {
         let fits = count < limit && (count == 0 || !is_room(noun));
-        count += usize::from(fits);
-        let reason = "its verb has too many nouns; skipping it";
-        warnings.extend((!fits).then(|| noun.fault(reason)));
+        if fits {
+            count += 1;
+        } else {
+            warnings.push(noun.fault("its verb has too many nouns; skipping it"));
+        }
         fits
     });
 }
@@ -211,29 +215,41 @@ pub(crate) fn check(element: &mut Element, warnings: &mut Vec<String>) -> Result
     let line = element.line;
     let found = ELEMENTS.iter().find(|(known, ..)| *known == element.name);
     let &(name, children, known) = found.ok_or_else(|| element.fault("it is not supported"))?;
-    element.attributes.retain(|attribute, value| {
-        let checked = check_value(known, attribute, value).map(|valid| *value = valid);
-        if let Err(reason) = &checked {
-            warnings.push(format!(
-                "line {line}: `{attribute}` of <{name}> {reason}, and is ignored"
-            ));
-        }
-        checked.is_ok()
-    });
+
+    element.attributes.retain(
+        |attribute, value| match check_value(known, attribute, value) {
+            Ok(valid) => {
+                *value = valid;
+                true
+            }
+            Err(reason) => {
+                warnings.push(format!(
+                    "line {line}: `{attribute}` of <{name}> {reason}, and is ignored"
+                ));
+                false
+            }
+        },
+    );
 
     let is_space = |letter: char| letter.is_whitespace() || letter.is_control();
     let words = element.text.split(is_space).filter(|word| !word.is_empty());
     element.text = Vec::from_iter(words).join(" ");
-    if !is_among(WITH_TEXT, name) && !std::mem::take(&mut element.text).is_empty() {
+    if !is_among(WITH_TEXT, name) && !element.text.is_empty() {
+        element.text.clear();
         warnings.push(format!("line {line}: the text in <{name}> is ignored"));
     }
 
     check_children(element, children, warnings)?;
+
     if name == "Dial" && !element.text.is_empty() {
         let number = Element::new("Number", &std::mem::take(&mut element.text));
         element.children.insert(0, Element { line, ..number });
     }
-    if let Some(identity) = (element.children.iter()).find(|child| child.name == "Identity") {
+    if let Some(identity) = element
+        .children
+        .iter()
+        .find(|child| child.name == "Identity")
+    {
         element.text = identity.text.clone();
     }
     limit_nouns(element, warnings);

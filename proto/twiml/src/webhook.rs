@@ -50,17 +50,20 @@ impl Target {
     /// If the result is not an HTTP URL.
     pub fn resolve(base: &str, reference: &str, is_get: bool) -> Result<Self, String> {
         let base = Url::parse(base).ok();
-        let url = Url::options().base_url(base.as_ref()).parse(reference);
-        let url = url
-            .ok()
-            .filter(|url| matches!(url.scheme(), "http" | "https"));
-        let shown = reference.rsplit('@').next().unwrap_or_default();
-        let shown = shown.split('?').next().unwrap_or_default();
-        let url = url.ok_or_else(|| format!("{shown:?} is not an http or https URL"))?;
-        Ok(Self {
-            url: url.into(),
-            is_get,
-        })
+        let parsed = Url::options().base_url(base.as_ref()).parse(reference);
+
+        match parsed {
+            Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(Self {
+                url: url.into(),
+                is_get,
+            }),
+            _ => {
+                // The credentials and the query may be secret.
+                let shown = reference.rsplit('@').next().unwrap_or_default();
+                let shown = shown.split('?').next().unwrap_or_default();
+                Err(format!("{shown:?} is not an http or https URL"))
+            }
+        }
     }
 
     /// Returns its method.
@@ -83,18 +86,23 @@ impl Target {
         let Ok(mut url) = Url::parse(&self.url) else {
             return (self.url.clone(), None);
         };
+
         let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
         let login = percent_decode_str(&login).decode_utf8_lossy().into_owned();
-        let _ = (url.set_username(""), url.set_password(None)); // An HTTP URL has a host.
+
+        // These cannot fail, because an HTTP URL has a host.
+        let _ = url.set_username("");
+        let _ = url.set_password(None);
         url.set_fragment(None);
+
         (url.into(), Some(login).filter(|login| login != ":"))
     }
 
     /// Returns the URL without its credentials and its query, which may be secret.
     #[must_use]
     pub fn shown(&self) -> String {
-        let url = Url::parse(&self.url);
-        url.map(|url| url.origin().ascii_serialization() + url.path())
+        Url::parse(&self.url)
+            .map(|url| url.origin().ascii_serialization() + url.path())
             .unwrap_or_default()
     }
 }
@@ -138,12 +146,19 @@ impl Request {
     /// Returns the text of which `X-Twilio-Signature` is the MAC.
     #[must_use]
     pub fn signed_text(&self) -> String {
-        let mut sorted = Vec::from_iter(self.params.iter().filter(|_| !self.target.is_get));
+        let (mut text, _) = self.url();
+        if self.target.is_get {
+            return text;
+        }
+
+        let mut sorted = Vec::from_iter(&self.params);
         sorted.sort();
         sorted.dedup();
-        sorted
-            .into_iter()
-            .fold(self.url().0, |text, (name, value)| text + name + value)
+        for (name, value) in sorted {
+            text.push_str(name);
+            text.push_str(value);
+        }
+        text
     }
 }
 
@@ -169,8 +184,11 @@ impl Reply {
 
     /// Returns where the request for `target` is repeated, if this is a redirect.
     pub(crate) fn redirect(&self, target: &Target) -> Option<Result<Target, String>> {
-        let location = self.location.as_ref();
-        let location = location.filter(|_| (300..400).contains(&self.status))?;
+        if !(300..400).contains(&self.status) {
+            return None;
+        }
+
+        let location = self.location.as_ref()?;
         let next = Target::resolve(&target.url, location, target.is_get || self.status < 307);
         Some(next.map_err(|reason| format!("Location: {reason}")))
     }
@@ -188,7 +206,7 @@ pub struct Queued {
     /// Whether the call holds it back while it has recordings to upload.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_uploads: bool,
-    /// The values of `RecordingStatus` that a recording's callback wants, unless it wants all.
+    /// The values of `RecordingStatus` that a recording's callback subscribes to. `None` means all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statuses: Option<String>,
     /// The work.

@@ -76,7 +76,7 @@ fn each_fault_is_reported_with_its_line() {
         assert!(
             warnings[0]
                 .as_str()
-                .is_some_and(|one| one.contains(expected)),
+                .is_some_and(|warning| warning.contains(expected)),
             "{expected}: {warnings}"
         );
     }

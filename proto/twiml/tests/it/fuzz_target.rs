@@ -91,7 +91,7 @@ fn event_of(byte: u8) -> Value {
 
 /// No input may panic, or produce a command that a call rejects.
 pub(crate) fn run(data: &[u8]) {
-    let mut parts = data.splitn(2, |one| *one == 0);
+    let mut parts = data.splitn(2, |byte| *byte == 0);
     let (document, mut state) = (parts.next().unwrap_or_default(), json!({}));
     let events = parts.flatten().take(32).copied().map(event_of);
     for event in [incoming(), event_of(0)].into_iter().chain(events) {
