@@ -24,7 +24,7 @@ impl Audience {
         targets.into_iter().flatten()
     }
 
-    /// Returns the one spelling of this set of channels.
+    /// Returns the canonical form of this set of channels.
     pub(crate) fn normalised(self) -> Self {
         match self {
             Self::Two(a, b) if a == b => Self::One(a),

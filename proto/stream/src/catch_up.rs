@@ -52,14 +52,25 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Notes a slot in which the `queue` is played, or is kept because playback `is_paused`.
-    pub(crate) fn on_slot(&mut self, slot: u64, queue: Range<u64>, is_paused: bool) {
-        if is_paused && !self.is_paused {
+    /// Notes a slot in which the `queue` is played.
+    pub(crate) fn on_played_slot(&mut self, slot: u64, queue: Range<u64>) {
+        self.is_paused = false;
+        self.is_behind = self.is_behind && queue.end - queue.start > self.lead;
+        self.advance_to(slot);
+    }
+
+    /// Notes a slot in which playback is paused, and the `queue` is kept.
+    pub(crate) fn on_paused_slot(&mut self, slot: u64, queue: Range<u64>) {
+        if !self.is_paused {
             self.protect(queue.end);
         }
-        self.is_paused = is_paused;
-        self.is_behind = is_paused || (self.is_behind && queue.end - queue.start > self.lead);
+        self.is_paused = true;
+        self.is_behind = true;
+        self.advance_to(slot);
+    }
 
+    /// Subtracts the slots up to this one from `lead`.
+    fn advance_to(&mut self, slot: u64) {
         let elapsed = (slot + 1).saturating_sub(self.next_slot) * FRAME;
         self.next_slot = self.next_slot.max(slot + 1);
         self.underrun += elapsed.saturating_sub(self.lead);
@@ -93,10 +104,13 @@ impl CatchUp {
 
         // Silence that arrives early in a pause, as after a stall, would remain as a delay.
         let is_idle = self.is_paused && self.quiet_length >= FRAME;
-        let end = (self.droppable_from(&queue))
+        let kept = if is_idle { 0 } else { self.lead };
+        let end = self
+            .droppable_from(&queue)
             .max(self.protected)
-            .max(queue.start + if is_idle { 0 } else { self.lead })
+            .max(queue.start + kept)
             .min(queue.end);
+
         if end < queue.end {
             self.lead = self.lead.min(end - queue.start);
         }
@@ -104,6 +118,7 @@ impl CatchUp {
         if let Some(run) = &mut self.run {
             run.start = run.start.min(end);
         }
+
         (queue.end - end) as usize
     }
 
@@ -111,6 +126,7 @@ impl CatchUp {
         self.lead <= PACED_LEAD_MAX
     }
 
+    /// Updates `sound_end`, `quiet_length` and `run` for audio that is queued at `start`.
     fn classify(&mut self, audio: &[u8], mut start: u64) {
         if !audio.is_empty() && std::mem::take(&mut self.underrun) > UNDERRUN_MAX {
             self.run = None;

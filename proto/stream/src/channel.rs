@@ -7,7 +7,7 @@ use crate::g711::{PCMA, PCMU, from_alaw, from_ulaw, to_alaw, to_ulaw};
 use crate::jitter_buffer::JitterBuffer;
 use crate::ringback::Ringback;
 use crate::rtp::{Packet, Sender};
-use crate::{Audience, Route, Samples};
+use crate::{Audience, INBOUND, OUTBOUND, Route, Samples};
 
 /// How often the last packet of a digit is sent (RFC 4733 2.5.1.4).
 const END_PACKETS: usize = 3;
@@ -44,13 +44,17 @@ impl Channel {
         }
     }
 
+    /// Returns where its packets go, unless it receives no audio.
     fn destination(&self) -> Option<SocketAddr> {
-        self.route.sources[0].filter(|_| !self.route.is_paused && !self.route.muted[1])
+        if self.route.is_paused || self.route.muted[OUTBOUND] {
+            return None;
+        }
+        self.route.sources[INBOUND]
     }
 
     pub(crate) fn set_route(&mut self, route: &Route, audience: Audience) {
         let before = self.audience();
-        self.sender.set_destination(route.sources[0]);
+        self.sender.set_destination(route.sources[INBOUND]);
         self.route = route.clone();
         self.audience = audience.normalised();
 
@@ -76,14 +80,15 @@ impl Channel {
 
     /// Returns false, and ignores the datagram, if its source is not in the route.
     pub(crate) fn on_packet(&mut self, source: SocketAddr, bytes: &[u8]) -> bool {
-        if self.route.sources[0] != Some(source) {
+        if self.route.sources[INBOUND] != Some(source) {
             return false;
         }
         let Some(packet) = Packet::parse(bytes) else {
             return true;
         };
 
-        let (buffer, codes) = (&mut self.buffer, packet.payload.iter().copied());
+        let buffer = &mut self.buffer;
+        let codes = packet.payload.iter().copied();
         match packet.payload_type {
             // An engine passes on the start of an in-band digit before it has detected it.
             events if events == self.route.event_payload_type => buffer.clear(),
@@ -113,15 +118,17 @@ impl Channel {
 
         if let Some(event) = self.digits.pop(slot) {
             let payload_type = self.route.event_payload_type;
-            for _ in 0..if event.is_end { END_PACKETS } else { 1 } {
+            let copies = if event.is_end { END_PACKETS } else { 1 };
+            for _ in 0..copies {
                 send(to, &self.sender.build_event(&event, payload_type));
             }
             return;
         }
 
-        let frame = match self.route.is_alaw {
-            true => samples.map(to_alaw),
-            false => samples.map(to_ulaw),
+        let frame = if self.route.is_alaw {
+            samples.map(to_alaw)
+        } else {
+            samples.map(to_ulaw)
         };
         send(to, &self.sender.build(slot, &frame, self.route.is_alaw));
     }

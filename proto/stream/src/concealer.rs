@@ -11,7 +11,7 @@ const STEP: usize = 80;
 /// The range of pitch periods: 200 to 66 Hz.
 const PERIOD_MIN: usize = 40;
 const PERIOD_MAX: usize = 120;
-/// The most periods that are repeated. A single one would sound like a beep.
+/// The maximum number of periods that are repeated. A single one would sound like a beep.
 const PERIODS_MAX: usize = 3;
 const HISTORY: usize = PERIODS_MAX * PERIOD_MAX + PERIOD_MAX / 4;
 /// The repetition fades from the first step on, and is silent after this many samples.
@@ -27,17 +27,20 @@ pub(crate) type Received = [Option<i16>; FRAME_BYTES];
 fn pitch_period(history: &History) -> usize {
     let window = |lag: usize| &history[HISTORY - FRAME_BYTES - lag..HISTORY - lag];
     let dot = |left: &[i16], right: &[i16]| {
-        let products = left.iter().zip(right);
-        let products = products.map(|(a, b)| i64::from(i32::from(*a) * i32::from(*b)));
-        products.sum::<i64>() as f32
+        left.iter()
+            .zip(right)
+            .map(|(a, b)| i64::from(i32::from(*a) * i32::from(*b)))
+            .sum::<i64>() as f32
     };
 
-    let (mut best, mut best_score) = (PERIOD_MAX, 0.0);
+    let mut best = PERIOD_MAX;
+    let mut best_score = 0.0;
     for lag in PERIOD_MIN..=PERIOD_MAX {
         let energy = dot(window(lag), window(lag)).max(1.0);
         let score = dot(window(0), window(lag)) / energy.sqrt();
         if score > best_score {
-            (best, best_score) = (lag, score);
+            best = lag;
+            best_score = score;
         }
     }
     best
@@ -53,7 +56,7 @@ struct Repetition {
     elapsed: usize,
     /// The step at the last joint, and the samples over which it is still spread.
     joint_step: f32,
-    joint_left: usize,
+    joint_remaining: usize,
     /// The received samples that have been cross-faded since the loss ended.
     faded: usize,
     fade_length: usize,
@@ -68,7 +71,7 @@ impl Repetition {
             cursor: HISTORY,
             elapsed: 0,
             joint_step: 0.0,
-            joint_left: 0,
+            joint_remaining: 0,
             faded: 0,
             fade_length: period / 4,
         }
@@ -82,15 +85,17 @@ impl Repetition {
         let quarter = self.period / 4;
         if self.cursor == HISTORY {
             self.cursor -= self.period * (1 + self.elapsed / STEP).min(PERIODS_MAX);
-            let (last, before) = (self.source[HISTORY - 1], self.source[self.cursor - 1]);
+            let last = self.source[HISTORY - 1];
+            let before = self.source[self.cursor - 1];
             self.joint_step = f32::from(last) - f32::from(before);
-            self.joint_left = quarter;
+            self.joint_remaining = quarter;
         }
-        let correction = self.joint_step * self.joint_left as f32 / (quarter + 1) as f32;
+
+        let correction = self.joint_step * self.joint_remaining as f32 / (quarter + 1) as f32;
         let sample = f32::from(self.source[self.cursor]) + correction;
         let gain = (SILENT_AFTER - self.elapsed) as f32 / (SILENT_AFTER - STEP) as f32;
 
-        self.joint_left = self.joint_left.saturating_sub(1);
+        self.joint_remaining = self.joint_remaining.saturating_sub(1);
         self.cursor += 1;
         self.elapsed += 1;
         sample * gain.min(1.0)

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use crate::FRAME_BYTES;
 use crate::rtp::{DIGITS, Event};
 
-/// The most digits that wait.
+/// The maximum number of digits that wait.
 const QUEUE_MAX: usize = 64;
 /// A digit lasts 160 ms, and 140 ms of audio follow it.
 const DIGIT_SLOTS: u16 = 8;
@@ -14,17 +14,21 @@ const GAP_SLOTS: u16 = 7;
 #[derive(Default)]
 pub(crate) struct DigitQueue {
     codes: VecDeque<u8>,
-    /// The slots of the first digit and its gap that have passed, and the first of them.
+    /// The slots of the first digit and its gap that have passed.
     elapsed: u16,
+    /// The slot in which the first digit has started.
     start_slot: u64,
 }
 
 impl DigitQueue {
     /// Returns false if this is no digit, or if the queue is full.
     pub(crate) fn push(&mut self, digit: char) -> bool {
+        if self.codes.len() >= QUEUE_MAX {
+            return false;
+        }
+
         let digit = digit.to_ascii_uppercase();
-        let code = DIGITS.iter().position(|known| char::from(*known) == digit);
-        let Some(code) = code.filter(|_| self.codes.len() < QUEUE_MAX) else {
+        let Some(code) = DIGITS.iter().position(|known| char::from(*known) == digit) else {
             return false;
         };
 

@@ -44,13 +44,14 @@ impl Encoder {
         let names = TRACKS
             .into_iter()
             .zip(tracks)
-            .filter_map(|(name, has)| has.then_some(name));
+            .filter_map(|(name, is_sent)| is_sent.then_some(name));
         let body = json!({
             "streamSid": start.stream_sid, "callSid": start.call_sid,
             "accountSid": start.account_sid, "customParameters": start.parameters,
             "tracks": Vec::from_iter(names),
             "mediaFormat": {"encoding": "audio/x-mulaw", "sampleRate": 8000, "channels": 1},
         });
+
         let connected = r#"{"event":"connected","protocol":"Call","version":"1.0.0"}"#;
         let mut encoder = Self {
             start,
@@ -100,10 +101,8 @@ impl Encoder {
     }
 
     pub(crate) fn dtmf(&mut self, digit: char) {
-        self.push(
-            "dtmf",
-            &json!({"track": "inbound_track", "digit": digit}).to_string(),
-        );
+        let body = json!({"track": "inbound_track", "digit": digit});
+        self.push("dtmf", &body.to_string());
     }
 
     pub(crate) fn mark(&mut self, name: &str) {

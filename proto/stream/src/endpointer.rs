@@ -69,13 +69,17 @@ pub struct Endpointer {
     unread: Vec<i16>,
     /// The current utterance, or the blocks that would begin one.
     audio: VecDeque<[i16; BLOCK]>,
-    /// The blocks of the closing pause, and those since the last voiced and any speech.
+    /// The blocks of the closing pause.
     pause: usize,
+    /// The blocks since the last voiced one.
     since_voiced: usize,
+    /// The blocks since the last one with any speech.
     since_speech: usize,
-    /// The mean power of the utterance's voiced blocks, and their number.
+    /// The mean power of the utterance's voiced blocks.
     speaker_power: f32,
+    /// The number of blocks in that mean.
     speaker_blocks: f32,
+    /// The utterance that has ended, until it is taken.
     finished: Option<Vec<i16>>,
 }
 
@@ -116,7 +120,8 @@ impl Endpointer {
 
     /// Discards the speech until the next pause. Call it when audio has been lost.
     pub fn settle(&mut self) {
-        (self.turn, self.since_speech) = (Turn::Settling, 0);
+        self.turn = Turn::Settling;
+        self.since_speech = 0;
         self.finished = None;
         self.audio.clear();
     }
@@ -125,7 +130,8 @@ impl Endpointer {
     pub fn set_suspended(&mut self, is_suspended: bool) {
         self.is_suspended = is_suspended;
         if is_suspended {
-            (self.turn, self.finished) = (Turn::Waiting, None);
+            self.turn = Turn::Waiting;
+            self.finished = None;
             self.since_suspended = 0;
         }
     }
@@ -173,7 +179,9 @@ impl Endpointer {
 
     fn on_block(&mut self, block: [i16; BLOCK]) {
         self.audio.push_back(block);
-        self.since_suspended += usize::from(!self.is_suspended);
+        if !self.is_suspended {
+            self.since_suspended += 1;
+        }
         self.since_prompted = if self.is_prompted {
             0
         } else {
@@ -185,7 +193,8 @@ impl Endpointer {
         match self.turn {
             Turn::Waiting if self.is_suspended => self.keep_latest(SUSPENDED_PRE_ROLL),
             Turn::Waiting if self.has_onset() => {
-                (self.turn, self.since_speech) = (Turn::Speaking, 0);
+                self.turn = Turn::Speaking;
+                self.since_speech = 0;
             }
             Turn::Waiting => self.keep_latest(PRE_ROLL),
             Turn::Speaking if is_full || self.since_speech >= self.pause => self.finish(),
@@ -201,12 +210,14 @@ impl Endpointer {
         self.audio.drain(..self.audio.len().saturating_sub(count));
     }
 
+    /// Updates the speaker's mean power and the time since speech, after a new block.
     fn measure_pause(&mut self) {
         let latest = || self.detector.sounds().take(CONTINUATION);
         let is_voiced = latest().filter(|sound| *sound >= Sound::Voiced).count() == CONTINUATION;
         let power = self.detector.latest_power();
         if self.turn == Turn::Waiting {
-            (self.speaker_power, self.speaker_blocks) = (0.0, 0.0);
+            self.speaker_power = 0.0;
+            self.speaker_blocks = 0.0;
         }
 
         self.since_voiced += 1;
@@ -217,9 +228,10 @@ impl Endpointer {
         }
 
         let has_sound = latest().next().is_some_and(|sound| sound != Sound::Other);
-        self.since_speech = match has_sound && self.since_voiced <= CONSONANTS_MAX {
-            true => 0,
-            false => self.since_speech + 1,
+        self.since_speech = if has_sound && self.since_voiced <= CONSONANTS_MAX {
+            0
+        } else {
+            self.since_speech + 1
         };
     }
 
@@ -230,6 +242,7 @@ impl Endpointer {
             .audio
             .len()
             .min(self.since_suspended.saturating_sub(ECHO_MAX));
+
         let mut run = 0;
         self.detector
             .sounds()
@@ -237,12 +250,12 @@ impl Endpointer {
             .enumerate()
             .any(|(age, sound)| {
                 let may_be_echo = age + QUIET_ECHO_MAX >= self.since_prompted;
-                let least = if may_be_echo {
+                let weakest = if may_be_echo {
                     Sound::Loud
                 } else {
                     Sound::Voiced
                 };
-                run = if sound >= least { run + 1 } else { 0 };
+                run = if sound >= weakest { run + 1 } else { 0 };
                 run == ONSET
             })
     }
@@ -250,6 +263,7 @@ impl Endpointer {
     fn finish(&mut self) {
         let mut audio = Vec::from(std::mem::take(&mut self.audio));
         audio.truncate(audio.len() - self.since_speech.saturating_sub(POST_ROLL));
-        (self.turn, self.finished) = (Turn::Waiting, Some(audio.into_flattened()));
+        self.turn = Turn::Waiting;
+        self.finished = Some(audio.into_flattened());
     }
 }

@@ -22,14 +22,17 @@ pub(crate) struct JitterBuffer {
     samples: Box<[Option<i16>; CAPACITY]>,
     concealer: Box<Concealer>,
     ssrc: Option<u32>,
-    /// The timestamps of the next sample to play, and of the end of the latest packet.
+    /// The timestamp of the next sample to play.
     cursor: u32,
+    /// The timestamp of the end of the latest packet.
     end: u32,
-    /// The shortest wait of a packet in the current window, and the slots of that window so far.
+    /// The shortest wait of a packet in the current window.
     least_wait: Option<i32>,
+    /// The slots of that window so far.
     slots: u8,
-    /// The delay that the last window did not need, and whether the one before had some too.
+    /// The delay that the last window did not need.
     excess: i32,
+    /// Whether the window before it had excess delay too.
     is_overdue: bool,
 }
 
@@ -73,16 +76,25 @@ impl JitterBuffer {
     ) {
         let length = audio.len().min(CAPACITY / 2);
         let end = timestamp.wrapping_add(length as u32);
-        let (wait, limit) = (distance(self.cursor, timestamp), (CAPACITY - length) as i32);
-        if self.ssrc.replace(ssrc) != Some(ssrc) || !(-limit..=limit).contains(&wait) {
+        let wait = distance(self.cursor, timestamp);
+        let limit = (CAPACITY - length) as i32;
+
+        let is_new_source = self.ssrc != Some(ssrc);
+        self.ssrc = Some(ssrc);
+        if is_new_source || !(-limit..=limit).contains(&wait) {
             self.clear();
-            (self.cursor, self.end) = (timestamp.wrapping_sub(DELAY_MIN.cast_unsigned()), end);
-            (self.least_wait, self.excess) = (None, 0);
+            self.cursor = timestamp.wrapping_sub(DELAY_MIN.cast_unsigned());
+            self.end = end;
+            self.least_wait = None;
+            self.excess = 0;
         } else if wait < 0 && distance(self.end, end) > 0 {
+            // The newest packet is late, so playback restarts with it.
             self.cursor = timestamp;
         } else if wait < 0 && distance(self.cursor, self.end) < REORDER_MAX {
+            // An overtaken packet is late, so the delay grows by one frame.
             self.cursor = self.cursor.wrapping_sub(FRAME.cast_unsigned());
         }
+
         let wait = distance(self.cursor, timestamp);
         self.least_wait = Some(self.least_wait.map_or(wait, |least| least.min(wait)));
         self.excess = self.excess.min(wait - DELAY_MIN);
@@ -98,6 +110,7 @@ impl JitterBuffer {
         }
     }
 
+    /// Removes the frame at the cursor, and advances the cursor.
     fn take(&mut self) -> Received {
         let mut frame = [None; FRAME_BYTES];
         let [first, wrapped] = self.span(self.cursor, FRAME_BYTES);
@@ -127,6 +140,7 @@ impl JitterBuffer {
             self.least_wait = self.least_wait.map(|wait| wait - FRAME);
             frame = self.take();
         }
+
         self.concealer.conceal(&frame)
     }
 }

@@ -43,6 +43,9 @@ const FRAME_BYTES: usize = 160;
 const SILENCE: u8 = 0xff;
 /// The names of the tracks: the audio that an endpoint sends, and the audio that it receives.
 const TRACKS: [&str; 2] = ["inbound", "outbound"];
+/// The index of each track in [`TRACKS`], and in the other arrays with one entry per track.
+const INBOUND: usize = 0;
+const OUTBOUND: usize = 1;
 
 type Frame = [u8; FRAME_BYTES];
 /// PCMU of any length. One frame needs no allocation.

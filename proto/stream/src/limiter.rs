@@ -40,9 +40,9 @@ impl Limiter {
             }
         }
 
-        std::array::from_fn(|at| {
-            let gain = (start + slope * (at + 1) as f32).max(target.min(start));
-            (sum[at] as f32 * gain) as i16
+        std::array::from_fn(|index| {
+            let gain = (start + slope * (index + 1) as f32).max(target.min(start));
+            (sum[index] as f32 * gain) as i16
         })
     }
 }

@@ -32,9 +32,15 @@ pub struct Mixer {
     private: Vec<(u64, Samples)>,
 }
 
-fn add(sum: &mut Sum, samples: &Samples, sign: i32) {
+fn add(sum: &mut Sum, samples: &Samples) {
     for (total, sample) in sum.iter_mut().zip(samples) {
-        *total += sign * i32::from(*sample);
+        *total += i32::from(*sample);
+    }
+}
+
+fn subtract(sum: &mut Sum, samples: &Samples) {
+    for (total, sample) in sum.iter_mut().zip(samples) {
+        *total -= i32::from(*sample);
     }
 }
 
@@ -109,23 +115,24 @@ impl Mixer {
         self.add_channels(&mut room);
         for (target, samples) in self.private.drain(..) {
             if let Some(participant) = self.participants.get_mut(&target) {
-                add(&mut participant.difference, &samples, 1);
+                add(&mut participant.difference, &samples);
             }
         }
 
         for (id, participant) in &mut self.participants {
-            let sum: Sum = std::array::from_fn(|at| room[at] + participant.difference[at]);
+            let sum: Sum = std::array::from_fn(|index| room[index] + participant.difference[index]);
             let samples = participant.limiter.limit(&sum);
             let channel = &mut participant.channel;
             channel.send(slot, &samples, |to, packet| send(*id, to, packet));
         }
+
         self.recording_limiter.limit(&room).map(to_ulaw)
     }
 
     fn add_prompts(&mut self, room: &mut Sum) {
         self.prompts.pop(|audience, samples| {
             if audience == Audience::Room {
-                add(room, samples, 1);
+                add(room, samples);
             }
             let targets = audience.targets();
             self.private.extend(targets.map(|id| (id, *samples)));
@@ -140,7 +147,7 @@ impl Mixer {
             participant.gate.measure(&participant.input);
 
             let is_public = participant.channel.audience() == Audience::Room;
-            if let Some(level) = participant.gate.idle_level().filter(|_| is_public) {
+            if is_public && let Some(level) = participant.gate.idle_level() {
                 loudest.offer(*id, level);
             }
         }
@@ -157,8 +164,8 @@ impl Mixer {
             self.private
                 .extend(targets.map(|target| (target, participant.input)));
             if audience == Audience::Room && participant.gate.decide(loudest.contains(*id)) {
-                add(room, &participant.input, 1);
-                add(&mut participant.difference, &participant.input, -1);
+                add(room, &participant.input);
+                subtract(&mut participant.difference, &participant.input);
             }
         }
     }

@@ -18,10 +18,13 @@ const HYSTERESIS: f32 = 1.25;
 
 #[derive(Default)]
 pub(crate) struct NoiseGate {
-    /// The lowest levels of the previous and the current window, and the slots of the latter.
+    /// The lowest level of the previous window.
     previous_min: f32,
+    /// The lowest level of the current window.
     current_min: f32,
+    /// The slots of the current window so far.
     slots: u8,
+    /// The moving average of the level.
     smoothed: f32,
     /// The slots until the line is idle, including the current one.
     active_slots: u8,

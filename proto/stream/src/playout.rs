@@ -17,14 +17,36 @@ use crate::{FRAME_BYTES, Frame};
 const WAIT_SLOTS: u8 = 3;
 /// The slots after which an endpoint has played a frame: its own, and a jitter buffer of 100 ms.
 const PLAYED_AFTER: u64 = 6;
-/// The most frames that are sent at once after the node has stalled.
+/// The maximum number of frames that are sent at once after the node has stalled.
 const BURST_MAX: u64 = 10;
 /// The memory of a mark, in addition to its name.
 const MARK_BYTES: usize = 64;
 /// The capacity that an empty queue keeps.
 const IDLE_CAPACITY: usize = 4_096;
-/// The most unconfirmed samples that are kept: 3 s.
+/// The maximum number of unconfirmed samples that are kept: 3 s.
 const UNCONFIRMED_MAX: usize = 150 * FRAME_BYTES;
+
+/// What must have happened to the audio before a mark for the mark to be returned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MarkCondition {
+    Played,
+    /// It has been played, and the engine has shown that it was alive to receive it.
+    Confirmed,
+}
+
+/// A frame that has been sent, and that the endpoint may not have played yet.
+struct SentFrame {
+    /// The slot by which it is played.
+    played_by: u64,
+    /// The position after it.
+    end: u64,
+}
+
+struct Mark {
+    /// The position at which it is returned.
+    position: u64,
+    name: String,
+}
 
 #[derive(Default)]
 pub(crate) struct Playout {
@@ -38,17 +60,18 @@ pub(crate) struct Playout {
     position: u64,
     /// The number of those that the endpoint has had time to play.
     played: u64,
-    /// For each frame since then, the slot by which it is played, and the position after it.
-    in_flight: VecDeque<(u64, u64)>,
-    /// Each mark, with the position at which it is returned.
-    marks: VecDeque<(u64, String)>,
+    /// The frames since then.
+    in_flight: VecDeque<SentFrame>,
+    marks: VecDeque<Mark>,
     mark_bytes: usize,
     next_slot: u64,
     /// Whether the last frame was filled with the bot's audio.
     is_active: bool,
-    /// The number of slots in which the next frame was missing, and the last of them. Slots that
-    /// the node has missed itself do not count.
-    waited: (u8, Option<u64>),
+    /// The number of slots in which the next frame was missing. Slots that the node has missed
+    /// itself do not count.
+    waited_slots: u8,
+    /// The last of those slots.
+    last_waited_slot: Option<u64>,
 }
 
 impl Playout {
@@ -80,13 +103,14 @@ impl Playout {
         let position = self.queue().end;
         self.catch_up.protect(position);
         self.mark_bytes += MARK_BYTES + name.len();
-        self.marks.push_back((position, name));
+        self.marks.push_back(Mark { position, name });
     }
 
     /// Discards the audio, which makes all marks due.
     pub(crate) fn clear(&mut self) {
         self.position += std::mem::take(&mut self.audio).len() as u64;
-        (self.played, self.is_active) = (self.position, false);
+        self.played = self.position;
+        self.is_active = false;
         self.in_flight.clear();
         self.unconfirmed.clear();
         self.catch_up.on_clear();
@@ -121,25 +145,28 @@ impl Playout {
             self.audio.push_front(sample);
         }
         self.played = self.played.min(self.position);
-        self.in_flight.retain(|(_, end)| *end <= self.position);
+        self.in_flight.retain(|frame| frame.end <= self.position);
         self.catch_up.on_rewind(self.queue().end);
     }
 
     pub(crate) fn on_slot(&mut self, slot: u64) {
-        while let Some((_, position)) = self.in_flight.pop_front_if(|(at, _)| *at <= slot) {
-            self.played = position;
+        while let Some(frame) = self.in_flight.pop_front_if(|frame| frame.played_by <= slot) {
+            self.played = frame.end;
         }
     }
 
-    /// Returns the next mark whose audio has been played, and confirmed if that `needs_confirming`.
-    pub(crate) fn pop_mark(&mut self, needs_confirming: bool) -> Option<String> {
+    /// Returns the name of the next mark, if its audio meets the condition.
+    pub(crate) fn pop_mark(&mut self, condition: MarkCondition) -> Option<String> {
         let confirmed = self.confirmed();
-        let is_due = |at: u64| at <= self.played && (at <= confirmed || !needs_confirming);
-        let (at, name) = self.marks.pop_front_if(|(at, _)| is_due(*at))?;
+        let due_until = match condition {
+            MarkCondition::Played => self.played,
+            MarkCondition::Confirmed => self.played.min(confirmed),
+        };
+        let Mark { position, name } = self.marks.pop_front_if(|mark| mark.position <= due_until)?;
 
         // The bot takes the audio before a returned mark as played, so it is never repeated.
         self.unconfirmed
-            .drain(..at.saturating_sub(confirmed) as usize);
+            .drain(..position.saturating_sub(confirmed) as usize);
         self.mark_bytes -= MARK_BYTES + name.len();
         if self.marks.is_empty() {
             self.marks.shrink_to(IDLE_CAPACITY / MARK_BYTES);
@@ -149,36 +176,48 @@ impl Playout {
 
     /// Skips the slots up to this one without playing anything.
     pub(crate) fn skip(&mut self, slot: u64) {
-        self.catch_up.on_slot(slot, self.queue(), true);
+        self.catch_up.on_paused_slot(slot, self.queue());
         self.next_slot = slot + 1;
     }
 
     /// Returns the next frame and its slot, if one is due in the current `slot`.
     pub(crate) fn pop_frame(&mut self, slot: u64) -> Option<(u64, Frame)> {
-        self.catch_up.on_slot(slot, self.queue(), false);
+        self.catch_up.on_played_slot(slot, self.queue());
         if slot < self.next_slot {
             return None;
         }
+
         let length = self.audio.len().min(FRAME_BYTES);
         if length < FRAME_BYTES && (self.is_active || length > 0) {
-            self.waited.0 += u8::from(self.waited.1.replace(slot) != Some(slot));
-            if self.waited.0 <= WAIT_SLOTS {
+            if self.last_waited_slot != Some(slot) {
+                self.last_waited_slot = Some(slot);
+                self.waited_slots += 1;
+            }
+            if self.waited_slots <= WAIT_SLOTS {
                 return None;
             }
         }
+
         let late_max = if length == 0 { 0 } else { BURST_MAX - 1 };
-        let own = self.next_slot.max(slot.saturating_sub(late_max));
+        let frame_slot = self.next_slot.max(slot.saturating_sub(late_max));
         let frame = take_frame(&mut self.audio);
         if self.audio.capacity() > IDLE_CAPACITY.max(4 * self.audio.len()) {
             self.audio.shrink_to(IDLE_CAPACITY);
         }
+
         self.position += length as u64;
         self.keep_unconfirmed(&frame[..length]);
         if length > 0 {
-            self.in_flight
-                .push_back((slot + PLAYED_AFTER, self.position));
+            self.in_flight.push_back(SentFrame {
+                played_by: slot + PLAYED_AFTER,
+                end: self.position,
+            });
         }
-        (self.next_slot, self.is_active, self.waited) = (own + 1, length == FRAME_BYTES, (0, None));
-        Some((own, frame))
+
+        self.next_slot = frame_slot + 1;
+        self.is_active = length == FRAME_BYTES;
+        self.waited_slots = 0;
+        self.last_waited_slot = None;
+        Some((frame_slot, frame))
     }
 }

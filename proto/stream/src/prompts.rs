@@ -7,7 +7,7 @@ use crate::{Audience, FRAME_BYTES, Samples};
 /// The samples of the prompts that may be queued for all audiences together: ten minutes.
 const PROMPTS_MAX: usize = 4_800_000;
 
-/// Has no empty queue after a slot.
+/// The samples that wait, by audience. No queue is empty after a slot.
 type Queues = BTreeMap<Audience, VecDeque<i16>>;
 
 #[derive(Default)]

@@ -1,9 +1,9 @@
 //! Puts the RTP packets of one track in order, and extracts their audio and DTMF digits.
 
-use crate::Audio;
 use crate::g711::{PCMA, PCMU, from_alaw, to_ulaw};
 use crate::rtp::{DIGITS, Packet};
 use crate::timeline::Timeline;
+use crate::{Audio, FRAME_MS};
 
 /// For how many ms, and behind how many packets, a missing packet is awaited.
 const REORDER_WAIT: u64 = 60;
@@ -24,17 +24,37 @@ struct Held {
     arrived_at: u64,
 }
 
+/// The packet that is next in order.
+#[derive(Clone, Copy)]
+struct Expected {
+    ssrc: u32,
+    sequence: u16,
+}
+
+/// Identifies a telephone event across its packets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct EventId {
+    ssrc: u32,
+    timestamp: u32,
+    code: u8,
+}
+
+/// A packet that marks the end of a telephone event.
+struct EndPacket {
+    code: u8,
+    arrived_at: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Receiver {
     pub(crate) timeline: Timeline,
-    /// The SSRC, and the sequence number of the next packet.
-    next: Option<(u32, u16)>,
+    expected: Option<Expected>,
     /// In the order of their sequence numbers.
     held: Vec<Held>,
-    /// The SSRC, timestamp and code of the latest event that has ended.
-    event: Option<(u32, u32, u8)>,
-    /// The code and time of the latest event packet, if that was an end.
-    last_end: Option<(u8, u64)>,
+    /// The latest event that has ended.
+    ended_event: Option<EventId>,
+    /// The latest event packet, if that was an end.
+    last_end: Option<EndPacket>,
     /// When the latest packet arrived.
     pub(crate) arrived_at: Option<u64>,
 }
@@ -44,6 +64,7 @@ impl Receiver {
     pub(crate) fn on_packet(&mut self, bytes: &[u8], events: u8, now: u64) -> Option<char> {
         let packet = Packet::parse(bytes)?;
         self.arrived_at = Some(now);
+
         let is_event = packet.payload_type == events;
         let transcode = |sample: &u8| to_ulaw(from_alaw(*sample));
         let audio = match packet.payload_type {
@@ -53,33 +74,66 @@ impl Receiver {
             _ => None,
         };
         self.insert(&packet, audio, now);
-        is_event.then(|| self.on_event(&packet, now))?
+
+        if is_event {
+            self.on_event(&packet, now)
+        } else {
+            None
+        }
     }
 
     /// Returns for how many ms all packets before this one were lost.
     /// Suppressed silence leaves no gap in the sequence.
     pub(crate) fn outage_before(&self, bytes: &[u8], now: u64) -> Option<u64> {
-        let (packet, (ssrc, next)) = (Packet::parse(bytes)?, self.next?);
-        let missing = packet.sequence.wrapping_sub(next);
+        let packet = Packet::parse(bytes)?;
+        let expected = self.expected?;
+        let missing = packet.sequence.wrapping_sub(expected.sequence);
+        if packet.ssrc != expected.ssrc || missing >= DROPOUT_MAX {
+            return None;
+        }
+
         let elapsed = now.saturating_sub(self.arrived_at?);
-        (packet.ssrc == ssrc && missing < DROPOUT_MAX)
-            .then(|| elapsed.min(u64::from(missing) * crate::FRAME_MS))
+        Some(elapsed.min(u64::from(missing) * FRAME_MS))
     }
 
+    /// Handles a packet of a telephone event. Returns its digit if this is the event's first end.
     fn on_event(&mut self, packet: &Packet<'_>, now: u64) -> Option<char> {
         let &[code, flags] = packet.payload.first_chunk()?;
-        let (event, is_end) = ((packet.ssrc, packet.timestamp, code), flags & 0x80 != 0);
-        let last_end = std::mem::replace(&mut self.last_end, is_end.then_some((code, now)));
-        let is_repeat = last_end.is_some_and(|(last, at)| last == code && now < at + REPEAT_WITHIN);
-        let is_new = is_end && self.event.replace(event) != Some(event) && !is_repeat;
-        let digit = DIGITS.get(usize::from(code)).filter(|_| is_new);
-        digit.map(|digit| char::from(*digit))
+        let is_end = flags & 0x80 != 0;
+        if !is_end {
+            self.last_end = None;
+            return None;
+        }
+
+        let event = EventId {
+            ssrc: packet.ssrc,
+            timestamp: packet.timestamp,
+            code,
+        };
+        let last_event = self.ended_event.replace(event);
+        let last_end = self.last_end.replace(EndPacket {
+            code,
+            arrived_at: now,
+        });
+        let is_retransmission = last_event == Some(event)
+            || last_end
+                .is_some_and(|last| last.code == code && now < last.arrived_at + REPEAT_WITHIN);
+        if is_retransmission {
+            return None;
+        }
+
+        DIGITS
+            .get(usize::from(code))
+            .map(|digit| char::from(*digit))
     }
 
+    /// Puts a packet in its place in the sequence, and releases the packets that are then due.
     fn insert(&mut self, packet: &Packet<'_>, audio: Option<Audio>, now: u64) {
         let sequence = packet.sequence;
-        let next = self.next.filter(|(ssrc, _)| *ssrc == packet.ssrc);
-        let next = match next.map(|(_, next)| next) {
+        let expected = self
+            .expected
+            .filter(|expected| expected.ssrc == packet.ssrc);
+        let next = match expected.map(|expected| expected.sequence) {
             Some(next) if (1..=MISORDER_MAX).contains(&next.wrapping_sub(sequence)) => return,
             Some(next) if sequence.wrapping_sub(next) < DROPOUT_MAX => next,
             // Digits and comfort noise may have their own source.
@@ -87,32 +141,44 @@ impl Receiver {
             _ => {
                 self.release(u64::MAX, now);
                 self.timeline.restart();
-                self.next.insert((packet.ssrc, sequence)).1
+                self.expected = Some(Expected {
+                    ssrc: packet.ssrc,
+                    sequence,
+                });
+                sequence
             }
         };
-        let distance = |one: &Held| one.sequence.wrapping_sub(next);
-        if let Err(at) = (self.held).binary_search_by_key(&sequence.wrapping_sub(next), distance) {
+
+        let distance = |held: &Held| held.sequence.wrapping_sub(next);
+        if let Err(index) = self
+            .held
+            .binary_search_by_key(&sequence.wrapping_sub(next), distance)
+        {
             let held = Held {
                 sequence,
                 timestamp: packet.timestamp,
                 audio,
                 arrived_at: now,
             };
-            self.held.insert(at, held);
+            self.held.insert(index, held);
         }
+
         self.release(now, now);
     }
 
     /// Passes on the packets that are next in order, or whose wait has ended by `time`.
     fn release(&mut self, time: u64, now: u64) {
-        while let (Some(first), Some((_, next))) = (self.held.first(), &mut self.next) {
-            let is_next = first.sequence == *next;
-            if !is_next && time < first.arrived_at + REORDER_WAIT && self.held.len() <= REORDER_MAX
-            {
+        while let Some(first) = self.held.first()
+            && let Some(expected) = &mut self.expected
+        {
+            let is_next = first.sequence == expected.sequence;
+            let may_wait = time < first.arrived_at + REORDER_WAIT && self.held.len() <= REORDER_MAX;
+            if !is_next && may_wait {
                 break;
             }
+
             let first = self.held.remove(0);
-            *next = first.sequence.wrapping_add(1);
+            expected.sequence = first.sequence.wrapping_add(1);
             match &first.audio {
                 Some(audio) => self.timeline.push(first.timestamp, audio, is_next, now),
                 None => self.timeline.on_pause(),

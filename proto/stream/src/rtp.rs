@@ -6,6 +6,11 @@ use crate::g711::{PCMA, PCMU};
 use crate::{FRAME_BYTES, Frame};
 
 const HEADER_BYTES: usize = 12;
+const VERSION: u8 = 2;
+/// The bits of the header's first byte, after the version.
+const HAS_PADDING: u8 = 0x20;
+const HAS_EXTENSION: u8 = 0x10;
+const CSRC_COUNT: u8 = 0x0f;
 /// The digits in the order of their event codes (RFC 4733 3.2).
 pub(crate) const DIGITS: &[u8] = b"0123456789*#ABCD";
 /// The power of a digit, in -dBm0.
@@ -29,19 +34,25 @@ impl<'a> Packet<'a> {
     /// Returns `None` if this is not a valid packet.
     #[must_use]
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (&[flags, kind, high, low], rest) = bytes.split_first_chunk()?;
+        let (&[flags, marker_and_type, high, low], rest) = bytes.split_first_chunk()?;
         let (timestamp, rest) = rest.split_first_chunk()?;
-        let (ssrc, rest) = rest.split_first_chunk().filter(|_| flags >> 6 == 2)?;
-        let mut payload = rest.get(4 * usize::from(flags & 15)..)?;
-        if flags & 0x10 != 0 {
+        let (ssrc, rest) = rest.split_first_chunk()?;
+        if flags >> 6 != VERSION {
+            return None;
+        }
+
+        let mut payload = rest.get(4 * usize::from(flags & CSRC_COUNT)..)?;
+        if flags & HAS_EXTENSION != 0 {
             let (&[_, _, high, low], rest) = payload.split_first_chunk()?;
             payload = rest.get(4 * usize::from(u16::from_be_bytes([high, low]))..)?;
         }
-        if flags & 0x20 != 0 {
-            payload = &payload[..payload.len().checked_sub((*payload.last()?).into())?];
+        if flags & HAS_PADDING != 0 {
+            let padding = usize::from(*payload.last()?);
+            payload = &payload[..payload.len().checked_sub(padding)?];
         }
+
         Some(Self {
-            payload_type: kind & 127,
+            payload_type: marker_and_type & 127,
             sequence: u16::from_be_bytes([high, low]),
             timestamp: u32::from_be_bytes(*timestamp),
             ssrc: u32::from_be_bytes(*ssrc),
@@ -79,8 +90,10 @@ impl Sender {
 
     pub(crate) fn set_destination(&mut self, destination: Option<SocketAddr>) {
         // Another engine must not encrypt the same SSRC with the same SRTP key (RFC 3711 9.1).
-        if std::mem::replace(&mut self.destination, destination) != destination {
-            (self.ssrc, self.last_slot) = (self.ssrc.wrapping_add(1), None);
+        if self.destination != destination {
+            self.destination = destination;
+            self.ssrc = self.ssrc.wrapping_add(1);
+            self.last_slot = None;
         }
     }
 

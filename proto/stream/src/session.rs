@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 use crate::encoder::{Encoder, Start};
 use crate::g711::{from_ulaw, to_alaw};
 use crate::parser::{BotMessage, parse};
-use crate::playout::Playout;
+use crate::playout::{MarkCondition, Playout};
 use crate::receiver::Receiver;
 use crate::rtp::{Datagram, Packet, Sender};
 use crate::timeline::is_quiet;
-use crate::{FRAME_MS, Frame, SILENCE};
+use crate::{FRAME_MS, Frame, INBOUND, OUTBOUND, SILENCE};
 
-/// The most marks that are returned per tick, which limits the output after a `clear`.
+/// The maximum number of marks returned per tick, which limits the output after a `clear`.
 const MARKS_PER_TICK: usize = 64;
-/// The most frames and digits that are kept for the first bot: 10 s of one track.
+/// The maximum number of frames and digits kept for the first bot: 10 s of one track.
 const BACKLOG_MAX: usize = 500;
 /// While the engine's last packet is this many ms old, the engine may be dead without having been
 /// found so, which takes up to 800 ms. After that the endpoint is taken to suppress silence.
@@ -25,8 +25,11 @@ const ENGINE_IN_DOUBT: Range<u64> = 100..1_500;
 
 /// What an endpoint has sent.
 enum Input {
-    /// A track, and the time of one of its frames.
-    Audio(usize, u64, Frame),
+    Audio {
+        track: usize,
+        time: u64,
+        frame: Frame,
+    },
     Digit(char),
 }
 
@@ -78,13 +81,14 @@ impl Session {
         }
     }
 
+    /// Returns for each track whether the bot receives it.
     fn tracks(&self) -> [bool; 2] {
         self.listens_to.unwrap_or([true, false])
     }
 
     /// Replaces the route.
     pub fn set_route(&mut self, route: Route) {
-        self.sender.set_destination(route.sources[0]);
+        self.sender.set_destination(route.sources[INBOUND]);
         self.route = route;
         self.pass_backlog();
     }
@@ -101,23 +105,28 @@ impl Session {
         self.is_suspended = is_suspended;
     }
 
+    /// Sends the backlog to the bot, once one can receive it.
     fn pass_backlog(&mut self) {
-        let is_ready = self.encoder.is_some() && !self.route.is_paused;
-        for input in self.backlog.take_if(|_| is_ready).unwrap_or_default() {
+        if self.encoder.is_none() || self.route.is_paused {
+            return;
+        }
+
+        for input in self.backlog.take().unwrap_or_default() {
             self.pass(input);
         }
     }
 
+    /// Adds an input to the backlog while there is one, and otherwise sends it to the bot.
     fn pass(&mut self, input: Input) {
         match (&mut self.backlog, &mut self.encoder, input) {
-            (Some(backlog), _, Input::Audio(_, _, frame))
+            (Some(backlog), _, Input::Audio { frame, .. })
                 if backlog.is_empty() && is_quiet(&frame) => {}
             (Some(backlog), _, input) => {
                 backlog.drain(..(backlog.len() + 1).saturating_sub(BACKLOG_MAX));
                 backlog.push_back(input);
             }
             (None, Some(encoder), Input::Digit(digit)) => encoder.dtmf(digit),
-            (None, Some(encoder), Input::Audio(track, time, frame)) if !self.route.is_paused => {
+            (None, Some(encoder), Input::Audio { track, time, frame }) if !self.route.is_paused => {
                 encoder.media(track, &frame, time);
             }
             (None, ..) => {}
@@ -126,11 +135,11 @@ impl Session {
 
     /// Starts a connection, and queues its `connected` and `start` messages.
     pub fn on_connected(&mut self, start: Start, now: u64) {
-        let mut kept = self.backlog.iter().flatten();
-        let first = kept.find_map(|input| match input {
-            Input::Audio(_, time, _) => Some(*time),
+        let first = self.backlog.iter().flatten().find_map(|input| match input {
+            Input::Audio { time, .. } => Some(*time),
             Input::Digit(_) => None,
         });
+
         self.encoder = Some(Encoder::new(start, self.tracks(), first.unwrap_or(now)));
         self.pass_backlog();
     }
@@ -140,13 +149,15 @@ impl Session {
         self.encoder = None;
         if !is_normal {
             self.playout.clear();
-            while self.playout.pop_mark(false).is_some() {}
+            while self.playout.pop_mark(MarkCondition::Played).is_some() {}
         }
     }
 
     /// Queues the `stop` message.
     pub fn stop(&mut self) {
-        self.encoder.iter_mut().for_each(Encoder::stop);
+        if let Some(encoder) = &mut self.encoder {
+            encoder.stop();
+        }
     }
 
     /// Handles a datagram. Returns false, and ignores it, if its source is not in the route.
@@ -155,17 +166,20 @@ impl Session {
             .route
             .sources
             .iter()
-            .position(|one| *one == Some(source))
+            .position(|address| *address == Some(source))
         else {
             return false;
         };
-        if track == 0 && Packet::parse(bytes).is_some() {
+
+        if track == INBOUND && Packet::parse(bytes).is_some() {
             self.is_suspended = false;
             self.playout.confirm();
         }
 
         let digit = self.receivers[track].on_packet(bytes, self.route.event_payload_type, now);
-        if let Some(digit) = digit.filter(|_| !self.route.muted[track]) {
+        if let Some(digit) = digit
+            && !self.route.muted[track]
+        {
             self.on_digit(digit);
         }
         self.forward(track);
@@ -183,13 +197,14 @@ impl Session {
         }
     }
 
+    /// Passes on the complete frames of a track.
     fn forward(&mut self, track: usize) {
         while let Some((time, mut frame)) = self.receivers[track].timeline.pop_frame() {
             if self.route.muted[track] {
                 frame.fill(SILENCE);
             }
             if self.tracks()[track] {
-                self.pass(Input::Audio(track, time, frame));
+                self.pass(Input::Audio { track, time, frame });
             }
         }
     }
@@ -202,6 +217,7 @@ impl Session {
         let Some(encoder) = &self.encoder else {
             return Ok(());
         };
+
         let free = queue_max.saturating_sub(self.playout.bytes());
         let full = |field| {
             let seconds = queue_max / 8_000;
@@ -209,6 +225,7 @@ impl Session {
                 "{field}: the queue would exceed its limit of {seconds} s of audio"
             ))
         };
+
         match parse(text, &encoder.start.stream_sid)? {
             _ if self.listens_to.is_some() => {
                 return Err("event: a listen-only stream accepts no messages".into());
@@ -219,6 +236,7 @@ impl Session {
             BotMessage::Mark(name) => self.playout.push_mark(name),
             BotMessage::Clear => self.playout.clear(),
         }
+
         Ok(())
     }
 
@@ -230,47 +248,59 @@ impl Session {
         }
 
         self.playout.on_slot(now / FRAME_MS);
-        let silent_for = self.receivers[0]
+        let silent_for = self.receivers[INBOUND]
             .arrived_at
-            .map(|at| now.saturating_sub(at));
+            .map(|arrived_at| now.saturating_sub(arrived_at));
         let is_in_doubt =
             self.is_suspended || silent_for.is_some_and(|ms| ENGINE_IN_DOUBT.contains(&ms));
+
+        let condition = if is_in_doubt {
+            MarkCondition::Confirmed
+        } else {
+            MarkCondition::Played
+        };
+
         if let Some(encoder) = &mut self.encoder {
-            let due = std::iter::from_fn(|| self.playout.pop_mark(is_in_doubt));
-            due.take(MARKS_PER_TICK)
-                .for_each(|name| encoder.mark(&name));
+            let due = std::iter::from_fn(|| self.playout.pop_mark(condition));
+            for name in due.take(MARKS_PER_TICK) {
+                encoder.mark(&name);
+            }
         }
     }
 
     const fn is_sending(&self) -> bool {
         self.listens_to.is_none()
             && !self.route.is_paused
-            && !self.route.muted[1]
+            && !self.route.muted[OUTBOUND]
             && !self.is_suspended
     }
 
     /// Returns when the endpoint's latest packet arrived, if the stream gets its packets.
     #[must_use]
     pub fn last_packet_at(&self) -> Option<u64> {
-        let source = self.route.sources[0].filter(|_| self.tracks()[0]);
-        source.map(|_| self.receivers[0].arrived_at.unwrap_or(0))
+        let is_receiving = self.route.sources[INBOUND].is_some() && self.tracks()[INBOUND];
+        is_receiving.then(|| self.receivers[INBOUND].arrived_at.unwrap_or(0))
     }
 
     /// Returns the next RTP packet that is due, and its destination.
     pub fn poll_packet(&mut self, now: u64) -> Option<(SocketAddr, Datagram)> {
-        let Some(destination) = self.route.sources[0].filter(|_| self.is_sending()) else {
-            self.playout.skip(now / FRAME_MS);
-            return None;
+        let destination = match self.route.sources[INBOUND] {
+            Some(destination) if self.is_sending() => destination,
+            _ => {
+                self.playout.skip(now / FRAME_MS);
+                return None;
+            }
         };
+
         let (slot, frame) = self.playout.pop_frame(now / FRAME_MS)?;
-        let frame = match self.route.is_alaw {
-            true => frame.map(|one| to_alaw(from_ulaw(one))),
-            false => frame,
+        let frame = if self.route.is_alaw {
+            frame.map(|sample| to_alaw(from_ulaw(sample)))
+        } else {
+            frame
         };
-        Some((
-            destination,
-            self.sender.build(slot, &frame, self.route.is_alaw),
-        ))
+
+        let packet = self.sender.build(slot, &frame, self.route.is_alaw);
+        Some((destination, packet))
     }
 
     /// Returns the next message for the bot.

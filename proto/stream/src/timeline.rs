@@ -30,7 +30,9 @@ const GAP_MAX: i64 = 2_000 * MS;
 const QUIET_MAX: usize = 256;
 
 pub(crate) fn is_quiet(samples: &[u8]) -> bool {
-    let levels = samples.iter().map(|one| from_ulaw(*one).unsigned_abs());
+    let levels = samples
+        .iter()
+        .map(|sample| from_ulaw(*sample).unsigned_abs());
     levels.map(usize::from).sum::<usize>() <= QUIET_MAX * samples.len()
 }
 
@@ -94,17 +96,19 @@ impl Timeline {
         self.is_speaking = false;
     }
 
+    /// Appends silence up to this time.
     fn fill_until(&mut self, time: i64) {
         let count = (time - self.length).clamp(0, GAP_MAX);
         self.samples
             .extend(std::iter::repeat_n(SILENCE, count as usize));
-        (self.length, self.end) = (self.length.max(time), self.end.max(time));
+        self.length = self.length.max(time);
+        self.end = self.end.max(time);
     }
 
     /// Returns the time at which a packet of this length begins.
     fn locate(&mut self, timestamp: u32, length: i64, now: i64) -> i64 {
         let gap = |anchor: Anchor| i64::from(timestamp.wrapping_sub(anchor.timestamp) as i32);
-        let Some(anchor) = self.anchor.filter(|one| gap(*one) >= 0) else {
+        let Some(anchor) = self.anchor.filter(|anchor| gap(*anchor) >= 0) else {
             let is_continuous = now - length <= self.end + JITTER;
             return if is_continuous {
                 self.end
@@ -112,9 +116,14 @@ impl Timeline {
                 frame_start(now - length)
             };
         };
+
         let start = (anchor.time + gap(anchor)).min(frame_start(now).max(anchor.time));
         let is_late = start + length + SILENCE_AFTER < now;
-        self.late_since = self.late_since.or(Some(now)).filter(|_| is_late);
+        self.late_since = if is_late {
+            self.late_since.or(Some(now))
+        } else {
+            None
+        };
         match self.late_since.take_if(|since| now - *since >= SLIP_AFTER) {
             Some(_) => frame_start(now - length),
             None => start,
@@ -123,15 +132,21 @@ impl Timeline {
 
     /// Adds the audio of a packet. It `is_next` if no packet before it is missing.
     pub(crate) fn push(&mut self, timestamp: u32, audio: &[u8], is_next: bool, now: u64) {
-        let (now, length) = (now as i64 * MS, audio.len() as i64);
-        let has_gap = self.anchor.is_some_and(|one| one.timestamp != timestamp);
+        let now = now as i64 * MS;
+        let length = audio.len() as i64;
+        let has_gap = self
+            .anchor
+            .is_some_and(|anchor| anchor.timestamp != timestamp);
         self.suppresses_silence |= is_next && has_gap && self.is_speaking;
+
         let start = self.locate(timestamp, length, now);
         self.anchor = Some(Anchor {
             timestamp: timestamp.wrapping_add(length as u32),
             time: start + length,
         });
-        (self.arrived_at, self.is_speaking) = (now, !is_quiet(audio));
+        self.arrived_at = now;
+        self.is_speaking = !is_quiet(audio);
+
         self.fill_until(start);
         if self.is_speaking || self.length <= start + JITTER {
             self.samples.extend(audio);
@@ -149,6 +164,7 @@ impl Timeline {
         } else {
             SILENCE_AFTER
         };
+
         if now >= self.arrived_at + wait {
             self.fill_until(frame_start(now - JITTER));
         }
@@ -156,7 +172,11 @@ impl Timeline {
 
     /// Returns the next frame, and its time in ms. Late speech has the time of the frame before it.
     pub(crate) fn pop_frame(&mut self) -> Option<(u64, Frame)> {
-        let queued = Some(self.samples.len()).filter(|count| *count >= FRAME_BYTES)?;
+        let queued = self.samples.len();
+        if queued < FRAME_BYTES {
+            return None;
+        }
+
         self.last_frame = self.last_frame.max(self.end - queued as i64);
         Some(((self.last_frame / MS) as u64, take_frame(&mut self.samples)))
     }

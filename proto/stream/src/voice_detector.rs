@@ -81,7 +81,9 @@ pub(crate) struct VoiceDetector {
 
 fn spectrum(window: &[i16; WINDOW]) -> Spectrum {
     let (hann, coefficients) = &*TABLES;
-    let (mut last, mut before) = ([0.0; BINS], [0.0; BINS]);
+    let mut last = [0.0; BINS];
+    let mut before = [0.0; BINS];
+
     for (sample, weight) in window.iter().zip(hann) {
         let input = f32::from(*sample) * weight;
         for bin in 0..BINS {
@@ -89,6 +91,7 @@ fn spectrum(window: &[i16; WINDOW]) -> Spectrum {
             before[bin] = std::mem::replace(&mut last[bin], next);
         }
     }
+
     std::array::from_fn(|bin| {
         last[bin].powi(2) + before[bin].powi(2) - coefficients[bin] * last[bin] * before[bin]
     })
@@ -97,7 +100,9 @@ fn spectrum(window: &[i16; WINDOW]) -> Spectrum {
 /// Returns the number of peaks that stand out in the spectrum.
 fn count_harmonics(spectrum: Spectrum, noise: &Spectrum) -> usize {
     let strongest = spectrum.into_iter().fold(0.0, f32::max);
-    let median = nth_smallest(&mut { spectrum }, BINS / 2);
+    let mut partitioned = spectrum;
+    let median = nth_smallest(&mut partitioned, BINS / 2);
+
     let is_peak = |&bin: &usize| {
         let least = (noise[bin].max(median) * ABOVE_NOISE).max(strongest / BELOW_STRONGEST);
         spectrum[bin] > least.max(spectrum[bin - 1]).max(spectrum[bin + 1])
@@ -106,7 +111,8 @@ fn count_harmonics(spectrum: Spectrum, noise: &Spectrum) -> usize {
 }
 
 fn nth_smallest(values: &mut [f32], index: usize) -> f32 {
-    *values.select_nth_unstable_by(index, f32::total_cmp).1
+    let (_, nth, _) = values.select_nth_unstable_by(index, f32::total_cmp);
+    *nth
 }
 
 /// Returns the mean square of the samples, without their DC offset.
@@ -139,10 +145,11 @@ impl VoiceDetector {
 
         // The floor is too high at first if the audio begins with speech.
         let is_floor_known = self.recent.len() >= FLOOR_BLOCKS / 4;
-        let is_quiet = power < POWER_MIN || is_floor_known && power < self.threshold;
+        let is_quiet = power < POWER_MIN || (is_floor_known && power < self.threshold);
         if is_quiet {
             self.update_noise();
         }
+
         let sound = if is_quiet || score < SCORE_MIN {
             Sound::Other
         } else if power < VOICED_POWER_MIN
@@ -175,7 +182,8 @@ impl VoiceDetector {
     }
 
     fn update_threshold(&mut self) {
-        let (mut powers, count) = ([0.0; FLOOR_BLOCKS], self.recent.len());
+        let mut powers = [0.0; FLOOR_BLOCKS];
+        let count = self.recent.len();
         for (power, block) in powers.iter_mut().zip(&self.recent) {
             *power = block.power;
         }
@@ -189,9 +197,12 @@ impl VoiceDetector {
 
     /// Returns the sound of the latest blocks, newest first, judged by the current noise floor.
     pub(crate) fn sounds(&self) -> impl Iterator<Item = Sound> {
-        let sound = |block: &Analysis| match block.power < self.threshold {
-            true => Sound::Other,
-            false => block.sound,
+        let sound = |block: &Analysis| {
+            if block.power < self.threshold {
+                Sound::Other
+            } else {
+                block.sound
+            }
         };
         self.recent.iter().rev().map(sound)
     }

@@ -91,7 +91,7 @@ impl Fixture {
     fn received(&mut self, event: &str, field: &str) -> Vec<String> {
         let all = std::iter::from_fn(|| self.session.poll_message());
         let all = all.map(|text| serde_json::from_str::<Value>(&text).unwrap());
-        all.filter_map(|one| Some(one[event][field].as_str()?.to_owned()))
+        all.filter_map(|message| Some(message[event][field].as_str()?.to_owned()))
             .collect()
     }
 }

@@ -59,7 +59,7 @@ fn talk(mixer: &mut Mixer, slot: u64) -> Vec<i16> {
     }
     let levels = mix(mixer, slot);
     (0..=3)
-        .map(|id| levels.get(&id).map_or(-1, |one| *one))
+        .map(|id| levels.get(&id).map_or(-1, |level| *level))
         .collect()
 }
 

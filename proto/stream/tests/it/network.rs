@@ -88,9 +88,12 @@ fn silence_flows_while_the_caller_sends_nothing() {
 fn speech_survives_a_long_stall_and_later_silence_makes_up_for_it() {
     let sample = |at| if at < 300 { speech(at) } else { SILENCE };
     let frames = run(&mut Fixture::new(), |at| Some((sample(at), stall(at, 100))));
-    let spoken = frames.iter().map(|one| one.1).filter(|one| *one != SILENCE);
+    let spoken = frames
+        .iter()
+        .map(|(_, sample)| *sample)
+        .filter(|sample| *sample != SILENCE);
     assert!(spoken.eq((0..300).map(speech)));
-    assert!(frames.is_sorted_by_key(|one| one.0));
+    assert!(frames.is_sorted_by_key(|(time, _)| *time));
     assert_eq!(frames.last(), Some(&(9_980, SILENCE)));
     assert!((500..505).contains(&frames.len()), "{}", frames.len());
 }
