@@ -42,11 +42,13 @@ pub enum Exemption {
     ProbeLost,
     /// A PBX accepted a subscription less than two writes to the store before a power cut.
     SubscriptionNotStored,
+    /// A new owner sent a CANCEL or BYE for a leg that had not begun or had already ended.
+    LegEndedAgain,
 }
 
 impl Exemption {
     /// All exemptions.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::OwnerFailedBeforeAnswer,
         Self::TooManyFaults,
         Self::AllNodesDown,
@@ -65,6 +67,7 @@ impl Exemption {
         Self::BotKeptFormerHost,
         Self::ProbeLost,
         Self::SubscriptionNotStored,
+        Self::LegEndedAgain,
     ];
 
     /// Whether it can apply to one fault among three nodes whose address follows their readiness.
@@ -79,6 +82,7 @@ impl Exemption {
                 | Self::RequestOvertaken
                 | Self::HangUpDelayed
                 | Self::ProbeLost
+                | Self::LegEndedAgain
         )
     }
 
@@ -117,6 +121,9 @@ impl Exemption {
             }
             Self::ProbeLost => "Every copy of a probe to a server, or of its response, is lost.",
             Self::SubscriptionNotStored => "or all nodes lose power before it is stored.",
+            Self::LegEndedAgain => {
+                "A new owner cannot know whether a leg's INVITE or BYE was delivered."
+            }
             Self::NodeReachedNoOwner => "Its message waits for the heal and can time out",
             Self::HangUpDelayed => "A hang-up is billed until it reaches the owner.",
             Self::CutOffMemberResponds503 => {

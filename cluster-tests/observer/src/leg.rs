@@ -247,6 +247,22 @@ impl Leg {
         });
     }
 
+    /// Whether `message` is a response to an endpoint's initial INVITE or CANCEL.
+    pub(crate) fn is_setup_response(&self, message: &Message) -> bool {
+        if message.is_request() {
+            return false;
+        }
+
+        let branch = message.branch().unwrap_or_default().to_owned();
+        let index = self
+            .by_branch
+            .get(&(true, branch, message.method().clone()));
+        index.is_some_and(|index| {
+            let transaction = &self.transactions[*index];
+            transaction.is_initial || transaction.method == Method::Cancel
+        })
+    }
+
     /// When which node exchanged a message with the endpoint.
     pub(crate) fn contacts(&self) -> impl Iterator<Item = (Duration, usize)> {
         let arrivals = self.log.iter().filter(|entry| is_arrival(entry.tap));

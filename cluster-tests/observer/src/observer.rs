@@ -32,7 +32,7 @@ pub struct Settings {
     /// The exemptions for partitions do not apply then.
     pub is_one_fault: bool,
     /// If true, no exemption applies, except to the setup of a call. A test sets this if it injects
-    /// its faults at times at which no documented limit is reached.
+    /// its faults at times at which no documented limit is reached, and reorders no messages.
     pub is_strict: bool,
     /// Whether the cluster may send initial requests to the endpoints.
     pub has_callees: bool,
@@ -152,11 +152,9 @@ impl Observer {
     /// Like [`Event::Sip`], for a datagram whose addresses are known.
     pub fn record_datagram(&mut self, at: Duration, tap: Tap, path: Path, bytes: Bytes) {
         if is_from_cluster(tap) && self.listeners.at(path.node).is_none() {
-            self.invalid_datagrams.push(Finding {
-                check: Check::UnknownSource,
-                at,
-                text: format!("{} is no listener of the cluster", path.node),
-            });
+            let text = format!("{} is no listener of the cluster", path.node);
+            let finding = Finding::of_datagram(Check::UnknownSource, at, text);
+            self.invalid_datagrams.push(finding);
             return;
         }
 
@@ -171,11 +169,10 @@ impl Observer {
 
         match Message::parse(bytes) {
             Ok(message) => self.record_parsed(at, tap, path, &message),
-            Err(error) if is_from_cluster(tap) => self.invalid_datagrams.push(Finding {
-                check: Check::NotSip,
-                at,
-                text: error.to_string(),
-            }),
+            Err(error) if is_from_cluster(tap) => {
+                let finding = Finding::of_datagram(Check::NotSip, at, error.to_string());
+                self.invalid_datagrams.push(finding);
+            }
             Err(_) => {}
         }
     }
@@ -216,6 +213,7 @@ impl Observer {
         };
 
         let leg = &mut self.legs[leg];
+        let is_setup_response = sender == Sender::Cluster && leg.is_setup_response(message);
         leg.findings.take();
         leg.trace.has_send_order = self.taps_senders;
         leg.trace.entries.push(Entry {
@@ -224,6 +222,7 @@ impl Observer {
             node,
             path,
             message: message.clone(),
+            is_setup_response,
         });
     }
 

@@ -94,6 +94,9 @@ pub enum Check {
     /// A redirection or rejection has the header field that its status code requires (RFC 3261 20,
     /// 21).
     FieldMissing,
+    /// A 503 has Retry-After, unless it may report the failure of a callee. That failure does not
+    /// mean that the cluster is unavailable (RFC 3261 21.5.4).
+    RetryAfterMissing,
 }
 
 impl Check {

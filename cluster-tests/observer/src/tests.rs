@@ -100,11 +100,16 @@ impl Script {
         } else {
             String::new()
         };
+        let retry_after = if status == Some(503) {
+            "Retry-After: 1\r\n"
+        } else {
+            ""
+        };
         let text = format!(
             "{start}\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK{branch}\r\n\
              From: <sip:alice@example.com>;tag={from}\r\nTo: <sip:bob@example.com>{to}\r\n\
              Call-ID: {leg}\r\nCSeq: {cseq} {method}\r\nMax-Forwards: 70\r\n\
-             Contact: <sip:bob@192.0.2.1>;expires=60\r\nContent-Length: 0\r\n\r\n"
+             Contact: <sip:bob@192.0.2.1>;expires=60\r\n{retry_after}Content-Length: 0\r\n\r\n"
         );
         let bytes = text.into();
         self.record(Event::Sip { tap, bytes });
@@ -694,5 +699,23 @@ fn a_dropped_call_is_excused_only_if_the_bot_was_displaced() {
         let report = script.report(false);
         let is_violation = report.counts().contains_key(&Check::CallDropped);
         assert_eq!(is_violation, !is_displaced, "{report}");
+    }
+}
+
+#[test]
+fn only_a_fault_excuses_a_second_bye() {
+    for is_disturbed in [false, true] {
+        let (mut script, _) = Script::answered();
+        if is_disturbed {
+            script.fault(Fault::Kill);
+        }
+        script.send(A, "BYE", 2, 200);
+        script.receive(B, "BYE", 2);
+        script.receive(B, "BYE", 3);
+
+        let report = script.report(false);
+        let is_found = report.counts().contains_key(&Check::SecondBye);
+        let is_excused = report.exemptions.contains_key(&Exemption::LegEndedAgain);
+        assert_eq!((is_found, is_excused), (!is_disturbed, is_disturbed));
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use callring_observer::{Event, Observer, Tap};
+use callring_observer::{Event, Observer, Settings, Tap};
 use callring_proto::app::Apps;
 use callring_proto::base::flow::Flow;
 use callring_proto::base::ids::CallId;
@@ -769,7 +769,10 @@ impl World {
     /// The rules for messages that have been broken so far. The observer's other checks do not
     /// apply, because a scripted endpoint need not respond or complete its call.
     pub fn violations(&self) -> Vec<String> {
-        let mut observer = Observer::default();
+        let mut observer = Observer::new(Settings {
+            is_strict: true,
+            ..Settings::default()
+        });
         for (at, tap, bytes) in self.traffic.iter().cloned() {
             observer.record(at.since(Instant::START), Event::Sip { tap, bytes });
         }

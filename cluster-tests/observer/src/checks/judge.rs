@@ -105,6 +105,11 @@ impl<'a> Judge<'a> {
         });
     }
 
+    /// Whether the current call has failed `check`, with or without an exemption.
+    pub(super) fn has_failed(&self, check: Check) -> bool {
+        self.counted.iter().any(|(failed, _)| *failed == check)
+    }
+
     /// Whether the settings let this exemption excuse a failure of `check`.
     pub(super) fn grants(&self, exemption: Exemption, check: Check) -> bool {
         if self.settings.is_strict && check != Check::SetupFailed {

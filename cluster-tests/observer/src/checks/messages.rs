@@ -1,6 +1,11 @@
 //! Judges the broken rules for messages, and decides which of them a fault excuses.
 
+use std::time::Duration;
+
+use callring_sip::Method;
+
 use super::judge::{Failure, Judge};
+use super::setup::early_failure;
 use crate::call::Call;
 use crate::event::Fault;
 use crate::exemption::Exemption;
@@ -11,6 +16,17 @@ use crate::wire::{self, Finding};
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     for leg in &call.legs {
         for finding in findings(judge, leg) {
+            let is_irrelevant = match finding.check {
+                // The 503 may report that no callee is available.
+                Check::RetryAfterMissing => judge.settings.has_callees,
+                // The check of the guarantee has judged the same response.
+                Check::FinalResponseDiffers => judge.has_failed(Check::SecondFinalResponse),
+                _ => false,
+            };
+            if is_irrelevant && finding.is_setup_response {
+                continue;
+            }
+
             let failure = Failure {
                 check: finding.check,
                 at: finding.at,
@@ -33,7 +49,7 @@ pub(crate) fn check_leg_without_call(judge: &mut Judge<'_>, leg: &Leg) {
             .affecting(began, finding.at)
             .any(|period| matches!(period.fault, Fault::Split(_)));
         let exemption = if !compares_messages(finding.check) {
-            None
+            needless_end(judge, finding, Duration::ZERO)
         } else if was_split {
             Some(Exemption::BothSidesServed)
         } else {
@@ -58,7 +74,7 @@ pub(crate) fn check_datagrams(judge: &mut Judge<'_>, findings: &[Finding]) {
 
 fn findings<'a>(judge: &Judge<'_>, leg: &'a Leg) -> &'a [Finding] {
     leg.findings
-        .get_or_init(|| wire::check(&leg.trace, judge.listeners, judge.settings.has_callees))
+        .get_or_init(|| wire::check(&leg.trace, judge.listeners, judge.settings))
 }
 
 fn violation(finding: &Finding, call_id: &str) -> Violation {
@@ -88,9 +104,28 @@ const fn compares_messages(check: Check) -> bool {
 }
 
 fn exemption(judge: &Judge<'_>, call: &Call<'_>, finding: &Finding) -> Option<Exemption> {
+    if let Some(exemption) = needless_end(judge, finding, call.began) {
+        return Some(exemption);
+    }
     if !compares_messages(finding.check) {
         return None;
     }
 
-    judge.both_sides_served(call, call.began, finding.at)
+    if let Some(exemption) = judge.both_sides_served(call, call.began, finding.at) {
+        return Some(exemption);
+    }
+    // A call that starts again from its INVITE has a new tag and new responses.
+    if finding.is_setup_response {
+        return early_failure(judge, call);
+    }
+    None
+}
+
+/// The exemption for a CANCEL or BYE of a leg that does not exist, if a fault has occurred since
+/// the call began.
+fn needless_end(judge: &Judge<'_>, finding: &Finding, began: Duration) -> Option<Exemption> {
+    let is_needless = matches!(finding.check, Check::SecondBye | Check::Stray)
+        && matches!(finding.request, Some(Method::Bye | Method::Cancel));
+    let is_excused = is_needless && judge.is_disturbed(began, finding.at);
+    is_excused.then_some(Exemption::LegEndedAgain)
 }

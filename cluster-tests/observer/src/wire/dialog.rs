@@ -21,15 +21,43 @@ pub(super) fn check(trace: &Trace, findings: &mut Vec<Finding>) {
 
 /// Checks that the cluster keeps the tag of its first message that has one.
 fn check_cluster_tag(trace: &Trace, findings: &mut Vec<Finding>) {
-    let mut first_tag = None;
-    for entry in trace.sent_by(Cluster) {
+    let mut last_tag = None;
+    let mut has_final_response = false;
+    let mut latest_initial = None;
+    let mut earlier_initials = HashSet::new();
+
+    for entry in &trace.entries {
+        let transaction = entry.transaction();
+        if entry.sender == Endpoint {
+            // A new request outside a dialog, such as the answer to a challenge, starts afresh.
+            let is_new =
+                latest_initial != Some(transaction) && !earlier_initials.contains(&transaction);
+            if entry.is_initial_request() && is_new {
+                earlier_initials.extend(latest_initial.replace(transaction));
+                last_tag = None;
+                has_final_response = false;
+            }
+            continue;
+        }
+        if earlier_initials.contains(&transaction) {
+            continue;
+        }
+
+        // A CANCEL that arrives after the final response may match no transaction (RFC 3261 9.2).
+        let is_cancel = *entry.message.method() == Method::Cancel;
+        let status = entry.message.status();
+        if is_cancel && status.is_some() && has_final_response {
+            continue;
+        }
+        has_final_response |= !is_cancel && status.is_some_and(|status| status >= 200);
+
         let Some(tag) = entry.tag_of(Cluster) else {
             continue;
         };
-
-        let first_tag = *first_tag.get_or_insert(tag);
-        if tag != first_tag {
-            let problem = format!("has the tag {tag} instead of {first_tag}");
+        if let Some(previous) = last_tag.replace(tag)
+            && previous != tag
+        {
+            let problem = format!("has the tag {tag} instead of {previous}");
             findings.push(entry.finding(Check::TagChanged, problem));
         }
     }

@@ -1,10 +1,10 @@
 //! Checks the cluster's responses: copied header fields, source and destination, and one final
 //! response per transaction (RFC 3261 8.2.6, 17.2, 18.2; RFC 3581 4).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
-use callring_sip::{HeaderName, Message};
+use callring_sip::{HeaderName, Message, Method};
 
 use super::trace::Sender::{Cluster, Endpoint};
 use super::trace::{Entry, Trace};
@@ -16,6 +16,8 @@ pub(super) fn check(trace: &Trace, listeners: &Listeners, findings: &mut Vec<Fin
     let has_setup = trace.initial_request().is_some();
     let mut requests: HashMap<_, Vec<&Entry>> = HashMap::new();
     let mut first_finals = HashMap::new();
+    // The transactions whose final response has come from more than one node or process.
+    let mut moved = HashSet::new();
 
     for entry in &trace.entries {
         if entry.is_request_of(Endpoint) {
@@ -44,7 +46,19 @@ pub(super) fn check(trace: &Trace, listeners: &Listeners, findings: &mut Vec<Fin
             let has_restarted = entry.path.is_some_and(|path| {
                 !listeners.was_down(path.node, began) && listeners.was_down(path.node, entry.at)
             });
-            if !is_same_final(first, entry, has_restarted) {
+            if has_restarted || entry.source() != first.source() {
+                moved.insert(entry.transaction());
+            }
+
+            let is_same = if is_stateless(&first.message) {
+                first.message.status() == Some(status)
+                    && first.message.to_tag() == entry.message.to_tag()
+            } else if moved.contains(&entry.transaction()) {
+                is_same_but_for_contact(&first.message, &entry.message)
+            } else {
+                first.message.bytes() == entry.message.bytes()
+            };
+            if !is_same {
                 let problem = format!("differs from the earlier {first}");
                 findings.push(entry.finding(Check::FinalResponseDiffers, problem));
             }
@@ -131,8 +145,14 @@ fn check_rport(request: &Entry, response: &Entry, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Whether `again` is a retransmission of `first`. Another node may name itself in Contact.
-fn is_same_final(first: &Entry, again: &Entry, has_restarted: bool) -> bool {
+/// Whether the response is built anew for each copy of its request (RFC 3261 8.2.7). Its nonce and
+/// the remaining lifetimes of its bindings then depend on the time.
+fn is_stateless(response: &Message) -> bool {
+    *response.method() == Method::Register || matches!(response.status(), Some(401 | 407))
+}
+
+/// Whether `again` is a retransmission of `first` by a node that may name itself in Contact.
+fn is_same_but_for_contact(first: &Message, again: &Message) -> bool {
     fn without_contact(message: &Message) -> impl Iterator<Item = (&str, &str)> {
         message
             .fields()
@@ -140,12 +160,6 @@ fn is_same_final(first: &Entry, again: &Entry, has_restarted: bool) -> bool {
             .map(|field| (field.name_text, field.value))
     }
 
-    let source = |entry: &Entry| (entry.node, entry.path.map(|path| path.node));
-    if source(first) == source(again) && !has_restarted {
-        return first.message.bytes() == again.message.bytes();
-    }
-
-    let (first, again) = (&first.message, &again.message);
     first.status() == again.status()
         && first.reason() == again.reason()
         && first.body() == again.body()

@@ -9,8 +9,9 @@ use super::trace::Sender::{Cluster, Endpoint};
 use super::trace::{Entry, Trace};
 use crate::report::Check;
 
-pub(super) fn check(trace: &Trace, findings: &mut Vec<Finding>) {
-    check_cseqs(trace, findings);
+/// `is_in_order` is true if the trace has the requests in the order in which the owner sent them.
+pub(super) fn check(trace: &Trace, is_in_order: bool, findings: &mut Vec<Finding>) {
+    check_cseqs(trace, is_in_order, findings);
     check_rseqs(trace, findings);
     check_sdp_versions(trace, findings);
 }
@@ -36,7 +37,7 @@ impl<'a, T: Copy> PerDialog<'a, T> {
 }
 
 /// Checks that each new request has a higher CSeq number than the last (RFC 3261 12.2.1.1).
-fn check_cseqs(trace: &Trace, findings: &mut Vec<Finding>) {
+fn check_cseqs(trace: &Trace, is_in_order: bool, findings: &mut Vec<Finding>) {
     let mut last_requests = PerDialog::<&Message>::new();
     for request in trace.new_requests(Cluster) {
         let message = &request.message;
@@ -49,8 +50,8 @@ fn check_cseqs(trace: &Trace, findings: &mut Vec<Finding>) {
         }
 
         let Some(last) = last else { continue };
-        // In the order of arrival, a lower number can also mean that requests were reordered.
-        let is_too_low = if trace.has_send_order {
+        // `Check::CSeqNotRising` judges the numbers of requests that may have been reordered.
+        let is_too_low = if is_in_order {
             message.cseq_number() <= last.cseq_number()
         } else {
             message.cseq_number() == last.cseq_number()

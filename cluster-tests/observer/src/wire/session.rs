@@ -13,7 +13,7 @@ use crate::report::Check;
 
 /// The header field that each status code requires (RFC 3261 20 and 21.4, RFC 4028 6, RFC 6665
 /// 8.3.2).
-const REQUIRED: [(u16, HeaderName); 13] = [
+const REQUIRED: [(u16, HeaderName); 12] = [
     (300, HeaderName::Contact),
     (301, HeaderName::Contact),
     (302, HeaderName::Contact),
@@ -26,7 +26,6 @@ const REQUIRED: [(u16, HeaderName); 13] = [
     (421, HeaderName::Require),
     (422, HeaderName::MinSe),
     (423, HeaderName::MinExpires),
-    (503, HeaderName::RetryAfter),
 ];
 
 pub(super) fn check(trace: &Trace, findings: &mut Vec<Finding>) {
@@ -60,6 +59,11 @@ fn check_required_field(entry: &Entry, findings: &mut Vec<Finding>) {
             let problem = format!("has no {}", name.as_str());
             findings.push(entry.finding(Check::FieldMissing, problem));
         }
+    }
+
+    let message = &entry.message;
+    if message.status() == Some(503) && message.header(HeaderName::RetryAfter).is_none() {
+        findings.push(entry.finding(Check::RetryAfterMissing, "has no Retry-After"));
     }
 }
 

@@ -246,8 +246,11 @@ fn an_ack_with_another_cseq_is_found_in_both_directions() {
 
 #[test]
 fn two_finals_are_found() {
-    check(Check::FinalResponseDiffers, |lines| {
+    check(Check::SecondFinalResponse, |lines| {
         lines[5] = response(&lines[0], 500);
+    });
+    check(Check::FinalResponseDiffers, |lines| {
+        lines.insert(9, response(&lines[7], 403));
     });
     check_edit(Check::FinalResponseDiffers, [5], "200 X", "200 Y");
 }
@@ -502,7 +505,7 @@ fn rseq_numbers_are_consecutive_and_keep_their_status() {
 }
 
 #[test]
-fn the_sdp_version_rises_by_one_exactly_if_the_sdp_changes() {
+fn the_sdp_version_rises_by_one_if_the_sdp_changes() {
     // The 200 to the phone's INVITE has version 1 and port 4. The cluster's re-INVITE follows.
     let reinvite = |version: u32, port: u32| {
         let mut lines = good();
@@ -518,13 +521,15 @@ fn the_sdp_version_rises_by_one_exactly_if_the_sdp_changes() {
     report_of(&reinvite(2, 6), None).assert_clean();
     check_lines(Check::SdpVersionWrong, &reinvite(3, 6));
     check_lines(Check::SdpVersionWrong, &reinvite(1, 6));
-    check_lines(Check::SdpVersionWrong, &reinvite(2, 4));
 }
 
 #[test]
 fn a_lower_cseq_is_found_only_in_the_order_of_sending() {
     let is_found = |tap: Tap| {
-        let mut observer = Observer::default();
+        let mut observer = Observer::new(Settings {
+            is_strict: true,
+            ..Settings::default()
+        });
         for (method, branch) in [("12 INFO", "first"), ("11 INFO", "second")] {
             let bytes = request(Received, N1, method, branch).text.into();
             observer.record(Duration::ZERO, Event::Sip { tap, bytes });

@@ -54,6 +54,8 @@ pub(crate) struct Entry {
     pub(crate) node: Option<usize>,
     pub(crate) path: Option<Path>,
     pub(crate) message: Message,
+    /// Whether it is a response to an initial INVITE or a CANCEL.
+    pub(crate) is_setup_response: bool,
 }
 
 impl Entry {
@@ -76,6 +78,11 @@ impl Entry {
         } else {
             None
         }
+    }
+
+    /// Identifies the node that sent the message, by whichever of its index and address is known.
+    pub(super) fn source(&self) -> (Option<usize>, Option<SocketAddr>) {
+        (self.node, self.path.map(|path| path.node))
     }
 
     /// The side that sent the transaction's request.
@@ -106,10 +113,14 @@ impl Entry {
 
     /// Reports that this message breaks a rule. `problem` completes a sentence about it.
     pub(super) fn finding(&self, check: Check, problem: impl fmt::Display) -> Finding {
+        let method = self.message.method();
+        let is_request = self.message.is_request();
         Finding {
             check,
             at: self.at,
             text: format!("{self} {problem}"),
+            request: is_request.then(|| method.clone()),
+            is_setup_response: self.is_setup_response,
         }
     }
 }
