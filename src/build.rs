@@ -23,8 +23,14 @@ const APPLICATIONS: [&str; 4] = ["proto/apps", "proto/stream", "proto/test-ua", 
 
 fn checked_out_commit(root: &Path) -> Option<String> {
     // A copy of the sources may lie inside the repository of another project.
-    let mut git = root.join(".git").exists().then(|| Command::new("git"))?;
-    let output = git.args(["rev-parse", "--verify", "HEAD"]).output().ok()?;
+    if !root.join(".git").exists() {
+        return None;
+    }
+
+    let output = Command::new("git")
+        .args(["rev-parse", "--verify", "HEAD"])
+        .output()
+        .ok()?;
     String::from_utf8(output.stdout).ok()
 }
 
@@ -50,6 +56,7 @@ fn main() {
         .unwrap_or_default();
     let digits = commit.chars().take_while(char::is_ascii_hexdigit);
     let commit = String::from_iter(digits.take(COMMIT_DIGITS));
+
     let separator = if commit.is_empty() { "" } else { "+" };
     let version = env!("CARGO_PKG_VERSION");
     println!("cargo::rustc-env=BUILD_VERSION={version}{separator}{commit}");

@@ -1,6 +1,6 @@
 //! The `[admin]` and `[api]` tables. A listener beyond loopback must have both TLS and tokens.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use super::certificates::{RawTlsFiles, TlsFiles};
@@ -12,7 +12,7 @@ use crate::http::server::tokens::Tokens;
 use crate::pki::{self, PkiError};
 
 /// The default address of the admin interface.
-const LISTEN_DEFAULT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8060);
+const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8060);
 
 /// `[admin]` or `[api]`, validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,22 +45,26 @@ impl Admin {
         name: &str,
         parse: fn(&str) -> Result<Tokens, String>,
     ) -> Result<Access, PkiError> {
-        let wrong = |path: &Path, text: String| PkiError {
+        let invalid = |path: &Path, text: String| PkiError {
             path: path.into(),
             text,
         };
+
         let tokens = match &self.token_file {
             None => Tokens::default(),
-            Some(path) => parse(&pki::secret(path)?).map_err(|reason| wrong(path, reason))?,
+            Some(path) => parse(&pki::secret(path)?).map_err(|reason| invalid(path, reason))?,
         };
         let access = Access::new(name, tokens);
+
         let Some(files) = &self.tls else {
             return Ok(access);
         };
+
         let pems = files.read()?;
         pki::check_private(&files.key)?;
-        let secured = access.with_tls(&pems.chain_pem, &pems.key_pem);
-        secured.map_err(|reason| wrong(&files.cert, reason))
+        access
+            .with_tls(&pems.chain_pem, &pems.key_pem)
+            .map_err(|reason| invalid(&files.cert, reason))
     }
 }
 
@@ -94,7 +98,7 @@ impl RawAdmin {
             Some(true) => TrustedUsers::All,
             Some(false) => return None,
         };
-        let address = LISTEN_DEFAULT.into();
+        let address = LISTEN_DEFAULT;
 
         // No local client relies on a node whose port the system chooses.
         let is_needed = !admin.listen.ip().is_loopback() && admin.listen.port() != 0;
@@ -127,6 +131,7 @@ impl RawAdmin {
             problems.extend(self.token_file.iter().map(|given| given.problem(text)));
             return None;
         }
+
         Some(self.validate("api", name, pki, problems))
     }
 
@@ -149,29 +154,31 @@ impl RawAdmin {
         pki: Option<&Path>,
         problems: &mut Vec<Problem>,
     ) -> Admin {
-        let default_port = (table == "admin").then_some(LISTEN_DEFAULT.1);
+        let default_port = (table == "admin").then_some(LISTEN_DEFAULT.port());
         let listen = match self
             .listen
             .as_ref()
             .map(|given| socket_addr(given, default_port))
         {
-            None => LISTEN_DEFAULT.into(),
+            None => LISTEN_DEFAULT,
             Some(Ok(listen)) => listen,
             Some(Err(problem)) => {
                 problems.push(problem);
-                LISTEN_DEFAULT.into()
+                LISTEN_DEFAULT
             }
         };
-        let open = self.listen.as_ref().filter(|_| !listen.ip().is_loopback());
+
+        let is_exposed = !listen.ip().is_loopback();
         let tls = match (&self.tls, pki) {
             (Some(tls), _) => tls.validate("tls", problems),
-            (None, Some(pki)) if open.is_some() => Some(TlsFiles {
+            (None, Some(pki)) if is_exposed => Some(TlsFiles {
                 cert: pki.join(format!("{name}.pem")),
                 key: pki.join(format!("{name}.key")),
             }),
             (None, _) => None,
         };
-        if let Some(open) = open {
+
+        if is_exposed && let Some(given) = &self.listen {
             let mut missing = Vec::new();
             if tls.is_none() {
                 missing.push("tls = { cert = \"FILE\", key = \"FILE\" }");
@@ -180,12 +187,13 @@ impl RawAdmin {
                 missing.push("token_file = \"FILE\"");
             }
             if !missing.is_empty() {
-                problems.push(open.problem(format!(
+                problems.push(given.problem(format!(
                     "{listen} can be reached from outside this machine, so [{table}] needs {}",
                     missing.join(" and ")
                 )));
             }
         }
+
         Admin {
             listen,
             tls,

@@ -86,7 +86,7 @@ pub struct AppConfig {
 impl AppKind {
     /// Whether `name` in a route refers to this application.
     pub(super) fn is_named(self, name: &str) -> bool {
-        name == self.name() || (self, name) == (Self::B2bua, Relay::NAME)
+        name == self.name() || (self == Self::B2bua && name == Relay::NAME)
     }
 
     /// The application's name, in records and on the command line.
@@ -104,8 +104,12 @@ impl AppConfig {
     /// Whether new calls can be routed to this application.
     #[must_use]
     pub fn serves(&self, kind: AppKind) -> bool {
-        let mut routes = self.routes.routes.iter();
-        self.kind == kind || routes.any(|route| route.app.is_some_and(|name| kind.is_named(name)))
+        self.kind == kind
+            || self
+                .routes
+                .routes
+                .iter()
+                .any(|route| route.app.is_some_and(|name| kind.is_named(name)))
     }
 
     /// Returns the settings that all members should share, as text for hashing. Nodes of
@@ -122,6 +126,7 @@ impl AppConfig {
             } = &self.answer;
             text += &format!(" {ring_after:?} {ring:?} {hang_up_after:?} {hang_up_url:?}");
         }
+
         if !self.routes.routes.is_empty() {
             text += &format!(" {:?}", self.routes);
         }
@@ -138,56 +143,79 @@ impl AppConfig {
             let options = format!(" {:?} {:?}", self.route_options, self.transferring_peers);
             text += &options.replace(", permit: []", "");
         }
+
         if !self.pbx_rules.is_empty() {
             text += &format!(" {:?}", self.pbx_rules);
         }
-        text.extend(self.pbx_urls.push.as_ref().map(|_| " push"));
-        text.extend(self.pbx_urls.events.as_ref().map(|_| " events"));
+
+        if self.pbx_urls.push.is_some() {
+            text += " push";
+        }
+        if self.pbx_urls.events.is_some() {
+            text += " events";
+        }
         if let Some(users) = &self.users {
             text += &format!(" {:?} {:?}", users.domains, users.rules);
             // The URLs may differ, because each member may have its own local server.
             let urls = [&users.urls.users, &users.urls.push, &users.urls.events];
             text += &format!(" {:?}", urls.map(Option::is_some));
         }
+
         for PeerLogin { peer, user, .. } in &self.logins {
-            // the password file's path may differ
+            // The path of the password file may differ between members.
             text += &format!(" {peer:?} {user:?}");
         }
         for peer in &self.refer_hidden {
             text += &format!(" {peer:?} without REFER");
         }
+
         for remote in &self.remotes {
-            // the URL may differ between members
+            // The URL may differ between members.
             text += &format!(" {:?}", remote.settings);
-            text.extend(remote.cuts_prompts.then_some(" cut_prompts"));
-            text.extend(remote.twiml.as_ref().map(|one| &*one.settings.account_sid));
-            for peer in remote.twiml.iter().flat_map(|twiml| &twiml.refer_from) {
-                text += &format!(" REFER from {peer:?}");
+            if remote.cuts_prompts {
+                text += " cut_prompts";
+            }
+            if let Some(twiml) = &remote.twiml {
+                text += &twiml.settings.account_sid;
+                for peer in &twiml.refer_from {
+                    text += &format!(" REFER from {peer:?}");
+                }
             }
         }
+
         for engine in &self.media {
             text += &format!(" {}", engine.name());
-            text.extend(engine.dscp.map(|dscp| format!(" {dscp:?}")));
+            if let Some(dscp) = engine.dscp {
+                text += &format!(" {dscp:?}");
+            }
         }
         for task in &self.tasks {
             text += &format!(" {task:?}");
         }
+
         text
     }
 
     /// Returns the purpose of each URL that calls and registrations post to.
     pub(crate) fn webhook_kinds(&self) -> BTreeMap<String, ServiceKind> {
         let mut kinds = BTreeMap::new();
-        let mut add = |url: Option<&String>, kind| kinds.extend(url.map(|url| (url.clone(), kind)));
+        let mut add = |url: Option<&String>, kind| {
+            if let Some(url) = url {
+                kinds.insert(url.clone(), kind);
+            }
+        };
+
         for route in &self.routes.routes {
             add(
                 route.ask.as_ref().map(|hook| &hook.url),
                 ServiceKind::Routing,
             );
         }
+
         let urls = self.registrar_urls();
         add(urls.push.as_ref(), ServiceKind::Push);
         add(urls.events.as_ref(), ServiceKind::RegistrationEvents);
+
         kinds
     }
 
@@ -204,6 +232,7 @@ impl AppConfig {
     pub(super) fn apps(&self, media_address: Option<IpAddr>) -> Result<Apps, PkiError> {
         let mut options = self.answer.clone();
         options.media_address = media_address.unwrap_or(options.media_address);
+
         let bridges = self.serves(AppKind::B2bua);
         let dial_plan = self.dial_plan();
         let (peers, routes) = if bridges {
@@ -211,29 +240,34 @@ impl AppConfig {
         } else {
             Default::default()
         };
+
         let answer = Answer::new(options).with_peers(peers);
         let b2bua = B2bua::new(routes);
         let relay = Relay(b2bua.clone());
+
         let router = Arc::new(dial_plan.clone());
-        let remote = |one: &RemoteConfig| {
-            let refer_from = one.twiml.as_ref().map(|twiml| twiml.refer_from.clone());
-            Remote::new(one.settings.clone(), router.clone())
-                .cut_prompts(one.cuts_prompts)
-                .twiml(one.twiml.is_some())
-                .retry_errors(one.retries_errors)
-                .recogniser(one.speech.has_recogniser())
+        let remote = |config: &RemoteConfig| {
+            let refer_from = config.twiml.as_ref().map(|twiml| twiml.refer_from.clone());
+            Remote::new(config.settings.clone(), router.clone())
+                .cut_prompts(config.cuts_prompts)
+                .twiml(config.twiml.is_some())
+                .retry_errors(config.retries_errors)
+                .recogniser(config.speech.has_recogniser())
                 .refer_from(refer_from.unwrap_or_default())
-                .connect_first(one.streams.connects_first)
+                .connect_first(config.streams.connects_first)
         };
-        let is_first = |one: &&RemoteConfig| one.settings.name == self.kind.name();
-        let apps = match self.remotes.iter().find(is_first) {
-            Some(first) => Apps::from(remote(first)).with(answer).with(b2bua),
+
+        let is_default = |config: &&RemoteConfig| config.settings.name == self.kind.name();
+        // The first application is the default one.
+        let apps = match self.remotes.iter().find(is_default) {
+            Some(default) => Apps::from(remote(default)).with(answer).with(b2bua),
             None if self.kind == AppKind::Answer => Apps::from(answer).with(b2bua),
             None => Apps::from(b2bua).with(answer),
         };
-        let others = self.remotes.iter().filter(|one| !is_first(one));
+        let others = self.remotes.iter().filter(|config| !is_default(config));
         let apps = others.map(remote).fold(apps, Apps::with);
         let apps = self.tasks.iter().fold(apps, TaskConfig::add);
+
         let mut apps = apps
             .with(relay)
             .session_expires(self.session_expires)
@@ -242,37 +276,44 @@ impl AppConfig {
             .registrar_urls(self.registrar_urls().clone())
             .with_pbx_rules(self.pbx_rules.clone())
             .shares(self.shares.clone());
-        let checks_callers = !self.routes.peers.is_empty() || !self.routes.open;
+
         if let Some(users) = &self.users {
             apps = apps.users(users.read()?.into()).registrar(users.rules);
         }
+
+        let checks_callers = !self.routes.peers.is_empty() || !self.routes.open;
         if bridges || checks_callers || !self.routes.routes.is_empty() || self.users.is_some() {
             apps = apps.chosen_by(dial_plan.clone());
         }
+
         if !self.refer_hidden.is_empty() {
-            let (routes, names) = (dial_plan.clone(), self.refer_hidden.clone());
+            let routes = dial_plan.clone();
+            let names = self.refer_hidden.clone();
             apps = apps.hide_refer_from(move |source| {
-                let peer = routes.peer_from(source).or(source.peer);
-                let peer = peer.or_else(|| routes.peer_at(source.address));
+                let peer = routes
+                    .peer_from(source)
+                    .or(source.peer)
+                    .or_else(|| routes.peer_at(source.address));
                 names.iter().any(|name| Some(name.as_str()) == peer)
             });
         }
+
         if self.logins.is_empty() {
             return Ok(apps);
         }
+
         let mut logins = BTreeMap::new();
         for login in &self.logins {
             logins.insert(login.peer.clone(), Arc::new(login.read()?));
         }
+
         Ok(apps.logins(move |source| {
             // If two trunks share an address, the REGISTER or the leg identifies its own peer.
             let peer = source.peer.or_else(|| dial_plan.peer_at(source.address));
             logins.get(peer?).cloned()
         }))
     }
-}
 
-impl AppConfig {
     /// Indexes the routes for calls.
     pub(super) fn dial_plan(&self) -> DialPlan {
         DialPlan::new(self.routes.clone())

@@ -14,6 +14,7 @@ use super::routing::{self, RouteDefaults};
 use super::{keywords, peer_credentials, periodic};
 use crate::config_reader::{Place, Problem, Validator, url};
 use crate::node::SipListener;
+use crate::registrar::config::PeerUser;
 use crate::remote::config::NodeFeatures;
 use crate::{media, remote};
 
@@ -30,31 +31,35 @@ const FLOW_WAIT_S_MAX: u64 = 150;
 pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> AppConfig {
     let peers = draft.peers.iter().filter_map(|peer| peer.name.as_ref());
     let node = NodeFeatures {
-        api: draft.api.listen.as_ref().map(|one| &*one.value),
+        api: draft.api.listen.as_ref().map(|listen| &*listen.value),
         has_media: !draft.media.is_empty(),
         peers: &Vec::from_iter(peers.map(|name| &*name.value)),
     };
     let remotes = remote::config::validate(check, &draft.remotes, node);
-    let names = remotes.iter().map(|remote| remote.settings.name);
-    let named = names.map(|name| (name, AppKind::Remote(name)));
-    let apps: Vec<_> = keywords::APPS.into_iter().chain(named).collect();
+
+    let remote_kinds = remotes
+        .iter()
+        .map(|remote| (remote.settings.name, AppKind::Remote(remote.settings.name)));
+    let apps: Vec<_> = keywords::APPS.into_iter().chain(remote_kinds).collect();
     let kind = check.choice(draft.app.as_ref(), &apps, AppKind::Answer);
+
     let defaults = RouteDefaults {
         app: kind,
         apps: &apps,
-        when: draft.when.is_some(),
+        has_when: draft.when.is_some(),
     };
     let routes = routing::validate(&draft.peers, &draft.routes, defaults, &mut check.problems);
-    let peer_users = draft
-        .peers
-        .iter()
-        .map(|peer| (&peer.user, &peer.registered));
+
+    let peer_users = draft.peers.iter().map(|peer| PeerUser {
+        user: peer.user.as_ref(),
+        registered: peer.registered.as_ref(),
+    });
     let mut app = AppConfig {
         kind,
         remotes,
         answer: answer(check, draft),
-        farms: super::farm::validate(check, &draft.routes, (&routes, kind)),
-        route_options: super::route_options::validate(check, &draft.routes, (&routes, kind)),
+        farms: super::farm::validate(check, &draft.routes, &routes, kind),
+        route_options: super::route_options::validate(check, &draft.routes, &routes, kind),
         media_profiles: super::peer::media_profiles(check, &draft.peers, &draft.routes),
         transferring_peers: super::peer::transferring(check, &draft.peers),
         pbx_rules: super::pbx_rules::validate(check, &draft.peers, &routes.peers, sip),
@@ -73,15 +78,22 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
         refer_hidden: super::peer::refer_hidden(&draft.peers, &mut check.problems),
         users: draft.registrar.validate(check, peer_users),
     };
+
     assign_relay_routes(check, &draft.routes, &mut app);
     let domain = app.users.as_ref().and_then(|users| users.domains.first());
-    for twiml in app.remotes.iter_mut().filter_map(|one| one.twiml.as_mut()) {
+    for twiml in app
+        .remotes
+        .iter_mut()
+        .filter_map(|remote| remote.twiml.as_mut())
+    {
         twiml.settings.domain = domain.cloned();
     }
+
     validate_peer_listeners(check, draft, sip);
     check
         .warnings
         .extend(routing::warnings(&draft.routes, &app, sip));
+
     app.routes.asks = app.users.is_some();
     check
         .problems
@@ -92,6 +104,7 @@ pub(super) fn validate(check: &mut Validator, draft: &RawConfig, sip: &[SipListe
             peer.user = peer.user.take().map(|user| users.qualify(&user));
         }
     }
+
     admit_callers(check, draft, sip, &mut app);
     app
 }
@@ -114,39 +127,70 @@ fn admit_callers(
     sip: &[SipListener],
     app: &mut AppConfig,
 ) {
-    let open = draft.open.as_ref().map(|open| open.value);
-    let exposed = sip.iter().find(|one| !one.listen.ip().is_loopback());
-    let exposed = exposed.map(|one| one.listen.to_string());
-    if !app.serves(AppKind::B2bua) {
-        app.routes.open = open.unwrap_or(!app.routes.asks);
-        let admits_nobody = !app.routes.open && !app.routes.asks && draft.peers.is_empty();
-        if let Some(open) = draft.open.as_ref().filter(|_| admits_nobody) {
-            let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
-                        add one, or remove `open = false`";
-            check.warnings.push(open.problem(text).to_string());
-        }
-        let peer = draft.peers.first().and_then(|peer| peer.name.as_ref());
-        let is_open_by_default = app.routes.open && open.is_none();
-        if let Some((peer, listen)) = peer.zip(exposed).filter(|_| is_open_by_default) {
-            let text = format!(
-                "the node answers any caller on {listen}, not only its peers; set `open = false` \
-                 in [app] to reject the others, or `open = true` if that is intended"
-            );
-            check.warnings.push(peer.problem(text).to_string());
-        }
-        return;
+    let exposed = sip
+        .iter()
+        .find(|listener| !listener.listen.ip().is_loopback())
+        .map(|listener| listener.listen.to_string());
+
+    if app.serves(AppKind::B2bua) {
+        admit_b2bua_callers(check, draft, exposed.as_deref(), app);
+    } else {
+        admit_other_callers(check, draft, exposed.as_deref(), app);
     }
+}
+
+/// Applies `open` on a node that routes no call to `b2bua`. `exposed` is the address of the first
+/// listener beyond loopback.
+fn admit_other_callers(
+    check: &mut Validator,
+    draft: &RawConfig,
+    exposed: Option<&str>,
+    app: &mut AppConfig,
+) {
+    let has_users = app.routes.asks;
+    let open = draft.open.as_ref().map(|open| open.value);
+    app.routes.open = open.unwrap_or(!has_users);
+
+    let admits_nobody = !app.routes.open && !has_users && draft.peers.is_empty();
+    if admits_nobody && let Some(open) = &draft.open {
+        let text = "every caller gets 403, because there is no [[peer]] and no user may call; \
+                    add one, or remove `open = false`";
+        check.warnings.push(open.problem(text).to_string());
+    }
+
+    let is_open_by_default = app.routes.open && open.is_none();
+    if is_open_by_default
+        && let Some(peer) = draft.peers.first().and_then(|peer| peer.name.as_ref())
+        && let Some(listen) = exposed
+    {
+        let text = format!(
+            "the node answers any caller on {listen}, not only its peers; set `open = false` \
+             in [app] to reject the others, or `open = true` if that is intended"
+        );
+        check.warnings.push(peer.problem(text).to_string());
+    }
+}
+
+/// Applies `open` on a node that routes calls to `b2bua`, and checks its routes. `exposed` is the
+/// address of the first listener beyond loopback.
+fn admit_b2bua_callers(
+    check: &mut Validator,
+    draft: &RawConfig,
+    exposed: Option<&str>,
+    app: &mut AppConfig,
+) {
+    let has_users = app.routes.asks;
     // With only loopback listeners, every caller is local.
-    let alone = exposed.is_none() && draft.peers.is_empty() && !app.routes.asks;
-    app.routes.open = open.unwrap_or_default() || alone;
+    let is_local_only = exposed.is_none() && draft.peers.is_empty() && !has_users;
+    app.routes.open = draft.open.as_ref().is_some_and(|open| open.value) || is_local_only;
+
     check
         .problems
         .extend(routing::missing_targets(&draft.routes, app));
-    if let Some(text) = routing::check_b2bua(app, exposed.as_deref()) {
-        let routes = draft.routes.iter().filter_map(|route| route.app.as_ref());
-        let named = draft.app.iter().chain(routes);
-        let place = named.map(|given| given.place.clone()).next();
-        let place = place.unwrap_or(Place::Missing("app"));
+    if let Some(text) = routing::check_b2bua(app, exposed) {
+        let route_apps = draft.routes.iter().filter_map(|route| route.app.as_ref());
+        let first_app = draft.app.iter().chain(route_apps).next();
+        let place = first_app.map_or(Place::Missing("app"), |given| given.place.clone());
         check.problems.push(Problem { place, text });
     }
 }
@@ -159,9 +203,11 @@ fn assign_relay_routes(check: &mut Validator, drafts: &[RawRoute], app: &mut App
             &[("direct", false), ("relay", true)],
             false,
         );
-        let Some(given) = draft.media.as_ref().filter(|_| relays) else {
-            continue;
+        let given = match &draft.media {
+            Some(given) if relays => given,
+            _ => continue,
         };
+
         if !AppKind::B2bua.is_named(route.app.unwrap_or(app.kind.name())) {
             let text = "only b2bua can relay media; remove `media`, or set app = \"b2bua\"";
             check.error(given, text);
@@ -181,25 +227,30 @@ fn session_expires(check: &mut Validator, draft: &RawConfig) -> Option<u32> {
     if given.is_some_and(|given| given.value == 0) {
         return None;
     }
-    let least = u64::from(MIN_SE);
-    Some(check.number(given, least, SESSION_EXPIRES_S_MAX, SESSION_EXPIRES_S))
+
+    let min = u64::from(MIN_SE);
+    Some(check.number(given, min, SESSION_EXPIRES_S_MAX, SESSION_EXPIRES_S))
 }
 
 fn flow_wait(check: &mut Validator, draft: &RawConfig) -> Duration {
-    let (given, default) = (draft.flow_wait_s.as_ref(), Apps::FLOW_WAIT.as_secs());
+    let given = draft.flow_wait_s.as_ref();
+    let default = Apps::FLOW_WAIT.as_secs();
     Duration::from_secs(check.number(given, 1, FLOW_WAIT_S_MAX, default))
 }
 
 fn answer(check: &mut Validator, draft: &RawConfig) -> AnswerOptions {
-    let mut ring = |given| Duration::from_millis(check.number(given, 0, RING_MS_MAX, 0));
-    let ring_after = ring(draft.ring_after_ms.as_ref());
-    let ring = ring(draft.ring_ms.as_ref());
-    let after = draft.hangup_after_s.as_ref();
-    let after = after.map(|after| check.number(Some(after), 1, HANGUP_AFTER_S_MAX, 1));
+    let mut ring_time = |given| Duration::from_millis(check.number(given, 0, RING_MS_MAX, 0));
+    let ring_after = ring_time(draft.ring_after_ms.as_ref());
+    let ring = ring_time(draft.ring_ms.as_ref());
+    let hangup_after_s = draft
+        .hangup_after_s
+        .as_ref()
+        .map(|given| check.number(Some(given), 1, HANGUP_AFTER_S_MAX, 1));
+
     AnswerOptions {
         ring_after,
         ring,
-        hang_up_after: after.map(Duration::from_secs),
+        hang_up_after: hangup_after_s.map(Duration::from_secs),
         hang_up_url: url(draft.hangup_url.as_ref(), &mut check.problems),
         ..AnswerOptions::default()
     }

@@ -9,6 +9,7 @@ use crate::pki::PkiError;
 use crate::util::pem;
 use crate::util::text_file::{self, PEM_MAX, SECRET_MAX};
 
+/// The notation that names both files, for error messages.
 pub(super) const BOTH_FILES: &str = "{ cert = \"FILE\", key = \"FILE\" }";
 
 /// The PEM files of a certificate and its key.
@@ -21,17 +22,33 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
+    /// Returns the files that a path without an extension stands for.
+    pub(super) fn from_stem(stem: &Path) -> Self {
+        let with_suffix = |suffix| {
+            let mut name = stem.as_os_str().to_owned();
+            name.push(suffix);
+            PathBuf::from(name)
+        };
+
+        Self {
+            cert: with_suffix(".pem"),
+            key: with_suffix(".key"),
+        }
+    }
+
     /// Reads both files, and checks that they belong together.
     pub(super) fn read(&self) -> Result<SipCertificate, PkiError> {
         let name = self.cert.display().to_string();
         let chain_pem = text_file::read_bytes(&self.cert, PEM_MAX)?;
         let key_pem = text_file::read_bytes(&self.key, SECRET_MAX)?;
+
         let in_chain = |text| PkiError::new(&self.cert, text);
         let in_key = |text| PkiError::new(&self.key, format!("{text} (the key for {name})"));
         let chain = pem::certificates(&chain_pem).map_err(in_chain)?;
         let key = pem::private_key(&key_pem).map_err(in_key)?;
         pem::certified_key(chain, key)
             .map_err(|text| in_chain(format!("{text} (the key is {})", self.key.display())))?;
+
         Ok(SipCertificate {
             name,
             chain_pem,
@@ -50,21 +67,29 @@ pub(super) struct RawTlsFiles {
 
 impl RawTlsFiles {
     pub(super) fn read(mut table: Section<'_, '_>) -> Self {
-        let (place, cert, key) = (table.place(), table.string("cert"), table.string("key"));
+        let draft = Self {
+            place: table.place(),
+            cert: table.string("cert"),
+            key: table.string("key"),
+        };
+
         table.finish();
-        Self { place, cert, key }
+        draft
     }
 
-    /// Checks that both files are named. `what` is the subject of the error.
-    pub(super) fn validate(&self, what: &str, problems: &mut Vec<Problem>) -> Option<TlsFiles> {
+    /// Checks that both files are named. The error begins with `subject`.
+    pub(super) fn validate(&self, subject: &str, problems: &mut Vec<Problem>) -> Option<TlsFiles> {
         if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
-            let (cert, key) = ((&cert.value).into(), (&key.value).into());
-            return Some(TlsFiles { cert, key });
+            return Some(TlsFiles {
+                cert: PathBuf::from(&cert.value),
+                key: PathBuf::from(&key.value),
+            });
         }
+
         let given = self.cert.as_ref().or(self.key.as_ref());
         problems.push(Problem {
             place: given.map_or(&self.place, |given| &given.place).clone(),
-            text: format!("{what} needs both files: {BOTH_FILES}"),
+            text: format!("{subject} needs both files: {BOTH_FILES}"),
         });
         None
     }
@@ -99,15 +124,6 @@ impl RawCertificate {
             }
         }
     }
-}
-
-/// Returns the paths of the chain and the key for a path without an extension.
-pub(super) fn certificate_files(path: &Path) -> [PathBuf; 2] {
-    [".pem", ".key"].map(|end| {
-        let mut name = path.as_os_str().to_owned();
-        name.push(end);
-        name.into()
-    })
 }
 
 /// Reads a file of the CAs that sign client certificates.

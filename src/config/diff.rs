@@ -5,16 +5,18 @@ use std::collections::BTreeSet;
 
 use callring_proto::base::sort::DynSort as _;
 
-use super::{Config, Setting};
+use super::{Config, ListedConfig, Setting};
 
 /// The result of comparing the two configurations.
 #[derive(Debug)]
 pub(crate) struct ConfigDiff {
-    /// The configuration to run with after the reload. `settings` lists the same by key.
+    /// The configuration to run with after the reload.
     pub(crate) config: Config,
+    /// The same configuration, listed by key.
     pub(crate) settings: Vec<Setting>,
-    /// The changed settings that apply at once, such as `[[route]]`. `restart` lists the others.
+    /// The changed settings that apply at once, such as `[[route]]`.
     pub(crate) changed: Vec<String>,
+    /// The changed settings that need a restart.
     pub(crate) restart: Vec<String>,
 }
 
@@ -44,46 +46,66 @@ fn is_independently_reloadable(setting: &Setting) -> bool {
     )
 }
 
-fn names<'a>(settings: impl Iterator<Item = &'a Setting>) -> Vec<String> {
-    let name = |one: &Setting| match one.item {
-        Some(_) => format!("[[{}]]", one.table),
-        None => format!("[{}] {}", one.table, one.key),
+/// Returns the sorted names of the settings. All keys of an array of tables share one name.
+fn names(settings: &[&Setting]) -> Vec<String> {
+    let name = |setting: &Setting| match setting.item {
+        Some(_) => format!("[[{}]]", setting.table),
+        None => format!("[{}] {}", setting.table, setting.key),
     };
-    let all: BTreeSet<String> = settings.map(name).collect();
-    all.into_iter().collect()
+    let names: BTreeSet<String> = settings.iter().copied().map(name).collect();
+    names.into_iter().collect()
+}
+
+/// Returns the settings of both lists that the other list lacks, or has with another value.
+fn differences<'a>(running: &'a [Setting], written: &'a [Setting]) -> Vec<&'a Setting> {
+    let path = |setting: &Setting| (setting.table.clone(), setting.item, setting.key.clone());
+    let entries = |settings: &[Setting]| -> BTreeSet<_> {
+        settings
+            .iter()
+            .map(|setting| (path(setting), setting.value.to_string()))
+            .collect()
+    };
+
+    let before = entries(running);
+    let after = entries(written);
+    let changed: BTreeSet<_> = before
+        .symmetric_difference(&after)
+        .map(|(path, _)| path)
+        .collect();
+
+    running
+        .iter()
+        .chain(written)
+        .filter(|setting| changed.contains(&path(setting)))
+        .collect()
 }
 
 impl ConfigDiff {
     /// Compares the `current` configuration with the `reloaded` one. `has_rules` is false if the
     /// program embeds its own application.
-    pub(crate) fn between(
-        (current, running): (&Config, &[Setting]),
-        (reloaded, written): (Config, Vec<Setting>),
-        has_rules: bool,
-    ) -> Self {
-        let place = |one: &Setting| (one.table.clone(), one.item, one.key.clone());
-        let lines = |all: &[Setting]| -> BTreeSet<_> {
-            let lines = all.iter().map(|one| (place(one), one.value.to_string()));
-            lines.collect()
-        };
-        let (before, after) = (lines(running), lines(&written));
-        let places = before.symmetric_difference(&after).map(|(place, _)| place);
-        let places: BTreeSet<_> = places.collect();
-        let all = running.iter().chain(&written);
-        let differ: Vec<&Setting> = all.filter(|one| places.contains(&place(one))).collect();
-        let applies_rules = has_rules && !differ.iter().any(|one| rules_depend_on(one));
+    pub(crate) fn between(current: &ListedConfig, reloaded: ListedConfig, has_rules: bool) -> Self {
+        let ListedConfig {
+            config: reloaded,
+            settings: written,
+        } = reloaded;
+        let differing = differences(&current.settings, &written);
+
+        let applies_rules = has_rules && !differing.iter().any(|setting| rules_depend_on(setting));
         // The running listeners may need certificates that those in the new file do not.
-        let applies_certs = differ.iter().all(|one| one.table != "sip.listener");
-        let is_applied = |one: &Setting| match (&*one.table, &*one.key) {
+        let applies_certs = differing
+            .iter()
+            .all(|setting| setting.table != "sip.listener");
+        let is_applied = |setting: &Setting| match (&*setting.table, &*setting.key) {
             ("sip", "certificates") => applies_certs,
             ("cdr", _) => has_rules,
-            _ => is_independently_reloadable(one) || applies_rules && is_rule(one),
+            _ => is_independently_reloadable(setting) || (applies_rules && is_rule(setting)),
         };
+
         let mut config = Config {
             log_level: reloaded.log_level,
             trace: reloaded.trace,
             http: reloaded.http,
-            ..current.clone()
+            ..current.config.clone()
         };
         if has_rules {
             config.cdr = reloaded.cdr;
@@ -95,18 +117,27 @@ impl ConfigDiff {
         config.limits.connections = reloaded.limits.connections;
         config.limits.connections_per_source = reloaded.limits.connections_per_source;
         if applies_rules {
+            // A reload does not change the periodic tasks.
             let tasks = std::mem::replace(&mut config.app, reloaded.app).tasks;
             config.app.tasks = tasks;
         }
-        let kept = running.iter().filter(|one| !is_applied(one));
-        let applied = written.iter().filter(|one| is_applied(one));
+
+        let kept = current
+            .settings
+            .iter()
+            .filter(|setting| !is_applied(setting));
+        let applied = written.iter().filter(|setting| is_applied(setting));
         let mut settings: Vec<Setting> = kept.chain(applied).cloned().collect();
         settings.dyn_sort_by_key(super::show::sort_key);
+
+        let (changed, restart): (Vec<_>, Vec<_>) = differing
+            .into_iter()
+            .partition(|setting| is_applied(setting));
         Self {
             config,
             settings,
-            changed: names(differ.iter().copied().filter(|one| is_applied(one))),
-            restart: names(differ.iter().copied().filter(|one| !is_applied(one))),
+            changed: names(&changed),
+            restart: names(&restart),
         }
     }
 }
@@ -123,15 +154,17 @@ mod tests {
     fn change(edits: &[(&str, &str)]) -> ConfigDiff {
         let load = |text: &str| {
             let (file, env, flags) = (Some(("f", text)), Env::default(), Flags::default());
-            let shown = Config::show(file, &env, &flags).unwrap();
-            (Config::load(file, &env, &flags).unwrap(), shown)
+            ListedConfig {
+                settings: Config::show(file, &env, &flags).unwrap(),
+                config: Config::load(file, &env, &flags).unwrap(),
+            }
         };
         let edit = |text: String, (old, new): &(&str, &str)| text.replace(old, new);
         let (current, reloaded) = (
             load(RUNNING),
             load(&edits.iter().fold(RUNNING.into(), edit)),
         );
-        ConfigDiff::between((&current.0, &current.1), reloaded, true)
+        ConfigDiff::between(&current, reloaded, true)
     }
 
     #[test]
@@ -142,7 +175,7 @@ mod tests {
         assert_eq!(change.changed, ["[[route]]"]);
         assert_eq!(change.restart, ["[node] zone"]);
         assert!(format!("{:?}", change.config.app.routes).contains("new@"));
-        let zone = change.settings.iter().find(|one| one.key == "zone");
+        let zone = change.settings.iter().find(|setting| setting.key == "zone");
         assert_eq!(change.config.zone, "");
         assert_eq!(zone.unwrap().value, "");
     }
@@ -153,8 +186,7 @@ mod tests {
             let text = format!("{RUNNING}[cdr]\nurl = 'https://c/?code={code}'");
             Config::load_listed(Some(("f", &text)), &Env::default(), &Flags::default()).unwrap()
         };
-        let (config, settings) = load(1);
-        let change = ConfigDiff::between((&config, &settings), load(2), true);
+        let change = ConfigDiff::between(&load(1), load(2), true);
         assert_eq!(change.changed, ["[cdr] url"]);
     }
 

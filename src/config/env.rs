@@ -50,18 +50,25 @@ impl Env {
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "the only reader")]
     pub fn of_process() -> Self {
-        let ours = std::env::vars_os().filter_map(|(name, value)| {
-            let name = name.into_string().ok()?;
-            (name.starts_with("CALLRING_") || is_proxy_variable(&name))
-                .then(|| (name, value.to_string_lossy().into_owned()))
-        });
-        Self(ours.collect())
+        let mut variables = BTreeMap::new();
+        for (name, value) in std::env::vars_os() {
+            if let Ok(name) = name.into_string()
+                && (name.starts_with("CALLRING_") || is_proxy_variable(&name))
+            {
+                variables.insert(name, value.to_string_lossy().into_owned());
+            }
+        }
+        Self(variables)
     }
 
     /// Builds an environment from names and values.
     pub fn from_pairs<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
-        let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
-        Self(pairs.into_iter().map(owned).collect())
+        Self(
+            pairs
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect(),
+        )
     }
 
     /// The value of a variable; an empty one counts as absent.
@@ -71,6 +78,7 @@ impl Env {
             KNOWN.contains(&name),
             "{name} is not in the list of variables"
         );
+
         self.0
             .get(name)
             .map(String::as_str)
@@ -79,8 +87,10 @@ impl Env {
 
     /// Returns the proxy variables that are not empty, with their values.
     pub(super) fn proxy_variables(&self) -> Vec<(String, String)> {
-        let all = self.0.clone().into_iter();
-        all.filter(|(name, value)| is_proxy_variable(name) && !value.is_empty())
+        self.0
+            .clone()
+            .into_iter()
+            .filter(|(name, value)| is_proxy_variable(name) && !value.is_empty())
             .collect()
     }
 
@@ -95,10 +105,11 @@ impl Env {
             "CALLRING_SIP_PASSWORD",
             "CALLRING_STATE",
         ];
-        let is_setting =
-            |name: &&str| !client_vars.contains(name) && !name.starts_with("CALLRING_LOG");
-        let mut is_setting = KNOWN.iter().copied().filter(|name| is_setting(name));
-        is_setting.any(|name| self.get(name).is_some())
+
+        KNOWN
+            .into_iter()
+            .filter(|name| !client_vars.contains(name) && !name.starts_with("CALLRING_LOG"))
+            .any(|name| self.get(name).is_some())
     }
 
     /// Returns a warning for each unknown `CALLRING_` variable.
@@ -113,6 +124,7 @@ impl Env {
                 && !name.starts_with("CALLRING_SERVICE_")
                 && !name.starts_with("CALLRING_PORT")
         });
+
         unknown
             .map(|name| match nearest(name, &KNOWN) {
                 Some(near) => {

@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use callring_apps::b2bua::routes::Routes;
+use callring_apps::b2bua::template::with_sample_values;
 use callring_apps::b2bua::{Balance, FarmOptions, accounts};
 use callring_proto::sip::dialog::next_hop_of;
 
 use super::app::AppKind;
 use super::raw_route::RawRoute;
-use super::routing::{is_bridged, is_registered, without_groups};
+use super::routing::{is_bridged, is_registered};
 use crate::config_reader::{Sourced, Validator};
 
 /// The value of `balance` that the route's options implement, because `Balance` is exhaustive.
@@ -19,17 +20,21 @@ const BALANCE: [(&str, Balance); 4] = [
     ("least_calls", Balance::LeastCalls),
     (HASH, Balance::Order),
 ];
+/// The values of `on_lost`, each with whether the call is redialled.
 const ON_LOST: [(&str, bool); 2] = [("hangup", false), ("redial", true)];
 
 /// Returns the options of the routes that have any. `kind` is the node's default application.
 pub(super) fn validate(
     check: &mut Validator,
     drafts: &[RawRoute],
-    (routes, kind): (&Routes, AppKind),
+    routes: &Routes,
+    kind: AppKind,
 ) -> Vec<FarmOptions> {
     let mut farms = Vec::new();
-    for (at, (draft, route)) in drafts.iter().zip(&routes.routes).enumerate() {
-        let [balance, on_lost, hold] = draft.farm.each_ref().map(Option::as_ref);
+    for (position, (draft, route)) in drafts.iter().zip(&routes.routes).enumerate() {
+        let balance = draft.balance.as_ref();
+        let on_lost = draft.on_lost.as_ref();
+        let hold = draft.hold.as_ref();
         let Some(first) = balance.or(on_lost).or(hold) else {
             continue;
         };
@@ -38,12 +43,14 @@ pub(super) fn validate(
                         its `dial` command";
             check.error(first, text);
         }
+
         let mut farm = FarmOptions::default();
-        farm.route = at;
+        farm.route = position;
         farm.balance = check.choice(balance, &BALANCE, Balance::Order);
         farm.redial = check.choice(on_lost, &ON_LOST, false);
-        farm.hold = hold.map(|one| one.value.clone());
-        let relays = draft.media.iter().any(|one| one.value == "relay");
+        farm.hold = hold.map(|hold| hold.value.clone());
+
+        let relays = draft.media.iter().any(|media| media.value == "relay");
         match hold {
             Some(hold) if !(relays && farm.redial) => {
                 check.warn(
@@ -59,26 +66,32 @@ pub(super) fn validate(
             }
             _ => {}
         }
+
         for target in &draft.to {
             check_target(check, target, &farm, routes);
         }
         farms.push(farm);
     }
+
     farms
 }
 
+/// Checks that callring can count the calls of a target and detect its loss, if `farm` needs that.
 fn check_target(
     check: &mut Validator,
     target: &Sourced<String>,
     farm: &FarmOptions,
     routes: &Routes,
 ) {
-    let plain = without_groups(&target.value);
-    let address = next_hop_of(&plain, &[]).address();
-    let peer = accounts::peer_for_target(&routes.peers, &plain).map(|one| &one.rules);
-    let peer = peer.filter(|one| {
-        !one.names.is_empty() || address.is_some_and(|at| one.addresses.contains(&at))
-    });
+    let sample = with_sample_values(&target.value);
+    let address = next_hop_of(&sample, &[]).address();
+    let peer = accounts::peer_for_target(&routes.peers, &sample)
+        .map(|peer| &peer.rules)
+        .filter(|rules| {
+            !rules.names.is_empty()
+                || address.is_some_and(|address| rules.addresses.contains(&address))
+        });
+
     if farm.redial && is_registered(&target.value) {
         check.error(
             target,
@@ -88,7 +101,7 @@ fn check_target(
         let text = "\"least_calls\" cannot count this target's calls; add it to `address` of a \
                     [[peer]]";
         check.error(target, format!("{}: {text}", target.value));
-    } else if farm.redial && peer.is_none_or(|one| one.options_interval.is_none()) {
+    } else if farm.redial && peer.is_none_or(|rules| rules.options_interval.is_none()) {
         let text = "the loss of this server is noticed only when a request to it fails; add it to \
                     `address` of a [[peer]] with options_interval_s = 1";
         check.warn(target, format!("{}: {text}", target.value));

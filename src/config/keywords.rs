@@ -23,6 +23,7 @@ pub(super) const TRANSFERS: [(&str, bool); 2] = [("pass", false), ("execute", tr
 /// `redirects` of a route.
 pub(super) const REDIRECTS: [(&str, Redirects); 2] =
     [("pass", Redirects::Pass), ("follow", Redirects::Follow)];
+
 pub(super) const fn ack(ack: AckPolicy) -> &'static str {
     match ack {
         AckPolicy::None => "none",

@@ -2,43 +2,37 @@
 
 use std::time::Duration;
 
+use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
 use callring_proto::base::quota::{Quotas, SourcePinning};
 
-use super::raw::{QUOTA_KEYS, RawConfig};
+use super::raw::RawConfig;
 use crate::config_reader::{Sourced, Validator};
 
-/// Returns a key's default, if it has one.
-pub(super) fn default_of(key: &str) -> Option<u64> {
-    match key {
-        "calls_per_source" => Some(Quotas::CALLS_PER_SOURCE.into()),
-        "legless_calls" => Some(Quotas::default().legless_calls.into()),
-        "sdp_bytes" => Some(Quotas::default().sdp_bytes as u64),
-        "memory_mb" => Some(crate::util::memory_limit::default_budget() >> 20),
-        "ban_s" => Some(Quotas::BAN.as_secs()),
-        "unverified_per_s" => Some(Quotas::default().unverified_per_s.into()),
-        _ => None,
-    }
-}
+/// The largest quota of calls.
+const CALLS_MAX: u64 = 100_000_000;
 
 pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
-    let [
-        calls,
-        per_source,
-        legless,
-        sdp_bytes,
-        memory_mb,
-        ban_s,
-        unverified,
-    ] = std::array::from_fn(|at| -> Option<u32> {
-        let (given, (_, min, max)) = (draft.quotas[at].as_ref()?, QUOTA_KEYS[at]);
-        Some(check.number(Some(given), min, max, min))
-    });
+    let raw = &draft.quotas;
+    let mut number = |given: &Option<Sourced<u64>>, min, max| -> Option<u32> {
+        Some(check.number(Some(given.as_ref()?), min, max, min))
+    };
+    let calls = number(&raw.calls, 1, CALLS_MAX);
+    let calls_per_source = number(&raw.calls_per_source, 1, CALLS_MAX);
+    let legless_calls = number(&raw.legless_calls, 1, CALLS_MAX);
+    let sdp_bytes = number(&raw.sdp_bytes, 256, SIP_MESSAGE_BYTES_MAX as u64);
+    let memory_mb = number(&raw.memory_mb, 32, 16_000_000);
+    let ban_s = number(&raw.ban_s, 0, 86_400);
+    let unverified_per_s = number(&raw.unverified_per_s, 1, 1_000_000);
+
     let mut quotas = Quotas::default();
-    (quotas.calls, quotas.calls_per_source, quotas.memory_mb) = (calls, per_source, memory_mb);
+    quotas.calls = calls;
+    quotas.calls_per_source = calls_per_source;
+    quotas.memory_mb = memory_mb;
     quotas.sdp_bytes = sdp_bytes.map_or(quotas.sdp_bytes, |bytes| bytes as usize);
-    quotas.legless_calls = legless.unwrap_or(quotas.legless_calls);
-    quotas.unverified_per_s = unverified.unwrap_or(quotas.unverified_per_s);
+    quotas.legless_calls = legless_calls.unwrap_or(quotas.legless_calls);
+    quotas.unverified_per_s = unverified_per_s.unwrap_or(quotas.unverified_per_s);
     quotas.ban = ban_s.map(|seconds| Duration::from_secs(seconds.into()));
+
     for name in &draft.scanners {
         if name.value.len() < 3 {
             let text = "use at least 3 characters; a shorter string would also match \
@@ -47,6 +41,7 @@ pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
         }
         quotas.scanners.push(name.value.to_ascii_lowercase());
     }
+
     for (index, listener) in draft.listeners.iter().enumerate() {
         if pin(check, listener.pin.as_ref()) == Some(SourcePinning::None) {
             quotas.unpinned.push(index);
@@ -56,6 +51,7 @@ pub(super) fn quotas(check: &mut Validator, draft: &RawConfig) -> Quotas {
         let name = peer.name.as_ref().map(|name| name.value.clone());
         quotas.pins.extend(name.zip(pin(check, peer.pin.as_ref())));
     }
+
     quotas
 }
 

@@ -13,6 +13,7 @@ pub(super) fn validate(check: &mut Validator, given: Option<&Sourced<String>>) -
     let Some(given) = given else {
         return "info".to_owned();
     };
+
     if let Err(reason) = targets(&given.value) {
         check.error(given, reason);
     }
@@ -27,18 +28,19 @@ pub(crate) fn targets(filter: &str) -> Result<Targets, String> {
             .with_default(others)
             .with_target("callring", level));
     }
+
     // Require `=`: a misspelt level would otherwise parse as a target name, and disable all
     // logging.
-    let list = Targets::from_str(filter).ok();
-    let list = list.filter(|_| filter.contains('='));
-    let list = list.map(|list| with_new_paths(&with_new_paths(&list, MOVED), RENAMED));
-    list.ok_or_else(|| {
-        format!(
+    match Targets::from_str(filter) {
+        Ok(list) if filter.contains('=') => {
+            Ok(with_new_paths(&with_new_paths(&list, MOVED), RENAMED))
+        }
+        _ => Err(format!(
             "\"{}\" is not a valid log level; expected error, warn, info, debug, trace, off or a \
              list of TARGET=LEVEL",
             filter.escape_debug()
-        )
-    })
+        )),
+    }
 }
 
 /// Extends a filter written for an earlier release to the present paths of the same modules.
@@ -46,6 +48,7 @@ fn with_new_paths(filter: &Targets, paths: &[(&str, &str)]) -> Targets {
     let mut given: Vec<(&str, LevelFilter)> = filter.iter().collect();
     // A later entry for the same target replaces an earlier one, so the more specific one wins.
     given.dyn_sort_by_key(|(target, _)| target.len());
+
     let mut extended = filter.clone();
     for (target, level) in &given {
         for &(old, new) in paths {
@@ -56,6 +59,7 @@ fn with_new_paths(filter: &Targets, paths: &[(&str, &str)]) -> Targets {
             }
         }
     }
+
     extended.with_targets(given)
 }
 

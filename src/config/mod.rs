@@ -151,6 +151,13 @@ pub struct Cluster {
     pub wire_max: u8,
 }
 
+/// A configuration, and the same as a list of settings with their origins and secrets.
+#[derive(Clone, Debug)]
+pub(crate) struct ListedConfig {
+    pub(crate) config: Config,
+    pub(crate) settings: Vec<Setting>,
+}
+
 impl Config {
     /// Merges the file, the environment and the flags, and validates the result. `file` is a name
     /// and its content.
@@ -170,7 +177,7 @@ impl Config {
         env: &Env,
         flags: &Flags,
     ) -> Result<Vec<Setting>, Problems> {
-        Self::load_listed(file, env, flags).map(|(_, settings)| without_secrets(settings))
+        Self::load_listed(file, env, flags).map(|listed| without_secrets(listed.settings))
     }
 
     /// Returns the results of both `load` and `show`, but with the secrets.
@@ -178,14 +185,17 @@ impl Config {
         file: Option<(&str, &str)>,
         env: &Env,
         flags: &Flags,
-    ) -> Result<(Self, Vec<Setting>), Problems> {
+    ) -> Result<ListedConfig, Problems> {
         let (draft, config) = Self::layers(file, env, flags)?;
+
         let (name, text) = file.unwrap_or_default();
         let written = toml_reader::written(name, text)?;
         let settings = show::list(&draft, &config, name, written);
-        Ok((config, settings))
+
+        Ok(ListedConfig { config, settings })
     }
 
+    /// Merges the three sources, and returns the settings both as written and validated.
     fn layers(
         file: Option<(&str, &str)>,
         env: &Env,
@@ -195,10 +205,13 @@ impl Config {
             Some((name, text)) => RawConfig::from_file(name, text)?,
             None => (RawConfig::default(), Vec::new()),
         };
+
         problems.extend(draft.overlay_env(env));
         draft.overlay_flags(flags);
+
         let mut config = validate::validate(&draft, env, problems)?;
         config.warnings.extend(env.warnings());
+
         Ok((draft, config))
     }
 
@@ -216,11 +229,14 @@ impl Config {
             merged,
             calls_per_position,
         } = &self.replication;
-        let (ack, alone) = (keywords::ack(*ack), keywords::alone(*alone));
-        let (when, merged) = (keywords::when(*when), keywords::merged(*merged));
+        let ack = keywords::ack(*ack);
+        let alone = keywords::alone(*alone);
+        let when = keywords::when(*when);
+        let merged = keywords::merged(*merged);
         // A standalone node has no other member to compare with, so the default serves.
         let membership = self.cluster.as_ref().map(|cluster| cluster.membership);
         let membership = keywords::membership(membership.unwrap_or_default());
+
         let mut app = self.app.clone();
         for peer in &mut app.routes.peers {
             // A node's own IP address differs between members, so its listener's position counts.
@@ -230,11 +246,13 @@ impl Config {
             }
         }
         let app = app.canonical();
+
         let canonical = format!(
             "copies {copies} ack {ack} silence {} alone {alone} when {when} merged {merged} \
              calls_per_position {calls_per_position} membership {membership} app {app}",
             silence.as_millis()
         );
+
         let mut hash = SipHasher24::new_with_keys(0, 0);
         hash.write(canonical.as_bytes());
         hash.finish()
@@ -243,12 +261,13 @@ impl Config {
     /// Returns the index of the node-scoped listener that advertises the IP address `host`.
     fn own_listener_at(&self, host: &str) -> Option<usize> {
         let ip: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
-        self.sip.iter().position(|one| {
-            let advertised = one
+        self.sip.iter().position(|listener| {
+            let advertised = listener
                 .advertise
                 .as_deref()
                 .map(|text| host_of(text).parse().ok());
-            one.scope == Scope::Node && advertised.unwrap_or(Some(one.listen.ip())) == Some(ip)
+            listener.scope == Scope::Node
+                && advertised.unwrap_or(Some(listener.listen.ip())) == Some(ip)
         })
     }
 
@@ -256,11 +275,12 @@ impl Config {
     /// bound one.
     fn media_address(&self) -> Option<IpAddr> {
         let listener = self.sip.first()?;
-        let named = listener.advertise.as_deref().and_then(|name| {
+        let advertised = listener.advertise.as_deref().and_then(|name| {
             let host = name.rsplit_once(':').map_or(name, |(host, _)| host);
             host.trim_matches(['[', ']']).parse().ok()
         });
-        named.or(Some(listener.listen.ip()))
+
+        Some(advertised.unwrap_or(listener.listen.ip()))
     }
 
     /// Builds the applications, reading the files that they need.
@@ -268,8 +288,9 @@ impl Config {
     /// # Errors
     /// If a file is unusable.
     pub fn apps(&self) -> Result<Apps, String> {
-        let apps = self.app.apps(self.media_address());
-        apps.map_err(|error| error.to_string())
+        self.app
+            .apps(self.media_address())
+            .map_err(|error| error.to_string())
     }
 
     /// The replication policy that the shards apply.
@@ -286,11 +307,14 @@ impl Config {
     pub(crate) fn listeners(&self) -> Result<Vec<SipListener>, String> {
         let mut listeners = self.sip.clone();
         for (listener, clients) in listeners.iter_mut().zip(&self.clients) {
-            if let Some(file) = clients.as_ref().filter(|_| listener.transport.is_secure()) {
-                listener.clients_pem =
-                    Some(certificates::read_client_cas(file).map_err(|error| error.to_string())?);
+            if let Some(file) = clients
+                && listener.transport.is_secure()
+            {
+                let pem = certificates::read_client_cas(file).map_err(|error| error.to_string())?;
+                listener.clients_pem = Some(pem);
             }
         }
+
         Ok(listeners)
     }
 
@@ -305,9 +329,13 @@ impl Config {
     /// # Errors
     /// If a cluster node has no identity, or a file cannot be read.
     pub fn node(&self, identity: Option<Identity>) -> Result<NodeConfig, String> {
-        let holds = identity.as_ref().filter(|_| self.has_records());
-        let store = self.store.as_ref().zip(holds);
-        let store = store.map(|(store, of)| store.open(&of.secrets.cluster, &self.name));
+        let store = match (&self.store, &identity) {
+            (Some(store), Some(identity)) if self.has_records() => {
+                Some(store.open(&identity.secrets.cluster, &self.name))
+            }
+            _ => None,
+        };
+
         let cluster = match (&self.cluster, identity) {
             (None, _) => None,
             (Some(_), None) => return Err("a cluster node needs its certificate".into()),
@@ -320,6 +348,7 @@ impl Config {
                 Some(cluster)
             }
         };
+
         let listeners = self.listeners()?;
         let certificates = self.read_certificates().collect::<Result<_, _>>()?;
         let store = store.transpose()?;
@@ -345,19 +374,21 @@ impl Config {
         node.stop_timeout = self.stop_timeout;
         Ok(node)
     }
-}
 
-impl Config {
     /// Reports how the node would route a call that arrives at its first listener.
     ///
     /// # Errors
     /// If the description of the call is invalid, or names an unknown peer.
     pub fn test_route(&self, call: &TestCall) -> Result<DryRun, String> {
         let listener = self.sip.first().ok_or("there is no SIP listener")?;
-        let ours = listener.advertise.clone();
-        let ours = ours.unwrap_or_else(|| listener.listen.to_string());
-        let dial_plan = self.app.dial_plan();
-        dial_plan.dry_run(call, self.app.kind.name(), &ours)
+        let own_address = listener
+            .advertise
+            .clone()
+            .unwrap_or_else(|| listener.listen.to_string());
+
+        self.app
+            .dial_plan()
+            .dry_run(call, self.app.kind.name(), &own_address)
     }
 }
 

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use callring_apps::b2bua::routes::{REGISTERED, Route, Routes};
+use callring_apps::b2bua::template::with_sample_values;
 use callring_apps::b2bua::{RouteOptions, accounts};
 use callring_proto::app::Method;
 
 use super::farm::HASH;
 use super::raw_route::RawRoute;
-use super::routing::{is_registered, without_groups};
+use super::routing::is_registered;
 use crate::config_reader::Validator;
 
 /// The values of `auth`, each with whether the route's servers authenticate the sender.
@@ -16,20 +17,26 @@ const AUTH: [(&str, bool); 2] = [("callring", false), ("server", true)];
 
 pub(super) fn validate(
     check: &mut Validator,
-    (draft, route): (&RawRoute, &Route),
+    draft: &RawRoute,
+    route: &Route,
     routes: &Routes,
     options: &mut RouteOptions,
 ) {
     options.hash_on = hash_key(check, draft, route);
     options.server_authenticates = check.choice(draft.options.auth.as_ref(), &AUTH, false);
+
     let methods = &route.matches.methods;
     let is_proxied = |method: &Method| !matches!(method, Method::Invite | Method::Message);
     options.is_proxy = options.server_authenticates || methods.iter().any(is_proxied);
-    if let Some(url) = draft.url.as_ref().filter(|_| options.is_proxy) {
+
+    if options.is_proxy
+        && let Some(url) = &draft.url
+    {
         let text = "a webhook routes only the INVITE and MESSAGE requests of known senders; \
                     remove `url`, or move the other methods and `auth` to a route without it";
         check.error(url, text);
     }
+
     if let Some(auth) = &draft.options.auth
         && options.server_authenticates
         && options.executes_transfers
@@ -38,11 +45,17 @@ pub(super) fn validate(
                     transfers a call; remove `transfers`";
         check.error(auth, text);
     }
+
     if options.server_authenticates || methods.contains(&Method::Register) {
         check_farm(check, draft, routes);
     }
-    let leads_back = |one: &Route| one.to.iter().any(|to| to == REGISTERED);
-    if let Some(given) = draft.methods.iter().find(|one| one.value == "REGISTER")
+
+    let leads_back = |route: &Route| route.to.iter().any(|to| to == REGISTERED);
+    if let Some(given) = draft
+        .matches
+        .methods
+        .iter()
+        .find(|method| method.value == "REGISTER")
         && !routes.routes.iter().any(leads_back)
     {
         let text = "the servers cannot reach the phones that register; add a route from their \
@@ -53,11 +66,14 @@ pub(super) fn validate(
 
 /// Returns the template of the key for `balance = "hash"`, which is empty for the default.
 fn hash_key(check: &mut Validator, draft: &RawRoute, route: &Route) -> Option<String> {
-    let [balance, ..] = &draft.farm;
-    let is_hashed = balance.iter().any(|one| one.value == HASH);
+    let is_hashed = draft
+        .balance
+        .as_ref()
+        .is_some_and(|balance| balance.value == HASH);
     let Some(given) = &draft.options.hash_on else {
         return is_hashed.then(String::new);
     };
+
     if !is_hashed {
         check.error(given, "`hash_on` needs balance = \"hash\"");
     } else if let Err(text) = route.matches.check_template(&given.value) {
@@ -80,18 +96,22 @@ fn check_farm(check: &mut Validator, draft: &RawRoute, routes: &Routes) {
             check.error(target, text);
             continue;
         }
-        let peer = accounts::peer_for_target(&routes.peers, &without_groups(&target.value));
-        let Some(name) = peer.map(|one| &one.rules.name) else {
+
+        let sample = with_sample_values(&target.value);
+        let Some(peer) = accounts::peer_for_target(&routes.peers, &sample) else {
             let text = "callring must know this server to accept its requests to the phones; add \
                         it to `address` of a [[peer]]";
             check.error(target, format!("{}: {text}", target.value));
             continue;
         };
-        if draft.to.len() > 1 && peer.is_some_and(|one| one.rules.options_interval.is_none()) {
+
+        if draft.to.len() > 1 && peer.rules.options_interval.is_none() {
             let text = "the loss of this server is not noticed; set options_interval_s = 1 in its \
                         [[peer]]";
             check.warn(target, text);
         }
+
+        let name = &peer.rules.name;
         if name.contains(['@', ';']) {
             let text = "the name of this server's [[peer]] must not contain `@` or `;`";
             check.error(target, text);

@@ -14,7 +14,8 @@ use crate::config_reader::address::is_host;
 use crate::config_reader::{Sourced, Validator, networks};
 use crate::runtime::SipListener;
 
-/// The most entries of `permit` and of `keep_transport`. Each request is compared with all.
+/// The maximum number of entries of `permit` and of `keep_transport`. Each request is compared with
+/// all of them.
 const USERS_MAX: usize = 1_000;
 
 /// Returns the rules of the peers that have any, by name.
@@ -27,7 +28,8 @@ pub(super) fn validate(
     let has_tls = sip
         .iter()
         .any(|listener| listener.transport == Transport::Tls);
-    let mut all = BTreeMap::new();
+
+    let mut by_name = BTreeMap::new();
     for (draft, peer) in drafts.iter().map(|draft| &draft.pbx).zip(peers) {
         check_count(check, &draft.keep_transport);
         if let Some(given) = draft.keep_transport.first()
@@ -38,13 +40,16 @@ pub(super) fn validate(
             check.warn(given, text);
         }
 
-        let (local, users) = (draft.local_networks.iter(), draft.keep_transport.iter());
         let rules = PbxRules {
-            local_networks: local
+            local_networks: draft
+                .local_networks
+                .iter()
                 .flat_map(|given| network(check, given, &given.value))
                 .collect(),
             external_media: external_media(check, draft, peer),
-            keep_transport: users
+            keep_transport: draft
+                .keep_transport
+                .iter()
                 .map(|given| user_pattern(check, given, &given.value))
                 .collect(),
             tls_server: draft
@@ -53,10 +58,11 @@ pub(super) fn validate(
                 .and_then(|given| tls_server(check, given)),
         };
         if rules != PbxRules::default() {
-            all.insert(peer.rules.name.clone(), rules);
+            by_name.insert(peer.rules.name.clone(), rules);
         }
     }
-    all
+
+    by_name
 }
 
 /// Validates the `permit` of a route.
@@ -71,6 +77,7 @@ pub(super) fn permits(check: &mut Validator, entries: &[Sourced<String>]) -> Vec
             );
             continue;
         };
+
         permits.push(Permit {
             users: user_pattern(check, given, users.trim()),
             networks: list
@@ -79,13 +86,14 @@ pub(super) fn permits(check: &mut Validator, entries: &[Sourced<String>]) -> Vec
                 .collect(),
         });
     }
+
     permits
 }
 
 fn check_count(check: &mut Validator, entries: &[Sourced<String>]) {
-    if let Some(over) = entries.get(USERS_MAX) {
+    if let Some(excess) = entries.get(USERS_MAX) {
         check.error(
-            over,
+            excess,
             format!("the limit is {USERS_MAX} entries; use prefixes such as \"2*\""),
         );
     }
@@ -112,7 +120,8 @@ fn network(check: &mut Validator, given: &Sourced<String>, text: &str) -> Vec<Ip
 }
 
 fn external_media(check: &mut Validator, draft: &RawPbx, peer: &Peer) -> BTreeMap<IpAddr, IpAddr> {
-    let (servers, entries) = (&peer.rules.addresses, &draft.external_media_address);
+    let servers = &peer.rules.addresses;
+    let entries = &draft.external_media_address;
     let is_paired = !servers.is_empty() && [1, servers.len()].contains(&entries.len());
     match (entries.first(), draft.local_networks.first()) {
         (None, Some(given)) => check.error(given, "this setting needs `external_media_address`"),
@@ -148,15 +157,19 @@ fn tls_server(check: &mut Validator, given: &Sourced<String>) -> Option<TlsServe
         .value
         .split_once(':')
         .unwrap_or((&given.value, "5061"));
-    let port = port.parse().ok().filter(|port| *port > 0 && is_host(name));
-    if port.is_none() {
-        let text = "expected the name in the servers' certificates and their TLS port, e.g. \
-                    pbx.example.com:5061";
-        check.error(given, text);
-    }
+    let port = match port.parse() {
+        Ok(port) if port > 0 && is_host(name) => port,
+        _ => {
+            let text = "expected the name in the servers' certificates and their TLS port, e.g. \
+                        pbx.example.com:5061";
+            check.error(given, text);
+            return None;
+        }
+    };
+
     Some(TlsServer {
         name: name.to_owned(),
-        port: port?,
+        port,
     })
 }
 

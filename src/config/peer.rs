@@ -45,13 +45,15 @@ pub(super) fn validate_peers(drafts: &[RawPeer], problems: &mut Vec<Problem>) ->
     for draft in drafts {
         let mut peer = validate_peer(draft, problems);
         peer.rules.names.extend(outbound_proxy(draft, problems));
-        let twice = !names.insert(peer.rules.name.clone());
-        if let Some(name) = draft.name.as_ref().filter(|_| twice) {
+
+        let is_duplicate = !names.insert(peer.rules.name.clone());
+        if is_duplicate && let Some(name) = &draft.name {
             let shown = name.value.escape_debug();
             problems.push(name.problem(format!("duplicate peer name \"{shown}\"")));
         }
         peers.push(peer);
     }
+
     peers
 }
 
@@ -62,22 +64,27 @@ pub(super) fn refer_hidden(drafts: &[RawPeer], problems: &mut Vec<Problem>) -> V
         let Some(given) = draft.advertise_refer.as_ref().filter(|given| !given.value) else {
             continue;
         };
+
         if draft.sources.is_empty() && (draft.user.is_some() || draft.is_registered()) {
             let text = "this setting needs `sources` if the peer has `user` or `registered`";
             problems.push(given.problem(text));
         }
         names.extend(text(draft.name.as_ref()));
     }
+
     names
 }
 
 /// Returns the names of the peers with `transfers = "execute"`.
 pub(super) fn transferring(check: &mut Validator, drafts: &[RawPeer]) -> BTreeSet<String> {
-    let executes = |draft: &&RawPeer| {
-        check.choice(draft.transfers.as_ref(), &super::keywords::TRANSFERS, false)
-    };
-    let drafts = drafts.iter().filter(executes);
-    drafts.filter_map(|one| text(one.name.as_ref())).collect()
+    let mut names = BTreeSet::new();
+    for draft in drafts {
+        let executes = check.choice(draft.transfers.as_ref(), &super::keywords::TRANSFERS, false);
+        if executes {
+            names.extend(text(draft.name.as_ref()));
+        }
+    }
+    names
 }
 
 /// Returns the `media_profile` of each peer that has one.
@@ -91,8 +98,10 @@ pub(super) fn media_profiles(
         ("rtp", Some(MediaProfile::Rtp)),
         ("srtp", Some(MediaProfile::Srtp)),
     ];
-    let mut modes = routes.iter().filter_map(|route| route.media.as_ref());
-    let relays = modes.any(|mode| mode.value == "relay");
+    let relays = routes
+        .iter()
+        .filter_map(|route| route.media.as_ref())
+        .any(|mode| mode.value == "relay");
 
     let profile_of = |draft: &RawPeer| {
         let given = draft.media_profile.as_ref()?;
@@ -109,7 +118,9 @@ pub(super) fn media_profiles(
 
 /// Validates `sources`, and splits it into networks and host names.
 fn validate_sources(draft: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>, Vec<PeerName>) {
-    let (mut sources, mut names) = (Vec::new(), Vec::new());
+    let mut sources = Vec::new();
+    let mut names = Vec::new();
+
     for source in &draft.sources {
         let shown = source.value.escape_debug();
         let is_name = is_host(&source.value) && source.value.contains('.');
@@ -131,6 +142,7 @@ fn validate_sources(draft: &RawPeer, problems: &mut Vec<Problem>) -> (Vec<IpNet>
             ))),
         }
     }
+
     (sources, names)
 }
 
@@ -147,17 +159,19 @@ fn validate_peer(draft: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
     if draft.sources.is_empty() && !draft.authenticates() {
         report("`sources` is missing, e.g. sources = [\"192.0.2.0/24\"]");
     }
+
     let name = draft.name.as_ref();
-    let fits = |name: &str| {
+    let is_valid = |name: &str| {
         let length = name.chars().count();
         (1..=NAME_MAX).contains(&length) && !name.contains(char::is_control)
     };
-    if let Some(name) = name.filter(|name| !fits(&name.value)) {
+    if let Some(name) = name.filter(|name| !is_valid(&name.value)) {
         let text = format!(
             "invalid peer name; use 1 to {NAME_MAX} characters, without control characters"
         );
         problems.push(name.problem(text));
     }
+
     let (sources, mut names) = validate_sources(draft, problems);
     let mut addresses = Vec::new();
     for given in &draft.address {
@@ -167,7 +181,8 @@ fn validate_peer(draft: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
             Err(text) => problems.push(given.problem(text)),
         }
     }
-    if addresses.is_empty() && !names.iter().any(|one| one.called) {
+
+    if addresses.is_empty() && !names.iter().any(|name| name.called) {
         // Without an `address`, a peer that callring registers with is called at its registrar.
         let destination = draft
             .register
@@ -179,6 +194,7 @@ fn validate_peer(draft: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
             None => {}
         }
     }
+
     let interval = in_range(
         draft.options_interval_s.as_ref(),
         OPTIONS_INTERVAL_S_MAX,
@@ -196,13 +212,14 @@ fn validate_peer(draft: &RawPeer, problems: &mut Vec<Problem>) -> Peer {
         single: draft.is_single(problems),
         register: registration(draft, problems),
     };
+
     Peer {
         rules,
         sources,
         tls_names: Sourced::values(&draft.tls_names),
         user: text(draft.user.as_ref()),
         registered: draft.is_registered(),
-        trusted: draft.trusted.as_ref().is_some_and(|one| one.value),
+        trusted: draft.trusted.as_ref().is_some_and(|trusted| trusted.value),
         accept: Sourced::values(&draft.accept),
     }
 }
@@ -216,12 +233,14 @@ fn outbound_proxy(draft: &RawPeer, problems: &mut Vec<Problem>) -> Option<PeerNa
         }
         target => target,
     };
-    let uri = match target
-        .map_err(|text| problems.push(given.problem(text)))
-        .ok()?
-    {
-        PeerTarget::Address(address) => format!("sip:{address};lr"),
-        PeerTarget::Name(name) => format!("{};lr", name.uri.replace(";lr;", ";")),
+
+    let uri = match target {
+        Ok(PeerTarget::Address(address)) => format!("sip:{address};lr"),
+        Ok(PeerTarget::Name(name)) => format!("{};lr", name.uri.replace(";lr;", ";")),
+        Err(text) => {
+            problems.push(given.problem(text));
+            return None;
+        }
     };
     Some(PeerName { uri, called: true })
 }
@@ -245,19 +264,21 @@ impl fmt::Display for PeerTarget {
     }
 }
 
+/// Parses an IP address with an optional port, or a SIP URI, whose user part is dropped.
 fn parse_target(text: &str) -> Result<PeerTarget, String> {
     if let Some(address) = address(text) {
         return Ok(PeerTarget::Address(address));
     }
+
     let shown = text.escape_debug();
-    let uri = Uri::parse(text).ok().filter(Uri::is_sip);
-    let uri = uri.ok_or_else(|| {
+    let uri = Uri::parse(text).ok().filter(Uri::is_sip).ok_or_else(|| {
         format!(
             "\"{shown}\" is not a valid IP address or SIP URI, e.g. 192.0.2.10, 192.0.2.10:5080 \
              or sip:sip.example.com"
         )
     })?;
     check_reachable(&uri).map_err(|reason| format!("\"{shown}\" cannot be reached: {reason}"))?;
+
     let destination = text.split_once(':').map_or(text, |(_, rest)| rest);
     let destination = destination
         .rsplit_once('@')
@@ -267,6 +288,7 @@ fn parse_target(text: &str) -> Result<PeerTarget, String> {
     } else {
         "sip"
     };
+
     Ok(match udp_destination(text, &[]) {
         Some(address) => PeerTarget::Address(address),
         None => PeerTarget::Name(PeerName {
@@ -289,43 +311,50 @@ pub(super) fn check_reachable(uri: &Uri<'_>) -> Result<(), ResolveError> {
 
 /// Gives each peer without an `address` the route targets that lie within its `sources`.
 pub(super) fn find_addresses(
-    (drafts, peers): (&[RawPeer], &mut [Peer]),
+    drafts: &[RawPeer],
+    peers: &mut [Peer],
     routes: &[Route],
     problems: &mut Vec<Problem>,
 ) {
-    let targets = routes.iter().flat_map(|route| &route.to);
-    let targets = targets.map(|target| with_sample_values(target));
     let mut seen = HashSet::new();
-    let targets: Vec<PeerTarget> = targets
+    let targets: Vec<PeerTarget> = routes
+        .iter()
+        .flat_map(|route| &route.to)
+        .map(|target| with_sample_values(target))
         .filter_map(|target| parse_target(&target).ok())
         .filter(|target| seen.insert(target.to_string()))
         .collect();
+
     let index = TargetIndex::new(&targets);
     for (draft, peer) in drafts.iter().zip(peers) {
         if draft.address.is_empty() {
-            for at in index.of_sources(peer) {
+            for position in index.of_sources(peer) {
                 let PeerRules {
                     addresses, names, ..
                 } = &mut peer.rules;
-                match &targets[at] {
-                    PeerTarget::Address(one) if !addresses.contains(one) => addresses.push(*one),
-                    PeerTarget::Name(one) if !names.contains(one) => names.push(one.clone()),
+                match &targets[position] {
+                    PeerTarget::Address(address) if !addresses.contains(address) => {
+                        addresses.push(*address)
+                    }
+                    PeerTarget::Name(name) if !names.contains(name) => names.push(name.clone()),
                     _ => {}
                 }
             }
         }
+
         let Some(interval) = &draft.options_interval_s else {
             continue;
         };
         let PeerRules {
             addresses, names, ..
         } = &peer.rules;
-        if addresses.is_empty() && !names.iter().any(|one| one.called) {
+        if addresses.is_empty() && !names.iter().any(|name| name.called) {
             problems.push(interval.problem(
                 "there is no address to send OPTIONS to, because no route target is in \
                  `sources`; set `address`, e.g. address = [\"192.0.2.10\"]",
             ));
         }
+
         let count = peer.rules.addresses.len() + peer.rules.names.len();
         if count > ADDRESSES_MAX {
             problems.push(interval.problem(format!(
@@ -346,16 +375,16 @@ struct TargetIndex {
 impl TargetIndex {
     fn new(targets: &[PeerTarget]) -> Self {
         let mut index = Self::default();
-        for (at, target) in targets.iter().enumerate() {
+        for (position, target) in targets.iter().enumerate() {
             let ip = match target {
                 PeerTarget::Address(address) => Some(address.ip()),
                 PeerTarget::Name(name) => {
                     let host = name.host().to_ascii_lowercase();
-                    index.by_host.entry(host).or_default().push(at);
+                    index.by_host.entry(host).or_default().push(position);
                     name.host().parse().ok()
                 }
             };
-            index.by_ip.extend(ip.map(|ip| (ip, at)));
+            index.by_ip.extend(ip.map(|ip| (ip, position)));
         }
         index
     }
@@ -363,8 +392,9 @@ impl TargetIndex {
     /// Returns the targets that are in the peer's networks or have one of its host names.
     fn of_sources(&self, peer: &Peer) -> BTreeSet<usize> {
         let within = |net: &IpNet| {
-            let (first, last) = ((net.network(), 0), (net.broadcast(), usize::MAX));
-            self.by_ip.range(first..=last).map(|(_, at)| at)
+            let first = (net.network(), 0);
+            let last = (net.broadcast(), usize::MAX);
+            self.by_ip.range(first..=last).map(|(_, position)| position)
         };
         let hosts = peer
             .rules
@@ -372,6 +402,7 @@ impl TargetIndex {
             .iter()
             .map(|name| name.host().to_ascii_lowercase());
         let named = hosts.filter_map(|host| self.by_host.get(&host)).flatten();
+
         peer.sources
             .iter()
             .flat_map(within)
@@ -381,10 +412,12 @@ impl TargetIndex {
     }
 }
 
+/// Parses `IP:PORT`, or an IP address with the default SIP port.
 fn address(text: &str) -> Option<SocketAddr> {
-    let bare = text.parse::<IpAddr>();
-    let bare = bare.map(|ip| SocketAddr::new(ip, SIP_PORT));
-    text.parse().ok().or(bare.ok())
+    match text.parse::<IpAddr>() {
+        Ok(ip) => Some(SocketAddr::new(ip, SIP_PORT)),
+        Err(_) => text.parse().ok(),
+    }
 }
 
 #[cfg(test)]

@@ -35,17 +35,18 @@ impl PeerLogin {
     /// # Errors
     /// If the file is unreadable, accessible to other users, or not exactly one line.
     pub fn read(&self) -> Result<Login, PkiError> {
-        let wrong = |text: &str| PkiError {
+        let invalid = |text: &str| PkiError {
             path: self.password_file.clone(),
             text: text.to_owned(),
         };
+
         let text = pki::secret(&self.password_file)?;
         let mut lines = text.trim().lines();
         match (lines.next(), lines.next()) {
             (Some(password), None) => {
-                Login::new(&self.user, password).map_err(|bad| wrong(&bad.to_string()))
+                Login::new(&self.user, password).map_err(|error| invalid(&error.to_string()))
             }
-            _ => Err(wrong(
+            _ => Err(invalid(
                 "the file must contain exactly one line, with the password",
             )),
         }
@@ -69,21 +70,30 @@ pub(super) fn validate_identities(
 ) {
     for identity in drafts.iter().filter_map(|draft| draft.identity.as_ref()) {
         let shown = identity.value.escape_debug();
-        let host = |listener: &SipListener| {
-            let advertise = listener.advertise.clone();
-            let bound = Some(listener.listen).filter(|bound| !bound.ip().is_unspecified());
-            let advertise = advertise.or(bound.map(|bound| bound.to_string()))?;
-            let host = advertise.rsplit_once(':').map(|(host, _)| host.to_owned());
-            Some(host.unwrap_or(advertise))
-        };
-        let mut hosts = sip.iter().filter_map(host);
-        if !hosts.any(|host| host.eq_ignore_ascii_case(&identity.value)) {
+        let is_advertised = sip
+            .iter()
+            .filter_map(advertised_host)
+            .any(|host| host.eq_ignore_ascii_case(&identity.value));
+        if !is_advertised {
             problems.push(identity.problem(format!(
                 "no listener advertises \"{shown}\", so the peer could not send requests back; \
                  set advertise = \"{shown}:PORT\" in a [[sip.listener]]"
             )));
         }
     }
+}
+
+/// Returns the host that a listener advertises: the configured one, or else its bound IP address
+/// unless that is a wildcard.
+fn advertised_host(listener: &SipListener) -> Option<String> {
+    let address = match &listener.advertise {
+        Some(advertise) => advertise.clone(),
+        None if listener.listen.ip().is_unspecified() => return None,
+        None => listener.listen.to_string(),
+    };
+
+    let host = address.rsplit_once(':').map(|(host, _)| host.to_owned());
+    Some(host.unwrap_or(address))
 }
 
 /// Validates `tls_names`, which requires a listener that requests client certificates.
@@ -127,8 +137,9 @@ pub(super) fn validate_logins(drafts: &[RawPeer], problems: &mut Vec<Problem>) -
                 continue;
             }
         };
-        if let Err(bad) = Login::new(&user.value, "") {
-            problems.push(user.problem(bad.to_string()));
+
+        if let Err(error) = Login::new(&user.value, "") {
+            problems.push(user.problem(error.to_string()));
         }
         let peer = draft.name.as_ref().map(|name| name.value.clone());
         logins.push(PeerLogin {
@@ -137,6 +148,7 @@ pub(super) fn validate_logins(drafts: &[RawPeer], problems: &mut Vec<Problem>) -
             password_file: PathBuf::from(&file.value),
         });
     }
+
     logins
 }
 
@@ -151,21 +163,23 @@ pub(super) fn registration(draft: &RawPeer, problems: &mut Vec<Problem>) -> Opti
         }
         return None;
     };
+
     let shown = given.value.escape_debug();
     let uri = Uri::parse(&given.value).ok();
-    let plain = |uri: &Uri<'_>| {
+    let is_plain = |uri: &Uri<'_>| {
         uri.is_sip()
             && uri.user.is_some()
             && uri.password.is_none()
             && !given.value.contains(['?', ';'])
     };
-    if !uri.as_ref().is_some_and(plain) {
+    if !uri.as_ref().is_some_and(is_plain) {
         let text = format!(
             "\"{shown}\" is not a valid address of record; expected a SIP URI with a user and no \
              password or parameters, e.g. sip:acct@carrier.example"
         );
         problems.push(given.problem(text));
     }
+
     Some(Registration {
         aor: given.value.clone(),
         expires_s: expires_s.unwrap_or(REGISTER_S),

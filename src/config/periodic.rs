@@ -40,9 +40,10 @@ pub struct TaskConfig {
 impl TaskConfig {
     /// Adds `task` to `apps`.
     pub(crate) fn add(apps: Apps, task: &Self) -> Apps {
-        let (url, timeout) = (task.url.clone(), task.timeout);
-        apps.periodic(Periodic::new(&task.name, task.every, move |tick| {
-            Task::post(&url, &tick).timeout(timeout)
+        let url = task.url.clone();
+        let timeout = task.timeout;
+        apps.periodic(Periodic::new(&task.name, task.every, move |run| {
+            Task::post(&url, &run).timeout(timeout)
         }))
     }
 }
@@ -55,6 +56,7 @@ pub(super) fn read_task(mut task: Section<'_, '_>) -> RawTask {
         url: task.string("url"),
         timeout_s: task.number("timeout_s"),
     };
+
     task.finish();
     draft
 }
@@ -76,6 +78,7 @@ pub(super) fn validate(drafts: &[RawTask], problems: &mut Vec<Problem>) -> Vec<T
             });
             continue;
         };
+
         if !is_dns_label(&name.value) {
             let text = "invalid task name; use 1 to 63 letters, digits and hyphens, with no \
                         hyphen at either end";
@@ -85,6 +88,7 @@ pub(super) fn validate(drafts: &[RawTask], problems: &mut Vec<Problem>) -> Vec<T
         } else if tasks.len() == TASKS_MAX {
             problems.push(name.problem(format!("too many tasks; the limit is {TASKS_MAX}")));
         }
+
         tasks.push(TaskConfig {
             name: name.value.clone(),
             every: Duration::from_secs(every.into()),
@@ -92,6 +96,7 @@ pub(super) fn validate(drafts: &[RawTask], problems: &mut Vec<Problem>) -> Vec<T
             timeout: Duration::from_secs(timeout.unwrap_or(TIMEOUT_S).into()),
         });
     }
+
     tasks
 }
 

@@ -10,32 +10,37 @@ use crate::node::Placement;
 const LABELS_MAX: usize = 16;
 const RAMP_UP_S_MAX: u64 = 3_600;
 
-/// Validates a zone, a site or a label. `what` names it in the error.
+/// Validates a zone, a site or a label. `subject` names it in the error.
 pub(super) fn short_name(
     check: &mut Validator,
-    what: &str,
+    subject: &str,
     given: Option<&Sourced<String>>,
 ) -> String {
     let Some(given) = given else {
         return String::new();
     };
+
     if given.value.len() > 63 || !given.value.bytes().all(|byte| byte.is_ascii_graphic()) {
         let text =
-            format!("invalid {what}; use at most 63 printable ASCII characters, without spaces");
+            format!("invalid {subject}; use at most 63 printable ASCII characters, without spaces");
         check.error(given, text);
     }
     given.value.clone()
 }
 
-pub(super) fn validate(check: &mut Validator, all: &RawConfig) -> Placement {
-    let draft = &all.placement;
+pub(super) fn validate(check: &mut Validator, config: &RawConfig) -> Placement {
+    let draft = &config.placement;
     if let Some(label) = draft.labels.get(LABELS_MAX) {
         let text = format!("too many labels; the limit is {LABELS_MAX}");
         check.error(label, text);
     }
+
     let site = short_name(check, "site", draft.site.as_ref());
-    let is_edge = all.role.as_ref().is_some_and(|role| role.value == "edge");
-    if let Some(ack) = all.ack.as_ref().filter(|ack| ack.value == "site")
+    let is_edge = config
+        .role
+        .as_ref()
+        .is_some_and(|role| role.value == "edge");
+    if let Some(ack) = config.ack.as_ref().filter(|ack| ack.value == "site")
         && site.is_empty()
         && !is_edge
     {
@@ -43,13 +48,15 @@ pub(super) fn validate(check: &mut Validator, all: &RawConfig) -> Placement {
                     \"west\"";
         check.error(ack, text);
     }
-    let labels = draft.labels.iter();
-    let flag = |given: &Option<Sourced<bool>>| given.as_ref().map(|one| one.value);
+
+    let flag = |given: &Option<Sourced<bool>>| given.as_ref().map(|given| given.value);
     let ramp_up_s = check.number(draft.ramp_up_s.as_ref(), 0, RAMP_UP_S_MAX, 0);
 
     let mut placement = Placement::default();
     placement.site = site;
-    placement.labels = labels
+    placement.labels = draft
+        .labels
+        .iter()
         .map(|label| short_name(check, "label", Some(label)))
         .collect();
     placement.standby = flag(&draft.standby).unwrap_or(placement.standby);

@@ -2,8 +2,6 @@
 
 use std::str::FromStr;
 
-use callring_proto::base::limits::SIP_MESSAGE_BYTES_MAX;
-
 use super::admin::RawAdmin;
 use super::certificates::RawCertificate;
 use super::env::Env;
@@ -22,17 +20,6 @@ use crate::remote::config::RawRemote;
 use crate::store::config::RawStore;
 use crate::trace::config::RawTrace;
 use crate::util::Dscp;
-
-/// The keys of the quotas in `[limits]`, each with its minimum and maximum.
-pub(super) const QUOTA_KEYS: [(&str, u64, u64); 7] = [
-    ("calls", 1, 100_000_000),
-    ("calls_per_source", 1, 100_000_000),
-    ("legless_calls", 1, 100_000_000),
-    ("sdp_bytes", 256, SIP_MESSAGE_BYTES_MAX as u64),
-    ("memory_mb", 32, 16_000_000),
-    ("ban_s", 0, 86_400),
-    ("unverified_per_s", 1, 1_000_000),
-];
 
 /// A `[[sip.listener]]`, or one `--sip`.
 #[derive(Clone, Debug)]
@@ -85,8 +72,7 @@ pub(crate) struct RawConfig {
     pub(crate) connections_per_source: Option<Sourced<u64>>,
     pub(crate) move_rate: Option<Sourced<u64>>,
     pub(crate) calls_per_position: Option<Sourced<u64>>,
-    /// In the order of [`QUOTA_KEYS`].
-    pub(crate) quotas: [Option<Sourced<u64>>; 7],
+    pub(super) quotas: RawQuotas,
     pub(super) admin: RawAdmin,
     pub(super) api: RawAdmin,
     pub(super) remotes: Vec<RawRemote>,
@@ -109,23 +95,14 @@ impl RawConfig {
     pub(crate) fn from_file(file: &str, text: &str) -> Result<(Self, Vec<Problem>), Problems> {
         let document = Document::new(file, text);
         let tree = document.parse()?;
+
         let mut draft = Self::default();
         let mut top = document.top(tree.get_ref());
         if let Some(node) = top.table("node") {
             draft.read_node(node);
         }
-        if let Some(mut sip) = top.table("sip") {
-            draft.merged = sip.string("merged");
-            draft.session_expires_s = sip.number("session_expires_s");
-            draft.flow_wait_s = sip.number("flow_wait_s");
-            draft.move_rate = sip.number("move_rate");
-            let certificates = sip.strings_or_tables("certificates").into_iter();
-            draft.certificates = certificates.map(RawCertificate::read).collect();
-            draft.dscp = sip.parsed("dscp");
-            for listener in sip.tables("listener") {
-                draft.read_listener(&document, listener);
-            }
-            sip.finish();
+        if let Some(sip) = top.table("sip") {
+            draft.read_sip(&document, sip);
         }
         if let Some(cluster) = top.table("cluster") {
             draft.read_cluster(cluster);
@@ -142,33 +119,56 @@ impl RawConfig {
         if let Some(app) = top.table("app") {
             draft.read_app(app);
         }
-        let registrar = top.table("registrar");
-        draft.registrar = registrar.map(RawRegistrar::read).unwrap_or_default();
+
+        draft.registrar = top
+            .table("registrar")
+            .map(RawRegistrar::read)
+            .unwrap_or_default();
         draft.peers = top.tables("peer").into_iter().map(read_peer).collect();
-        let routes = top.tables("route").into_iter();
-        draft.routes = routes.map(read_route).collect();
+        draft.routes = top.tables("route").into_iter().map(read_route).collect();
         draft.media = top
             .tables("media")
             .into_iter()
             .map(media::config::read)
             .collect();
         draft.tasks = top.tables("task").into_iter().map(read_task).collect();
+
         if let Some(limits) = top.table("limits") {
             draft.read_limits(limits);
         }
         draft.trace = top.table("trace").map(RawTrace::read).unwrap_or_default();
         draft.cdr = top.table("cdr").map(RawCdr::read).unwrap_or_default();
         draft.http = top.tables("http").into_iter().map(RawHttp::read).collect();
+
         top.finish();
         Ok((draft, document.into_problems()))
+    }
+
+    fn read_sip(&mut self, document: &Document<'_>, mut sip: Section<'_, '_>) {
+        self.merged = sip.string("merged");
+        self.session_expires_s = sip.number("session_expires_s");
+        self.flow_wait_s = sip.number("flow_wait_s");
+        self.move_rate = sip.number("move_rate");
+        self.certificates = sip
+            .strings_or_tables("certificates")
+            .into_iter()
+            .map(RawCertificate::read)
+            .collect();
+        self.dscp = sip.parsed("dscp");
+
+        for listener in sip.tables("listener") {
+            self.read_listener(document, listener);
+        }
+        sip.finish();
     }
 
     fn read_limits(&mut self, mut limits: Section<'_, '_>) {
         self.calls_per_position = limits.number("calls_per_position");
         self.connections = limits.number("connections");
         self.connections_per_source = limits.number("connections_per_source");
-        self.quotas = QUOTA_KEYS.map(|(key, ..)| limits.number(key));
+        self.quotas = RawQuotas::read(&mut limits);
         self.scanners = limits.strings("scanners");
+
         limits.reject(&["udp_max", "max_calls"], NOT_YET);
         limits.finish();
     }
@@ -180,8 +180,12 @@ impl RawConfig {
         self.hangup_after_s = app.number("hangup_after_s");
         self.hangup_url = app.string("hangup_url");
         self.open = app.boolean("open");
-        let named = app.other_tables().into_iter();
-        self.remotes = named.map(RawRemote::read).collect();
+
+        self.remotes = app
+            .other_tables()
+            .into_iter()
+            .map(|(name, table)| RawRemote::read(name, table))
+            .collect();
         app.finish();
     }
 
@@ -207,6 +211,7 @@ impl RawConfig {
         let clients = listener.string("clients");
         let proxies = listener.strings("proxies");
         listener.finish();
+
         match listen {
             Some(listen) => self.listeners.push(RawListener {
                 listen,
@@ -250,28 +255,39 @@ impl RawConfig {
     /// parsed.
     pub(crate) fn overlay_env(&mut self, env: &Env) -> Vec<Problem> {
         let given = |name, value: &str| Sourced::new(value.to_owned(), Place::Env(name));
-        let one = |name| Some(given(name, env.get(name)?));
+        let variable = |name| Some(given(name, env.get(name)?));
         let list = |name| {
-            let items = env.get(name)?.split(',').map(str::trim);
-            let items = items.filter(|item| !item.is_empty());
+            let items = env
+                .get(name)?
+                .split(',')
+                .map(str::trim)
+                .filter(|item| !item.is_empty());
             Some(items.map(|item| given(name, item)).collect())
         };
-        overlay(&mut self.name, one("CALLRING_NAME"));
-        overlay(&mut self.zone, one("CALLRING_ZONE"));
-        overlay(&mut self.role, one("CALLRING_ROLE"));
-        overlay(&mut self.cluster_listen, one("CALLRING_CLUSTER_LISTEN"));
-        let advertise = one("CALLRING_CLUSTER_ADVERTISE");
-        overlay(&mut self.cluster_advertise, advertise);
-        overlay(&mut self.pki, one("CALLRING_PKI"));
-        overlay(&mut self.admin.listen, one("CALLRING_ADMIN_LISTEN"));
-        overlay(&mut self.app, one("CALLRING_APP"));
-        overlay(&mut self.membership, one("CALLRING_MEMBERSHIP"));
+
+        overlay(&mut self.name, variable("CALLRING_NAME"));
+        overlay(&mut self.zone, variable("CALLRING_ZONE"));
+        overlay(&mut self.role, variable("CALLRING_ROLE"));
+        overlay(
+            &mut self.cluster_listen,
+            variable("CALLRING_CLUSTER_LISTEN"),
+        );
+        overlay(
+            &mut self.cluster_advertise,
+            variable("CALLRING_CLUSTER_ADVERTISE"),
+        );
+        overlay(&mut self.pki, variable("CALLRING_PKI"));
+        overlay(&mut self.admin.listen, variable("CALLRING_ADMIN_LISTEN"));
+        overlay(&mut self.app, variable("CALLRING_APP"));
+        overlay(&mut self.membership, variable("CALLRING_MEMBERSHIP"));
         self.overlay_lists(list("CALLRING_SIP"), list("CALLRING_SEED"));
-        let (number, boolean) = ("expected a non-negative integer", "expected true or false");
+
+        let number = "expected a non-negative integer";
+        let boolean = "expected true or false";
         let problems = [
-            overlay_parsed(&mut self.shards, one("CALLRING_SHARDS"), number),
-            overlay_parsed(&mut self.wire_max, one("CALLRING_WIRE_MAX"), number),
-            overlay_parsed(&mut self.open, one("CALLRING_OPEN"), boolean),
+            overlay_parsed(&mut self.shards, variable("CALLRING_SHARDS"), number),
+            overlay_parsed(&mut self.wire_max, variable("CALLRING_WIRE_MAX"), number),
+            overlay_parsed(&mut self.open, variable("CALLRING_OPEN"), boolean),
         ];
         problems.into_iter().filter_map(Result::err).collect()
     }
@@ -285,26 +301,38 @@ impl RawConfig {
             let given = |value: &String| Sourced::new(value.clone(), Place::Flag(name));
             (!values.is_empty()).then(|| values.iter().map(given).collect())
         };
+
         overlay(&mut self.name, flag("--name", &flags.name));
         overlay(&mut self.zone, flag("--zone", &flags.zone));
         overlay(&mut self.role, flag("--role", &flags.role));
-        let listen = flag("--cluster-listen", &flags.cluster_listen);
-        overlay(&mut self.cluster_listen, listen);
-        let advertise = flag("--cluster-advertise", &flags.cluster_advertise);
-        overlay(&mut self.cluster_advertise, advertise);
+        overlay(
+            &mut self.cluster_listen,
+            flag("--cluster-listen", &flags.cluster_listen),
+        );
+        overlay(
+            &mut self.cluster_advertise,
+            flag("--cluster-advertise", &flags.cluster_advertise),
+        );
         overlay(&mut self.pki, flag("--pki", &flags.pki));
-        let listen = flag("--admin-listen", &flags.admin_listen);
-        overlay(&mut self.admin.listen, listen);
+        overlay(
+            &mut self.admin.listen,
+            flag("--admin-listen", &flags.admin_listen),
+        );
         overlay(&mut self.app, flag("--app", &flags.app));
-        let membership = flag("--membership", &flags.membership);
-        overlay(&mut self.membership, membership);
+        overlay(
+            &mut self.membership,
+            flag("--membership", &flags.membership),
+        );
         self.overlay_lists(list("--sip", &flags.sip), list("--seed", &flags.seed));
+
         if let Some(issuer) = flag("--token", &flags.issuer) {
             let default = flag("--token", &Some(crate::pki::DEFAULT_DIR.to_owned()));
             self.pki = self.pki.take().or(default);
             self.seeds.push(issuer);
         }
-        let (wire_max, shards) = (flags.wire_max.map(u64::from), flags.shards.map(u64::from));
+
+        let wire_max = flags.wire_max.map(u64::from);
+        let shards = flags.shards.map(u64::from);
         overlay(&mut self.wire_max, flag("--wire-max", &wire_max));
         overlay(&mut self.shards, flag("--shards", &shards));
         overlay(&mut self.open, flag("--open", &flags.open.then_some(true)));
@@ -319,6 +347,7 @@ impl RawConfig {
         if let Some(seeds) = seeds {
             self.seeds = seeds;
         }
+
         if let Some(sip) = sip {
             let bare = |listen| RawListener {
                 listen,
@@ -334,22 +363,53 @@ impl RawConfig {
     }
 }
 
-/// Overrides a setting, if `over` is given.
-fn overlay<T>(under: &mut Option<T>, over: Option<T>) {
-    *under = over.or(under.take());
+/// Overrides a setting, if `replacement` is given.
+fn overlay<T>(setting: &mut Option<T>, replacement: Option<T>) {
+    if replacement.is_some() {
+        *setting = replacement;
+    }
 }
 
 /// Parses a variable and overrides a non-string setting with it.
 fn overlay_parsed<T: FromStr>(
-    under: &mut Option<Sourced<T>>,
-    over: Option<Sourced<String>>,
+    setting: &mut Option<Sourced<T>>,
+    variable: Option<Sourced<String>>,
     expected: &str,
 ) -> Result<(), Problem> {
-    if let Some(over) = over {
-        let value = over.value.parse().map_err(|_| over.problem(expected))?;
-        *under = Some(Sourced::new(value, over.place));
+    if let Some(variable) = variable {
+        let value = variable
+            .value
+            .parse()
+            .map_err(|_| variable.problem(expected))?;
+        *setting = Some(Sourced::new(value, variable.place));
     }
     Ok(())
+}
+
+/// The quotas of `[limits]` as written.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RawQuotas {
+    pub(super) calls: Option<Sourced<u64>>,
+    pub(super) calls_per_source: Option<Sourced<u64>>,
+    pub(super) legless_calls: Option<Sourced<u64>>,
+    pub(super) sdp_bytes: Option<Sourced<u64>>,
+    pub(super) memory_mb: Option<Sourced<u64>>,
+    pub(super) ban_s: Option<Sourced<u64>>,
+    pub(super) unverified_per_s: Option<Sourced<u64>>,
+}
+
+impl RawQuotas {
+    fn read(limits: &mut Section<'_, '_>) -> Self {
+        Self {
+            calls: limits.number("calls"),
+            calls_per_source: limits.number("calls_per_source"),
+            legless_calls: limits.number("legless_calls"),
+            sdp_bytes: limits.number("sdp_bytes"),
+            memory_mb: limits.number("memory_mb"),
+            ban_s: limits.number("ban_s"),
+            unverified_per_s: limits.number("unverified_per_s"),
+        }
+    }
 }
 
 /// The placement keys of `[node]` as written.

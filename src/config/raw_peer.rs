@@ -34,7 +34,9 @@ pub(super) struct RawPeer {
 
 impl RawPeer {
     pub(super) fn is_registered(&self) -> bool {
-        self.registered.as_ref().is_some_and(|one| one.value)
+        self.registered
+            .as_ref()
+            .is_some_and(|registered| registered.value)
     }
 
     /// Whether only one member connects to the peer (`connect = "one"`).
@@ -42,12 +44,14 @@ impl RawPeer {
         let Some(connect) = &self.connect else {
             return false;
         };
+
         if !matches!(connect.value.as_str(), "any" | "one") {
             let shown = connect.value.escape_debug();
             problems.push(connect.problem(format!(
                 "invalid value \"{shown}\"; expected \"any\" or \"one\""
             )));
         }
+
         connect.value == "one"
     }
 
@@ -86,6 +90,7 @@ pub(super) fn read_peer(mut peer: Section<'_, '_>) -> RawPeer {
         pin: peer.string("pin"),
         connect: peer.string("connect"),
     };
+
     peer.reject(&["tls"], NOT_YET);
     peer.finish();
     draft

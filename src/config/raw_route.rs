@@ -2,26 +2,20 @@
 
 use crate::config_reader::{Place, Problem, Section, Sourced};
 
-/// The keys of a route's `headers`.
-const HEADERS: [&str; 3] = ["pass", "drop", "add"];
 /// A `[[route]]` as written.
 #[derive(Clone, Debug)]
 pub(super) struct RawRoute {
     pub(super) place: Place,
     pub(super) name: Option<Sourced<String>>,
-    /// `uri`, `to`, `from`.
-    pub(super) patterns: [Option<Sourced<String>>; 3],
-    pub(super) header: Option<Sourced<String>>,
-    pub(super) methods: Vec<Sourced<String>>,
-    pub(super) peer: Option<Sourced<String>>,
+    pub(super) matches: RawMatch,
     pub(super) to: Vec<Sourced<String>>,
-    /// `balance`, `on_lost`, `hold`.
-    pub(super) farm: [Option<Sourced<String>>; 3],
-    /// `from`, `to_header`.
-    pub(super) addresses: [Option<Sourced<String>>; 2],
+    pub(super) from: Option<Sourced<String>>,
+    pub(super) to_header: Option<Sourced<String>>,
+    pub(super) balance: Option<Sourced<String>>,
+    pub(super) on_lost: Option<Sourced<String>>,
+    pub(super) hold: Option<Sourced<String>>,
     pub(super) weights: Vec<Sourced<u64>>,
-    /// `pass`, `drop`, `add`.
-    pub(super) headers: [Vec<Sourced<String>>; 3],
+    pub(super) headers: RawHeaders,
     pub(super) ring_timeout_s: Option<Sourced<u64>>,
     pub(super) url: Option<Sourced<String>>,
     pub(super) url_timeout_ms: Option<Sourced<u64>>,
@@ -29,8 +23,8 @@ pub(super) struct RawRoute {
     pub(super) media: Option<Sourced<String>>,
     pub(super) when: Option<Sourced<String>>,
     pub(super) redirects: Option<Sourced<String>>,
-    /// `label`, `affinity`.
-    pub(super) placement: [Option<Sourced<String>>; 2],
+    pub(super) label: Option<Sourced<String>>,
+    pub(super) affinity: Option<Sourced<String>>,
     pub(super) options: RawRouteOptions,
 }
 
@@ -49,27 +43,23 @@ impl RawRoute {
 }
 
 pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
-    let placement = ["label", "affinity"].map(|key| route.string(key));
-    let matches = ["uri", "to", "from", "header", "method", "peer"];
-    let [uri, to, from, header, methods, peer] =
-        route.nested("match", matches, |table, key| match key {
-            "method" => table.one_or_more(key),
-            _ => Vec::from_iter(table.string(key)),
-        });
-    let [uri, to, from, header, peer] = [uri, to, from, header, peer].map(|mut one| one.pop());
     let draft = RawRoute {
+        label: route.string("label"),
+        affinity: route.string("affinity"),
+        matches: route.table("match").map(RawMatch::read).unwrap_or_default(),
         place: route.place(),
         name: route.string("name"),
-        placement,
-        patterns: [uri, to, from],
-        header,
-        methods,
-        peer,
         to: route.strings("to"),
-        addresses: ["from", "to_header"].map(|key| route.string(key)),
-        farm: ["balance", "on_lost", "hold"].map(|key| route.string(key)),
+        from: route.string("from"),
+        to_header: route.string("to_header"),
+        balance: route.string("balance"),
+        on_lost: route.string("on_lost"),
+        hold: route.string("hold"),
         weights: route.numbers("weights"),
-        headers: route.nested("headers", HEADERS, Section::strings),
+        headers: route
+            .table("headers")
+            .map(RawHeaders::read)
+            .unwrap_or_default(),
         ring_timeout_s: route.number("ring_timeout_s"),
         url: route.string("url"),
         url_timeout_ms: route.number("url_timeout_ms"),
@@ -79,8 +69,62 @@ pub(super) fn read_route(mut route: Section<'_, '_>) -> RawRoute {
         redirects: route.string("redirects"),
         options: read_options(&mut route),
     };
+
     route.finish();
     draft
+}
+
+/// A route's `match` as written.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RawMatch {
+    pub(super) uri: Option<Sourced<String>>,
+    pub(super) to: Option<Sourced<String>>,
+    pub(super) from: Option<Sourced<String>>,
+    pub(super) header: Option<Sourced<String>>,
+    pub(super) methods: Vec<Sourced<String>>,
+    pub(super) peer: Option<Sourced<String>>,
+}
+
+impl RawMatch {
+    fn read(mut table: Section<'_, '_>) -> Self {
+        let draft = Self {
+            uri: table.string("uri"),
+            to: table.string("to"),
+            from: table.string("from"),
+            header: table.string("header"),
+            methods: table.one_or_more("method"),
+            peer: table.string("peer"),
+        };
+
+        table.finish();
+        draft
+    }
+
+    /// Returns the patterns that are applied to a URI.
+    pub(super) fn uri_patterns(&self) -> impl Iterator<Item = &Sourced<String>> {
+        [&self.uri, &self.to, &self.from].into_iter().flatten()
+    }
+}
+
+/// A route's `headers` as written.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RawHeaders {
+    pub(super) pass: Vec<Sourced<String>>,
+    pub(super) drop: Vec<Sourced<String>>,
+    pub(super) add: Vec<Sourced<String>>,
+}
+
+impl RawHeaders {
+    fn read(mut table: Section<'_, '_>) -> Self {
+        let draft = Self {
+            pass: table.strings("pass"),
+            drop: table.strings("drop"),
+            add: table.strings("add"),
+        };
+
+        table.finish();
+        draft
+    }
 }
 
 /// The keys for failover, transfers and the phones of a PBX, as written.

@@ -7,6 +7,14 @@ use crate::config_reader::Setting;
 /// For each value of a setting, as JSON, the names of the members that have it.
 type MembersByValue<'a> = BTreeMap<String, Vec<&'a str>>;
 
+/// One setting across all members.
+#[derive(Default)]
+struct Comparison<'a> {
+    /// Whether any member's value is not a default.
+    is_given: bool,
+    values: MembersByValue<'a>,
+}
+
 /// Returns whether all members should have the same value. Paths, addresses of their own and the
 /// URLs of local servers may differ.
 fn is_shared(setting: &Setting) -> bool {
@@ -42,21 +50,33 @@ fn is_shared(setting: &Setting) -> bool {
 pub fn differing_settings<'a>(
     members: &[(&'a str, &[Setting])],
 ) -> BTreeMap<String, MembersByValue<'a>> {
-    let mut all: BTreeMap<String, (bool, MembersByValue<'a>)> = BTreeMap::new();
+    let mut comparisons: BTreeMap<String, Comparison<'a>> = BTreeMap::new();
     for (name, settings) in members {
-        for one in settings.iter().filter(|one| is_shared(one)) {
-            let item = one.item.map(|item| format!("[{item}]")).unwrap_or_default();
-            let key = format!("{}{item}.{}", one.table, one.key);
-            let (is_given, values) = all.entry(key).or_default();
-            *is_given |= one.from != "default";
-            values.entry(one.value.to_string()).or_default().push(name);
+        for setting in settings.iter().filter(|setting| is_shared(setting)) {
+            let item = setting
+                .item
+                .map(|item| format!("[{item}]"))
+                .unwrap_or_default();
+            let key = format!("{}{item}.{}", setting.table, setting.key);
+
+            let comparison = comparisons.entry(key).or_default();
+            comparison.is_given |= setting.from != "default";
+            comparison
+                .values
+                .entry(setting.value.to_string())
+                .or_default()
+                .push(name);
         }
     }
-    let differs = |(key, (is_given, values)): (String, (bool, MembersByValue<'a>))| {
+
+    let mut differing = BTreeMap::new();
+    for (key, Comparison { is_given, values }) in comparisons {
         let is_equal = values.values().any(|names| names.len() == members.len());
-        (is_given && !is_equal).then_some((key, values))
-    };
-    all.into_iter().filter_map(differs).collect()
+        if is_given && !is_equal {
+            differing.insert(key, values);
+        }
+    }
+    differing
 }
 
 #[cfg(test)]

@@ -3,15 +3,17 @@
 //! A key in the file that this module does not know is listed as written, so a new key is never
 //! missing.
 
+use callring_proto::base::quota::Quotas;
 use callring_proto::base::sort::DynSort as _;
 use callring_proto::base::time::millis;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::raw::{QUOTA_KEYS, RawConfig};
+use super::raw::{RawConfig, RawQuotas};
 use super::{AppKind, Config, keywords};
 use crate::config_reader::toml_reader::WrittenKey;
 use crate::config_reader::{Place, Setting, Sourced};
+use crate::util::memory_limit;
 
 /// Tables in the order of the example.
 const TABLES: &[&str] = &[
@@ -59,13 +61,15 @@ pub(super) fn list(
     node(&mut list, draft, config);
     listeners(&mut list, draft, config);
     cluster(&mut list, draft, config);
-    sip_and_limits(&mut list, draft, config);
+    sip(&mut list, draft, config);
+    limits(&mut list, draft, config);
     replication(&mut list, draft, config);
     list.select("admin", None);
     list.add("listen", config.admin.listen, &draft.admin.listen);
     app(&mut list, draft, config);
-    for one in written {
-        list.add_written(file, one);
+
+    for key in written {
+        list.add_written(file, key);
     }
     for remote in &draft.remotes {
         list.select(&format!("app.{}", remote.name.value), None);
@@ -73,9 +77,10 @@ pub(super) fn list(
             list.add_from(key, value, None);
         }
     }
+
     // The sort is stable, so the order within a table is kept.
-    list.all.dyn_sort_by_key(sort_key);
-    list.all
+    list.settings.dyn_sort_by_key(sort_key);
+    list.settings
 }
 
 /// Replaces the secrets in `settings`. Every list passes here before it is shown.
@@ -92,30 +97,40 @@ pub(crate) fn without_secrets(mut settings: Vec<Setting>) -> Vec<Setting> {
 /// Returns the sort key of a setting.
 pub(super) fn sort_key(setting: &Setting) -> (usize, Option<String>, Option<usize>) {
     let name = setting.table.strip_prefix("app.").map(str::to_owned);
-    let own = name.as_ref().map_or(&*setting.table, |_| "app");
-    let index = TABLES.iter().position(|table| *table == own);
+    let table_name = name.as_ref().map_or(&*setting.table, |_| "app");
+    let index = TABLES.iter().position(|table| *table == table_name);
     (index.unwrap_or(TABLES.len()), name, setting.item)
 }
 
 /// The settings so far, and the table and item to which `add` adds.
 #[derive(Default)]
 struct SettingList {
-    all: Vec<Setting>,
+    settings: Vec<Setting>,
     table: String,
     item: Option<usize>,
 }
 
 impl SettingList {
     fn select(&mut self, table: &str, item: Option<usize>) {
-        (self.table, self.item) = (table.to_owned(), item);
+        self.table = table.to_owned();
+        self.item = item;
     }
 
     fn add<T>(&mut self, key: &str, value: impl Serialize, given: &Option<Sourced<T>>) {
-        self.add_from(key, json!(value), given.as_ref().map(|one| &one.place));
+        self.add_from(key, json!(value), given.as_ref().map(|given| &given.place));
+    }
+
+    /// Adds a number that has its default unless it is given.
+    fn add_or_default(&mut self, key: &str, default: u64, given: &Option<Sourced<u64>>) {
+        self.add(
+            key,
+            given.as_ref().map_or(default, |given| given.value),
+            given,
+        );
     }
 
     fn add_from(&mut self, key: &str, value: Value, place: Option<&Place>) {
-        self.all.push(Setting {
+        self.settings.push(Setting {
             table: self.table.clone(),
             item: self.item,
             key: key.to_owned(),
@@ -137,8 +152,10 @@ impl SettingList {
             written.table.as_str(),
             "peer" | "route" | "task" | "media" | "http"
         );
-        if repeated || written.table != "sip.listener" && !self.all.iter().any(known) {
-            self.all.push(Setting {
+
+        let is_listed = || written.table == "sip.listener" || self.settings.iter().any(known);
+        if repeated || !is_listed() {
+            self.settings.push(Setting {
                 table: written.table,
                 item: written.item,
                 key: written.key,
@@ -152,6 +169,7 @@ impl SettingList {
 fn node(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let shards = config.shards.map_or(cores, usize::from);
+
     list.select("node", None);
     list.add("name", &config.name, &draft.name);
     list.add("zone", &config.zone, &draft.zone);
@@ -167,27 +185,30 @@ fn listeners(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     for (item, listener) in config.sip.iter().enumerate() {
         list.select("sip.listener", Some(item));
         let written = draft.listeners.get(item);
-        let listen = written.map(|written| &written.listen.place);
+        let listen_place = written.map(|written| &written.listen.place);
         let transport = listener.transport.uri_name();
         let path = listener.path.as_deref().unwrap_or_default();
         let url = json!(format!("{transport}://{}{path}", listener.listen));
-        list.add_from("listen", url, listen);
-        let own = written.and_then(|written| written.advertise.as_ref());
+        list.add_from("listen", url, listen_place);
+
         // `advertise` may also be part of the listener's URL.
-        let advertise = own.map(|given| &given.place);
-        let advertise = advertise.or(listener.advertise.as_ref().and(listen));
-        let advertised = json!(listener.advertise);
-        list.add_from("advertise", advertised, advertise);
-        let scope = written.and_then(|written| written.scope.as_ref());
-        let scope = scope.map(|given| &given.place);
-        let word = json!(keywords::scope(listener.scope));
-        list.add_from("scope", word, scope);
+        let advertise_place = written
+            .and_then(|written| written.advertise.as_ref())
+            .map(|given| &given.place)
+            .or(listener.advertise.as_ref().and(listen_place));
+        list.add_from("advertise", json!(listener.advertise), advertise_place);
+
+        let scope_place = written
+            .and_then(|written| written.scope.as_ref())
+            .map(|given| &given.place);
+        list.add_from("scope", json!(keywords::scope(listener.scope)), scope_place);
+
         let Some(written) = written else {
             continue;
         };
-        for (key, all) in [("origins", &written.origins), ("proxies", &written.proxies)] {
-            if let Some(first) = all.first() {
-                let values: Vec<&str> = all.iter().map(|one| one.value.as_str()).collect();
+        for (key, entries) in [("origins", &written.origins), ("proxies", &written.proxies)] {
+            if let Some(first) = entries.first() {
+                let values: Vec<&str> = entries.iter().map(|entry| entry.value.as_str()).collect();
                 list.add_from(key, json!(values), Some(&first.place));
             }
         }
@@ -203,6 +224,7 @@ fn cluster(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     let Some(cluster) = &config.cluster else {
         return;
     };
+
     list.select("cluster", None);
     list.add("listen", cluster.listen, &draft.cluster_listen);
     list.add("advertise", cluster.advertise, &draft.cluster_advertise);
@@ -213,33 +235,74 @@ fn cluster(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     list.add("wire_max", cluster.wire_max, &draft.wire_max);
 }
 
-fn sip_and_limits(list: &mut SettingList, draft: &RawConfig, config: &Config) {
-    let (policy, limits) = (&config.replication, &config.limits);
+fn sip(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     list.select("sip", None);
-    list.add("merged", keywords::merged(policy.merged), &draft.merged);
+    list.add(
+        "merged",
+        keywords::merged(config.replication.merged),
+        &draft.merged,
+    );
     let expires = config.app.session_expires.unwrap_or(0);
     list.add("session_expires_s", expires, &draft.session_expires_s);
     let wait = config.app.flow_wait.as_secs();
     list.add("flow_wait_s", wait, &draft.flow_wait_s);
-    list.add("move_rate", limits.move_rate, &draft.move_rate);
+    list.add("move_rate", config.limits.move_rate, &draft.move_rate);
+}
+
+fn limits(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     list.select("limits", None);
-    list.add("connections", limits.connections, &draft.connections);
-    let (max, given) = (limits.connections_per_source, &draft.connections_per_source);
-    list.add("connections_per_source", max, given);
-    for ((key, ..), given) in QUOTA_KEYS.into_iter().zip(&draft.quotas) {
-        let default = super::limits::default_of(key);
-        list.add(key, given.as_ref().map(|one| one.value).or(default), given);
-    }
-    let max = policy.calls_per_position;
-    list.add("calls_per_position", max, &draft.calls_per_position);
+    list.add("connections", config.limits.connections, &draft.connections);
+    list.add(
+        "connections_per_source",
+        config.limits.connections_per_source,
+        &draft.connections_per_source,
+    );
+    quotas(list, &draft.quotas);
+    list.add(
+        "calls_per_position",
+        config.replication.calls_per_position,
+        &draft.calls_per_position,
+    );
+}
+
+fn quotas(list: &mut SettingList, raw: &RawQuotas) {
+    let defaults = Quotas::default();
+    let default_memory_mb = memory_limit::default_budget() >> 20;
+
+    list.add(
+        "calls",
+        raw.calls.as_ref().map(|given| given.value),
+        &raw.calls,
+    );
+    list.add_or_default(
+        "calls_per_source",
+        Quotas::CALLS_PER_SOURCE.into(),
+        &raw.calls_per_source,
+    );
+    list.add_or_default(
+        "legless_calls",
+        defaults.legless_calls.into(),
+        &raw.legless_calls,
+    );
+    list.add_or_default("sdp_bytes", defaults.sdp_bytes as u64, &raw.sdp_bytes);
+    list.add_or_default("memory_mb", default_memory_mb, &raw.memory_mb);
+    list.add_or_default("ban_s", Quotas::BAN.as_secs(), &raw.ban_s);
+    list.add_or_default(
+        "unverified_per_s",
+        defaults.unverified_per_s.into(),
+        &raw.unverified_per_s,
+    );
 }
 
 fn replication(list: &mut SettingList, draft: &RawConfig, config: &Config) {
     let policy = &config.replication;
+    let ack = match &config.store {
+        Some(store) if store.synchronous => "disk",
+        _ => keywords::ack(policy.ack),
+    };
+
     list.select("replication", None);
     list.add("copies", policy.copies, &draft.copies);
-    let waits = config.store.as_ref().filter(|store| store.synchronous);
-    let ack = waits.map_or(keywords::ack(policy.ack), |_| "disk");
     list.add("ack", ack, &draft.ack);
     list.add("when", keywords::when(policy.when), &draft.when);
     list.add("silence_ms", millis(policy.silence), &draft.silence_ms);
@@ -249,10 +312,12 @@ fn replication(list: &mut SettingList, draft: &RawConfig, config: &Config) {
 }
 
 fn app(list: &mut SettingList, draft: &RawConfig, config: &Config) {
-    let (app, answer) = (&config.app, &config.app.answer);
+    let app = &config.app;
     list.select("app", None);
     list.add("kind", app.kind.name(), &draft.app);
+
     if app.serves(AppKind::Answer) {
+        let answer = &app.answer;
         let ring_after = millis(answer.ring_after);
         list.add("ring_after_ms", ring_after, &draft.ring_after_ms);
         list.add("ring_ms", millis(answer.ring), &draft.ring_ms);
@@ -278,8 +343,9 @@ fn redact_url(scheme: &str, rest: &str) -> String {
         _ => rest
             .split(['/', '?', '#'])
             .next()
-            .and_then(|one| one.rfind('@')),
+            .and_then(|authority| authority.rfind('@')),
     };
+
     let (login, location) = login_end.map_or(("", rest), |at| ("(secret)", &rest[at..]));
     let end = if location.ends_with('>') { ">" } else { "" };
     match location.find(['?', '#']) {
@@ -289,19 +355,25 @@ fn redact_url(scheme: &str, rest: &str) -> String {
 }
 
 fn is_secret_header(name: &str) -> bool {
-    let mut words = name.split('-').map(str::to_ascii_lowercase);
-    is_secret(name) || words.any(|word| SECRET_HEADER_WORDS.contains(&word.as_str()))
+    is_secret(name)
+        || name
+            .split('-')
+            .map(str::to_ascii_lowercase)
+            .any(|word| SECRET_HEADER_WORDS.contains(&word.as_str()))
 }
 
 /// Hides the password of a SIP URI, and the parameters that are named like secrets.
 fn redact_sip_uri(scheme: &str, rest: &str) -> String {
-    let login = rest.split_once('@');
-    let login = login.and_then(|(login, host)| Some((login.split_once(':')?.0, host)));
+    let login = rest.split_once('@').and_then(|(login, host)| {
+        let (user, _password) = login.split_once(':')?;
+        Some((user, host))
+    });
     let uri = match login {
         // A regular expression has a colon in `(?:`.
         Some((user, host)) if !user.contains(['(', '[']) => format!("{user}:(secret)@{host}"),
         _ => rest.to_owned(),
     };
+
     let parts = uri.split(';').map(|part| match part.split_once('=') {
         Some((name, _)) if is_secret(name) => format!("{name}=(secret)"),
         _ => part.to_owned(),
@@ -309,21 +381,25 @@ fn redact_sip_uri(scheme: &str, rest: &str) -> String {
     format!("{scheme}:{}", Vec::from_iter(parts).join(";"))
 }
 
+/// Replaces the secrets in a text, which may be an added header, a SIP URI or a URL.
+fn redact_text(key: &str, text: String) -> String {
+    let is_header = key == "add";
+    let is_scheme = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphabetic());
+
+    match (text.split_once(':'), text.split_once("://")) {
+        (Some((name, _)), _) if is_header && is_secret_header(name) => format!("{name}: (secret)"),
+        (Some((scheme @ ("sip" | "sips"), rest)), _) => redact_sip_uri(scheme, rest),
+        (_, Some((scheme, rest))) if is_header || is_scheme(scheme) => redact_url(scheme, rest),
+        _ => text,
+    }
+}
+
 /// Returns the value with its secrets replaced.
 pub(super) fn redact(key: &str, value: Value) -> Value {
-    let is_scheme = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphabetic());
     match value {
         Value::Null => Value::Null,
         _ if is_secret(key) => json!("(secret)"),
-        Value::String(text) => json!(match (text.split_once(':'), text.split_once("://")) {
-            (Some((name, _)), _) if key == "add" && is_secret_header(name) => {
-                format!("{name}: (secret)")
-            }
-            (Some((scheme @ ("sip" | "sips"), rest)), _) => redact_sip_uri(scheme, rest),
-            (_, Some((scheme, rest))) if key == "add" || is_scheme(scheme) =>
-                redact_url(scheme, rest),
-            _ => text,
-        }),
+        Value::String(text) => Value::String(redact_text(key, text)),
         Value::Array(items) => items.into_iter().map(|item| redact(key, item)).collect(),
         Value::Object(fields) => {
             let fields = fields.into_iter().map(|(key, value)| {

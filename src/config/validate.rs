@@ -26,9 +26,10 @@ pub(crate) const SHARDS_MAX: u16 = 128;
 const COPIES_MAX: u64 = 7;
 /// The largest weight, ten times the default. The ring grows with the weights.
 const WEIGHT_MAX: u64 = 1_000;
-/// The range of `silence_ms`. Below it, scheduling delays look like failures; above it, callers
-/// give up before the takeover.
-const SILENCE_MS: (u64, u64) = (10, 10_000);
+/// The smallest `silence_ms`. Below it, scheduling delays look like failures.
+const SILENCE_MS_MIN: u64 = 10;
+/// The largest `silence_ms`. Above it, callers give up before the takeover.
+const SILENCE_MS_MAX: u64 = 10_000;
 /// The values of `membership`.
 const PRESETS: [(&str, MembershipPreset); 3] = [
     ("local", MembershipPreset::Local),
@@ -54,12 +55,16 @@ pub(super) fn validate(
     env: &Env,
     problems: Vec<Problem>,
 ) -> Result<Config, Problems> {
-    let warnings = Vec::new();
-    let mut validator = Validator { problems, warnings };
+    let mut validator = Validator {
+        problems,
+        warnings: Vec::new(),
+    };
     let check = &mut validator;
+
     let sip = listeners(check, &draft.listeners);
     streams(check, draft, &sip);
     let cluster = cluster(check, draft, &sip);
+
     let http = Arc::new(HttpConfig::validate(
         check,
         &draft.http,
@@ -69,18 +74,32 @@ pub(super) fn validate(
     for remote in &mut app.remotes {
         remote.http = http.clone();
     }
+
     let name = name(check, draft);
     let pki = cluster.as_ref().map(|cluster| cluster.pki.as_path());
     let admin = draft.admin.check(&name, pki, &mut check.problems);
-    let path = |given: &Sourced<String>| PathBuf::from(&given.value);
-    let peer_names = draft.peers.iter().filter_map(|peer| peer.name.as_ref());
-    let peer_names: Vec<&str> = peer_names.map(|name| name.value.as_str()).collect();
-    let (has_pki, shards) = (draft.pki.is_some(), draft.shards.as_ref());
+
+    let peer_names: Vec<&str> = draft
+        .peers
+        .iter()
+        .filter_map(|peer| peer.name.as_ref())
+        .map(|name| name.value.as_str())
+        .collect();
+    let has_pki = draft.pki.is_some();
+    let shards = draft.shards.as_ref();
     let stop_timeout_s = draft.stop_timeout_s.as_ref();
-    let clients = |one: &RawListener| one.clients.as_ref().map(path);
-    let certificates = draft.certificates.iter();
-    let certificates = certificates.filter_map(|one| one.validate(&mut check.problems));
-    let (certificates, certificate_keys) = certificates.unzip();
+    let clients = |listener: &RawListener| {
+        listener
+            .clients
+            .as_ref()
+            .map(|given| PathBuf::from(&given.value))
+    };
+    let (certificates, certificate_keys) = draft
+        .certificates
+        .iter()
+        .filter_map(|certificate| certificate.validate(&mut check.problems))
+        .unzip();
+
     let config = Config {
         admin_loopback: draft.admin.loopback(&admin),
         api: draft.api.api(&name, pki, &mut check.problems),
@@ -108,11 +127,12 @@ pub(super) fn validate(
         app,
         warnings: Vec::new(),
     };
+
     let Validator { problems, warnings } = validator;
-    match problems.is_empty() {
-        true => Ok(Config { warnings, ..config }),
-        false => Err(Problems(without_consequences(problems))),
+    if !problems.is_empty() {
+        return Err(Problems(without_consequences(problems)));
     }
+    Ok(Config { warnings, ..config })
 }
 
 /// Removes each "`KEY` is missing" whose key was written, but with a value of the wrong type.
@@ -121,8 +141,12 @@ fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
         Place::File { key, .. } => Some(key.clone()),
         _ => None,
     };
-    let mistyped = problems.iter().filter(|one| one.text.contains(", found "));
-    let mistyped: HashSet<String> = mistyped.filter_map(key).collect();
+    let mistyped: HashSet<String> = problems
+        .iter()
+        .filter(|problem| problem.text.contains(", found "))
+        .filter_map(key)
+        .collect();
+
     problems.retain(|problem| {
         let missing = problem
             .text
@@ -137,31 +161,31 @@ fn without_consequences(mut problems: Vec<Problem>) -> Vec<Problem> {
 }
 
 fn name(check: &mut Validator, draft: &RawConfig) -> String {
-    match &draft.name {
-        Some(name) => {
-            if !is_dns_label(&name.value) {
-                let text = format!(
-                    "\"{}\" is not a valid node name; use 1 to 63 letters, digits and \
-                     hyphens, with no hyphen at either end",
-                    name.value.escape_debug()
-                );
-                check.error(name, text);
-            } else if name.value.bytes().any(|byte| byte.is_ascii_uppercase()) {
-                let text = format!("\"{}\": a node name must be lower case", name.value);
-                check.error(name, text);
-            }
-            name.value.clone()
+    let Some(name) = &draft.name else {
+        if draft.pki.is_some() {
+            let text = "a cluster node needs the name that is in its certificate; set name = \
+                        \"sip-1\" or pass --name sip-1";
+            check.problems.push(Problem {
+                place: Place::Missing("node.name"),
+                text: text.into(),
+            });
         }
-        None => {
-            if draft.pki.is_some() {
-                let text = "a cluster node needs the name that is in its certificate; set name = \
-                    \"sip-1\" or pass --name sip-1";
-                let (place, text) = (Place::Missing("node.name"), text.into());
-                check.problems.push(Problem { place, text });
-            }
-            "standalone".into()
-        }
+        return "standalone".into();
+    };
+
+    if !is_dns_label(&name.value) {
+        let text = format!(
+            "\"{}\" is not a valid node name; use 1 to 63 letters, digits and hyphens, with no \
+             hyphen at either end",
+            name.value.escape_debug()
+        );
+        check.error(name, text);
+    } else if name.value.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        let text = format!("\"{}\": a node name must be lower case", name.value);
+        check.error(name, text);
     }
+
+    name.value.clone()
 }
 
 fn role(check: &mut Validator, role: Option<&Sourced<String>>, clustered: bool) -> Role {
@@ -170,7 +194,11 @@ fn role(check: &mut Validator, role: Option<&Sourced<String>>, clustered: bool) 
         &[("member", Role::Member), ("edge", Role::Edge)],
         Role::Member,
     );
-    if let (Role::Edge, Some(role), false) = (chosen, role, clustered) {
+
+    if chosen == Role::Edge
+        && !clustered
+        && let Some(role) = role
+    {
         let text = "an edge node forwards calls to members, so it must be part of a cluster; \
                     set cluster.pki";
         check.error(role, text);
@@ -186,12 +214,15 @@ fn listeners(check: &mut Validator, drafts: &[RawListener]) -> Vec<SipListener> 
         ));
         return vec![SipListener::new(SIP_DEFAULT)];
     }
+
     let mut listeners: Vec<SipListener> = Vec::new();
     for draft in drafts {
         let Some(listener) = sip_listener(check, draft) else {
             continue;
         };
-        let (transport, bound) = (listener.transport, listener.listen);
+
+        let transport = listener.transport;
+        let bound = listener.listen;
         let taken = |other: &SipListener| {
             other.listen == bound && other.transport.is_stream() == transport.is_stream()
         };
@@ -201,6 +232,7 @@ fn listeners(check: &mut Validator, drafts: &[RawListener]) -> Vec<SipListener> 
         }
         listeners.push(listener);
     }
+
     listeners
 }
 
@@ -208,6 +240,7 @@ fn connections(check: &mut Validator, draft: &RawConfig) -> SipLimits {
     let default = SipLimits::default();
     let move_rate = u64::from(default.move_rate);
     let move_rate = check.number(draft.move_rate.as_ref(), 1, MOVE_RATE_MAX, move_rate);
+
     let mut limit = |given: &Option<Sourced<u64>>, default: usize| {
         check.number(given.as_ref(), 1, CONNECTIONS_MAX, default as u64)
     };
@@ -225,19 +258,19 @@ fn connections(check: &mut Validator, draft: &RawConfig) -> SipLimits {
 /// connections.
 fn streams(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) {
     let secure = |listener: &SipListener| listener.transport.is_secure();
-    if let Some(place) = sip.iter().position(secure)
+    if let Some(index) = sip.iter().position(secure)
         && draft.certificates.is_empty()
-        && let Some(listener) = draft.listeners.get(place)
+        && let Some(listener) = draft.listeners.get(index)
     {
         let text = "a TLS listener needs a server certificate; set certificates = [{ cert = \
                     \"FILE\", key = \"FILE\" }] in [sip]";
         check.error(&listener.listen, text);
     }
-    let streams = sip.iter().any(|listener| listener.transport.is_stream());
-    if let Some(wire_max) = draft
-        .wire_max
-        .as_ref()
-        .filter(|wire| streams && wire.value < 3)
+
+    let has_streams = sip.iter().any(|listener| listener.transport.is_stream());
+    if has_streams
+        && let Some(wire_max) = &draft.wire_max
+        && wire_max.value < 3
     {
         let text = "wire version 2 does not support TCP, TLS or WebSocket; SIP is served \
                     over UDP only until `wire_max` is removed";
@@ -253,6 +286,7 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
             return None;
         }
     };
+
     let scopes = [("node", Scope::Node), ("cluster", Scope::Cluster)];
     let scope = check.choice(draft.scope.as_ref(), &scopes, Scope::Node);
     let advertise = match (&draft.advertise, parsed.advertise) {
@@ -271,6 +305,7 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
         },
         (None, inline) => inline,
     };
+
     if parsed.listen.ip().is_unspecified() && advertise.is_none() && draft.advertise.is_none() {
         let text = format!(
             "{} is a wildcard address, so the listener needs an address to advertise in \
@@ -282,23 +317,25 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
         );
         check.error(&draft.listen, text);
     }
+
     let origins = draft
         .origins
         .iter()
-        .filter_map(|given| origin(check, given));
-    let origins = origins.collect();
+        .filter_map(|given| origin(check, given))
+        .collect();
     let proxies = draft
         .proxies
         .iter()
-        .filter_map(|given| ip_address(check, given));
-    let proxies = proxies.collect();
+        .filter_map(|given| ip_address(check, given))
+        .collect();
+
     let transport = parsed.transport;
-    for (given, key, fits) in [
+    for (given, key, applies) in [
         (draft.origins.first(), "origins", transport.is_web()),
         (draft.clients.as_ref(), "clients", transport.is_secure()),
         (draft.proxies.first(), "proxies", transport.is_stream()),
     ] {
-        if let Some(given) = given.filter(|_| !fits) {
+        if !applies && let Some(given) = given {
             let text = format!(
                 "`{key}` has no effect on a {}:// listener",
                 transport.uri_name()
@@ -318,18 +355,19 @@ fn sip_listener(check: &mut Validator, draft: &RawListener) -> Option<SipListene
 
 /// Validates a web origin (RFC 6454 6.1).
 fn origin(check: &mut Validator, given: &Sourced<String>) -> Option<String> {
-    let host = given
-        .value
-        .split_once("://")
-        .filter(|(scheme, host)| matches!(*scheme, "https" | "http") && host_port(host).is_some());
-    if host.is_none() {
+    let is_valid = given.value.split_once("://").is_some_and(|(scheme, host)| {
+        matches!(scheme, "https" | "http") && host_port(host).is_some()
+    });
+    if !is_valid {
         let shown = given.value.escape_debug();
         let text = format!(
             "\"{shown}\" is not a valid origin; expected https://HOST or https://HOST:PORT"
         );
         check.error(given, text);
+        return None;
     }
-    host.map(|_| given.value.clone())
+
+    Some(given.value.clone())
 }
 
 fn ip_address(check: &mut Validator, given: &Sourced<String>) -> Option<IpAddr> {
@@ -358,12 +396,14 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
         }
         return None;
     };
+
     if pki.value.is_empty() {
         check.error(
             pki,
             "the path is empty; expected the directory with the cluster's certificates",
         );
     }
+
     let listen = match &draft.cluster_listen {
         Some(listen) => check.socket_addr(listen, CLUSTER_PORT),
         // By default, the fabric uses the IP address of the first SIP listener.
@@ -371,8 +411,10 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
             .first()
             .map(|first| SocketAddr::new(first.listen.ip(), CLUSTER_PORT)),
     };
+
     let advertise = draft.cluster_advertise.as_ref().and_then(|advertise| {
-        let address = check.socket_addr(advertise, listen.map_or(CLUSTER_PORT, |at| at.port()))?;
+        let default_port = listen.map_or(CLUSTER_PORT, |listen| listen.port());
+        let address = check.socket_addr(advertise, default_port)?;
         if address.ip().is_unspecified() || address.port() == 0 {
             let text = format!(
                 "other nodes cannot reach {address}; expected a specific IP address and a \
@@ -382,6 +424,7 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
         }
         Some(address)
     });
+
     if let Some(listen) = listen
         && listen.ip().is_unspecified()
         && draft.cluster_advertise.is_none()
@@ -399,8 +442,13 @@ fn cluster(check: &mut Validator, draft: &RawConfig, sip: &[SipListener]) -> Opt
             ),
         });
     }
-    let seeds = draft.seeds.iter().filter_map(|one| seed(check, one));
-    let seeds = seeds.collect();
+
+    let seeds = draft
+        .seeds
+        .iter()
+        .filter_map(|given| seed(check, given))
+        .collect();
+
     Some(Cluster {
         listen: listen?,
         advertise,
@@ -427,6 +475,7 @@ fn seed(check: &mut Validator, seed: &Sourced<String>) -> Option<String> {
         check.error(seed, text);
         return None;
     };
+
     Some(format!("{host}:{}", port.unwrap_or(CLUSTER_PORT)))
 }
 
@@ -442,34 +491,36 @@ fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Rep
         ("serve", AlonePolicy::Serve),
         ("refuse", AlonePolicy::Refuse),
     ];
-    let (shortest, longest) = SILENCE_MS;
     let merged = [
         ("reject", MergedPolicy::Reject),
         ("accept", MergedPolicy::Accept),
     ];
+
     if let Some(app_data) = &draft.app_data
         && !app_data.value
     {
         check.error(app_data, format!("app_data = false is {NOT_YET}"));
     }
+
     // An application that bridges two legs has more to lose while one of them rings.
     let bridges = draft.app.as_ref().is_some_and(|app| app.value != "answer");
-    let default = if bridges {
+    let default_when = if bridges {
         ReplicateFrom::Early
     } else {
         ReplicateFrom::Confirmed
     };
+
     let replication = Replication {
         copies: check.number(draft.copies.as_ref(), 1, COPIES_MAX, 3),
         ack: check.choice(draft.ack.as_ref(), &ack, AckPolicy::One),
         silence: Duration::from_millis(check.number(
             draft.silence_ms.as_ref(),
-            shortest,
-            longest,
+            SILENCE_MS_MIN,
+            SILENCE_MS_MAX,
             50,
         )),
         alone: check.choice(draft.alone.as_ref(), &alone, AlonePolicy::Serve),
-        when: check.choice(draft.when.as_ref(), &keywords::WHEN, default),
+        when: check.choice(draft.when.as_ref(), &keywords::WHEN, default_when),
         merged: check.choice(draft.merged.as_ref(), &merged, MergedPolicy::Reject),
         calls_per_position: check.number(
             draft.calls_per_position.as_ref(),
@@ -478,6 +529,7 @@ fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Rep
             64,
         ),
     };
+
     if clustered && replication.copies == 1 {
         check.warnings.push(
             "copies = 1: calls are not replicated, so they are lost when their node fails".into(),
@@ -490,6 +542,7 @@ fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Rep
                 .into(),
         );
     }
+
     if let Some(alone) = &draft.alone
         && !clustered
         && replication.alone == AlonePolicy::Refuse
@@ -498,5 +551,6 @@ fn replication(check: &mut Validator, draft: &RawConfig, clustered: bool) -> Rep
                     or configure a cluster";
         check.error(alone, text);
     }
+
     replication
 }

@@ -26,12 +26,13 @@ pub struct Origin {
 
 const PORT: u16 = 9;
 
-fn head(origin: Origin) -> String {
+fn session_lines(origin: Origin) -> String {
     let family = if origin.address.is_ipv4() {
         "IP4"
     } else {
         "IP6"
     };
+
     format!(
         "v=0\r\no=callring {} {} IN {family} {address}\r\ns=-\r\nc=IN {family} {address}\r\nt=0 0\r\n",
         origin.id,
@@ -43,7 +44,7 @@ fn head(origin: Origin) -> String {
 #[must_use]
 #[deprecated(note = "use `callring::Media::silent()` or `callring::Reply::accept`")]
 pub fn offer(origin: Origin) -> String {
-    let mut text = head(origin);
+    let mut text = session_lines(origin);
     let _ = write!(
         text,
         "m=audio {PORT} RTP/AVP 0 8\r\na=rtpmap:0 PCMU/8000\r\na=rtpmap:8 PCMA/8000\r\na=inactive\r\n"
@@ -67,15 +68,18 @@ pub fn answer(offer: &[u8], origin: Origin) -> Result<String, SdpError> {
     if lines.next() != Some("v=0") {
         return Err(SdpError::Malformed);
     }
+
     let lines: Vec<&str> = lines.collect();
-    let mut out = head(origin);
-    let (mut streams, mut accepted) = (0, false);
-    for (at, line) in lines.iter().enumerate() {
+    let mut out = session_lines(origin);
+    let mut streams = 0;
+    let mut accepted = false;
+    for (index, line) in lines.iter().enumerate() {
         let Some(media) = line.strip_prefix("m=") else {
             continue;
         };
         let stream = Stream::read(media).ok_or(SdpError::Malformed)?;
         streams += 1;
+
         if accepted || !stream.is_audio() {
             let _ = write!(
                 out,
@@ -84,6 +88,7 @@ pub fn answer(offer: &[u8], origin: Origin) -> Result<String, SdpError> {
             );
             continue;
         }
+
         accepted = true;
         let format = stream.formats.split(' ').next().unwrap_or_default();
         let _ = write!(
@@ -91,9 +96,10 @@ pub fn answer(offer: &[u8], origin: Origin) -> Result<String, SdpError> {
             "m={} {PORT} {} {format}\r\n",
             stream.kind, stream.protocol
         );
+
         let attributes = lines
             .iter()
-            .skip(at + 1)
+            .skip(index + 1)
             .take_while(|line| !line.starts_with("m="));
         for line in attributes {
             let map = line
@@ -108,6 +114,7 @@ pub fn answer(offer: &[u8], origin: Origin) -> Result<String, SdpError> {
         }
         out.push_str("a=inactive\r\n");
     }
+
     match (streams, accepted) {
         (0, _) => Err(SdpError::Malformed),
         (_, false) => Err(SdpError::NoAudio),
@@ -128,11 +135,16 @@ impl<'a> Stream<'a> {
         let (port, rest) = rest.split_once(' ')?;
         let (protocol, formats) = rest.split_once(' ')?;
         let port = port.split('/').next()?.parse().ok()?;
-        let clean = |text: &str| {
+
+        let is_printable = |text: &str| {
             text.bytes()
                 .all(|byte| byte.is_ascii_graphic() || byte == b' ')
         };
-        ([kind, protocol, formats].into_iter().all(clean) && !formats.is_empty()).then_some(Self {
+        if formats.is_empty() || ![kind, protocol, formats].into_iter().all(is_printable) {
+            return None;
+        }
+
+        Some(Self {
             kind,
             protocol,
             formats,

@@ -33,6 +33,7 @@ async fn address(listener: &SipListener) -> Result<Vec<IpAddr>, Finding> {
     let Some(advertise) = &listener.advertise else {
         return Ok(vec![listener.listen.ip()]);
     };
+
     // Without a port, a UA queries SRV records (RFC 3263 4.2). The system resolver does not, so an
     // empty result is inconclusive.
     let has_port = advertise.rsplit_once(':').is_some_and(|(_, port)| {
@@ -43,6 +44,7 @@ async fn address(listener: &SipListener) -> Result<Vec<IpAddr>, Finding> {
     } else {
         format!("{advertise}:5060")
     };
+
     let looked_up = timeout(RESOLVE_TIMEOUT, lookup_host(query)).await;
     let found: Vec<IpAddr> = match looked_up {
         Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
@@ -51,6 +53,7 @@ async fn address(listener: &SipListener) -> Result<Vec<IpAddr>, Finding> {
     if !found.is_empty() {
         return Ok(found);
     }
+
     let text = format!("{advertise} has no address in DNS");
     Err(if has_port {
         Finding::fail(
@@ -70,21 +73,23 @@ async fn address(listener: &SipListener) -> Result<Vec<IpAddr>, Finding> {
 }
 
 fn assess(listener: &SipListener, addresses: &[IpAddr], clustered: bool) -> Finding {
-    let (listen, shown) = (listener.listen, advertised_address(listener));
-    let looped = addresses.iter().all(IpAddr::is_loopback);
-    if looped && !listen.ip().is_loopback() {
+    let shown = advertised_address(listener);
+    let is_loopback = addresses.iter().all(IpAddr::is_loopback);
+
+    if is_loopback && !listener.listen.ip().is_loopback() {
         let text = format!(
             "the advertised address {shown} is a loopback address; set `advertise` to an address \
              that endpoints can reach"
         );
         return Finding::fail(SUBJECT, text);
     }
-    if looped {
+    if is_loopback {
         return Finding::ok(
             SUBJECT,
             format!("{shown}: reachable from this machine only"),
         );
     }
+
     match listener.scope {
         Scope::Cluster => Finding::ok(
             SUBJECT,
@@ -104,6 +109,8 @@ fn assess(listener: &SipListener, addresses: &[IpAddr], clustered: bool) -> Find
 
 /// Returns the address that the listener advertises.
 fn advertised_address(listener: &SipListener) -> String {
-    let own = || listener.listen.to_string();
-    listener.advertise.clone().unwrap_or_else(own)
+    listener
+        .advertise
+        .clone()
+        .unwrap_or_else(|| listener.listen.to_string())
 }

@@ -13,37 +13,44 @@ use crate::pki::check_sip_certificate;
 const SUBJECT: &str = "SIP certificate";
 
 pub(super) fn check(config: &Config, now: SystemTime) -> Vec<Finding> {
-    let secure = config.sip.iter().filter(|one| one.transport.is_secure());
-    let advertised = secure.map(|one| {
-        one.advertise
-            .clone()
-            .unwrap_or_else(|| one.listen.to_string())
-    });
-    let advertised: Vec<String> = advertised.collect();
-    let mut hosts: Vec<&str> = advertised.iter().map(|one| host_of(one)).collect();
+    let advertised: Vec<String> = config
+        .sip
+        .iter()
+        .filter(|listener| listener.transport.is_secure())
+        .map(|listener| {
+            listener
+                .advertise
+                .clone()
+                .unwrap_or_else(|| listener.listen.to_string())
+        })
+        .collect();
+    let mut hosts: Vec<&str> = advertised.iter().map(|address| host_of(address)).collect();
     hosts.dyn_sort();
     hosts.dedup();
+
     let mut findings = Vec::new();
     let mut uncovered = hosts.clone();
     for TlsFiles { cert, key } in config.certificate_files() {
-        let file = cert.display().to_string();
-        match check_sip_certificate([cert, key], &hosts, now) {
-            Ok((names, warnings)) => {
-                uncovered.retain(|host| !names.contains(host));
-                let text = match names.as_slice() {
-                    [] => format!("{file} is valid; clients select it by SNI"),
-                    names => format!("{file} is valid for {}", names.join(", ")),
-                };
-                findings.push(Finding::ok(SUBJECT, text));
-                findings.extend(
-                    warnings
-                        .into_iter()
-                        .map(|text| Finding::warn(SUBJECT, text)),
-                );
+        let report = match check_sip_certificate(&cert, &key, &hosts, now) {
+            Ok(report) => report,
+            Err(error) => {
+                findings.push(Finding::fail(SUBJECT, error.to_string()));
+                continue;
             }
-            Err(error) => findings.push(Finding::fail(SUBJECT, error.to_string())),
+        };
+        uncovered.retain(|host| !report.covered_hosts.contains(host));
+
+        let file = cert.display();
+        let text = match report.covered_hosts.as_slice() {
+            [] => format!("{file} is valid; clients select it by SNI"),
+            names => format!("{file} is valid for {}", names.join(", ")),
+        };
+        findings.push(Finding::ok(SUBJECT, text));
+        for warning in report.warnings {
+            findings.push(Finding::warn(SUBJECT, warning));
         }
     }
+
     findings.extend(uncovered.into_iter().map(|host| {
         let text = format!(
             "no certificate covers the advertised host {host}, so endpoints that verify it will \

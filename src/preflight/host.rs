@@ -17,27 +17,33 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let shards = config.shards.map_or(cores, usize::from);
     let sockets = u64::try_from(shards * (config.sip.len() + 3)).unwrap_or(u64::MAX);
-    let streams = config.sip.iter().any(|one| one.transport.is_stream());
     let mut findings = vec![open_files(fd_limit::hard_limit(), sockets + FILES_OVERHEAD)];
-    let moves = |one: &SipListener| one.transport.is_stream() && one.scope == Scope::Cluster;
-    findings.extend(
-        config
-            .sip
-            .iter()
-            .any(moves)
-            .then(|| tcp_tickle(can_tickle())),
-    );
-    findings
-        .extend(streams.then(|| connections(fd_limit::hard_limit(), config.limits.connections)));
-    for (key, what) in [("rmem_max", "receive buffer"), ("wmem_max", "send buffer")] {
+
+    let is_stream = |listener: &SipListener| listener.transport.is_stream();
+    if config
+        .sip
+        .iter()
+        .any(|listener| is_stream(listener) && listener.scope == Scope::Cluster)
+    {
+        findings.push(tcp_tickle(can_tickle()));
+    }
+    if config.sip.iter().any(is_stream) {
+        findings.push(connections(
+            fd_limit::hard_limit(),
+            config.limits.connections,
+        ));
+    }
+
+    for (key, subject) in [("rmem_max", "receive buffer"), ("wmem_max", "send buffer")] {
         let path = format!("/proc/sys/net/core/{key}");
         let text = fs::read_to_string(path).ok();
         // A container may hide the value, which then cannot be changed either.
         let Some(bytes) = text.and_then(|text| text.trim().parse().ok()) else {
             continue;
         };
-        findings.push(buffer(what, key, bytes));
+        findings.push(buffer(subject, key, bytes));
     }
+
     findings
 }
 
@@ -65,6 +71,7 @@ fn tcp_tickle(permitted: bool) -> Finding {
             "available: stale TCP connections are reset when the virtual IP moves here",
         );
     }
+
     Finding::warn(
         "CAP_NET_RAW",
         "missing: after a machine fails, its TCP endpoints reconnect only when they next send, \
@@ -81,6 +88,7 @@ fn connections(limit: Option<u64>, wanted: usize) -> Finding {
             format!("the open file limit allows all {wanted}"),
         );
     }
+
     Finding::warn(
         "connections",
         format!(
@@ -90,12 +98,13 @@ fn connections(limit: Option<u64>, wanted: usize) -> Finding {
     )
 }
 
-fn buffer(what: &str, key: &str, bytes: usize) -> Finding {
+fn buffer(subject: &str, key: &str, bytes: usize) -> Finding {
     if bytes >= SOCKET_BUFFER_BYTES {
-        return Finding::ok(what, format!("{} kB per socket", bytes >> 10));
+        return Finding::ok(subject, format!("{} kB per socket", bytes >> 10));
     }
+
     Finding::warn(
-        what,
+        subject,
         format!(
             "{} kB per socket: a burst of calls can overflow it; run `sysctl -w \
              net.core.{key}={SOCKET_BUFFER_BYTES}`",

@@ -28,15 +28,20 @@ pub(super) async fn check(config: &Config, cluster: &Cluster, pki: &Pki) -> Vec<
                     seed";
         return vec![Finding::ok(SUBJECT, text)];
     }
-    let own = [Some(cluster.listen), cluster.advertise];
+
+    let own_addresses = [Some(cluster.listen), cluster.advertise];
     let mut probes = JoinSet::new();
     for (index, seed) in cluster.seeds.iter().enumerate() {
-        let (seed, name, pki) = (seed.clone(), config.name.clone(), pki.clone());
-        probes.spawn(async move { (index, check_seed(&seed, &name, &pki, own).await) });
+        let seed = seed.clone();
+        let name = config.name.clone();
+        let pki = pki.clone();
+        probes.spawn(async move { (index, check_seed(&seed, &name, &pki, own_addresses).await) });
     }
+
     let mut results = probes.join_all().await;
     results.dyn_sort_by_key(|(index, _)| *index);
     let mut findings: Vec<Finding> = results.into_iter().filter_map(|(_, found)| found).collect();
+
     // One responding seed is enough to join.
     if findings.iter().any(|finding| finding.level == Level::Ok) {
         for finding in &mut findings {
@@ -51,7 +56,7 @@ async fn check_seed(
     seed: &str,
     name: &str,
     pki: &Pki,
-    own: [Option<SocketAddr>; 2],
+    own_addresses: [Option<SocketAddr>; 2],
 ) -> Option<Finding> {
     let addresses: Vec<SocketAddr> = match timeout(RESOLVE_TIMEOUT, lookup_host(seed)).await {
         Ok(Ok(addresses)) => addresses.collect(),
@@ -60,9 +65,10 @@ async fn check_seed(
             return Some(Finding::fail(SUBJECT, text));
         }
     };
-    let mut last = None;
+
+    let mut last_failure = None;
     for address in addresses {
-        if own.contains(&Some(address)) {
+        if own_addresses.contains(&Some(address)) {
             return None;
         }
         if let Some(mtu) = insufficient_mtu(address) {
@@ -73,10 +79,12 @@ async fn check_seed(
             );
             return Some(Finding::fail(SUBJECT, text));
         }
-        last = match probe(pki, name, address).await {
+
+        last_failure = match probe(pki, name, address).await {
             Ok(reached) if reached.name == name => return None,
             Ok(reached) => {
-                let (name, ms) = (reached.name, reached.rtt.as_secs_f64() * 1e3);
+                let name = reached.name;
+                let ms = reached.rtt.as_secs_f64() * 1e3;
                 let text = format!(
                     "{name} responds at {seed} in {ms:.1} ms; {}-byte packets get through",
                     MTU_BYTES + HEADERS_BYTES
@@ -93,12 +101,13 @@ async fn check_seed(
             Err(ProbeError::NoResponse(reason)) => Some(reason),
         };
     }
+
     let port = seed.rsplit(':').next().unwrap_or_default();
-    let why = last.unwrap_or_else(|| "the name has no address".into());
+    let reason = last_failure.unwrap_or_else(|| "the name has no address".into());
     // The node starts anyway, and joins once a seed responds.
     let text = format!(
-        "no response from {seed} ({why}): expected if this is the first node; otherwise check that \
-         callring is running there and that UDP {port} is open in both directions"
+        "no response from {seed} ({reason}): expected if this is the first node; otherwise check \
+         that callring is running there and that UDP {port} is open in both directions"
     );
     Some(Finding::warn(SUBJECT, text))
 }
@@ -110,6 +119,7 @@ fn insufficient_mtu(address: SocketAddr) -> Option<u16> {
     if !address.is_ipv4() {
         return None;
     }
+
     socket.connect(address).ok()?;
     let mtu = u16::try_from(getsockopt(&socket, sockopt::IpMtu).ok()?).ok()?;
     (mtu < MTU_BYTES + HEADERS_BYTES).then_some(mtu)

@@ -23,14 +23,17 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     for warning in first_of(config.warnings.clone()) {
         findings.push(Finding::warn("configuration", warning));
     }
+
     findings.extend(ports::check(config).await);
     findings.extend(advertised::check(config).await);
     findings.extend(certificates::check(config, SystemTime::now()));
+
     let mut sealer = None;
     if let Some(cluster) = &config.cluster {
         match pki::load(&cluster.pki, &config.name, SystemTime::now()) {
             Ok(identity) => {
-                let (dir, name) = (cluster.pki.display(), &config.name);
+                let dir = cluster.pki.display();
+                let name = &config.name;
                 let text = format!(
                     "{dir}: {name}.pem is valid for node {name} of cluster {}",
                     identity.secrets.cluster
@@ -48,23 +51,36 @@ pub async fn run_checks(config: &Config) -> Vec<Finding> {
     if let Some(store) = config.store.clone() {
         findings.push(store::preflight::check(store, sealer.as_ref()).await);
     }
+
     findings.extend(check_callers(config));
     findings.extend(resolve::check(config).await);
+
     let app = &config.app;
-    let records = app.remotes.iter().any(|app| app.settings.recordings);
+    let records = app.remotes.iter().any(|remote| remote.settings.recordings);
     findings.extend(media::preflight::check(&app.media, records).await);
     findings.extend(recordings::check(config));
+
     if let Err(reason) = config.api_access() {
         findings.push(Finding::fail("api", reason));
     }
-    let exposed = config.sip.iter().any(|one| !one.listen.ip().is_loopback());
+
+    let exposed = config
+        .sip
+        .iter()
+        .any(|listener| !listener.listen.ip().is_loopback());
     findings.extend(applications::check(&app.remotes, exposed && app.routes.open).await);
     findings.extend(host::check(config));
+
     // The checks above describe some of the same errors, with a remedy.
-    if findings.iter().all(|one| one.level != Level::Fail) {
+    if findings.iter().all(|finding| finding.level != Level::Fail) {
         let errors = first_of(check_startup(config, &Env::default()).errors);
-        findings.extend(errors.into_iter().map(|one| Finding::fail("startup", one)));
+        findings.extend(
+            errors
+                .into_iter()
+                .map(|error| Finding::fail("startup", error)),
+        );
     }
+
     findings
 }
 
@@ -73,8 +89,13 @@ fn check_callers(config: &Config) -> Option<Finding> {
     if !config.app.serves(AppKind::B2bua) {
         return None;
     }
+
     let routes = &config.app.routes;
-    let exposed = config.sip.iter().find(|one| !one.listen.ip().is_loopback());
+    let exposed = config
+        .sip
+        .iter()
+        .find(|listener| !listener.listen.ip().is_loopback());
+
     Some(match exposed {
         Some(listener) if routes.open => Finding::warn(
             "callers",
@@ -88,15 +109,11 @@ fn check_callers(config: &Config) -> Option<Finding> {
         _ if routes.open => Finding::ok("callers", "any endpoint on this machine"),
         _ => {
             let names = routes.peers.iter().map(|peer| peer.rules.name.clone());
-            let mut all = first_of(names.collect());
-            all.extend(
-                config
-                    .app
-                    .users
-                    .iter()
-                    .map(|_| "authenticated users".into()),
-            );
-            Finding::ok("callers", format!("restricted to: {}", all.join(", ")))
+            let mut callers = first_of(names.collect());
+            if config.app.users.is_some() {
+                callers.push("authenticated users".into());
+            }
+            Finding::ok("callers", format!("restricted to: {}", callers.join(", ")))
         }
     })
 }

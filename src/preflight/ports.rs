@@ -17,34 +17,40 @@ use crate::runtime::{BindOptions, open, open_tcp, probe};
 
 /// The time limit for a running node to report its name.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
+/// The subject of the findings about SIP listeners.
+const SIP_PORT: &str = "SIP port";
 
 pub(super) async fn check(config: &Config) -> Vec<Finding> {
     let running = is_running(config).await;
     let mut findings = Vec::new();
+
     for listener in &config.sip {
         if listener.transport.is_stream() {
-            let tried = open_tcp(listener.listen, false).map(drop);
+            let bound = open_tcp(listener.listen, false).map(drop);
             let address = format!("tcp {}", listener.listen);
-            findings.push(assess("SIP port", &address, tried, running, config));
+            findings.push(assess(SIP_PORT, &address, bound, running, config));
         } else {
-            findings.push(udp_port("SIP port", listener.listen, running, config));
+            findings.push(udp_port(SIP_PORT, listener.listen, running, config));
         }
     }
     if let Some(cluster) = &config.cluster {
         findings.push(udp_port("cluster port", cluster.listen, running, config));
     }
+
     let api = config.api.iter().map(|api| ("api port", api.listen));
-    for (what, listen) in [("admin port", config.admin.listen)].into_iter().chain(api) {
-        let tried = TcpListener::bind(listen).map(drop);
+    for (subject, listen) in [("admin port", config.admin.listen)].into_iter().chain(api) {
+        let bound = TcpListener::bind(listen).map(drop);
         findings.push(assess(
-            what,
+            subject,
             &format!("tcp {listen}"),
-            tried,
+            bound,
             running,
             config,
         ));
     }
-    if let Some(Loopback { address, .. }) = config.admin_loopback.as_ref().filter(|_| !running)
+
+    if !running
+        && let Some(Loopback { address, .. }) = &config.admin_loopback
         && let Err(error) = TcpListener::bind(address)
     {
         let text = format!(
@@ -52,6 +58,7 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
         );
         findings.push(Finding::warn("admin port", text));
     }
+
     findings
 }
 
@@ -65,6 +72,7 @@ async fn is_running(config: &Config) -> bool {
     {
         return reached.name == config.name;
     }
+
     let Ok(client) = Client::new(&format!("http://{}", config.admin.listen)) else {
         return false;
     };
@@ -72,57 +80,59 @@ async fn is_running(config: &Config) -> bool {
     matches!(response, Ok(Ok(state)) if state.name == config.name)
 }
 
-fn udp_port(what: &str, listen: SocketAddr, running: bool, config: &Config) -> Finding {
-    let tried = open(listen, BindOptions::default()).map(drop);
-    assess(what, &format!("udp {listen}"), tried, running, config)
+fn udp_port(subject: &str, listen: SocketAddr, running: bool, config: &Config) -> Finding {
+    let bound = open(listen, BindOptions::default()).map(drop);
+    assess(subject, &format!("udp {listen}"), bound, running, config)
 }
 
+/// Describes the result of an attempt to bind `address`. `running` is true if this node runs.
 fn assess(
-    what: &str,
+    subject: &str,
     address: &str,
-    tried: io::Result<()>,
+    bound: io::Result<()>,
     running: bool,
     config: &Config,
 ) -> Finding {
-    let Err(error) = tried else {
-        return Finding::ok(what, format!("{address} is free"));
+    let Err(error) = bound else {
+        return Finding::ok(subject, format!("{address} is free"));
     };
+
     let port = address.rsplit(':').next().unwrap_or_default();
     match error.kind() {
         ErrorKind::AddrInUse if running => {
             let name = &config.name;
             Finding::ok(
-                what,
+                subject,
                 format!("{address} is in use by {name}, which is running"),
             )
         }
         ErrorKind::AddrInUse => Finding::fail(
-            what,
+            subject,
             format!(
                 "{address} is in use: find the process with `ss -anp 'sport = :{port}'` and stop \
                  it, or choose another port"
             ),
         ),
-        ErrorKind::AddrNotAvailable if what == "SIP port" => Finding::warn(
-            what,
+        ErrorKind::AddrNotAvailable if subject == SIP_PORT => Finding::warn(
+            subject,
             format!(
                 "{address} is not an address of this machine yet; the node serves it once it is \
                  assigned"
             ),
         ),
         ErrorKind::AddrNotAvailable => Finding::fail(
-            what,
+            subject,
             format!(
                 "{address} is not an address of this machine; `ip address` lists its addresses"
             ),
         ),
         ErrorKind::PermissionDenied => Finding::fail(
-            what,
+            subject,
             format!(
                 "no permission to bind {address}: use a port of 1024 or above, or grant \
                  CAP_NET_BIND_SERVICE"
             ),
         ),
-        _ => Finding::fail(what, format!("{address}: {error}")),
+        _ => Finding::fail(subject, format!("{address}: {error}")),
     }
 }

@@ -13,15 +13,23 @@ const DEFAULT_DIR: &str = "/var/spool/rtpengine";
 
 pub(super) fn check(config: &Config) -> Vec<Finding> {
     let app = &config.app;
-    if app.remotes.iter().all(|app| !app.settings.recordings) {
+    if app.remotes.iter().all(|remote| !remote.settings.recordings) {
         return Vec::new();
     }
-    let dirs = app.media.iter().map(|one| one.recording_dir.as_deref());
-    let mut dirs: Vec<&Path> = dirs
-        .map(|dir| dir.unwrap_or(DEFAULT_DIR.as_ref()))
+
+    let mut dirs: Vec<&Path> = app
+        .media
+        .iter()
+        .map(|engine| {
+            engine
+                .recording_dir
+                .as_deref()
+                .unwrap_or(DEFAULT_DIR.as_ref())
+        })
         .collect();
     dirs.dyn_sort();
     dirs.dedup();
+
     dirs.into_iter().filter_map(check_dir).collect()
 }
 

@@ -17,25 +17,26 @@ const SUBJECT: &str = "DNS";
 
 pub(super) async fn check(config: &Config) -> Vec<Finding> {
     let dns = Dns::of_machine();
-    let is_ipv4 = |one: &crate::node::SipListener| one.listen.is_ipv4();
     let supported = SupportedTransports {
         transports: usable_transports(config),
-        ipv4: config.sip.iter().any(is_ipv4),
-        ipv6: config.sip.iter().any(|one| !is_ipv4(one)),
+        ipv4: config.sip.iter().any(|listener| listener.listen.is_ipv4()),
+        ipv6: config.sip.iter().any(|listener| listener.listen.is_ipv6()),
     };
+
     let mut findings = Vec::new();
     for uri in names(config) {
         let Ok(parsed) = Uri::parse(&uri) else {
-            continue; // the configuration is already validated
+            continue; // The configuration is already validated.
         };
+
         findings.push(match dns::resolve_uri(&dns, &parsed, &supported).await {
             Ok(Ok(targets)) => {
-                let found = targets
+                let addresses: Vec<String> = targets
                     .found()
                     .iter()
-                    .map(|one| one.target.address.to_string());
-                let found = found.collect::<Vec<_>>().join(", ");
-                Finding::ok(SUBJECT, format!("{uri}: {found}"))
+                    .map(|found| found.target.address.to_string())
+                    .collect();
+                Finding::ok(SUBJECT, format!("{uri}: {}", addresses.join(", ")))
             }
             Ok(Err(reason)) => Finding::warn(
                 SUBJECT,
@@ -47,37 +48,53 @@ pub(super) async fn check(config: &Config) -> Vec<Finding> {
             ),
         });
     }
+
     findings
 }
 
 /// Returns the transports for outgoing requests. Each needs a listener, on this node or on an edge
 /// node.
 fn usable_transports(config: &Config) -> Vec<Transport> {
-    let all = [Transport::Udp, Transport::Tcp, Transport::Tls];
-    let here = |one: &Transport| config.sip.iter().any(|listener| listener.transport == *one);
-    let has = |one: &Transport| config.cluster.is_some() || here(one);
-    all.into_iter().filter(has).collect()
+    let has_listener = |transport: &Transport| {
+        config
+            .sip
+            .iter()
+            .any(|listener| listener.transport == *transport)
+    };
+
+    [Transport::Udp, Transport::Tcp, Transport::Tls]
+        .into_iter()
+        .filter(|transport| config.cluster.is_some() || has_listener(transport))
+        .collect()
 }
 
 /// Returns the URIs of peers and routes that have a host name or a transport. Hosts that contain a
 /// placeholder are skipped.
 fn names(config: &Config) -> BTreeSet<String> {
     let routes = &config.app.routes;
-    let peers = routes.peers.iter().flat_map(|peer| &peer.rules.names);
-    let peers = peers.map(|name| name.uri.clone());
-    let targets = routes.routes.iter().flat_map(|route| &route.to);
-    let targets = targets.filter(|target| !target.starts_with(REGISTERED));
-    let targets = targets.map(|target| {
-        let (scheme, rest) = target.split_once(':').unwrap_or(("sip", target));
-        let host_port = rest
-            .rsplit_once('@')
-            .map_or(rest, |(_, host_port)| host_port);
-        next_hop_uri(&format!("{scheme}:{host_port}"), &[])
-    });
+    let peers = routes
+        .peers
+        .iter()
+        .flat_map(|peer| &peer.rules.names)
+        .map(|name| name.uri.clone());
+    let targets = routes
+        .routes
+        .iter()
+        .flat_map(|route| &route.to)
+        .filter(|target| !target.starts_with(REGISTERED))
+        .map(|target| {
+            let (scheme, rest) = target.split_once(':').unwrap_or(("sip", target));
+            let host_port = rest
+                .rsplit_once('@')
+                .map_or(rest, |(_, host_port)| host_port);
+            next_hop_uri(&format!("{scheme}:{host_port}"), &[])
+        });
+
     let is_name = |uri: &String| {
         let parsed = Uri::parse(uri);
-        let looked_up = |uri: Uri<'_>| uri.host.ip().is_none() || uri.param("transport").is_some();
-        !uri.contains('$') && parsed.is_ok_and(looked_up)
+        let needs_lookup =
+            |uri: Uri<'_>| uri.host.ip().is_none() || uri.param("transport").is_some();
+        !uri.contains('$') && parsed.is_ok_and(needs_lookup)
     };
     peers.chain(targets).filter(is_name).collect()
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(crate) use super::listing::RegistrarCluster;
-use super::listing::{USERS_MAX, merge};
+use super::listing::{MergedUsers, USERS_MAX, merge};
 use super::subscriptions;
 use crate::http::server::{JsonResult, Params, conflict, not_found};
 
@@ -92,11 +92,13 @@ fn registration_row(view: &View, user: UserSummary) -> Registration {
         path: binding.routes,
         user_agent: binding.agent,
     });
-    let replicas = user.replicas.iter();
+
     Registration {
         aor: format!("sip:{}", user.user),
         owner: view.name(user.owner.node).to_string(),
-        replicas: replicas
+        replicas: user
+            .replicas
+            .iter()
             .map(|member| view.name(member.node).to_string())
             .collect(),
         epoch: user.epoch,
@@ -110,8 +112,10 @@ pub(crate) async fn list(
     cluster: &impl RegistrarCluster,
     filter: UserFilter,
 ) -> RegistrationsResponse {
-    let (limit, replies) = (filter.limit, cluster.users(filter).await);
-    let (users, more) = merge(replies.by_node.into_values(), limit);
+    let limit = filter.limit;
+    let replies = cluster.users(filter).await;
+    let MergedUsers { users, more } = merge(replies.by_node.into_values(), limit);
+
     let row = |user| registration_row(&replies.view, user);
     RegistrationsResponse {
         registrations: users.into_iter().map(row).collect(),
@@ -131,11 +135,12 @@ async fn registrations<C: RegistrarCluster>(
         ..UserFilter::default()
     };
     params.finish()?;
+
     Ok(Json(list(&cluster, filter).await))
 }
 
 async fn unregister<C: RegistrarCluster>(
-    cluster: State<C>,
+    State(cluster): State<C>,
     mut params: Params,
 ) -> JsonResult<Value> {
     let user = params.require("user", "user=NAME@DOMAIN")?;
@@ -145,6 +150,7 @@ async fn unregister<C: RegistrarCluster>(
         params.forbid_unknown_in_query()?;
     }
     params.finish()?;
+
     let mut result = cluster.unregister(&user, uri.as_deref()).await;
     if result == Err(SignalError::NoCall) {
         // The name of a user at a PBX also has the peer.
@@ -153,17 +159,19 @@ async fn unregister<C: RegistrarCluster>(
             user: Some(user.clone()),
             ..UserFilter::default()
         };
-        let found = list(&cluster.0, filter).await;
+        let found = list(&cluster, filter).await;
         for registration in found.registrations {
             let name = registration.aor.trim_start_matches("sip:");
             if is_proxied(name) && bare_user(name) == user {
                 result = cluster.unregister(name, uri.as_deref()).await.or(result);
             }
         }
+
         if result == Err(SignalError::NoCall) {
             cluster.check_complete(&found.unreachable).await?;
         }
     }
+
     match result {
         Ok(()) => Ok(Json(json!({ "aor": format!("sip:{user}") }))),
         Err(SignalError::NoCall) => Err(not_found(match uri {

@@ -16,6 +16,8 @@ const EXPIRES_S_MAX: u64 = 86_400;
 /// `over`: whether a contact beyond the limit replaces the oldest one.
 const OVER: [(&str, bool); 2] = [("replace", true), ("refuse", false)];
 
+const NO_USERS: &str = "no users are configured; set users = \"FILE\" or `url` in [registrar]";
+
 /// The source of users and their passwords, and the registrar's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsersFile {
@@ -51,16 +53,19 @@ impl UsersFile {
             .map(|path| pki::secret_up_to(path, USERS_MAX))
             .transpose()?
             .unwrap_or_default();
-        Users::read(&text, &self.domains).map_err(|bad| PkiError {
+
+        Users::read(&text, &self.domains).map_err(|error| PkiError {
             path: self.path.clone().unwrap_or_default(),
-            text: bad.to_string(),
+            text: error.to_string(),
         })
     }
 
     /// Reads the file and returns its probable mistakes. There are none if it is unusable.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let users = self.read();
-        users.map_or_else(|_| Vec::new(), |users| self.warnings_for(&users))
+        match self.read() {
+            Ok(users) => self.warnings_for(&users),
+            Err(_) => Vec::new(),
+        }
     }
 
     /// Returns the probable mistakes in the `users` that were read from the file.
@@ -68,13 +73,18 @@ impl UsersFile {
         let Some(path) = self.path.as_ref().map(|path| path.display()) else {
             return Vec::new();
         };
+
         if users.count() == 0 && self.urls.users.is_none() {
             return vec![format!(
                 "{path}: contains no users, so no phone can authenticate"
             )];
         }
-        let lines = users.warnings().iter();
-        lines.map(|line| format!("{path}: {line}")).collect()
+
+        users
+            .warnings()
+            .iter()
+            .map(|line| format!("{path}: {line}"))
+            .collect()
     }
 }
 
@@ -83,32 +93,66 @@ impl UsersFile {
 pub(crate) struct RawRegistrar {
     domains: Vec<Sourced<String>>,
     users: Option<Sourced<String>>,
-    /// `url`, `push_url`, `events_url`.
-    urls: [Option<Sourced<String>>; 3],
-    /// `min`, `default`, `max`, `nat`.
-    expires_s: [Option<Sourced<u64>>; 4],
+    url: Option<Sourced<String>>,
+    push_url: Option<Sourced<String>>,
+    events_url: Option<Sourced<String>>,
+    expires_s: RawExpires,
     contacts: Option<Sourced<u64>>,
     over: Option<Sourced<String>>,
 }
 
-/// The `user` and `registered` keys of a `[[peer]]`.
-type PeerUser<'a> = (&'a Option<Sourced<String>>, &'a Option<Sourced<bool>>);
+/// `expires_s` as written.
+#[derive(Clone, Debug, Default)]
+struct RawExpires {
+    min: Option<Sourced<u64>>,
+    default: Option<Sourced<u64>>,
+    max: Option<Sourced<u64>>,
+    nat: Option<Sourced<u64>>,
+}
+
+impl RawExpires {
+    fn read(mut table: Section<'_, '_>) -> Self {
+        let draft = Self {
+            min: table.number("min"),
+            default: table.number("default"),
+            max: table.number("max"),
+            nat: table.number("nat"),
+        };
+
+        table.finish();
+        draft
+    }
+}
+
+/// The keys of a `[[peer]]` that refer to the registrar's users.
+#[derive(Clone, Copy)]
+pub(crate) struct PeerUser<'a> {
+    pub(crate) user: Option<&'a Sourced<String>>,
+    pub(crate) registered: Option<&'a Sourced<bool>>,
+}
 
 impl RawRegistrar {
     pub(crate) fn read(mut table: Section<'_, '_>) -> Self {
-        let expires = ["min", "default", "max", "nat"];
         let draft = Self {
             domains: table.strings("domains"),
             users: table.string("users"),
-            expires_s: table.nested("expires_s", expires, Section::number),
+            expires_s: table
+                .table("expires_s")
+                .map(RawExpires::read)
+                .unwrap_or_default(),
             contacts: table.number("contacts"),
             over: table.string("over"),
-            urls: ["url", "push_url", "events_url"].map(|key| table.string(key)),
+            url: table.string("url"),
+            push_url: table.string("push_url"),
+            events_url: table.string("events_url"),
         };
+
         table.finish();
         draft
     }
 
+    /// Validates the table, and the keys of the `peers` that refer to it. Returns `None` if it has
+    /// no source of users.
     pub(crate) fn validate<'a>(
         &self,
         check: &mut Validator,
@@ -121,24 +165,30 @@ impl RawRegistrar {
                 check.error(domain, text);
             }
         }
-        let [url, push, events] = self.urls.each_ref().map(Option::as_ref);
-        let users = self.users.as_ref().or(url);
-        if let Some(users) = users.filter(|_| self.domains.is_empty()) {
+
+        let users = self.users.as_ref().or(self.url.as_ref());
+        if self.domains.is_empty()
+            && let Some(users) = users
+        {
             let text = "users need a domain (the digest realm); set `domains`, e.g. domains = \
                         [\"example.com\"]";
             check.error(users, text);
         }
-        for (user, registered) in peers {
-            check_users_configured(check, (user, registered), users.is_some());
-            check_user_domain(check, user.as_ref(), &self.domains);
+
+        for peer in peers {
+            if users.is_none() {
+                reject_peer_user(check, peer);
+            }
+            check_user_domain(check, peer.user, &self.domains);
         }
+
         users.map(|_| UsersFile {
             domains: Sourced::values(&self.domains),
             path: self.users.as_ref().map(|path| path.value.clone().into()),
             urls: RegistrarUrls {
-                users: config_reader::url(url, &mut check.problems),
-                push: config_reader::url(push, &mut check.problems),
-                events: config_reader::url(events, &mut check.problems),
+                users: config_reader::url(self.url.as_ref(), &mut check.problems),
+                push: config_reader::url(self.push_url.as_ref(), &mut check.problems),
+                events: config_reader::url(self.events_url.as_ref(), &mut check.problems),
             },
             rules: self.rules(check),
         })
@@ -146,14 +196,18 @@ impl RawRegistrar {
 
     /// Returns the webhooks of a table without users. Only the phones of a PBX can use them.
     pub(crate) fn urls_without_users(&self, check: &mut Validator, has_pbx: bool) -> RegistrarUrls {
-        let [url, push, events] = self.urls.each_ref().map(Option::as_ref);
-        if self.users.is_some() || url.is_some() {
+        if self.users.is_some() || self.url.is_some() {
             return RegistrarUrls::default();
         }
 
-        for given in [push, events].into_iter().flatten().filter(|_| !has_pbx) {
-            check.error(given, NO_USERS);
+        let push = self.push_url.as_ref();
+        let events = self.events_url.as_ref();
+        if !has_pbx {
+            for given in [push, events].into_iter().flatten() {
+                check.error(given, NO_USERS);
+            }
         }
+
         RegistrarUrls {
             users: None,
             push: config_reader::url(push, &mut check.problems),
@@ -164,9 +218,14 @@ impl RawRegistrar {
     /// Validates the limits on expiry times and on the number of contacts.
     fn rules(&self, check: &mut Validator) -> RegistrarRules {
         let defaults = RegistrarRules::default();
-        let [min, default, max, nat] = self.expires_s.each_ref();
-        let mut seconds = |given: &Option<Sourced<u64>>, defaults: u32| {
-            in_range(given.as_ref(), EXPIRES_S_MAX, &mut check.problems).unwrap_or(defaults)
+        let RawExpires {
+            min,
+            default,
+            max,
+            nat,
+        } = &self.expires_s;
+        let mut seconds = |given: &Option<Sourced<u64>>, fallback: u32| {
+            in_range(given.as_ref(), EXPIRES_S_MAX, &mut check.problems).unwrap_or(fallback)
         };
         let rules = RegistrarRules {
             min_s: seconds(min, defaults.min_s),
@@ -175,12 +234,13 @@ impl RawRegistrar {
             nat_s: seconds(nat, defaults.nat_s),
             ..defaults
         };
-        let ordered = rules.min_s <= rules.default_s && rules.default_s <= rules.max_s;
-        let given = [max, default, min].into_iter().flatten().next();
-        if let Some(given) = given.filter(|_| !ordered) {
+
+        let is_ordered = rules.min_s <= rules.default_s && rules.default_s <= rules.max_s;
+        if !is_ordered && let Some(given) = [max, default, min].into_iter().flatten().next() {
             let text = "expected `min` <= `default` <= `max`";
             check.error(given, text);
         }
+
         let contacts = in_range(
             self.contacts.as_ref(),
             CONTACTS_MAX as u64,
@@ -200,13 +260,16 @@ fn check_user_domain(
     user: Option<&Sourced<String>>,
     domains: &[Sourced<String>],
 ) {
-    let Some((user, domain)) = user.and_then(|user| Some((user, user.value.rsplit_once('@')?.1)))
-    else {
+    let Some(user) = user else {
         return;
     };
+    let Some((_, domain)) = user.value.rsplit_once('@') else {
+        return;
+    };
+
     if !domains
         .iter()
-        .any(|one| one.value.eq_ignore_ascii_case(domain))
+        .any(|known| known.value.eq_ignore_ascii_case(domain))
     {
         let shown = domain.escape_debug();
         let text = format!("\"{shown}\" is not one of the `domains` in [registrar]");
@@ -214,21 +277,17 @@ fn check_user_domain(
     }
 }
 
-/// Checks that users are configured if a peer has to authenticate or register.
-fn check_users_configured(
-    check: &mut Validator,
-    (user, registered): PeerUser<'_>,
-    has_users: bool,
-) {
-    let user = user.as_ref().map(|user| user.problem(NO_USERS));
-    let registered = registered.as_ref().filter(|one| one.value);
-    let registered = registered.map(|one| one.problem(NO_USERS));
-    if !has_users {
-        check.problems.extend(user.into_iter().chain(registered));
+/// Reports a peer that has to authenticate or register, although no users are configured.
+fn reject_peer_user(check: &mut Validator, peer: PeerUser<'_>) {
+    if let Some(user) = peer.user {
+        check.problems.push(user.problem(NO_USERS));
+    }
+    if let Some(registered) = peer.registered
+        && registered.value
+    {
+        check.problems.push(registered.problem(NO_USERS));
     }
 }
-
-const NO_USERS: &str = "no users are configured; set users = \"FILE\" or `url` in [registrar]";
 
 #[cfg(test)]
 mod tests {

@@ -22,17 +22,24 @@ pub(crate) trait RegistrarCluster: Clone + Send + Sync + 'static {
     async fn unregister(&self, user: &str, uri: Option<&str>) -> Result<(), SignalError>;
 }
 
-/// Returns the first `limit` entries by user, and whether there may be more.
-pub(super) fn merge(
-    lists: impl Iterator<Item = Vec<UserSummary>>,
-    limit: usize,
-) -> (Vec<UserSummary>, bool) {
-    let mut is_truncated = false;
-    let lists = lists.inspect(|users| is_truncated |= users.len() >= limit);
+/// The users of all members.
+pub(super) struct MergedUsers {
+    /// The users, sorted by name.
+    pub(super) users: Vec<UserSummary>,
+    /// Whether the limit may have truncated the list.
+    pub(super) more: bool,
+}
+
+/// Merges the members' lists, and keeps the first `limit` users.
+pub(super) fn merge(lists: impl Iterator<Item = Vec<UserSummary>>, limit: usize) -> MergedUsers {
+    let lists: Vec<_> = lists.collect();
+    let is_truncated = lists.iter().any(|users| users.len() >= limit);
+
     let recency = |user: &UserSummary| (user.key, (user.epoch, user.version));
-    let mut users = newest(lists.flatten(), recency);
+    let mut users = newest(lists.into_iter().flatten(), recency);
     users.dyn_sort_by(|one, other| one.user.cmp(&other.user));
-    let more = is_truncated && users.len() >= limit || users.len() > limit;
+
+    let more = (is_truncated && users.len() >= limit) || users.len() > limit;
     users.truncate(limit);
-    (users, more)
+    MergedUsers { users, more }
 }

@@ -8,15 +8,20 @@ use crate::util::metrics::MetricsWriter;
 pub(crate) fn render(text: &mut MetricsWriter, summary: &Summary) {
     let help = "Users whose registrations this node owns.";
     text.single("registrations_owned", help, summary.registrations);
+
     let help = "Users whose registrations have no replica.";
     let uncovered = summary.registrations_uncovered;
     text.single("registrations_uncovered", help, uncovered);
+
     let help = "Shared records (Call::shared) that this node owns.";
     text.single("shared_records", help, summary.shared_records);
+
     let help = "Subscriptions of endpoints at servers whose records this node owns.";
     text.single("subscriptions_owned", help, summary.subscriptions);
+
     let help = "REGISTER responses, by status code.";
     text.labelled("registers_total", help, "code", &summary.registers);
+
     let help = "Users whose diverged bindings were merged, for example after a partition.";
     text.single(
         "registrations_merged_total",

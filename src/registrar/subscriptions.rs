@@ -5,7 +5,7 @@ use axum::extract::State;
 use callring_proto::io::{UserFilter, UserSummary};
 use serde::{Deserialize, Serialize};
 
-use super::listing::{RegistrarCluster, USERS_MAX, merge};
+use super::listing::{MergedUsers, RegistrarCluster, USERS_MAX, merge};
 use crate::http::server::{JsonResult, Params};
 
 /// A subscription that callring has passed to a server.
@@ -50,25 +50,28 @@ pub(super) async fn list<C: RegistrarCluster>(
         listing_owners: None,
     };
     params.finish()?;
-    let (limit, replies) = (filter.limit, cluster.users(filter).await);
+
+    let limit = filter.limit;
+    let replies = cluster.users(filter).await;
     let lists = replies.by_node.into_values().map(|mut list| {
         // A member of an earlier version responds with its registered users.
-        list.retain(|one| one.subscription.is_some());
+        list.retain(|user| user.subscription.is_some());
         list
     });
-    let (entries, more) = merge(lists, limit);
+    let MergedUsers { users, more } = merge(lists, limit);
+
     let row = |entry: UserSummary| {
-        entry.subscription.map(|one| Subscription {
+        entry.subscription.map(|subscription| Subscription {
             aor: format!("sip:{}", entry.user),
-            resource: one.resource,
-            event: one.event,
-            server: one.server.to_string(),
-            expires_s: one.expires_s,
+            resource: subscription.resource,
+            event: subscription.event,
+            server: subscription.server.to_string(),
+            expires_s: subscription.expires_s,
             owner: replies.view.name(entry.owner.node).to_string(),
         })
     };
     Ok(Json(SubscriptionsResponse {
-        subscriptions: entries.into_iter().filter_map(row).collect(),
+        subscriptions: users.into_iter().filter_map(row).collect(),
         more,
         unreachable: replies.unreachable,
     }))

@@ -19,18 +19,21 @@ pub(super) async fn join(token: Option<&Token>, config: &Config) -> Result<(), S
     let (Some(token), Some(cluster)) = (token, &config.cluster) else {
         return Ok(());
     };
+
     if cluster.pki.join(format!("{}.pem", config.name)).exists() {
         let loaded = pki::load(&cluster.pki, &config.name, SystemTime::now());
         let dir = cluster.pki.display();
         let hint = |error| format!("{error}; to join again with the token, remove {dir} first");
         return loaded.map(drop).map_err(hint);
     }
+
     if cluster.pki.join(pki::CA_KEY).exists() {
         let dir = cluster.pki.display();
         return Err(format!(
             "{dir} contains a CA's private key; choose another directory for this node with --pki"
         ));
     }
+
     pki::enroll::join(token, &cluster.pki, &config.name).await?;
     tracing::info!(
         dir = %cluster.pki.display(),
@@ -44,6 +47,7 @@ pub(super) fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, S
     let Some(cluster) = &config.cluster else {
         return Ok(None);
     };
+
     pki::load(&cluster.pki, &config.name, SystemTime::now())
         .and_then(|identity| match env.get("CALLRING_STATE") {
             Some(dir) => identity.keeping_in(Path::new(dir)),
@@ -55,20 +59,26 @@ pub(super) fn identity(config: &Config, env: &Env) -> Result<Option<Identity>, S
 
 /// Installs new certificates and keys from the issuer until the returned tasks are dropped.
 pub(super) fn accept_rotations(
-    (node, admin_handler): (&Node, &AdminHandler),
-    (config, env): (&Config, &Env),
+    node: &Node,
+    admin_handler: &AdminHandler,
+    config: &Config,
+    env: &Env,
     access: &Access,
 ) -> Option<JoinSet<()>> {
     let dir = &config.cluster.as_ref()?.pki;
-    let (own, env, access) = (config.clone(), env.clone(), access.clone());
+
+    let config = config.clone();
+    let env = env.clone();
+    let access = access.clone();
     let read = move || {
-        let identity = identity(&own, &env)?.ok_or("this node is standalone")?;
+        let identity = identity(&config, &env)?.ok_or("this node is standalone")?;
         // The admin interface may use the same certificate.
-        if let Ok(renewed) = own.admin.access(&own.name) {
+        if let Ok(renewed) = config.admin.access(&config.name) {
             access.reload_certificate(&renewed);
         }
         Ok(identity)
     };
+
     let keyring = Keyring::new(Arc::new(node.clone()), dir, Arc::new(read));
     Some(admin_handler.spawn_key_tasks(node, keyring))
 }

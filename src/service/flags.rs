@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::config::{Config, Env, Flags, Setting};
+use crate::config::{Config, Env, Flags, ListedConfig, Setting};
 use crate::util::text_file::{self, CONFIG_MAX};
 
 /// The flags that configure a node.
@@ -72,10 +72,11 @@ impl Settings {
         let open = self.open.then_some("--open");
         let given = [self.app.as_ref().map(|_| "--app"), open];
         let set = ["CALLRING_APP", "CALLRING_OPEN"].map(|name| env.get(name).map(|_| name));
+
         match given.into_iter().chain(set).flatten().next() {
             None => Ok(()),
-            Some(what) => Err(format!(
-                "{what} does not apply: this program has its own application; remove it"
+            Some(name) => Err(format!(
+                "{name} does not apply: this program has its own application; remove it"
             )),
         }
     }
@@ -96,15 +97,15 @@ impl Settings {
     /// # Errors
     /// As [`Settings::load`].
     pub fn load_shown(&self, env: &Env) -> Result<(Config, Vec<Setting>), String> {
-        let (config, settings) = self.load_listed(env)?;
+        let ListedConfig { config, settings } = self.load_listed(env)?;
         Ok((config, crate::config::without_secrets(settings)))
     }
 
     /// Like `load_shown`, but with the secrets, so that a reload notices their changes.
-    pub(super) fn load_listed(&self, env: &Env) -> Result<(Config, Vec<Setting>), String> {
+    pub(super) fn load_listed(&self, env: &Env) -> Result<ListedConfig, String> {
         let (file, text) = self.file(env)?;
-        let both = Config::load_listed(file.zip(text.as_deref()), env, &self.flags());
-        both.map_err(|problems| problems.to_string())
+        Config::load_listed(file.zip(text.as_deref()), env, &self.flags())
+            .map_err(|problems| problems.to_string())
     }
 
     /// Returns true if the configuration comes from a file that can be read again, unlike stdin or
@@ -115,6 +116,7 @@ impl Settings {
         file.is_some_and(|file| file != "-" && !is_pipe(file))
     }
 
+    /// Returns the name and the content of the configuration file, if there is one.
     fn file<'a>(&'a self, env: &'a Env) -> Result<(Option<&'a str>, Option<String>), String> {
         let from_env = || env.get("CALLRING_CONFIG");
         let file = self.config.as_deref().or_else(from_env);

@@ -16,7 +16,7 @@ use super::{EmbeddedApps, credentials, log, startup_check, systemd};
 use crate::admin::{Access, AdminHandler, NodeInfo, Starting, serve_on};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
-use crate::config::{Config, Env, Setting, TaskConfig, without_secrets};
+use crate::config::{Config, Env, ListedConfig, Setting, TaskConfig, without_secrets};
 use crate::http::server::listeners::Listeners;
 use crate::media::stream::Streams;
 use crate::media::{self, Engines};
@@ -54,6 +54,7 @@ pub(super) fn run(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) ->
         // The caller would block on stderr when it prints the error.
         std::process::exit(1);
     }
+
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
@@ -61,19 +62,26 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
     if embedded.is_some() {
         args.settings.reject_app_flags(env)?;
     }
-    let token = args.token.as_deref().or(env.get("CALLRING_TOKEN"));
-    let token = token.map(str::parse::<Token>).transpose();
-    let token = token.map_err(|why| format!("--token: {why}"))?;
+
+    let token = args
+        .token
+        .as_deref()
+        .or(env.get("CALLRING_TOKEN"))
+        .map(str::parse::<Token>)
+        .transpose()
+        .map_err(|reason| format!("--token: {reason}"))?;
     let mut given = args.settings.clone();
     given.issuer = token.as_ref().map(|token| token.address.clone());
-    let (config, settings) = given.load_listed(env)?;
+    let listed = given.load_listed(env)?;
     if embedded.is_some() {
-        reject_app_settings(&settings)?;
+        reject_app_settings(&listed.settings)?;
     }
+    let config = &listed.config;
+
     let source = ConfigSource {
         settings: given,
         env: env.clone(),
-        level: start_log(args, env, &config)?,
+        level: start_log(args, env, config)?,
         has_configured_apps: embedded.is_none(),
         tracer: Tracer::new(config.trace.clone()),
         cdrs: CdrWriter::open(&config.cdr)?,
@@ -83,27 +91,29 @@ fn start_and_serve(args: &NodeArgs, embedded: Option<EmbeddedApps>, env: &Env) -
     for warning in config
         .warnings
         .iter()
-        .chain(&startup_check::file_warnings(&config))
+        .chain(&startup_check::file_warnings(config))
     {
         warn!("{warning}");
     }
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("control")
         .build()
         .map_err(|error| format!("cannot start the runtime threads: {error}"))?;
-    runtime.block_on(credentials::join(token.as_ref(), &config))?;
-    let identity = credentials::identity(&config, env)?;
+
+    runtime.block_on(credentials::join(token.as_ref(), config))?;
+    let identity = credentials::identity(config, env)?;
     for warning in identity.iter().flat_map(|identity| &identity.warnings) {
         warn!("{warning}");
     }
-    let access = config.admin.access(&config.name);
-    let access = access.map_err(|error| error.to_string())?;
-    let outcome = runtime.block_on(run_node(
-        (source, config, settings),
-        (identity, access),
-        embedded,
-    ));
+
+    let access = config
+        .admin
+        .access(&config.name)
+        .map_err(|error| error.to_string())?;
+
+    let outcome = runtime.block_on(run_node(source, listed, identity, access, embedded));
     // Do not wait for remaining tasks: the node has shut down, or a second signal has arrived.
     runtime.shutdown_background();
     outcome
@@ -122,78 +132,94 @@ fn start_log(
         (None, Some(text)) => log::Format::from_str(text, false)
             .map_err(|_| "CALLRING_LOG_FORMAT: expected \"text\" or \"json\"".to_owned())?,
     };
+
     let level = args
         .log_level
         .as_deref()
         .or_else(|| env.get("CALLRING_LOG"));
-    let started = log::init(level.unwrap_or(&config.log_level), format)?;
-    Ok(level.is_none().then_some(started))
+    let handle = log::init(level.unwrap_or(&config.log_level), format)?;
+
+    Ok(level.is_none().then_some(handle))
 }
 
 /// Rejects application settings in a program that embeds its own application.
 fn reject_app_settings(settings: &[Setting]) -> Outcome {
-    let of_app = |one: &Setting| {
-        ["app", "peer", "route", "registrar"].contains(&&*one.table)
-            || one.table == "api"
-            || one.table.starts_with("app.")
-            || one.key == "session_expires_s"
+    let is_app_setting = |setting: &Setting| {
+        matches!(
+            &*setting.table,
+            "app" | "peer" | "route" | "registrar" | "api"
+        ) || setting.table.starts_with("app.")
+            || setting.key == "session_expires_s"
     };
     let given = settings
         .iter()
-        .find(|one| of_app(one) && one.from != "default");
-    given.map_or(Ok(()), |one| {
-        Err(format!(
+        .find(|setting| is_app_setting(setting) && setting.from != "default");
+
+    match given {
+        None => Ok(()),
+        Some(setting) => Err(format!(
             "{}: {}.{} does not apply, because this program has its own application; remove the \
              setting",
-            one.from, one.table, one.key
-        ))
-    })
+            setting.from, setting.table, setting.key
+        )),
+    }
 }
 
 /// Runs a node from binding its sockets until it has stopped.
 async fn run_node(
-    (source, config, settings): (ConfigSource, Config, Vec<Setting>),
-    (identity, access): (Option<Identity>, Access),
+    source: ConfigSource,
+    listed: ListedConfig,
+    identity: Option<Identity>,
+    access: Access,
     embedded: Option<EmbeddedApps>,
 ) -> Outcome {
+    let config = &listed.config;
     let mut stop = StopSignals::listen()?;
-    let (admin, admin_url) = admin_listener(&config, &access).await?;
+    let (admin, admin_url) = admin_listener(config, &access).await?;
+
     let cluster = identity
         .as_ref()
         .map(|identity| identity.secrets.cluster.clone());
-    let engines = engines(&config, cluster.as_deref()).await?;
-    let mut node_config = node_config(&config, &source.cdrs, identity, embedded)?;
-    let mut remotes = remotes(&config, &node_config.tasks).await?;
+    let engines = engines(config, cluster.as_deref()).await?;
+    let mut node_config = node_config(config, &source.cdrs, identity, embedded)?;
+    let mut remotes = remotes(config, &node_config.tasks).await?;
     let apps = remotes.apps.clone();
     let streams = Streams::new(&apps, &engines);
     node_config.tasks = media::add_media_tasks(apps.tasks(node_config.tasks), &engines, &streams);
+
     let about = NodeInfo {
         cluster: cluster.unwrap_or_default(),
         copies: config.replication.copies,
         shards: usize::from(node_config.shards),
         version: env!("BUILD_VERSION").into(),
         stop_timeout: config.stop_timeout,
-        settings: without_secrets(settings.clone()),
+        settings: without_secrets(listed.settings.clone()),
     };
+
     let store = node_config.store.as_ref().map(|store| store.health.clone());
-    let starting = Starting::serve(&admin, &access, store.clone());
-    let starting =
-        starting.map_err(|error| format!("cannot start the admin interface: {error}"))?;
+    let starting = Starting::serve(&admin, &access, store.clone())
+        .map_err(|error| format!("cannot start the admin interface: {error}"))?;
     let node = tokio::select! {
         never = systemd::extend_start(store.as_deref()) => match never {},
-        started = Node::start_with_version(node_config, &about.version) => started.map_err(|error| error.to_string())?,
+        started = Node::start_with_version(node_config, &about.version) => {
+            started.map_err(|error| error.to_string())?
+        }
         () = stop.wait() => return Ok(()),
     };
+
     let limit_s = config.stop_timeout.as_secs();
     let api_url = remotes.serve(&node, &streams);
     let admin_handler = AdminHandler::open(&node, about).with_streams(&node, streams.clone());
     let _rotations =
-        credentials::accept_rotations((&node, &admin_handler), (&config, &source.env), &access);
+        credentials::accept_rotations(&node, &admin_handler, config, &source.env, &access);
     let _tracing = admin_handler.spawn_tracer(&node, source.tracer.clone());
     source.tracer.started.notified().await;
-    let (running, hangup) = ((source, (config, settings)), stop.hangup.take());
-    let (admin_handler, reloader) = reload::start((&node, admin_handler), running, remotes, hangup);
+
+    let hangup = stop.hangup.take();
+    let (admin_handler, reloader) =
+        reload::start(&node, admin_handler, source, listed, remotes, hangup);
     let _watching = admin_handler.watch_media(engines, &node);
+
     let (stopping, stopped) = watch::channel(());
     starting.finish(&admin_handler);
     let serving = spawn(serve_on(admin, admin_handler, access, ended(stopped)));
@@ -209,21 +235,24 @@ async fn run_node(
             return Err(reason.to_string());
         }
     }
+
     reloader.abort();
     systemd::stopping();
     info!(
         limit_s,
         "handing over calls before leaving the cluster; a second signal stops the node immediately"
     );
+
     // The admin interface stays up to the end, so that the drain can be monitored.
     let end = async {
-        if let Err(left) = node.stop_after_streams(&|| streams.host.count()).await {
-            warn!("{left}; other members take over the calls that they have replicas of");
+        if let Err(timeout) = node.stop_after_streams(&|| streams.host.count()).await {
+            warn!("{timeout}; other members take over the calls that they have replicas of");
         }
         drop(stopping);
         // Do not wait for clients that keep their connection open.
         serving.abort();
     };
+
     tokio::select! {
         () = end => Ok(()),
         () = stop.wait() => Err("stopped immediately by a second signal".into()),
@@ -236,17 +265,21 @@ async fn remotes(config: &Config, tasks: &Tasks) -> Result<Remotes, String> {
 }
 
 async fn engines(config: &Config, cluster: Option<&str>) -> Result<Engines, String> {
-    let opened = Engines::open(&config.app.media, cluster.unwrap_or(&config.name)).await;
-    opened.map_err(|error| format!("cannot open a socket for the media engines: {error}"))
+    Engines::open(&config.app.media, cluster.unwrap_or(&config.name))
+        .await
+        .map_err(|error| format!("cannot open a socket for the media engines: {error}"))
 }
 
 /// Binds the admin listener and returns it with its URL.
 async fn admin_listener(config: &Config, access: &Access) -> Result<(Listeners, String), String> {
     let listen = config.admin.listen;
-    let admin = TcpListener::bind(listen).await;
-    let admin = admin.map_err(|error| format!("cannot listen on {listen} (admin): {error}"))?;
-    let admin_address = admin.local_addr().map_err(|error| error.to_string())?;
-    let mut admin = Listeners::from(admin);
+    let listener = TcpListener::bind(listen)
+        .await
+        .map_err(|error| format!("cannot listen on {listen} (admin): {error}"))?;
+    let admin_address = listener.local_addr().map_err(|error| error.to_string())?;
+
+    let mut admin = Listeners::from(listener);
+
     // Another node on this machine may have the address.
     if let Some(loopback) = &config.admin_loopback
         && let Err(error) = admin.add_loopback(loopback.clone()).await
@@ -258,9 +291,11 @@ async fn admin_listener(config: &Config, access: &Access) -> Result<(Listeners, 
              checks must use [admin] `listen`"
         );
     }
+
     Ok((admin, format!("{}://{admin_address}", access.scheme())))
 }
 
+/// Builds the node's configuration, with the embedded applications if there are any.
 fn node_config(
     config: &Config,
     cdrs: &CdrWriter,
@@ -269,6 +304,7 @@ fn node_config(
 ) -> Result<NodeConfig, String> {
     let mut node = config.node(identity)?;
     node.limits.connections = fd_limit::raise_limit(node.limits.connections);
+
     let has_configured_apps = embedded.is_none();
     if let Some(embedded) = embedded {
         node.config_hash ^= embedded.fingerprint();
@@ -277,20 +313,27 @@ fn node_config(
             .granted()
             .unwrap_or(&config.app.shares)
             .clone();
-        let waits = embedded.apps.needs_majority() || config.app.needs_majority;
-        let apps = embedded.apps.shares(quotas).wait_for_majority(waits);
+        let needs_majority = embedded.apps.needs_majority() || config.app.needs_majority;
+        let apps = embedded
+            .apps
+            .shares(quotas)
+            .wait_for_majority(needs_majority);
         node.apps = config.app.tasks.iter().fold(apps, TaskConfig::add);
         node.tasks = embedded.tasks;
     }
+
     node.tasks.http_settings().replace(config.http.load()?);
     let kinds = config.app.webhook_kinds();
     node.tasks.errors().set_webhook_kinds(kinds);
-    if config.cdr.sinks().next().is_some() {
+
+    let has_cdr_sinks = config.cdr.sinks().next().is_some();
+    if has_cdr_sinks {
         node.apps = node.apps.cdrs(config.cdr.sinks());
     }
-    if has_configured_apps || config.cdr.sinks().next().is_some() {
+    if has_configured_apps || has_cdr_sinks {
         node.tasks = cdrs.add_tasks(node.tasks);
     }
+
     Ok(node)
 }
 
@@ -312,8 +355,10 @@ fn ready_line(node: &Node, admin: &str, api: Option<String>) -> String {
         Some(address) => address.to_string(),
         None => "-".into(),
     };
-    let (name, sip) = (node.name(), node.sip_urls().join(","));
+    let name = node.name();
+    let sip = node.sip_urls().join(",");
     let api = api.map(|url| format!(" api={url}")).unwrap_or_default();
+
     format!("ready name={name} sip={sip} cluster={cluster} admin={admin}{api}")
 }
 
@@ -342,6 +387,7 @@ impl StopSignals {
         } else {
             (Some(hangup), None)
         };
+
         Ok(Self {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,
@@ -357,6 +403,7 @@ impl StopSignals {
                 None => std::future::pending().await,
             }
         };
+
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}

@@ -8,6 +8,7 @@ mod sanitize;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::Write as _;
+use std::panic::PanicHookInfo;
 
 use tracing_subscriber::Registry;
 use tracing_subscriber::filter::Targets;
@@ -25,8 +26,9 @@ pub(crate) struct LevelHandle(Handle<Targets, Registry>);
 
 impl LevelHandle {
     pub(crate) fn set(&self, filter: &str) -> Result<(), String> {
-        let done = self.0.reload(targets(filter)?);
-        done.map_err(|error| error.to_string())
+        self.0
+            .reload(targets(filter)?)
+            .map_err(|error| error.to_string())
     }
 }
 
@@ -45,40 +47,49 @@ pub(crate) fn init(filter: &str, format: Format) -> Result<LevelHandle, String> 
     let (targets, level) = Layer::new(targets(filter)?);
     let registry = tracing_subscriber::registry().with(targets);
     let truncates = format == Format::Text;
-    let to = move || SanitizingWriter {
-        to: Queue,
+    let writer = move || SanitizingWriter {
+        output: Queue,
         truncates,
     };
-    let layer = tracing_subscriber::fmt::layer().with_writer(to);
+    let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let limiter = LogRateLimiter::default();
     let registry = registry.with(limiter.clone());
+
     let started = match format {
         Format::Text => registry.with(layer).try_init(),
         Format::Json => registry.with(layer.json().flatten_event(true)).try_init(),
     };
     started.map_err(|error| error.to_string())?;
+
     let run_windows = move || {
         loop {
             std::thread::sleep(WINDOW);
             limiter.next_window();
         }
     };
+
     // The default hook writes to stderr, which would block a shard whose application panics.
-    std::panic::set_hook(Box::new(|panic| {
-        let thread = std::thread::current();
-        let (name, trace) = (thread.name().unwrap_or("unnamed"), Backtrace::capture());
-        let mut text = format!("thread '{name}' {panic}\n");
-        if trace.status() == BacktraceStatus::Captured {
-            text += &trace.to_string();
-        }
-        let _ = Queue.write_all(text.as_bytes()); // The queue cannot fail.
-    }));
+    std::panic::set_hook(Box::new(log_panic));
+
     let thread = || std::thread::Builder::new().name("log".into());
-    (thread()
+    thread()
         .spawn(run_windows)
-        .and_then(|_| thread().spawn(log_queue::run)))
-    .map(|_| LevelHandle(level))
-    .map_err(|error| format!("cannot start logging: {error}"))
+        .and_then(|_| thread().spawn(log_queue::run))
+        .map_err(|error| format!("cannot start logging: {error}"))?;
+    Ok(LevelHandle(level))
+}
+
+/// Writes a panic to the log queue, with its backtrace if backtraces are enabled.
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    let thread = std::thread::current();
+    let name = thread.name().unwrap_or("unnamed");
+    let trace = Backtrace::capture();
+
+    let mut text = format!("thread '{name}' {panic}\n");
+    if trace.status() == BacktraceStatus::Captured {
+        text += &trace.to_string();
+    }
+    let _ = Queue.write_all(text.as_bytes()); // The queue cannot fail.
 }
 
 #[cfg(test)]
@@ -175,7 +186,7 @@ mod tests {
             let buffer = CapturedLog::default();
             let to = buffer.clone();
             let writer = move || SanitizingWriter {
-                to: to.clone(),
+                output: to.clone(),
                 truncates: !json,
             };
             let layer = tracing_subscriber::fmt::layer().with_writer(writer);

@@ -64,16 +64,18 @@ pub fn run_with(apps: impl Into<Apps>, tasks: Tasks) -> ExitCode {
         #[command(flatten)]
         node: NodeArgs,
     }
+
     let program = Program::parse();
     let embedded = EmbeddedApps {
         apps: apps.into(),
         tasks,
     };
+
     match lifecycle::run(&program.node, Some(embedded), &Env::of_process()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            // nowhere else to report it
-            let _ = writeln!(std::io::stderr(), "callring: {why}");
+        Err(reason) => {
+            // If stderr fails, there is nowhere else to report it.
+            let _ = writeln!(std::io::stderr(), "callring: {reason}");
             ExitCode::FAILURE
         }
     }

@@ -19,7 +19,7 @@ use super::log::LevelHandle;
 use crate::admin::{AdminHandler, ReloadOutcome, SharedReloadState};
 use crate::api::service::Remotes;
 use crate::cdr::CdrWriter;
-use crate::config::{Config, ConfigDiff, Env, Setting, UsersFile, without_secrets};
+use crate::config::{Config, ConfigDiff, Env, ListedConfig, UsersFile, without_secrets};
 use crate::node::Node;
 use crate::trace::Tracer;
 use crate::util::{fd_limit, locked, spawn, spawn_blocking};
@@ -46,14 +46,16 @@ struct Reloader {
     runtime: Handle,
     state: SharedReloadState,
     /// The configuration in effect. The lock is held for a whole reload, which serialises reloads.
-    running: Mutex<(Config, Vec<Setting>)>,
+    running: Mutex<ListedConfig>,
 }
 
 /// Starts watching for reload triggers. Returns the admin handler with reloading enabled, and a
 /// handle that stops the watcher.
 pub(super) fn start(
-    (node, admin_handler): (&Node, AdminHandler),
-    (source, running): (ConfigSource, (Config, Vec<Setting>)),
+    node: &Node,
+    admin_handler: AdminHandler,
+    source: ConfigSource,
+    running: ListedConfig,
     remotes: Remotes,
     hangup: Option<Signal>,
 ) -> (AdminHandler, AbortHandle) {
@@ -65,16 +67,22 @@ pub(super) fn start(
         state: admin_handler.reload_state(),
         running: Mutex::new(running),
     });
-    reloader.record_passwords(&locked(&reloader.running).0);
-    let all = reloader.clone();
-    let admin_handler = admin_handler.reloading(Arc::new(move || all.reload_all()));
-    let current = reloader.clone();
-    let admin_handler = admin_handler.testing_routes(Arc::new(move |call| {
-        if !current.source.has_configured_apps {
-            return Err("this node's own application routes its calls".to_owned());
-        }
-        locked(&current.running).0.test_route(call)
+    reloader.record_passwords(&locked(&reloader.running).config);
+
+    let admin_handler = admin_handler.reloading(Arc::new({
+        let reloader = reloader.clone();
+        move || reloader.reload_all()
     }));
+    let admin_handler = admin_handler.testing_routes(Arc::new({
+        let reloader = reloader.clone();
+        move |call| {
+            if !reloader.source.has_configured_apps {
+                return Err("this node's own application routes its calls".to_owned());
+            }
+            locked(&reloader.running).config.test_route(call)
+        }
+    }));
+
     let watching = spawn(watch(reloader, admin_handler.clone(), hangup));
     (admin_handler, watching.abort_handle())
 }
@@ -83,20 +91,22 @@ pub(super) fn start(
 impl Reloader {
     /// Reloads the configuration and the files that it names.
     fn reload_all(&self) -> Result<ReloadOutcome, String> {
-        let (source, mut running) = (&self.source, locked(&self.running));
-        let read = match source.settings.is_rereadable(&source.env) {
-            true => source.settings.load_listed(&source.env)?,
-            false => running.clone(),
+        let source = &self.source;
+        let mut running = locked(&self.running);
+        let loaded = if source.settings.is_rereadable(&source.env) {
+            source.settings.load_listed(&source.env)?
+        } else {
+            running.clone()
         };
-        if read.0.name != running.0.name {
+        if loaded.config.name != running.config.name {
             // The file was emptied, or belongs to another machine.
-            let (is, was) = (&read.0.name, &running.0.name);
             return Err(format!(
-                "the configuration is for node \"{is}\", but this node is \"{was}\""
+                "the configuration is for node \"{}\", but this node is \"{}\"",
+                loaded.config.name, running.config.name
             ));
         }
-        let change =
-            ConfigDiff::between((&running.0, &running.1), read, source.has_configured_apps);
+
+        let change = ConfigDiff::between(&running, loaded, source.has_configured_apps);
         let ConfigDiff { config, .. } = &change;
         let apps = source
             .has_configured_apps
@@ -104,6 +114,7 @@ impl Reloader {
             .transpose()?;
         let apply_cdrs = source.cdrs.prepare(&config.cdr)?;
         let reloaded = self.reload_files(config)?;
+
         apply_cdrs();
         let kinds = config.app.webhook_kinds();
         self.node.tasks().errors().set_webhook_kinds(kinds);
@@ -113,6 +124,7 @@ impl Reloader {
             self.runtime.block_on(applying);
             self.record_passwords(config);
         }
+
         let mut limits = config.limits;
         limits.connections = fd_limit::raise_limit(limits.connections);
         self.node.reload_limits(limits);
@@ -120,7 +132,9 @@ impl Reloader {
         if let Some(level) = &source.level {
             level.set(&config.log_level)?;
         }
-        let (changed, restart) = (change.changed.join(", "), change.restart.join(", "));
+
+        let changed = change.changed.join(", ");
+        let restart = change.restart.join(", ");
         info!(changed, "configuration reloaded");
         if !restart.is_empty() {
             warn!(
@@ -128,34 +142,49 @@ impl Reloader {
                 "some changed settings take effect only after a restart"
             );
         }
-        *running = (change.config, change.settings);
+
+        *running = ListedConfig {
+            config: change.config,
+            settings: change.settings,
+        };
         Ok(ReloadOutcome {
             changed: change.changed,
             restart: change.restart,
-            settings: Some(without_secrets(running.1.clone())),
+            settings: Some(without_secrets(running.settings.clone())),
             ..reloaded
         })
     }
 
     /// Records the trunks' passwords, so that the status can compare them between members.
     fn record_passwords(&self, config: &Config) {
-        let hashes = config.app.logins.iter().filter_map(|login| {
-            let password = crate::pki::secret(&login.password_file).ok()?;
-            // No Call-ID has a line break, so no caller can learn this hash from a tag.
-            let text = format!("password\n{}", password.trim());
-            Some((login.peer.clone(), self.node.keyed_hash(text.as_bytes())))
-        });
-        let hashes = hashes.collect();
+        let hashes = config
+            .app
+            .logins
+            .iter()
+            .filter_map(|login| {
+                let password = crate::pki::secret(&login.password_file).ok()?;
+                // No Call-ID has a line break, so no caller can learn this hash from a tag.
+                let text = format!("password\n{}", password.trim());
+                Some((login.peer.clone(), self.node.keyed_hash(text.as_bytes())))
+            })
+            .collect();
+
         locked(&self.state).passwords = hashes;
     }
 
     /// Reloads certificates, users, secrets and tokens.
     fn reload_files(&self, config: &Config) -> Result<ReloadOutcome, String> {
         let certificates = config.read_certificates().collect::<Result<Vec<_>, _>>()?;
-        let file = config.app.users.as_ref();
-        let file = file.filter(|users| users.path.is_some());
-        let users = file.map(UsersFile::read).transpose();
-        let users = users.map_err(|error| error.to_string())?;
+
+        let file = config
+            .app
+            .users
+            .as_ref()
+            .filter(|users| users.path.is_some());
+        let users = file
+            .map(UsersFile::read)
+            .transpose()
+            .map_err(|error| error.to_string())?;
         if users.as_ref().is_some_and(|users| users.count() == 0) {
             // The file is most likely being written.
             return Err("the users file contains no users".to_owned());
@@ -165,20 +194,31 @@ impl Reloader {
                 warn!("{warning}");
             }
         }
+
         let apply_remotes = config
             .api_access()
             .and_then(|access| self.remotes.read(access))
-            .map_err(|why| format!("{why}; the previous tokens and secrets remain in effect"))?;
-        let (http, hep_password) = (config.http.load()?, config.trace.read_hep_password()?);
-        let applied = self.node.reload_certificates(&certificates);
-        applied.map_err(|error| error.to_string())?;
+            .map_err(|reason| {
+                format!("{reason}; the previous tokens and secrets remain in effect")
+            })?;
+        let http = config.http.load()?;
+        let hep_password = config.trace.read_hep_password()?;
+
+        self.node
+            .reload_certificates(&certificates)
+            .map_err(|error| error.to_string())?;
         apply_remotes();
-        let remotes = config.app.remotes.iter();
-        for warning in remotes.filter_map(crate::remote::auth_token_warning) {
+        for warning in config
+            .app
+            .remotes
+            .iter()
+            .filter_map(crate::remote::auth_token_warning)
+        {
             warn!("{warning}");
         }
         self.node.tasks().http_settings().replace(http);
         self.source.tracer.set_hep_password(hep_password);
+
         let files = remote_files(config).map(|file| file.display().to_string());
         let reloaded = ReloadOutcome {
             files: files.collect(),
@@ -194,16 +234,18 @@ impl Reloader {
     /// Reloads the files if their modification times differ from `known`.
     fn reload_if_changed(&self, admin: &AdminHandler, known: &mut Option<Vec<Option<SystemTime>>>) {
         let running = locked(&self.running);
-        let now = modification_times(&running.0);
-        if known.replace(now.clone()).is_none_or(|known| known == now) {
+        let current = modification_times(&running.config);
+        let previous = known.replace(current.clone());
+        if previous.is_none_or(|previous| previous == current) {
             return;
         }
-        let result = self.reload_files(&running.0);
+
+        let result = self.reload_files(&running.config);
         admin.on_files_reloaded(result.is_err());
         match result {
             Ok(_) => info!("certificates, secrets and users reloaded"),
-            Err(why) => warn!(
-                why,
+            Err(reason) => warn!(
+                why = reason,
                 "cannot reload certificates, secrets and users; keeping the previous ones"
             ),
         }
@@ -212,18 +254,25 @@ impl Reloader {
 
 /// Reloads on SIGHUP, and checks the files for changes periodically.
 async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup: Option<Signal>) {
-    let (mut known, mut is_requested) = (None, false);
+    let mut known = None;
+    let mut is_requested = false;
+
     loop {
-        let (reloader, admin_handler) = (reloader.clone(), admin_handler.clone());
+        let reloader = reloader.clone();
+        let admin_handler = admin_handler.clone();
         let checked = spawn_blocking(move || {
             if !is_requested {
                 reloader.reload_if_changed(&admin_handler, &mut known);
-            } else if let Err(why) = admin_handler.reload() {
-                warn!(why, "reload failed; keeping the previous configuration");
+            } else if let Err(reason) = admin_handler.reload() {
+                warn!(
+                    why = reason,
+                    "reload failed; keeping the previous configuration"
+                );
             }
             known
         });
         known = checked.await.unwrap_or_default();
+
         let requested = async {
             match &mut hangup {
                 Some(hangup) => hangup.recv().await,
@@ -239,20 +288,25 @@ async fn watch(reloader: Arc<Reloader>, admin_handler: AdminHandler, mut hangup:
 
 /// Returns the modification time of each watched file.
 fn modification_times(config: &Config) -> Vec<Option<SystemTime>> {
-    let files = config.certificate_files().into_iter();
-    let files = files.flat_map(|files| [files.cert, files.key]);
+    let certificates = config
+        .certificate_files()
+        .into_iter()
+        .flat_map(|files| [files.cert, files.key]);
     let users = config
         .app
         .users
         .iter()
         .filter_map(|users| users.path.clone());
-    let files = files.chain(remote_files(config).cloned());
-    let times = files.chain(users).map(|file| {
-        std::fs::metadata(file)
-            .and_then(|data| data.modified())
-            .ok()
-    });
-    times.collect()
+
+    certificates
+        .chain(remote_files(config).cloned())
+        .chain(users)
+        .map(|file| {
+            std::fs::metadata(file)
+                .and_then(|data| data.modified())
+                .ok()
+        })
+        .collect()
 }
 
 /// Returns the paths of the secrets, tokens and CAs of URLs, and of the API's certificate and key.

@@ -26,6 +26,7 @@ impl StartupReport {
             Ok(value) => return Some(value),
             Err(error) => error.to_string(),
         };
+
         // Several settings may name the same file.
         if !self.errors.contains(&error) {
             self.errors.push(error);
@@ -40,13 +41,9 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
     let mut report = StartupReport::default();
     let mut admin = config.admin.clone();
     let mut api = config.api.clone();
-    match config
-        .cluster
-        .as_ref()
-        .filter(|_| has_yet_to_join(config, env))
-    {
+    match &config.cluster {
         // The node's own certificate, which both listeners may use, does not exist yet.
-        Some(cluster) => {
+        Some(cluster) if has_yet_to_join(config, env) => {
             if env.get("CALLRING_TOKEN").is_none() {
                 report.warnings.push(format!(
                     "cluster.pki: {} has no {}.pem yet, so the node's certificate and keys were \
@@ -61,13 +58,14 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
                     .take_if(|tls| tls.cert.starts_with(&cluster.pki));
             }
         }
-        None => {
+        _ => {
             let identity = report.record(credentials::identity(config, env)).flatten();
             report
                 .warnings
-                .extend(identity.into_iter().flat_map(|one| one.warnings));
+                .extend(identity.into_iter().flat_map(|identity| identity.warnings));
         }
     }
+
     report.record(admin.access(&config.name));
     if let Some(api) = &api {
         report.record(api.api_access(&config.name));
@@ -76,12 +74,14 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
         report.record(certificate);
     }
     report.record(config.listeners());
+
     for login in &config.app.logins {
         report.record(login.read());
     }
     if let Some(users) = &config.app.users {
         report.record(users.read());
     }
+
     report.record(config.http.load());
     report.record(config.trace.read_hep_password());
     for remote in &config.app.remotes {
@@ -92,8 +92,10 @@ pub fn check_startup(config: &Config, env: &Env) -> StartupReport {
         report.warnings.extend(store.check_redis_files().err());
     }
     report.record(config.cdr.check_file());
+
     report.errors.extend(address_errors(config));
     report.warnings.extend(file_warnings(config));
+
     report
 }
 
@@ -118,6 +120,7 @@ pub(super) fn file_warnings(config: &Config) -> Vec<String> {
         .filter_map(|key| pki::check_private(&key).err());
     let passwords = config.app.logins.iter().filter_map(PeerLogin::warning);
     let users = config.app.users.iter().flat_map(UsersFile::warnings);
+
     exposed
         .map(|error| error.to_string())
         .chain(passwords)
@@ -137,8 +140,10 @@ impl Binding {
     const SIP: &str = "sip.listener.listen";
 
     fn overlaps(&self, other: &Self) -> bool {
-        let (own, theirs) = (self.address, other.address);
+        let own = self.address;
+        let theirs = other.address;
         let is_wildcard = own.ip().is_unspecified() || theirs.ip().is_unspecified();
+
         self.is_tcp == other.is_tcp
             && own.port() != 0
             && own.port() == theirs.port()
@@ -151,47 +156,62 @@ impl Binding {
         let mut any_port = self.address;
         any_port.set_port(0);
         self.setting != Self::SIP
-            && UdpSocket::bind(any_port).is_err_and(|e| e.kind() == ErrorKind::AddrNotAvailable)
+            && UdpSocket::bind(any_port)
+                .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
     }
 }
 
+/// Returns all addresses that the node binds.
+fn bindings(config: &Config) -> Vec<Binding> {
+    let sip = config.sip.iter().map(|listener| Binding {
+        setting: Binding::SIP,
+        is_tcp: listener.transport.is_stream(),
+        address: listener.listen,
+    });
+    let cluster = config.cluster.iter().map(|cluster| Binding {
+        setting: "cluster.listen",
+        is_tcp: false,
+        address: cluster.listen,
+    });
+    let api = config.api.iter().map(|api| Binding {
+        setting: "api.listen",
+        is_tcp: true,
+        address: api.listen,
+    });
+    let admin = Binding {
+        setting: "admin.listen",
+        is_tcp: true,
+        address: config.admin.listen,
+    };
+
+    sip.chain(cluster).chain(api).chain([admin]).collect()
+}
+
+/// Returns an error for each address that conflicts with another or is not this machine's.
 fn address_errors(config: &Config) -> Vec<String> {
-    let sip = config.sip.iter();
-    let sip = sip.map(|one| (Binding::SIP, one.transport.is_stream(), one.listen));
-    let cluster = config
-        .cluster
-        .iter()
-        .map(|one| ("cluster.listen", false, one.listen));
-    let api = config
-        .api
-        .iter()
-        .map(|one| ("api.listen", true, one.listen));
-    let all = sip
-        .chain(cluster)
-        .chain(api)
-        .chain([("admin.listen", true, config.admin.listen)]);
-    let all: Vec<Binding> = all
-        .map(|(setting, is_tcp, address)| Binding {
-            setting,
-            is_tcp,
-            address,
-        })
-        .collect();
+    let bindings = bindings(config);
     let mut errors = Vec::new();
-    for (index, one) in all.iter().enumerate() {
-        let (setting, address) = (one.setting, one.address);
-        if let Some(other) = all[..index].iter().find(|other| one.overlaps(other)) {
+
+    for (index, binding) in bindings.iter().enumerate() {
+        let Binding {
+            setting, address, ..
+        } = binding;
+        if let Some(other) = bindings[..index]
+            .iter()
+            .find(|other| binding.overlaps(other))
+        {
             errors.push(format!(
                 "{setting}: {address} conflicts with {} in {}; choose another port",
                 other.address, other.setting
             ));
         }
-        if one.is_unassigned() {
+        if binding.is_unassigned() {
             errors.push(format!(
                 "{setting}: {} is not an address of this machine",
                 address.ip()
             ));
         }
     }
+
     errors
 }

@@ -41,6 +41,7 @@ pub(super) fn ready(node: &Node) {
     if HAS_STATUS.load(Ordering::Relaxed) {
         notify(&[NotifyState::Status("")]);
     }
+
     if let Some(timeout) = sd_notify::watchdog_enabled() {
         spawn(feed_watchdog(node.clone(), timeout));
     }
@@ -65,6 +66,7 @@ async fn feed_watchdog(node: Node, timeout: Duration) {
     let mut ticks = interval(timeout / 2);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut shards = 0;
+
     loop {
         ticks.tick().await;
         let answers = node.query_shards(ControlRequest::Summary).await.len();

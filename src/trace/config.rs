@@ -10,8 +10,10 @@ use crate::config_reader::{Section, Sourced, Validator};
 use crate::http::Url;
 use crate::pki;
 
-/// The default buffer sizes in MiB: for traced calls, and for the end entries of all other calls.
-const BUDGETS_MB: [u64; 2] = [16, 2];
+/// The default size of the buffer for traced calls, in MiB.
+const MESSAGES_MB: u64 = 16;
+/// The default size of the buffer for the end entries of all other calls, in MiB.
+const ENDS_MB: u64 = 2;
 const BUDGET_MB_MAX: u64 = 4_096;
 /// The maximum number of traced numbers. Each is compared with every message.
 const NUMBERS_MAX: usize = 64;
@@ -40,6 +42,7 @@ impl TraceConfig {
         let Some(path) = &self.hep_password_file else {
             return Ok(None);
         };
+
         let text = pki::secret(path).map_err(|error| error.to_string())?;
         let password = text.trim();
         if password.contains('\n') || !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
@@ -48,6 +51,7 @@ impl TraceConfig {
                 path.display()
             ));
         }
+
         Ok(Some(HepPassword(password.into())))
     }
 }
@@ -58,7 +62,8 @@ pub(crate) struct RawTrace {
     peers: Vec<Sourced<String>>,
     numbers: Vec<Sourced<String>>,
     one_in: Option<Sourced<u64>>,
-    budgets_mb: [Option<Sourced<u64>>; 2],
+    messages_mb: Option<Sourced<u64>>,
+    ends_mb: Option<Sourced<u64>>,
     hep: Option<Sourced<String>>,
     hep_id: Option<Sourced<u64>>,
     hep_password_file: Option<Sourced<String>>,
@@ -72,23 +77,26 @@ impl RawTrace {
             peers: trace.strings("peers"),
             numbers: trace.strings("numbers"),
             one_in: trace.number("one_in"),
-            budgets_mb: ["messages_mb", "ends_mb"].map(|key| trace.number(key)),
+            messages_mb: trace.number("messages_mb"),
+            ends_mb: trace.number("ends_mb"),
             hep: trace.string("hep").filter(is_set),
             hep_id: trace.number("hep_id"),
             hep_password_file: trace.string("hep_password_file").filter(is_set),
             otlp: trace.string("otlp").filter(is_set),
         };
+
         trace.finish();
         draft
     }
 
     /// Validates the table. `peers` are the names of all peers.
     pub(crate) fn validate(&self, check: &mut Validator, peers: &[&str]) -> TraceConfig {
-        let is_unknown = |one: &&Sourced<String>| !peers.contains(&&*one.value);
+        let is_unknown = |peer: &&Sourced<String>| !peers.contains(&&*peer.value);
         for peer in self.peers.iter().filter(is_unknown) {
             let text = format!("no [[peer]] is named \"{}\"", peer.value.escape_debug());
             check.error(peer, text);
         }
+
         let empty = self.numbers.iter().find(|number| number.value.is_empty());
         if let Some(number) = empty.or(self.numbers.get(NUMBERS_MAX)) {
             let text = format!(
@@ -97,42 +105,60 @@ impl RawTrace {
             );
             check.error(number, text);
         }
+
         let hep = self.hep.as_ref();
         if let Some(hep) = hep.filter(|hep| !matches!(host_port(&hep.value), Some((_, Some(_))))) {
             check.error(hep, "expected HOST:PORT, e.g. homer.example.com:9060");
         }
+
         let rules = TraceRules {
             peers: Sourced::values(&self.peers),
             numbers: Sourced::values(&self.numbers),
             keys: Vec::new(),
             one_in: check.number(self.one_in.as_ref(), 0, u32::MAX.into(), 0),
         };
-        if let Some(given) = hep.or(self.otlp.as_ref()).filter(|_| rules.is_empty()) {
+        if rules.is_empty()
+            && let Some(given) = hep.or(self.otlp.as_ref())
+        {
             let text = "only traced calls are exported, and none are selected; set `peers`, \
                         `numbers` or `one_in` (1 traces all calls)";
             check.warn(given, text);
         }
+
         let password_file = self.hep_password_file.as_ref();
-        if let Some(given) = password_file.filter(|_| hep.is_none()) {
+        if hep.is_none()
+            && let Some(given) = password_file
+        {
             check.warn(given, "has no effect without `hep`");
         }
+
         let id = check.number(self.hep_id.as_ref(), 0, u32::MAX.into(), 2_001);
-        let otlp = self.otlp.as_ref().and_then(|given| {
-            let url = match cfg!(feature = "otlp") {
-                true => given.value.parse().map_err(str::to_owned),
-                false => Err("this program was built without the `otlp` feature".to_owned()),
-            };
-            url.map_err(|reason| check.error(given, reason)).ok()
-        });
+        let otlp = self.otlp.as_ref().and_then(|given| otlp_url(check, given));
+        let messages_mb: usize =
+            check.number(self.messages_mb.as_ref(), 0, BUDGET_MB_MAX, MESSAGES_MB);
+        let ends_mb: usize = check.number(self.ends_mb.as_ref(), 0, BUDGET_MB_MAX, ENDS_MB);
+
         TraceConfig {
             rules,
-            budgets: std::array::from_fn(|at| {
-                let given = self.budgets_mb[at].as_ref();
-                check.number::<usize>(given, 0, BUDGET_MB_MAX, BUDGETS_MB[at]) << 20
-            }),
+            budgets: [messages_mb << 20, ends_mb << 20],
             hep: hep.map(|hep| (hep.value.clone(), id)),
             hep_password_file: password_file.map(|given| PathBuf::from(&given.value)),
             otlp,
+        }
+    }
+}
+
+fn otlp_url(check: &mut Validator, given: &Sourced<String>) -> Option<Url> {
+    if !cfg!(feature = "otlp") {
+        check.error(given, "this program was built without the `otlp` feature");
+        return None;
+    }
+
+    match given.value.parse::<Url>() {
+        Ok(url) => Some(url),
+        Err(reason) => {
+            check.error(given, reason);
+            None
         }
     }
 }

@@ -5,6 +5,7 @@ use callring_proto::app::Method;
 use crate::config::app::AppKind;
 use crate::config_reader::{Problem, Sourced};
 
+/// The methods that a route can match.
 const ROUTED: [(&str, Method); 7] = [
     ("INVITE", Method::Invite),
     ("MESSAGE", Method::Message),
@@ -28,13 +29,18 @@ pub(super) fn validate(
             _ => vec![Method::Invite, Method::Subscribe],
         };
     }
-    let valid = |one: &Sourced<String>| {
-        let method = parse(&one.value, kind);
-        method.map_err(|text| problems.push(one.problem(text))).ok()
-    };
-    given.iter().filter_map(valid).collect()
+
+    let mut methods = Vec::new();
+    for name in given {
+        match parse(&name.value, kind) {
+            Ok(method) => methods.push(method),
+            Err(text) => problems.push(name.problem(text)),
+        }
+    }
+    methods
 }
 
+/// Parses a method, and checks that the application `kind` handles it.
 fn parse(name: &str, kind: AppKind) -> Result<Method, String> {
     let found = ROUTED.into_iter().find(|(other, _)| *other == name);
     match (found.map(|(_, method)| method), kind) {

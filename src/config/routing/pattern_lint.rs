@@ -6,6 +6,7 @@ const SCHEMES: [&str; 3] = ["sip", "tel", "urn"];
 /// Returns a warning with a remedy if `pattern` is a common mistake.
 pub(super) fn check(pattern: &str) -> Option<String> {
     const WHOLE: &str = "the pattern is applied to the whole URI, such as sip:0301234@example.com";
+
     if let Some(translated) = from_asterisk(pattern) {
         return Some(format!(
             "this is an Asterisk pattern, but a regular expression for the whole URI is expected; \
@@ -15,6 +16,7 @@ pub(super) fn check(pattern: &str) -> Option<String> {
     if pattern.contains("sip:+") || pattern.contains("tel:+") {
         return Some("`+` repeats the colon before it; write `\\+` for a plus sign".to_owned());
     }
+
     let body = pattern.strip_prefix('^')?;
     if let Some(number) = body.strip_prefix("sip:") {
         let number = number
@@ -24,22 +26,24 @@ pub(super) fn check(pattern: &str) -> Option<String> {
             "{WHOLE}, so a host follows the number; write '^sip:{number}@'"
         ));
     }
-    let lower = body.to_ascii_lowercase();
+
     let start = body
         .trim_start_matches("(?:")
         .trim_start_matches(['(', '[']);
     let starts_with_user = start.starts_with(|first: char| first.is_ascii_digit())
         || ["\\d", "\\+", "\\*", "#", "+", "*"]
             .iter()
-            .any(|one| start.starts_with(one))
+            .any(|prefix| start.starts_with(prefix))
         || body.starts_with(|first: char| first.is_ascii_alphabetic());
     if !starts_with_user || body.replace("(?:", "").contains(':') {
         return None;
     }
+
     let remedy = match body.strip_suffix('$').filter(|user| !user.contains('@')) {
         Some(user) => format!("^sip:{user}@"),
         None => format!("^sip:{body}"),
     };
+    let lower = body.to_ascii_lowercase();
     let names_scheme = SCHEMES.iter().any(|scheme| lower.contains(scheme));
     (!names_scheme).then(|| format!("{WHOLE}, which starts with its scheme; write '{remedy}'"))
 }
@@ -53,22 +57,25 @@ fn is_number(pattern: &str) -> bool {
 /// Translates a pattern of an Asterisk dial plan, such as `_0X.`, to a regular expression.
 fn from_asterisk(pattern: &str) -> Option<String> {
     let body = pattern.strip_prefix('_').filter(|body| !body.is_empty())?;
+
     let mut in_class = false;
-    let parts = body.chars().map(|letter| {
-        in_class = letter == '[' || in_class && letter != ']';
-        Some(match letter {
-            'X' | 'x' => "\\d".to_owned(),
-            'Z' | 'z' => "[1-9]".to_owned(),
-            'N' | 'n' => "[2-9]".to_owned(),
-            '.' => "[^@]+".to_owned(),
-            '!' => "[^@]*".to_owned(),
-            '-' if !in_class => String::new(),
-            '+' | '*' => format!("\\{letter}"),
-            '0'..='9' | '#' | '[' | ']' | '-' => letter.to_string(),
+    let mut regex = String::new();
+    for letter in body.chars() {
+        in_class = letter == '[' || (in_class && letter != ']');
+        match letter {
+            'X' | 'x' => regex.push_str("\\d"),
+            'Z' | 'z' => regex.push_str("[1-9]"),
+            'N' | 'n' => regex.push_str("[2-9]"),
+            '.' => regex.push_str("[^@]+"),
+            '!' => regex.push_str("[^@]*"),
+            '-' if !in_class => {}
+            '+' | '*' => regex.extend(['\\', letter]),
+            '0'..='9' | '#' | '[' | ']' | '-' => regex.push(letter),
             _ => return None,
-        })
-    });
-    parts.collect()
+        }
+    }
+
+    Some(regex)
 }
 
 #[cfg(test)]

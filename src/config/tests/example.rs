@@ -118,17 +118,18 @@ fn every_example_key_is_shown_with_its_line() {
     let shown = Config::show(Some(("c", &full)), &Env::default(), &Flags::default()).unwrap();
     let written = toml_reader::written("c", &full).unwrap();
     assert!(written.len() > 30, "{}", written.len());
-    for one in &written {
+    for written_key in &written {
         let setting = shown.iter().find(|setting| {
-            (&setting.table, setting.item, &setting.key) == (&one.table, one.item, &one.key)
+            (&setting.table, setting.item, &setting.key)
+                == (&written_key.table, written_key.item, &written_key.key)
         });
         let from = setting.map(|setting| setting.from.as_str());
         assert_eq!(
             from,
-            Some(format!("c:{}", one.line).as_str()),
+            Some(format!("c:{}", written_key.line).as_str()),
             "{} {}",
-            one.table,
-            one.key
+            written_key.table,
+            written_key.key
         );
     }
 }

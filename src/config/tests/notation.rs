@@ -5,7 +5,9 @@ use super::*;
 fn shown(text: &str) -> Vec<(String, serde_json::Value)> {
     let all = Config::show(Some(("c", text)), &Env::default(), &Flags::default());
     let all = all.unwrap_or_else(|problems| panic!("{text}: {problems}"));
-    all.into_iter().map(|one| (one.key, one.value)).collect()
+    all.into_iter()
+        .map(|setting| (setting.key, setting.value))
+        .collect()
 }
 
 #[test]
@@ -131,14 +133,14 @@ fn certificate_files_may_be_named_and_reloaded() {
     };
     let files = |config: &Config| -> Vec<String> {
         let all = config.certificate_files().into_iter();
-        all.map(|one| format!("{} {}", one.cert.display(), one.key.display()))
+        all.map(|files| format!("{} {}", files.cert.display(), files.key.display()))
             .collect()
     };
-    let (mixed, _) = load("['a', { cert = 'b', key = 'c' }]");
+    let mixed = load("['a', { cert = 'b', key = 'c' }]").config;
     assert_eq!(files(&mixed), ["a.pem a.key", "b c"]);
-    let (running, settings) = load("{ cert = 'a', key = 'b' }");
+    let running = load("{ cert = 'a', key = 'b' }");
     let reloaded = load("[{ cert = 'a', key = 'b' }, { cert = 'c', key = 'd' }]");
-    let change = ConfigDiff::between((&running, &settings), reloaded, true);
+    let change = ConfigDiff::between(&running, reloaded, true);
     assert_eq!(change.changed, ["[sip] certificates"]);
     assert_eq!(files(&change.config), ["a b", "c d"]);
 }
@@ -149,6 +151,9 @@ fn large_file_is_loaded_with_correct_lines() {
     let route = |number: u32| format!("[[route]]\nring_timeout_s = {}\n", 1 + number % 60);
     let text = "\n".repeat(8_000_000) + &(0..10_000).map(route).collect::<String>();
     let all = Config::show(Some(("c", &text)), &Env::default(), &Flags::default()).unwrap();
-    let last = all.iter().rfind(|one| one.table == "route").unwrap();
+    let last = all
+        .iter()
+        .rfind(|setting| setting.table == "route")
+        .unwrap();
     assert_eq!((last.item, &*last.from), (Some(9_999), "c:8020000"));
 }

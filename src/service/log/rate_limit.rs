@@ -21,8 +21,9 @@ use crate::util::locked;
 
 /// The number of lines that one call site may write per window.
 const LINES_MAX: u32 = 20;
-/// The lines guaranteed to each source per window, and below, the number of sources that get them.
+/// The number of lines that each source is guaranteed per window.
 const SOURCE_LINES: u32 = 5;
+/// The number of sources that get that guarantee.
 const SOURCES_MAX: usize = 200;
 /// Event counts at each of which another `SOURCES_MAX` sources get a quota. Decoys must therefore
 /// send as much as the source that they hide.
@@ -47,10 +48,14 @@ pub(super) struct LogRateLimiter(Arc<Mutex<HashMap<Identifier, CallSite>>>);
 
 /// The counters of a call site that has logged in the current window.
 struct CallSite {
+    /// The lines written.
     lines: u32,
+    /// The lines charged to each source that has a quota.
     sources: HashMap<Net, u32>,
+    /// The events of all sources, by the hash of the source.
     events: HashMap<u64, u8>,
-    left_out: u64,
+    suppressed: u64,
+    /// The message of the first event.
     text: String,
 }
 
@@ -61,19 +66,20 @@ impl CallSite {
         let mut source = Source::default();
         event.record(&mut source);
         let Some(net) = source.0 else { return false };
-        let events = self
-            .events
-            .entry(self.sources.hasher().hash_one(net) % COUNTERS)
-            .or_default();
+
+        let counter = self.sources.hasher().hash_one(net) % COUNTERS;
+        let events = self.events.entry(counter).or_default();
         *events = events.saturating_add(1);
-        let max_sources = SOURCES_MAX
-            * SOURCE_TIERS
-                .iter()
-                .filter(|least| *events >= **least)
-                .count();
+
+        let tiers = SOURCE_TIERS
+            .iter()
+            .filter(|threshold| *events >= **threshold)
+            .count();
+        let max_sources = SOURCES_MAX * tiers;
         if self.sources.len() >= max_sources && !self.sources.contains_key(&net) {
             return false;
         }
+
         let lines = self.sources.entry(net).or_default();
         *lines = lines.saturating_add(1);
         *lines <= SOURCE_LINES
@@ -84,9 +90,16 @@ impl LogRateLimiter {
     /// Starts a new window and logs how many lines the last one suppressed.
     pub(super) fn next_window(&self) {
         let sites = std::mem::take(&mut *locked(&self.0));
-        for site in sites.into_values().filter(|site| site.left_out > 0) {
-            let CallSite { left_out, text, .. } = site;
-            tracing::warn!(target: "callring::log", left_out, like = text, "log lines suppressed");
+        for site in sites.into_values().filter(|site| site.suppressed > 0) {
+            let CallSite {
+                suppressed, text, ..
+            } = site;
+            tracing::warn!(
+                target: "callring::log",
+                left_out = suppressed,
+                like = text,
+                "log lines suppressed"
+            );
         }
     }
 
@@ -95,6 +108,7 @@ impl LogRateLimiter {
         if *metadata.level() > Level::INFO || EXEMPT_TARGETS.contains(&metadata.target()) {
             return true;
         }
+
         let mut sites = locked(&self.0);
         let site = sites.entry(metadata.callsite()).or_insert_with(|| {
             let mut text = Text::default();
@@ -103,15 +117,17 @@ impl LogRateLimiter {
                 lines: 0,
                 sources: HashMap::new(),
                 events: HashMap::new(),
-                left_out: 0,
+                suppressed: 0,
                 text: text.0,
             }
         });
+
         if site.charge_source(event) || site.lines < LINES_MAX {
             site.lines += 1;
             return true;
         }
-        site.left_out += 1;
+
+        site.suppressed += 1;
         false
     }
 }

@@ -8,9 +8,9 @@ use std::io::{self, Write};
 /// unparsable.
 const BYTES_MAX: usize = 8 * 1024;
 
-/// A writer that sanitises each event and passes it to `to` in a single write.
+/// A writer that sanitises each event and passes it to `output` in a single write.
 pub(super) struct SanitizingWriter<W> {
-    pub(super) to: W,
+    pub(super) output: W,
     /// True if long lines are truncated.
     pub(super) truncates: bool,
 }
@@ -23,21 +23,23 @@ impl<W: Write> Write for SanitizingWriter<W> {
             *last == b'\n' && line.iter().all(|byte| matches!(byte, b' '..=b'~'))
         });
         if is_plain && (!self.truncates || event.len() <= BYTES_MAX) {
-            self.to.write_all(event)?;
+            self.output.write_all(event)?;
             return Ok(event.len());
         }
+
         let text = String::from_utf8_lossy(event);
         let mut line = escape(text.trim_end_matches('\n'));
         if self.truncates && line.len() > BYTES_MAX {
             let end = line.floor_char_boundary(BYTES_MAX);
             line = format!("{}.. ({} bytes)", &line[..end], line.len()).into();
         }
-        self.to.write_all(format!("{line}\n").as_bytes())?;
+
+        self.output.write_all(format!("{line}\n").as_bytes())?;
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.output.flush()
     }
 }
 
@@ -52,6 +54,7 @@ fn escape(text: &str) -> Cow<'_, str> {
     if !text.contains(needs_escape) {
         return text.into();
     }
+
     let mut escaped = String::with_capacity(text.len() + 16);
     for character in text.chars() {
         if needs_escape(character) {

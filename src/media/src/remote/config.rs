@@ -138,12 +138,11 @@ pub struct RawRemote {
 }
 
 impl RawRemote {
-    /// Reads a table, which is given with its name.
-    pub fn read(named_table: (String, Section<'_, '_>)) -> Self {
-        let (value, mut app) = named_table;
+    /// Reads the table `[app.NAME]`.
+    pub fn read(name: String, mut app: Section<'_, '_>) -> Self {
         let place = app.place();
         let raw = Self {
-            name: Sourced { value, place },
+            name: Sourced { value: name, place },
             urls: app.one_or_more("url"),
             timeout_ms: app.number("timeout_ms"),
             patience_s: app.number("patience_s"),

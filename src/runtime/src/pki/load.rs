@@ -140,21 +140,31 @@ pub fn load(dir: impl AsRef<Path>, name: &str, now: SystemTime) -> Result<Identi
     identity.keeping_in(dir)
 }
 
-/// Validates a SIP certificate and its key. Returns the `hosts` that it covers, and any warnings.
+/// The result of [`check_sip_certificate`] for a valid certificate.
+#[cfg(feature = "server")]
+#[derive(Debug)]
+pub struct SipCertificateReport<'h> {
+    /// The given hosts that the certificate is valid for.
+    pub covered_hosts: Vec<&'h str>,
+    /// The warnings about its dates.
+    pub warnings: Vec<String>,
+}
+
+/// Validates a SIP certificate and its key, and finds the `hosts` that it covers.
 ///
 /// # Errors
 /// If either file is unreadable or invalid, or they do not match.
 #[cfg(feature = "server")]
 pub fn check_sip_certificate<'h>(
-    certificate_and_key: [PathBuf; 2],
+    certificate: &Path,
+    key: &Path,
     hosts: &[&'h str],
     now: SystemTime,
-) -> Result<(Vec<&'h str>, Vec<String>), PkiError> {
-    let [certificate, key] = certificate_and_key;
-    let chain_pem = read_bytes(&certificate, PEM_MAX)?;
-    let mut certificate = Certificate::parse(certificate, &chain_pem)?;
-    let signer = pem::private_key(&read_bytes(&key, SECRET_MAX)?)
-        .map_err(|text| PkiError::new(&key, text))?;
+) -> Result<SipCertificateReport<'h>, PkiError> {
+    let chain_pem = read_bytes(certificate, PEM_MAX)?;
+    let mut certificate = Certificate::parse(certificate.to_owned(), &chain_pem)?;
+    let signer =
+        pem::private_key(&read_bytes(key, SECRET_MAX)?).map_err(|text| PkiError::new(key, text))?;
     let ordered = pem::certified_key(certificate.chain.clone(), signer);
     certificate.chain = ordered.map_err(|text| certificate.error(text))?.cert;
 
@@ -166,12 +176,15 @@ pub fn check_sip_certificate<'h>(
         ServerName::try_from(host)
             .is_ok_and(|name| parsed.verify_is_valid_for_subject_name(&name).is_ok())
     };
-    let covered = hosts
+    let covered_hosts = hosts
         .iter()
         .copied()
         .filter(|host| is_named(host))
         .collect();
-    Ok((covered, warnings))
+    Ok(SipCertificateReport {
+        covered_hosts,
+        warnings,
+    })
 }
 
 /// Rewrites the content of a file in strict PEM, which the fabric and the issuer expect.

@@ -38,9 +38,9 @@ pub use self::generate::write_new;
 pub use self::generate::{check_name, init, issue, revoke};
 #[doc(hidden)]
 pub use self::load::Pki;
-#[cfg(feature = "server")]
-pub use self::load::check_sip_certificate;
 pub use self::load::{Identity, load};
+#[cfg(feature = "server")]
+pub use self::load::{SipCertificateReport, check_sip_certificate};
 pub use self::revoked::Revocations;
 pub use self::secrets::ClusterSecrets;
 pub(crate) use self::signature::{Signer, is_signed};

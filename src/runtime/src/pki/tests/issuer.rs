@@ -57,10 +57,12 @@ fn renewal_precedes_expiry_and_keeps_sans() {
     assert_eq!(authority.renew("sip-2", now + DAY * 500), Ok(true));
     let later = now + DAY * 1_000;
     assert!(load(&dir.0, "sip-1", later).is_err() && load(&dir.0, "sip-2", later).is_ok());
-    let files = ["sip-2.pem", "sip-2.key"].map(|file| dir.path(file));
+    let [certificate, key] = ["sip-2.pem", "sip-2.key"].map(|file| dir.path(file));
     let hosts = ["sip-2", "sip.example.com", "10.0.0.2"];
     assert_eq!(
-        check_sip_certificate(files, &hosts, later).unwrap().0,
+        check_sip_certificate(&certificate, &key, &hosts, later)
+            .unwrap()
+            .covered_hosts,
         hosts
     );
 }
