@@ -29,6 +29,7 @@ pub(crate) fn routes<C: CaptureCluster>() -> Router<C> {
 async fn poll<C: CaptureCluster>(cluster: State<C>, body: Bytes) -> Result<Response, HttpError> {
     let poll = serde_json::from_slice(&body).map_err(bad_request)?;
     let batches = cluster.poll(poll).await.map_err(conflict)?;
+
     // Clients poll many times a second, so only a poll that starts a recording is logged.
     let is_continuation = batches.iter().all(|batch| batch.number > 1);
     let skip_audit = is_continuation.then_some(Extension(SkipAudit));

@@ -14,6 +14,7 @@ use super::{mask_config, mask_json, sip};
 /// The collector's state for one member.
 #[derive(Debug, Default)]
 struct MemberProgress {
+    /// The number of its last batch.
     number: u64,
     /// The time of its last response.
     at_us: u64,
@@ -31,11 +32,14 @@ pub struct Collector {
     bytes_left: usize,
     /// If not empty, only calls with one of these in a message are kept.
     numbers: Vec<String>,
+    /// The ring positions of the calls in which one of `numbers` has occurred.
     wanted: HashSet<u64>,
     members: BTreeMap<String, MemberProgress>,
     lines: Vec<CaptureEvent>,
-    /// The time span from the first poll to the latest response.
-    span_us: Option<(u64, u64)>,
+    /// The time at which the first poll was sent.
+    began_us: Option<u64>,
+    /// The time at which the latest response arrived.
+    ended_us: u64,
     /// The time of the first event that exceeded the size limit.
     full_us: Option<u64>,
 }
@@ -55,8 +59,10 @@ impl Collector {
     /// Returns the next poll to send to the members.
     #[must_use]
     pub fn poll(&self, last: bool) -> Poll {
-        let have = self.members.iter();
-        let have = have.map(|(name, progress)| (name.clone(), progress.number));
+        let have = self
+            .members
+            .iter()
+            .map(|(name, progress)| (name.clone(), progress.number));
         Poll {
             id: self.id,
             have: have.collect(),
@@ -72,29 +78,31 @@ impl Collector {
 
     /// Adds the batches of one poll, given the wall-clock times at which it was sent and its
     /// response arrived.
-    pub fn take(&mut self, batches: Vec<Batch>, (sent_us, received_us): (u64, u64)) {
+    pub fn take(&mut self, batches: Vec<Batch>, poll_times_us: (u64, u64)) {
+        let (sent_us, received_us) = poll_times_us;
         let received_us = received_us.max(sent_us);
-        self.span_us.get_or_insert((sent_us, received_us)).1 = received_us;
+        self.began_us.get_or_insert(sent_us);
+        self.ended_us = received_us;
+
         let mut lines = Vec::new();
-        let mut note = |member: &str, at_us, what| {
-            let member = member.to_owned();
+        let mut add = |member: &str, at_us, kind| {
             lines.push(CaptureEvent {
                 at_us,
-                member,
-                what,
+                member: member.to_owned(),
+                what: kind,
             });
         };
+
         for (name, progress) in &mut self.members {
             let is_silent = !batches.iter().any(|batch| batch.member == *name);
-            match (
-                std::mem::replace(&mut progress.is_silent, is_silent),
-                is_silent,
-            ) {
-                (false, true) => note(name, progress.at_us, CaptureEventKind::Silent),
-                (true, false) => note(name, sent_us, CaptureEventKind::Back),
-                _ => {}
+            if is_silent && !progress.is_silent {
+                add(name, progress.at_us, CaptureEventKind::Silent);
+            } else if !is_silent && progress.is_silent {
+                add(name, sent_us, CaptureEventKind::Back);
             }
+            progress.is_silent = is_silent;
         }
+
         for batch in batches {
             let progress = self.members.entry(batch.member.clone()).or_default();
             // The member read its clock between those two times.
@@ -104,32 +112,38 @@ impl Collector {
             progress.number = batch.number;
             for line in batch.lines {
                 let at_us = line.at_us.saturating_add_signed(progress.behind_us);
-                note(&batch.member, at_us, line.what);
+                add(&batch.member, at_us, line.what);
             }
         }
+
         lines.dyn_sort_by_key(|line| line.at_us);
-        lines.into_iter().for_each(|line| self.keep(line));
+        for line in lines {
+            self.keep(line);
+        }
     }
 
     fn keep(&mut self, line: CaptureEvent) {
         if !self.is_wanted(&line.what) || self.is_full() {
             return;
         }
-        match self.bytes_left.checked_sub(line.what.approx_size()) {
-            Some(bytes_left) => self.bytes_left = bytes_left,
-            None => return self.full_us = Some(line.at_us),
-        }
+
+        let Some(bytes_left) = self.bytes_left.checked_sub(line.what.approx_size()) else {
+            self.full_us = Some(line.at_us);
+            return;
+        };
+        self.bytes_left = bytes_left;
         self.lines.push(line);
     }
 
-    fn is_wanted(&mut self, what: &CaptureEventKind) -> bool {
-        let position = what.position();
-        let is_sip = matches!(what, CaptureEventKind::Sip { .. });
+    fn is_wanted(&mut self, kind: &CaptureEventKind) -> bool {
+        let position = kind.position();
+        let is_sip = matches!(kind, CaptureEventKind::Sip { .. });
         if self.numbers.is_empty() || (position.is_none() && !is_sip) {
             return true;
         }
-        let names = |number: &String| what.text().contains(number.as_str());
-        if self.numbers.iter().any(names) {
+
+        let is_mentioned = |number: &String| kind.text().contains(number.as_str());
+        if self.numbers.iter().any(is_mentioned) {
             self.wanted.extend(position);
             return true;
         }
@@ -139,8 +153,9 @@ impl Collector {
     /// Masks and returns the capture. `key` must be random, and discarded afterwards.
     #[must_use]
     pub fn finish(mut self, key: [u8; 16]) -> Capture {
-        let (began_us, ended_us) = self.span_us.unwrap_or_default();
+        let began_us = self.began_us.unwrap_or_default();
         self.lines.dyn_sort_by_key(|line| line.at_us);
+
         let members = self.lines.iter().filter_map(|line| match &line.what {
             CaptureEventKind::Member(member) => Some(&member.settings),
             _ => None,
@@ -149,27 +164,33 @@ impl Collector {
         if mask.has_patterns() {
             // A user is masked identically everywhere, so all URIs with that user must be known
             // first.
-            let all = self.lines.iter();
-            all.for_each(|line| mask_event(&mut mask, &mut line.what.clone()));
+            for line in &self.lines {
+                mask_event(&mut mask, &mut line.what.clone());
+            }
         }
         mask.stop_learning();
+
         for line in &mut self.lines {
             line.at_us = line.at_us.saturating_sub(began_us);
             mask_event(&mut mask, &mut line.what);
         }
+
         Capture {
-            lasted_us: self.full_us.unwrap_or(ended_us).saturating_sub(began_us),
+            lasted_us: self
+                .full_us
+                .unwrap_or(self.ended_us)
+                .saturating_sub(began_us),
             lines: self.lines,
         }
     }
 }
 
 /// Masks an event. The match is exhaustive, so that a new kind cannot pass unmasked.
-fn mask_event(mask: &mut Mask, what: &mut CaptureEventKind) {
-    match what {
+fn mask_event(mask: &mut Mask, kind: &mut CaptureEventKind) {
+    match kind {
         CaptureEventKind::Member(member) => {
-            let all = std::mem::take(&mut member.settings);
-            member.config = mask_config::config(mask, all);
+            let settings = std::mem::take(&mut member.settings);
+            member.config = mask_config::config(mask, settings);
         }
         CaptureEventKind::Sip { text, .. } => sip::message(mask, text),
         CaptureEventKind::Task {

@@ -28,7 +28,7 @@ impl Text {
     /// Decodes the bytes.
     #[must_use]
     pub fn bytes(&self) -> Bytes {
-        let byte = |one: char| u8::try_from(one).unwrap_or(b'?');
+        let byte = |character: char| u8::try_from(character).unwrap_or(b'?');
         self.0.chars().map(byte).collect()
     }
 }
@@ -118,9 +118,12 @@ pub fn position_of(sealer: &Sealer, message: &Message) -> u64 {
     let id = message.call_id().as_bytes();
     let tags = [message.to_tag(), message.from_tag()];
     let by_tag = |tag: Option<&str>| sealer.open_tag(id, tag?);
-    let located = tags.into_iter().find_map(by_tag);
-    let located = located.or_else(|| sealer.open_branch(id, message.branch()?));
-    located.map_or_else(|| sealer.position(id), |one| one.call.position)
+    let locator = tags
+        .into_iter()
+        .find_map(by_tag)
+        .or_else(|| sealer.open_branch(id, message.branch()?));
+
+    locator.map_or_else(|| sealer.position(id), |locator| locator.call.position)
 }
 
 impl CaptureEventKind {
@@ -130,26 +133,24 @@ impl CaptureEventKind {
             sent,
             flow,
             text: Text::of(&bytes),
-            position: (Message::parse(bytes).ok()).map(|message| position_of(sealer, &message)),
+            position: Message::parse(bytes)
+                .ok()
+                .map(|message| position_of(sealer, &message)),
         };
+
         let (input, function) = match recorded {
             RecordedEvent::Sent(flow, bytes) => return Some(sip(true, flow, bytes)),
             RecordedEvent::Ends => return Some(Self::Ends),
             RecordedEvent::Taken(input) => (input, String::new()),
             RecordedEvent::Done(function, input) => (input, function),
         };
+
         Some(match input {
             Input::Sip { flow, bytes } => sip(false, flow, bytes),
             Input::Ended { flow, why: reason } => Self::Closed { flow, why: reason },
             Input::View(view) => Self::Says(view.node(view.me.node)?.meta.clone().into()),
             Input::Refused(member) => Self::Refused(member.node),
-            Input::Resolved {
-                question: query,
-                reply,
-            } => Self::Dns {
-                question: query,
-                reply,
-            },
+            Input::Resolved { question, reply } => Self::Dns { question, reply },
             Input::TaskDone {
                 key,
                 number,

@@ -32,8 +32,8 @@ const FITTED_MAX: usize = 256;
 
 /// Whether `word` is in the space-separated `list`, ignoring case.
 pub(super) fn is_among(list: &str, word: &[u8]) -> bool {
-    let mut all = list.split_ascii_whitespace();
-    all.any(|one| one.as_bytes().eq_ignore_ascii_case(word))
+    list.split_ascii_whitespace()
+        .any(|listed| listed.as_bytes().eq_ignore_ascii_case(word))
 }
 
 /// Returns the length of the prefix whose bytes satisfy `fits`.
@@ -43,8 +43,9 @@ pub(super) fn span(text: &[u8], fits: impl Fn(u8) -> bool) -> usize {
 
 /// Overwrites everything except whitespace with `x`.
 pub(super) fn blank(text: &mut [u8]) {
-    let visible = text.iter_mut().filter(|byte| !byte.is_ascii_whitespace());
-    visible.for_each(|byte| *byte = b'x');
+    for byte in text.iter_mut().filter(|byte| !byte.is_ascii_whitespace()) {
+        *byte = b'x';
+    }
 }
 
 /// The configuration's regular expressions: on URIs, and on header fields by name.
@@ -54,13 +55,21 @@ pub(super) struct Patterns {
     pub(super) fields: Vec<(String, String)>,
 }
 
+/// A route's pattern for a header field.
+#[derive(Debug)]
+struct FieldPattern {
+    name: String,
+    original: Regex,
+    /// The pattern as it appears in the capture's configuration.
+    masked: Regex,
+}
+
 /// A keyed, format-preserving pseudonymiser for SIP text.
 #[derive(Debug)]
 pub(super) struct Mask {
     key: [u8; 16],
     addresses: Vec<Regex>,
-    /// A header name with its original and its masked pattern.
-    fields: Vec<(String, [Regex; 2])>,
+    fields: Vec<FieldPattern>,
     /// For each user, the text before and after it in the URIs seen so far.
     contexts: HashMap<Vec<u8>, BTreeSet<(String, String)>>,
     /// The cache of masked users; `None` during the learning pass.
@@ -78,28 +87,34 @@ impl Mask {
             contexts: HashMap::new(),
             users: None,
         };
+
         for (name, plain) in patterns.fields {
             let mut masked = plain.clone().into_bytes();
             mask.pattern(&mut masked);
-            let both = (
-                Regex::new(&plain),
-                Regex::new(&String::from_utf8_lossy(&masked)),
-            );
-            if let (Ok(plain), Ok(masked)) = both {
-                mask.fields.push((name, [plain, masked]));
+            if let Ok(original) = Regex::new(&plain)
+                && let Ok(masked) = Regex::new(&String::from_utf8_lossy(&masked))
+            {
+                mask.fields.push(FieldPattern {
+                    name,
+                    original,
+                    masked,
+                });
             }
         }
+
         mask
     }
 
     /// Masks a header pattern, which may contain a token. Long words are masked as they are in
     /// messages, and so are all words if the pattern is a plain literal.
     pub(super) fn pattern(&self, pattern: &mut [u8]) {
-        let is_text = pattern.ends_with(b"$") && !pattern.iter().any(|byte| b"[{(".contains(byte));
+        let is_literal =
+            pattern.ends_with(b"$") && !pattern.iter().any(|byte| b"[{(".contains(byte));
+
         let mut at = 0;
         while let Some(&byte) = pattern.get(at) {
             let word = span(&pattern[at..], |byte| byte.is_ascii_alphanumeric());
-            if is_text || word >= TOKEN_MIN {
+            if is_literal || word >= TOKEN_MIN {
                 self.word(&mut pattern[at..at + word]);
             }
             at += if byte == b'\\' { 2 } else { word.max(1) };
@@ -120,6 +135,7 @@ impl Mask {
     fn shuffle(&self, domain: usize, word: &mut [u8]) {
         let mut suffix_hash = SipHasher13::new_with_key(&self.key);
         suffix_hash.write_usize(domain);
+
         for byte in word.iter_mut().rev() {
             let random = suffix_hash.finish128().as_u128();
             suffix_hash.write_u8(byte.to_ascii_lowercase());
@@ -136,7 +152,9 @@ impl Mask {
     /// Like `shuffle`, but values that differ only in percent-encoding stay equal (RFC 3261
     /// 19.1.4).
     fn shuffle_escaped(&self, user: &[u8]) -> Vec<u8> {
-        let (mut masked, mut plain, mut offsets) = (user.to_vec(), Vec::new(), Vec::new());
+        let mut masked = user.to_vec();
+        let mut plain = Vec::new();
+        let mut offsets = Vec::new();
         let mut at = 0;
         while let Some(&byte) = user.get(at) {
             let escaped = unescape(&user[at..]);
@@ -144,6 +162,7 @@ impl Mask {
             offsets.push(at);
             at += if escaped.is_some() { 3 } else { 1 };
         }
+
         if !is_among(SAFE_WORDS, &plain) {
             self.shuffle(0, &mut plain);
         }
@@ -153,6 +172,7 @@ impl Mask {
                 None => masked[at] = byte,
             }
         }
+
         masked
     }
 
@@ -164,16 +184,20 @@ impl Mask {
         if let Some(known) = users.get(&*user) {
             return user.copy_from_slice(known);
         }
-        let (mut masked, contexts) = (self.shuffle_escaped(user), self.contexts.get(&*user));
+
+        let mut masked = self.shuffle_escaped(user);
+        let contexts = self.contexts.get(&*user);
         let match_results = |user: &[u8]| {
-            let (user, mut match_results) = (String::from_utf8_lossy(user), Vec::new());
+            let user = String::from_utf8_lossy(user);
+            let mut results = Vec::new();
             for (before, after) in contexts.into_iter().flatten() {
-                let (uri, all) = (format!("{before}{user}{after}"), &self.addresses);
-                match_results.extend(all.iter().map(|pattern| pattern.is_match(&uri)));
+                let uri = format!("{before}{user}{after}");
+                results.extend(self.addresses.iter().map(|pattern| pattern.is_match(&uri)));
             }
-            match_results
+            results
         };
-        preserve_matches((user, &match_results(user)), &mut masked, match_results);
+        preserve_matches(user, &match_results(user), &mut masked, match_results);
+
         if let Some(users) = &mut self.users {
             users.insert(user.to_vec(), masked.clone());
         }
@@ -184,32 +208,44 @@ impl Mask {
     pub(super) fn field(&mut self, name: &[u8], value: &mut [u8]) {
         let plain = value.to_vec();
         self.words(value);
-        let match_results = |value: &[u8], which: usize| {
-            let all = self.fields.iter();
-            let named = all.filter(|one| one.0.as_bytes().eq_ignore_ascii_case(name));
-            let fits = |one: &Regex| one.is_match(String::from_utf8_lossy(value).trim());
-            named
-                .map(|(_, both)| fits(&both[which]))
-                .collect::<Vec<_>>()
-        };
-        let wanted = match_results(&plain, 0);
-        preserve_matches((&plain, &wanted), value, |value| match_results(value, 1));
+
+        let patterns = self
+            .fields
+            .iter()
+            .filter(|pattern| pattern.name.as_bytes().eq_ignore_ascii_case(name));
+        let is_match =
+            |regex: &Regex, value: &[u8]| regex.is_match(String::from_utf8_lossy(value).trim());
+
+        let wanted: Vec<bool> = patterns
+            .clone()
+            .map(|pattern| is_match(&pattern.original, &plain))
+            .collect();
+        preserve_matches(&plain, &wanted, value, |value| {
+            patterns
+                .clone()
+                .map(|pattern| is_match(&pattern.masked, value))
+                .collect()
+        });
     }
 
     /// Masks arbitrary SIP text: URIs, parameters and identifiers.
     pub(super) fn words(&mut self, text: &mut [u8]) {
-        let (mut at, mut quoted, mut after_separator) = (0, false, false);
+        let mut at = 0;
+        let mut quoted = false;
+        let mut after_separator = false;
+
         while let Some(&byte) = text.get(at) {
             let rest = &mut text[at..];
             let word = span(rest, |byte| byte.is_ascii_alphanumeric() || byte >= 0x80);
-            let begins = after_separator && !quoted;
+            let may_be_parameter = after_separator && !quoted;
             after_separator =
                 matches!(byte, b';' | b',' | b'?' | b'&') || (after_separator && byte <= b' ');
+
             at += if let Some(escape) = escape(rest) {
                 rest[..3].copy_from_slice(&escape);
                 after_separator = escape.eq_ignore_ascii_case(b"%3B");
                 3
-            } else if let Some(length) = begins.then(|| self.parameter(rest)).flatten() {
+            } else if may_be_parameter && let Some(length) = self.parameter(rest) {
                 length
             } else if word == 0 {
                 quoted ^= byte == b'"';
@@ -224,6 +260,7 @@ impl Mask {
         }
     }
 
+    /// Masks a word unless it is a safe keyword. A branch keeps its magic cookie.
     fn word(&self, word: &mut [u8]) {
         if !is_among(SAFE_WORDS, word) {
             let kept = if word.starts_with(COOKIE) {
@@ -237,61 +274,66 @@ impl Mask {
 
     /// Masks a parameter if one starts here, and returns the number of bytes consumed.
     fn parameter(&mut self, text: &mut [u8]) -> Option<usize> {
-        let name = span(text, |byte| {
+        let name_length = span(text, |byte| {
             byte.is_ascii_alphabetic() || b"+-._".contains(&byte)
         });
-        let (name, rest) = text.split_at_mut(name);
-        let is_escaped = escape(rest).is_some_and(|one| one.eq_ignore_ascii_case(b"%3D"));
+        let (name, rest) = text.split_at_mut(name_length);
+        let is_escaped = escape(rest).is_some_and(|escaped| escaped.eq_ignore_ascii_case(b"%3D"));
         if name.is_empty() || name.len() > NAME_MAX || !(is_escaped || rest.starts_with(b"=")) {
             return None;
         }
         if is_escaped {
             return Some(name.len());
         }
-        let (value, whole) = match rest.get(1) {
+
+        let (value, consumed) = match rest.get(1) {
             Some(b'"') => {
                 let length = span(&rest[2..], |byte| byte != b'"');
-                let whole = rest.len().min(length + 3);
-                (&mut rest[2..2 + length], whole)
+                let consumed = rest.len().min(length + 3);
+                (&mut rest[2..2 + length], consumed)
             }
             _ => {
                 let length = span(&rest[1..], |byte| byte > b' ' && !b";,?&>".contains(&byte));
                 (&mut rest[1..=length], length + 1)
             }
         };
+
         if name.eq_ignore_ascii_case(b"username") {
             let user = span(value, |byte| byte != b'@');
             self.user(&mut value[..user]);
         } else if is_among("response rspauth", name) {
-            value.fill(b'0'); // it would allow offline password guessing
+            value.fill(b'0'); // It would allow offline password guessing.
         } else if !is_among(SAFE_PARAMETERS, name) {
             return Some(name.len() + 1);
         }
-        Some(name.len() + whole)
+        Some(name.len() + consumed)
     }
 
     /// Masks a URI whose scheme is `scheme` bytes long. Returns the number of bytes consumed, which
     /// excludes the parameters.
     fn address(&mut self, text: &mut [u8], scheme: usize) -> usize {
-        let whole = span(text, |byte| byte > b' ' && !b"<>\"".contains(&byte));
-        let uri = &mut text[..whole];
+        let length = span(text, |byte| byte > b' ' && !b"<>\"".contains(&byte));
+        let uri = &mut text[..length];
         let before_at = span(&uri[scheme..], |byte| byte != b'@' && byte != b'?');
         let has_user = uri.get(scheme + before_at) == Some(&b'@');
         let host_at = scheme + if has_user { before_at + 1 } else { 0 };
         let host = span(&uri[host_at..], |byte| !b";?,".contains(&byte));
         let is_sip = uri[..3].eq_ignore_ascii_case(b"sip");
         let has_host = (has_user || is_sip) && is_host(&uri[host_at..host_at + host]);
-        let (info, done) = match (has_user, has_host) {
+
+        let (userinfo_length, consumed) = match (has_user, has_host) {
             (true, true) => (before_at, host_at + host),
             (true, false) => (before_at, host_at),
             (false, true) => return host_at + host,
             (false, false) => (host, host_at + host),
         };
+
         let (before, rest) = uri.split_at_mut(scheme);
-        let (user, after) = rest.split_at_mut(span(&rest[..info], |byte| byte != b':'));
-        if let Some(password) = after.get_mut(1..info - user.len()) {
+        let (user, after) = rest.split_at_mut(span(&rest[..userinfo_length], |byte| byte != b':'));
+        if let Some(password) = after.get_mut(1..userinfo_length - user.len()) {
             blank(password);
         }
+
         if self.users.is_none() {
             let contexts = self.contexts.entry(user.to_vec()).or_default();
             if contexts.len() < CONTEXTS_MAX {
@@ -299,8 +341,9 @@ impl Mask {
                 contexts.insert((before.into_owned(), after.into_owned()));
             }
         }
+
         self.user(user);
-        done
+        consumed
     }
 }
 
@@ -309,7 +352,8 @@ impl Mask {
 fn is_host(host: &[u8]) -> bool {
     let name = String::from_utf8_lossy(&host[..span(host, |byte| byte != b':')]);
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b".-_:[]".contains(byte);
-    let is_name = name.starts_with('[') || name.contains(|one: char| one.is_ascii_alphabetic());
+    let is_name =
+        name.starts_with('[') || name.contains(|letter: char| letter.is_ascii_alphabetic());
     host.iter().all(is_plain) && (is_name || name.parse::<Ipv4Addr>().is_ok())
 }
 
@@ -332,25 +376,27 @@ fn escape(text: &[u8]) -> Option<[u8; 3]> {
     })
 }
 
-/// Returns the position of `one` after a Fisher-Yates shuffle of `count` items, driven by `random`.
-fn permute(mut one: u8, count: u8, mut random: u128) -> u8 {
+/// Returns the position of `item` after a Fisher-Yates shuffle of `count` items, driven by
+/// `random`.
+fn permute(mut item: u8, count: u8, mut random: u128) -> u8 {
     for last in (1..count).rev() {
-        let among = u128::from(last) + 1;
-        let other = u8::try_from(random % among).unwrap_or_default();
-        random /= among;
-        if one == last {
-            one = other;
-        } else if one == other {
-            one = last;
+        let choices = u128::from(last) + 1;
+        let other = u8::try_from(random % choices).unwrap_or_default();
+        random /= choices;
+        if item == last {
+            item = other;
+        } else if item == other {
+            item = last;
         }
     }
-    one
+    item
 }
 
 /// Unmasks as few bytes as possible so that the patterns give the `wanted` results. Unmasks nothing
 /// if even the plain text would not give them.
 fn preserve_matches(
-    (plain, wanted): (&[u8], &[bool]),
+    plain: &[u8],
+    wanted: &[bool],
     masked: &mut [u8],
     match_results: impl Fn(&[u8]) -> Vec<bool>,
 ) {
@@ -358,12 +404,13 @@ fn preserve_matches(
     {
         return;
     }
-    let mut tried = plain.to_vec();
+
+    let mut candidate = plain.to_vec();
     for at in (0..plain.len()).rev() {
-        tried[at] = masked[at];
-        if tried[at] != plain[at] && match_results(&tried) != wanted {
-            tried[at] = plain[at];
+        candidate[at] = masked[at];
+        if candidate[at] != plain[at] && match_results(&candidate) != wanted {
+            candidate[at] = plain[at];
         }
     }
-    masked.copy_from_slice(&tried);
+    masked.copy_from_slice(&candidate);
 }

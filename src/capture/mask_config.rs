@@ -30,19 +30,24 @@ const REPEATED: &str = "media peer route sip.listener";
 
 /// Collects the patterns that routes and applications apply to masked values.
 pub(super) fn patterns<'a>(settings: impl Iterator<Item = &'a Setting>) -> Patterns {
-    let (mut addresses, mut fields) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut fields = Vec::new();
     for Setting { key, value, .. } in settings {
         if key == "match" {
             addresses.extend(["uri", "to", "from"].map(|key| value[key].as_str()));
             fields.push(value["header"].as_str());
-        } else if let (Some(all), "dial_to") = (value.as_array(), &**key) {
-            addresses.extend(all.iter().map(Value::as_str));
+        } else if key == "dial_to"
+            && let Some(patterns) = value.as_array()
+        {
+            addresses.extend(patterns.iter().map(Value::as_str));
         }
     }
-    for all in [&mut addresses, &mut fields] {
-        all.dyn_sort();
-        all.dedup();
+
+    for patterns in [&mut addresses, &mut fields] {
+        patterns.dyn_sort();
+        patterns.dedup();
     }
+
     let address = |text: Option<&str>| Regex::new(text?).ok();
     let field = |text: Option<&str>| {
         let (name, pattern) = text?.split_once(':')?;
@@ -56,51 +61,67 @@ pub(super) fn patterns<'a>(settings: impl Iterator<Item = &'a Setting>) -> Patte
 
 /// Renders the masked settings as TOML.
 pub(super) fn config(mask: &mut Mask, settings: Vec<Setting>) -> String {
-    let (mut text, mut table) = (String::new(), None);
-    let has_users = |one: &Setting| one.table == "registrar" && one.key == "users";
-    let has_users = settings.iter().any(has_users);
-    let own = settings
+    let has_users = settings
         .iter()
-        .filter(|one| is_among("fallback url", one.key.as_bytes()));
-    let has_own_fallback = Vec::from_iter(own.map(|one| one.table.clone()));
-    for mut one in settings {
-        if one.table == "registrar" && one.key == "url" {
+        .any(|setting| setting.table == "registrar" && setting.key == "users");
+    let tables_with_fallback: Vec<String> = settings
+        .iter()
+        .filter(|setting| is_among("fallback url", setting.key.as_bytes()))
+        .map(|setting| setting.table.clone())
+        .collect();
+
+    let mut text = String::new();
+    let mut current_table = None;
+    for mut setting in settings {
+        if setting.table == "registrar" && setting.key == "url" {
             // A replay lists all authenticated users in its own file, even those that came from the
             // HTTP directory.
             if has_users {
                 continue;
             }
-            one.key = "users".to_owned();
+            setting.key = "users".to_owned();
         }
-        if one.key == "stream" && !has_own_fallback.contains(&one.table) {
+        if setting.key == "stream" && !tables_with_fallback.contains(&setting.table) {
             // A replay runs an agent as a webhook application, which has no default fallback.
-            (one.key, one.value) = ("fallback".to_owned(), json!([{"hangup": {}}]));
+            setting.key = "fallback".to_owned();
+            setting.value = json!([{"hangup": {}}]);
         }
-        let is_own = one.table == "node" && is_among("name shards", one.key.as_bytes());
-        let is_given = !one.value.is_null() && (one.from != "default" || is_own);
-        let is_dropped =
-            is_among(DROPPED, one.table.as_bytes()) || is_among(DROPPED_KEYS, one.key.as_bytes());
-        let is_remote = one.table.starts_with("app.");
+
+        let keeps_default =
+            setting.table == "node" && is_among("name shards", setting.key.as_bytes());
+        let is_given = !setting.value.is_null() && (setting.from != "default" || keeps_default);
+        let is_dropped = is_among(DROPPED, setting.table.as_bytes())
+            || is_among(DROPPED_KEYS, setting.key.as_bytes());
+        let is_remote = setting.table.starts_with("app.");
         if is_dropped || !(is_given || is_remote) {
             continue;
         }
-        let here = Some((one.table.clone(), one.item));
-        if std::mem::replace(&mut table, here) != Some((one.table.clone(), one.item)) {
-            text += &match is_among(REPEATED, one.table.as_bytes()) {
-                true => format!("[[{}]]\n", one.table),
-                false => format!("[{}]\n", one.table),
-            };
+
+        let table = Some((setting.table.clone(), setting.item));
+        if current_table != table {
+            current_table = table;
+            text += &table_header(&setting.table);
             if is_remote {
-                // even if the application used workers
+                // A replay uses a webhook even if the application used workers.
                 text += "url = [\"http://127.0.0.1/\"]\n";
             }
         }
-        if is_given && !(is_remote && one.key == "url") {
-            mask_setting(mask, &one.key, &mut one.value);
-            text += &format!("{} = {}\n", one.key, toml(&one.value));
+
+        if is_given && !(is_remote && setting.key == "url") {
+            mask_setting(mask, &setting.key, &mut setting.value);
+            text += &format!("{} = {}\n", setting.key, toml(&setting.value));
         }
     }
+
     text
+}
+
+fn table_header(table: &str) -> String {
+    if is_among(REPEATED, table.as_bytes()) {
+        format!("[[{table}]]\n")
+    } else {
+        format!("[{table}]\n")
+    }
 }
 
 fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
@@ -116,10 +137,12 @@ fn mask_setting(mask: &mut Mask, key: &str, value: &mut Value) {
             }
         }
         _ if is("ack") && value == "disk" => *value = json!("one"),
-        Value::Array(all) => all.iter_mut().for_each(|one| mask_setting(mask, key, one)),
-        Value::Object(all) => all
+        Value::Array(items) => items
             .iter_mut()
-            .for_each(|(key, one)| mask_setting(mask, key, one)),
+            .for_each(|item| mask_setting(mask, key, item)),
+        Value::Object(fields) => fields
+            .iter_mut()
+            .for_each(|(key, field)| mask_setting(mask, key, field)),
         Value::String(_) if is(URLS) => *value = json!("http://127.0.0.1/"),
         Value::String(_) if is(PATHS) => *value = json!("masked"),
         Value::String(_) if is("file") => *value = json!("/dev/null"),
@@ -156,28 +179,30 @@ fn template(mask: &mut Mask, text: &mut [u8], key: &str) {
     {
         mask.words(text);
     }
+
+    // Restore the placeholders.
     for at in (0..plain.len()).filter(|at| plain[*at] == b'$') {
-        let name = match plain.get(at + 1) {
+        let length = match plain.get(at + 1) {
             Some(b'{') => span(&plain[at..], |byte| byte != b'}'),
             _ => 1 + span(&plain[at + 1..], |byte| byte.is_ascii_alphanumeric()),
         };
-        text[at..at + name].copy_from_slice(&plain[at..at + name]);
+        text[at..at + length].copy_from_slice(&plain[at..at + length]);
     }
 }
 
 /// Formats a JSON value as TOML, which differs only in its tables.
 fn toml(value: &Value) -> String {
     match value {
-        Value::Array(all) => {
-            let all: Vec<String> = all.iter().map(toml).collect();
-            format!("[{}]", all.join(", "))
+        Value::Array(items) => {
+            let items: Vec<String> = items.iter().map(toml).collect();
+            format!("[{}]", items.join(", "))
         }
-        Value::Object(all) => {
-            let one = |(key, value): (&String, _)| format!("{} = {}", json!(key), toml(value));
-            format!(
-                "{{ {} }}",
-                all.iter().map(one).collect::<Vec<_>>().join(", ")
-            )
+        Value::Object(fields) => {
+            let fields: Vec<String> = fields
+                .iter()
+                .map(|(key, value)| format!("{} = {}", json!(key), toml(value)))
+                .collect();
+            format!("{{ {} }}", fields.join(", "))
         }
         plain => plain.to_string(),
     }

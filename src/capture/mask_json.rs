@@ -33,7 +33,7 @@ const NUMBER_KEYS: &str = "channels max media_key media_stream n refuse status t
 pub(super) fn outcome(mask: &mut Mask, function: &str, outcome: &mut Result<Text, TaskError>) {
     match outcome {
         Ok(payload) if function == task_payloads::DELIVER_EVENT => {
-            recode(payload, |one| application(mask, one));
+            recode(payload, |delivery| application(mask, delivery));
         }
         Ok(payload) if function == media_commands::MEDIA_STEP || function == media_relay::TASK => {
             media_result(payload);
@@ -46,9 +46,9 @@ pub(super) fn outcome(mask: &mut Mask, function: &str, outcome: &mut Result<Text
 
 /// Decodes, changes and re-encodes a postcard value. Undecodable input is dropped.
 fn recode<T: Serialize + DeserializeOwned>(payload: &mut Text, change: impl FnOnce(&mut T)) {
-    let encoded = postcard::from_bytes(&payload.bytes()).and_then(|mut one| {
-        change(&mut one);
-        postcard::to_stdvec(&one)
+    let encoded = postcard::from_bytes(&payload.bytes()).and_then(|mut decoded| {
+        change(&mut decoded);
+        postcard::to_stdvec(&decoded)
     });
     *payload = Text::of(&encoded.unwrap_or_default());
 }
@@ -78,15 +78,18 @@ fn media_result(payload: &mut Text) {
     *payload = Text::of(&masked.unwrap_or_default());
 }
 
-fn media_response(MediaResponse { memo, done }: &mut MediaResponse) {
+fn media_response(response: &mut MediaResponse) {
     let mask_sdp = |text: &mut String| {
         edit(text, |bytes| {
             bytes.split_mut(|byte| *byte == b'\n').for_each(sdp_line);
         });
     };
-    match done {
+
+    match &mut response.done {
         StepResult::Described(text) => mask_sdp(text),
-        StepResult::Moved(all) => all.iter_mut().for_each(|(_, text)| mask_sdp(text)),
+        StepResult::Moved(descriptions) => {
+            descriptions.iter_mut().for_each(|(_, text)| mask_sdp(text))
+        }
         StepResult::Recorded(text) | StepResult::Refused(text) => edit(text, blank),
         StepResult::Stream(status) => {
             edit(&mut status.url, blank);
@@ -96,8 +99,9 @@ fn media_response(MediaResponse { memo, done }: &mut MediaResponse) {
         }
         StepResult::Nothing | StepResult::Plays(_) | StepResult::Silent(_) | StepResult::Lost => {}
     }
+
     // Only the media server's driver reads the memo.
-    *memo = vec![0; memo.len().min(1)];
+    response.memo = vec![0; response.memo.len().min(1)];
 }
 
 /// Masks JSON text. Of any other text only the length is kept.
@@ -156,16 +160,19 @@ pub(super) fn value(mask: &mut Mask, key: &str, json: &mut Value) {
             edit(text, |text| mask.user(text));
         }
         Value::String(text) => edit(text, |text| mask.words(text)),
-        Value::Array(all) => all.iter_mut().for_each(|one| value(mask, key, one)),
+        Value::Array(items) => items.iter_mut().for_each(|item| value(mask, key, item)),
         Value::Object(fields) => {
-            for (mut inner, mut one) in std::mem::take(fields) {
+            for (mut field_key, mut field) in std::mem::take(fields) {
                 // In these objects the keys are names, and do not indicate the kind of value.
-                let under = if is("timer headers") { key } else { &inner };
-                value(mask, under, &mut one);
-                if is("timer") || !(is("headers") || is_among(KEYS, inner.as_bytes())) {
-                    edit(&mut inner, |inner| mask.user(inner));
+                let kind_key = if is("timer headers") { key } else { &field_key };
+                value(mask, kind_key, &mut field);
+
+                let keeps_key =
+                    !is("timer") && (is("headers") || is_among(KEYS, field_key.as_bytes()));
+                if !keeps_key {
+                    edit(&mut field_key, |bytes| mask.user(bytes));
                 }
-                fields.insert(inner, one);
+                fields.insert(field_key, field);
             }
         }
     }

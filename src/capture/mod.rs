@@ -47,14 +47,19 @@ impl Capture {
     /// Serialises the capture as JSON Lines, one event per line.
     #[must_use]
     pub fn write(&self) -> String {
-        let head = serde_json::to_string(&FileHeader {
+        let header = serde_json::to_string(&FileHeader {
             callring_capture: FORMAT,
             lasted_us: self.lasted_us,
         });
         let lines = self.lines.iter().map(serde_json::to_string);
+
         // Serialisation cannot fail: no event has a map whose keys JSON cannot represent.
-        let all = [head].into_iter().chain(lines).flatten();
-        all.map(|line| line + "\n").collect()
+        [header]
+            .into_iter()
+            .chain(lines)
+            .flatten()
+            .map(|line| line + "\n")
+            .collect()
     }
 
     /// Parses a capture file.
@@ -62,26 +67,32 @@ impl Capture {
     /// # Errors
     /// If a line is invalid. The message gives its number and the problem.
     pub fn read(text: &str) -> Result<Self, String> {
-        let mut all = text.lines();
-        let head: FileHeader = serde_json::from_slice(all.next().unwrap_or_default().as_bytes())
-            .map_err(|_| "line 1: not a file written by `callring capture`")?;
-        if head.callring_capture != FORMAT {
-            let format = head.callring_capture;
+        let mut lines = text.lines();
+        let header: FileHeader =
+            serde_json::from_slice(lines.next().unwrap_or_default().as_bytes())
+                .map_err(|_| "line 1: not a file written by `callring capture`")?;
+        if header.callring_capture != FORMAT {
+            let format = header.callring_capture;
             return Err(format!(
                 "the file has format {format}; this release reads format {FORMAT}"
             ));
         }
-        if head.lasted_us > DURATION_US_MAX {
+        if header.lasted_us > DURATION_US_MAX {
             return Err("line 1: the duration exceeds the maximum of two days".into());
         }
-        let read = |(line, number): (&str, u64)| {
-            serde_json::from_slice(line.as_bytes())
-                .map_err(|reason| format!("line {number}: {reason}"))
-        };
-        let mut lines: Vec<CaptureEvent> = all.zip(2..).map(read).collect::<Result<_, _>>()?;
-        lines.dyn_sort_by_key(|line| line.at_us);
-        let lasted_us = head.lasted_us;
-        Ok(Self { lasted_us, lines })
+
+        let mut events: Vec<CaptureEvent> = Vec::new();
+        for (line, number) in lines.zip(2_u64..) {
+            let event = serde_json::from_slice(line.as_bytes())
+                .map_err(|reason| format!("line {number}: {reason}"))?;
+            events.push(event);
+        }
+        events.dyn_sort_by_key(|event| event.at_us);
+
+        Ok(Self {
+            lasted_us: header.lasted_us,
+            lines: events,
+        })
     }
 }
 

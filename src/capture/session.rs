@@ -23,9 +23,9 @@ const BATCH_BYTES: usize = 512 << 10;
 const TICK: Duration = Duration::from_millis(50);
 /// A tick that takes this long indicates a stall.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
-/// The ticks without a poll after which another capture may replace this one. After `ENDS_AFTER` it
-/// ends anyway.
+/// The ticks without a poll after which another capture may replace this one.
 const YIELDS_AFTER: u32 = 60;
+/// The ticks without a poll after which the capture ends.
 const ENDS_AFTER: u32 = 1_200;
 
 /// The collector's request to all members for their next batch.
@@ -61,8 +61,11 @@ struct CaptureSession {
     recording: Recording,
     /// Events that the session generated itself, with their times.
     own: Vec<(u64, CaptureEventKind)>,
+    /// The node's metadata, as last seen.
     meta: Metadata,
+    /// The latest batch, which is resent until it is acknowledged.
     batch: Batch,
+    /// The ticks since the last poll.
     idle: u32,
 }
 
@@ -75,23 +78,29 @@ pub(crate) struct CaptureSlot {
 
 impl CaptureSlot {
     pub(crate) fn new() -> Self {
-        let (started, session) = (Instant::now(), Arc::default());
-        Self { started, session }
+        Self {
+            started: Instant::now(),
+            session: Arc::default(),
+        }
     }
 
     /// Returns the next batch of `node`, starting a session if necessary. Returns `None` if another
     /// capture is active.
     pub(crate) async fn poll(
         &self,
-        (node, settings): (&Node, impl FnOnce() -> Vec<Setting>),
+        node_and_settings: (&Node, impl FnOnce() -> Vec<Setting>),
         poll: &Poll,
     ) -> Option<Batch> {
+        let (node, settings) = node_and_settings;
         let mut slot = self.session.lock().await;
         slot.take_if(|session| session.id != poll.id && session.idle >= YIELDS_AFTER);
+
         if slot.is_none() {
             let view = node.view();
-            let meta = view.node(view.me.node).map(|own| own.meta.clone());
-            let meta = meta.unwrap_or_default();
+            let meta = view
+                .node(view.me.node)
+                .map(|own| own.meta.clone())
+                .unwrap_or_default();
             let member = Member {
                 id: view.me,
                 up_us: micros(self.started.elapsed()),
@@ -110,14 +119,19 @@ impl CaptureSlot {
             tracing::info!("capture started: recording all SIP messages");
             spawn(tick(Arc::downgrade(&self.session), poll.id));
         }
+
         let session = slot.as_mut().filter(|session| session.id == poll.id)?;
         session.idle = 0;
-        if session.batch.number == 0 || poll.have.get(node.name()) == Some(&session.batch.number) {
+        let is_acknowledged = poll.have.get(node.name()) == Some(&session.batch.number);
+        if session.batch.number == 0 || is_acknowledged {
             session.next_batch(node.name());
         }
+
         session.batch.now_us = now_us();
         let batch = session.batch.clone();
-        slot.take_if(|_| poll.last);
+        if poll.last {
+            *slot = None;
+        }
         Some(batch)
     }
 }
@@ -125,10 +139,11 @@ impl CaptureSlot {
 impl CaptureSession {
     /// Returns false for metadata that has not changed. Every shard receives every view, and most
     /// views concern other members.
-    fn should_record(&mut self, what: &CaptureEventKind) -> bool {
-        let CaptureEventKind::Says(meta) = what else {
+    fn should_record(&mut self, kind: &CaptureEventKind) -> bool {
+        let CaptureEventKind::Says(meta) = kind else {
             return true;
         };
+
         let before = std::mem::replace(&mut self.meta, (**meta).clone());
         (before.draining, before.intake) != (meta.draining, meta.intake)
     }
@@ -137,32 +152,40 @@ impl CaptureSession {
     fn next_batch(&mut self, name: &str) {
         let ends = |line: &CaptureEvent| matches!(line.what, CaptureEventKind::Ends);
         if self.batch.lines.iter().any(ends) {
-            self.recording.close(); // the collector has received the `Ends` event
+            self.recording.close(); // The collector has received the `Ends` event.
         }
-        let (sealer, mut bytes) = (self.recording.sealer(), 0);
-        let mut all = std::mem::take(&mut self.own);
+
+        let sealer = self.recording.sealer();
+        let mut bytes = 0;
+        let mut events = std::mem::take(&mut self.own);
         while bytes < BATCH_BYTES
             && let Some((at, recorded)) = self.recording.take()
         {
             let at_us = micros(at.duration_since(UNIX_EPOCH).unwrap_or_default());
-            let what = CaptureEventKind::from_recorded(recorded, &sealer)
-                .filter(|what| self.should_record(what));
-            bytes += what.as_ref().map_or(0, CaptureEventKind::approx_size);
-            all.extend(what.map(|what| (at_us, what)));
+            if let Some(kind) = CaptureEventKind::from_recorded(recorded, &sealer)
+                && self.should_record(&kind)
+            {
+                bytes += kind.approx_size();
+                events.push((at_us, kind));
+            }
         }
+
         let lost = self.recording.take_lost();
-        all.extend((lost > 0).then(|| (now_us(), CaptureEventKind::Lost(lost))));
-        let line = |(at_us, what)| CaptureEvent {
+        if lost > 0 {
+            events.push((now_us(), CaptureEventKind::Lost(lost)));
+        }
+
+        let lines = events.into_iter().map(|(at_us, kind)| CaptureEvent {
             at_us,
             member: name.to_owned(),
-            what,
-        };
+            what: kind,
+        });
         self.batch = Batch {
             member: name.to_owned(),
             number: self.batch.number + 1,
             now_us: 0,
             more: bytes >= BATCH_BYTES,
-            lines: all.into_iter().map(line).collect(),
+            lines: lines.collect(),
         };
     }
 }
@@ -170,9 +193,11 @@ impl CaptureSession {
 /// Records process stalls, and ends a session that is not polled.
 async fn tick(slot: Weak<Mutex<Option<CaptureSession>>>, id: u64) {
     loop {
-        let (before, before_us) = (Instant::now(), now_us());
+        let before = Instant::now();
+        let before_us = now_us();
         tokio::time::sleep(TICK).await;
         let took = before.elapsed();
+
         let Some(slot) = slot.upgrade() else {
             return;
         };
@@ -181,6 +206,7 @@ async fn tick(slot: Weak<Mutex<Option<CaptureSession>>>, id: u64) {
         let Some(session) = slot.as_mut().filter(|session| session.id == id) else {
             return;
         };
+
         session.idle += 1;
         if took >= STALL_THRESHOLD {
             let stall = CaptureEventKind::Stood(micros(took.saturating_sub(TICK)));

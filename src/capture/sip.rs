@@ -16,27 +16,33 @@ const ATTRIBUTES: &str = "extmap fmtp group maxptime mid ptime rtcp rtcp-fb rtpm
 
 pub(super) fn message(mask: &mut Mask, text: &mut Text) {
     let mut bytes = text.bytes().to_vec();
-    let (mut first, mut name, mut kind) = (true, Vec::new(), Vec::new());
+    let mut expects_start_line = true;
     let mut in_body = false;
+    // A continuation line belongs to the header field of the line before it.
+    let mut name = Vec::new();
+    let mut content_type = Vec::new();
+
     for line in bytes.split_mut(|byte| *byte == b'\n') {
         if line.is_empty() || line == b"\r" {
-            in_body = !first;
+            in_body = !expects_start_line;
         } else if in_body {
-            body(line, &mut kind);
-        } else if std::mem::take(&mut first) {
+            body(line, &mut content_type);
+        } else if expects_start_line {
+            expects_start_line = false;
             first_line(mask, line);
         } else {
-            let mut value = 0;
+            let mut value_at = 0;
             if !line[0].is_ascii_whitespace() {
-                value = name_of(line).map_or(0, |length| length + 1);
-                name = line[..value.saturating_sub(1)].trim_ascii().to_vec();
+                value_at = name_of(line).map_or(0, |length| length + 1);
+                name = line[..value_at.saturating_sub(1)].trim_ascii().to_vec();
             }
             if is_among("content-type c", &name) {
-                kind.extend(line[value..].to_ascii_lowercase());
+                content_type.extend(line[value_at..].to_ascii_lowercase());
             }
-            field(mask, &name, &mut line[value..]);
+            field(mask, &name, &mut line[value_at..]);
         }
     }
+
     *text = Text::of(&bytes);
 }
 
@@ -62,12 +68,14 @@ fn first_line(mask: &mut Mask, line: &mut [u8]) {
         }
         return;
     }
+
     let method = span(line, |byte| byte.is_ascii_uppercase());
     let method = if line.get(method) == Some(&b' ') {
         method
     } else {
         0
     };
+
     let end = line.trim_ascii_end().len();
     let has_version = line[method.min(end)..end].ends_with(VERSION);
     let end = if has_version {
@@ -82,10 +90,11 @@ fn field(mask: &mut Mask, name: &[u8], value: &mut [u8]) {
     if is_among("user-agent server", name) {
         agent(value);
     } else if is_among("v via", name) {
-        for one in value.split_mut(|byte| *byte == b',') {
-            match one.trim_ascii_start().starts_with(b"SIP") {
-                true => mask_parameters(mask, one),
-                false => mask.words(one),
+        for via in value.split_mut(|byte| *byte == b',') {
+            if via.trim_ascii_start().starts_with(b"SIP") {
+                mask_parameters(mask, via);
+            } else {
+                mask.words(via);
             }
         }
     } else if is_among(KEPT, name) {
@@ -106,32 +115,39 @@ fn mask_parameters(mask: &mut Mask, value: &mut [u8]) {
 fn agent(value: &mut [u8]) {
     let head = span(value, |byte| byte != b'(');
     blank(&mut value[head..]);
+
     let words = value[..head].split_mut(u8::is_ascii_whitespace);
     for (index, word) in words.filter(|word| !word.is_empty()).enumerate() {
         let is_version = word.contains(&b'.') && !word[1..].iter().any(u8::is_ascii_alphabetic);
-        let mut serials = word.split(|byte| !byte.is_ascii_hexdigit() && !b":-".contains(byte));
-        if serials.any(|one| one.len() > 6) || (index > 1 && !is_version) {
+        let has_serial = word
+            .split(|byte| !byte.is_ascii_hexdigit() && !b":-".contains(byte))
+            .any(|run| run.len() > 6);
+        if has_serial || (index > 1 && !is_version) {
             blank(word);
         }
     }
 }
 
-/// Masks a body line. `kind` is the Content-Type; for a multipart body, that of the current part
-/// follows after a newline.
-fn body(line: &mut [u8], kind: &mut Vec<u8>) {
-    let types = String::from_utf8_lossy(kind).into_owned();
+/// Masks a body line. `content_type` is that of the message; for a multipart body, that of the
+/// current part follows after a newline.
+fn body(line: &mut [u8], content_type: &mut Vec<u8>) {
+    let types = String::from_utf8_lossy(content_type).into_owned();
     let (whole, part) = types.split_once('\n').unwrap_or((&types, &types));
     let lower = String::from_utf8_lossy(line).trim().to_ascii_lowercase();
+
     if whole.contains("multipart/") {
         let boundary = lower.strip_prefix("--").map(|rest| rest.trim_matches('-'));
         if boundary.is_some_and(|boundary| whole.contains(boundary)) {
-            return *kind = format!("{whole}\n").into_bytes();
+            *content_type = format!("{whole}\n").into_bytes();
+            return;
         } else if lower.starts_with("content-type:") && part.is_empty() {
-            kind.extend(lower.bytes());
+            content_type.extend(lower.bytes());
             let head = span(line, |byte| !b";(".contains(&byte));
-            return blank(line.get_mut(head + 1..).unwrap_or_default());
+            blank(line.get_mut(head + 1..).unwrap_or_default());
+            return;
         }
     }
+
     if part.contains("/sdp") {
         sdp_line(line);
     } else if part.contains("/dtmf") {
@@ -142,9 +158,12 @@ fn body(line: &mut [u8], kind: &mut Vec<u8>) {
             } else {
                 0
             };
-            let digits = line[name..].iter_mut();
-            let digits = digits.filter(|byte| !b"*#= \r".contains(byte));
-            digits.for_each(|key| *key = b'0');
+            for key in line[name..]
+                .iter_mut()
+                .filter(|byte| !b"*#= \r".contains(byte))
+            {
+                *key = b'0';
+            }
         }
     } else if part.contains("/sipfrag") && line.starts_with(b"SIP/2.0 ") {
         let status = line.len().min("SIP/2.0 200".len());

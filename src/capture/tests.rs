@@ -110,7 +110,7 @@ fn received(text: &[u8]) -> CaptureEventKind {
     }
 }
 
-fn task((function, outcome): (&str, &[u8])) -> CaptureEventKind {
+fn task(function: &str, outcome: &[u8]) -> CaptureEventKind {
     CaptureEventKind::Task {
         call: "0".repeat(32),
         number: 0,
@@ -281,7 +281,7 @@ fn masked_responses_keep_their_commands() {
         ("http-post", br#"{"to": ["sip:jenny@192.0.2.1"]}"#),
         ("an embedder's", b"hunter"),
     ];
-    let all = all.map(task);
+    let all = all.map(|(function, outcome)| task(function, outcome));
     let (_, texts) = masked(all.into());
     let delivery: DeliveryResult = postcard::from_bytes(&texts[0].bytes()).unwrap();
     let DeliveryOutcome::Answered(text) = delivery.verdict else {
@@ -336,7 +336,10 @@ fn transcripts_are_masked_and_the_progress_of_speech_is_kept() {
         (callring_apps::speech::TRANSCRIBE, br#"{"text":"my name"}"#),
     ];
 
-    let (_, texts) = masked(all.map(task).into());
+    let (_, texts) = masked(
+        all.map(|(function, outcome)| task(function, outcome))
+            .into(),
+    );
     assert_eq!(texts[0].bytes()[..], response.encode(report("xx xxxx")));
     assert_eq!(&texts[1].bytes()[..], br#"{"text":"xx xxxx"}"#);
 }

@@ -33,8 +33,9 @@ use crate::util::JoinSetExt as _;
 pub(crate) const MESSAGES: &str = "/v1/trace";
 /// The maximum number of calls in one response.
 const CALLS_MAX: usize = 100;
-/// The maximum number of entries queued for replication. `COPY_BYTES` limits one request.
+/// The maximum number of entries queued for replication.
 const COPIES_MAX: usize = 2_048;
+/// The size at which no more entries are added to one replication request.
 const COPY_BYTES: usize = 96 << 10;
 const COPY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -92,7 +93,9 @@ pub(crate) fn routes<C: TraceCluster>() -> Router<C> {
 
 /// Records the node's trace events and replicates them, until the returned set is dropped.
 pub(crate) fn spawn(cluster: impl TraceCluster, node: Node, tracer: Arc<Tracer>) -> JoinSet<()> {
-    let (mut tasks, (copies, waiting)) = (JoinSet::new(), mpsc::channel(COPIES_MAX));
+    let (copies, waiting) = mpsc::channel(COPIES_MAX);
+
+    let mut tasks = JoinSet::new();
     tasks.spawn_boxed(async move { tracer.run(&node, copies).await });
     tasks.spawn_boxed(replicate_entries(cluster, waiting));
     tasks
@@ -102,13 +105,13 @@ pub(crate) fn spawn(cluster: impl TraceCluster, node: Node, tracer: Arc<Tracer>)
 fn parse_selection(params: &mut Params) -> Result<(Option<CallId>, TraceFilter), HttpError> {
     let key = params.key()?;
     let mut text = |name| params.take(name).filter(|text: &String| !text.is_empty());
-    let (from, to, call_id) = (text("from"), text("to"), text("call_id"));
     let filter = TraceFilter {
-        from,
-        to,
-        call_id,
+        from: text("from"),
+        to: text("to"),
+        call_id: text("call_id"),
         limit: params.limit(CALLS_MAX)?,
     };
+
     if key.is_some() == filter.names_any() {
         let text = "select a call with either key, or any of from, to and call_id";
         return Err(bad_request(text));
@@ -116,34 +119,46 @@ fn parse_selection(params: &mut Params) -> Result<(Option<CallId>, TraceFilter),
     Ok((key, filter))
 }
 
-async fn show<C: TraceCluster, const MESSAGES: bool>(
+/// Serves `GET /v1/trace` if `WITH_MESSAGES` is true, and otherwise `GET /v1/why`.
+async fn show<C: TraceCluster, const WITH_MESSAGES: bool>(
     State(cluster): State<C>,
     mut params: Params,
 ) -> Result<Response, HttpError> {
     let (key, filter) = parse_selection(&mut params)?;
-    let is_pcap = match MESSAGES.then(|| params.take("format")).flatten().as_deref() {
+    let format = if WITH_MESSAGES {
+        params.take("format")
+    } else {
+        None
+    };
+    let is_pcap = match format.as_deref() {
         Some("pcap") => true,
         Some("json") | None => false,
         Some(_) => return Err(bad_request("format must be json or pcap")),
     };
-    let last_s = params.take("last_s").map(|text| text.parse::<u32>());
-    let last_s = last_s
+    let last_s = params
+        .take("last_s")
+        .map(|text| text.parse::<u32>())
         .transpose()
         .map_err(|_| bad_request("last_s must be a number"))?;
     params.finish()?;
+
     let keys = match key {
         Some(key) => vec![key],
         None => find_keys(&cluster, filter, last_s.is_none()).await,
     };
     let last_us = last_s.map(|seconds| u64::from(seconds) * 1_000_000);
     let mut response = entries(&cluster, keys, last_us).await;
-    for call in &mut response.calls {
-        let is_shown = |entry: &Entry| MESSAGES || !matches!(entry.what, EntryKind::Message(_));
-        call.entries.retain(is_shown);
+    if !WITH_MESSAGES {
+        for call in &mut response.calls {
+            call.entries
+                .retain(|entry| !matches!(entry.what, EntryKind::Message(_)));
+        }
     }
+
     if !is_pcap {
         return Ok(Json(response).into_response());
     }
+
     let entries = response.calls.iter().flat_map(|call| &call.entries);
     let mut file = pcap::head();
     file.extend(entries.flat_map(pcap::record));
@@ -156,6 +171,7 @@ async fn list_failures<C: TraceCluster>(
 ) -> JsonResult<FailuresResponse> {
     let limit = params.limit(CALLS_MAX)?;
     params.finish()?;
+
     let replies = cluster.failures(limit).await;
     Ok(Json(FailuresResponse {
         failures: failures::latest(replies.by_node.into_values().flatten().collect(), limit),
@@ -169,6 +185,7 @@ async fn follow<C: TraceCluster>(
 ) -> JsonResult<Vec<String>> {
     let (key, filter) = parse_selection(&mut params)?;
     params.finish()?;
+
     let keys = match key {
         Some(key) => vec![key],
         None => Vec::from_iter(cluster.active_calls(call_filter(&filter)).await.into_keys()),
@@ -179,6 +196,7 @@ async fn follow<C: TraceCluster>(
         numbers: numbers.take(1).cloned().collect(),
         ..TraceRules::default()
     };
+
     let replies = cluster.lease(filter, rules).await;
     if replies.own() != Some(&true) {
         let text = "too many traces are being followed; try again in 30 s";
@@ -204,24 +222,32 @@ async fn find_keys(
     filter: TraceFilter,
     search_active: bool,
 ) -> Vec<CallId> {
-    let active = match search_active {
-        true => cluster.active_calls(call_filter(&filter)).await,
-        false => BTreeMap::new(),
+    let active = if search_active {
+        cluster.active_calls(call_filter(&filter)).await
+    } else {
+        BTreeMap::new()
     };
-    let (limit, replies) = (filter.limit, cluster.find(filter).await);
+    let limit = filter.limit;
+    let replies = cluster.find(filter).await;
+
     let mut found = BTreeMap::new();
     found.extend(replies.by_node.into_values().flatten());
     for (key, age_s) in &active {
         let began_us = now_us().saturating_sub(age_s.saturating_mul(1_000_000));
         found.entry(key.position).or_insert(began_us);
     }
-    let key = |(position, _)| {
-        let known = active.keys().find(|key| key.position == position);
-        known.copied().unwrap_or(CallId { position, nonce: 0 })
-    };
-    latest(found, limit).into_iter().map(key).collect()
+
+    latest(found, limit)
+        .into_iter()
+        .map(|(position, _)| {
+            let known = active.keys().find(|key| key.position == position);
+            known.copied().unwrap_or(CallId { position, nonce: 0 })
+        })
+        .collect()
 }
 
+/// Fetches and merges the members' entries and errors for these calls, with all times converted to
+/// this member's clock.
 async fn entries(
     cluster: &impl TraceCluster,
     keys: Vec<CallId>,
@@ -235,81 +261,118 @@ async fn entries(
         (replies, now_us().max(sent_us))
     };
     let ((replies, received_us), errors) = tokio::join!(replies, errors);
-    let (mut all, mut clocks, mut truncated) = (BTreeMap::new(), HashMap::new(), false);
+
     let view = replies.view;
-    for (node, (entries, more, their_us)) in replies.by_node {
+    let mut by_identity = BTreeMap::new();
+    let mut clock_offsets = HashMap::new();
+    let mut truncated = false;
+    for (node, (entries, more, member_us)) in replies.by_node {
         // The member read its clock during the request, which gives a lower bound on its offset.
-        let ours = their_us.clamp(sent_us, received_us);
-        clocks.insert(view.name(node), ours.wrapping_sub(their_us));
-        all.extend(entries.into_iter().map(|one| (one.identity(), one)));
+        let local_us = member_us.clamp(sent_us, received_us);
+        clock_offsets.insert(view.name(node), local_us.wrapping_sub(member_us));
+        by_identity.extend(entries.into_iter().map(|entry| (entry.identity(), entry)));
         truncated |= more;
     }
-    let mut all: Vec<Entry> = all.into_values().collect();
-    for entry in &mut all {
-        let offset = clocks.get(&entry.member).copied().unwrap_or_default();
+
+    let mut entries: Vec<Entry> = by_identity.into_values().collect();
+    for entry in &mut entries {
+        let offset = clock_offsets
+            .get(&entry.member)
+            .copied()
+            .unwrap_or_default();
         entry.at_us = entry.at_us.wrapping_add(offset);
     }
-    all.dyn_sort_by_key(|entry| entry.at_us);
-    let mut errors = merge_errors(errors, &clocks);
-    errors.retain(|(_, one)| last_us.is_none_or(|span| one.at_us >= sent_us.saturating_sub(span)));
-    let call = |known: CallId| {
-        let own = all.extract_if(.., |entry| entry.key.position == known.position);
-        let entries: Vec<Entry> = own.collect();
-        let mut keys = entries.iter().rev().map(|entry| entry.key);
-        let key = keys.find(|key| key.nonce != 0);
-        let key = key.unwrap_or(known).to_string();
-        let own = errors.extract_if(.., |(position, _)| *position == known.position);
-        let errors = own.map(|(_, error)| error).collect();
-        TracedCall {
-            key,
-            entries,
-            errors,
-        }
-    };
+    entries.dyn_sort_by_key(|entry| entry.at_us);
+
+    let mut errors = merge_errors(errors, &clock_offsets);
+    if let Some(last_us) = last_us {
+        errors.retain(|(_, error)| error.at_us >= sent_us.saturating_sub(last_us));
+    }
+
     TraceResponse {
-        calls: keys.into_iter().map(call).collect(),
+        calls: keys
+            .into_iter()
+            .map(|key| extract_call(key, &mut entries, &mut errors))
+            .collect(),
         more: truncated,
         unreachable: with_down_members(replies.unreachable, &view),
     }
 }
 
-/// Returns all members' errors in time order, after adding each member's offset in `clocks`.
+/// Moves the entries and errors at the position of `key` into a call.
+fn extract_call(
+    key: CallId,
+    entries: &mut Vec<Entry>,
+    errors: &mut Vec<(u64, CallError)>,
+) -> TracedCall {
+    let entries: Vec<Entry> = entries
+        .extract_if(.., |entry| entry.key.position == key.position)
+        .collect();
+    let errors = errors
+        .extract_if(.., |(position, _)| *position == key.position)
+        .map(|(_, error)| error)
+        .collect();
+
+    // `key` may have only the position, so a complete key from the entries is preferred.
+    let complete_key = entries
+        .iter()
+        .rev()
+        .map(|entry| entry.key)
+        .find(|key| key.nonce != 0);
+    TracedCall {
+        key: complete_key.unwrap_or(key).to_string(),
+        entries,
+        errors,
+    }
+}
+
+/// Returns all members' errors in time order, converted to this member's clock.
 fn merge_errors(
     replies: Replies<Vec<(u64, CallError)>>,
-    clocks: &HashMap<Arc<str>, u64>,
+    clock_offsets: &HashMap<Arc<str>, u64>,
 ) -> Vec<(u64, CallError)> {
-    let mut all = Vec::new();
+    let mut merged = Vec::new();
     for (node, errors) in replies.by_node {
         let member = replies.view.name(node);
-        let offset = clocks.get(&member).copied().unwrap_or_default();
+        let offset = clock_offsets.get(&member).copied().unwrap_or_default();
         for (position, mut error) in errors {
-            (error.member, error.at_us) = (member.to_string(), error.at_us.wrapping_add(offset));
-            all.push((position, error));
+            error.member = member.to_string();
+            error.at_us = error.at_us.wrapping_add(offset);
+            merged.push((position, error));
         }
     }
-    all.dyn_sort_by_key(|(_, error)| error.at_us);
-    all
+
+    merged.dyn_sort_by_key(|(_, error)| error.at_us);
+    merged
 }
 
 /// Adds the members that are down, because their entries are missing too.
 fn with_down_members(mut unreachable: Vec<String>, view: &View) -> Vec<String> {
-    let members = view.members().iter();
-    let down = members.filter(|one| one.state == MemberState::Down);
-    unreachable.extend(down.map(|one| format!("{} (down)", one.name)));
+    let down = view
+        .members()
+        .iter()
+        .filter(|member| member.state == MemberState::Down);
+    unreachable.extend(down.map(|member| format!("{} (down)", member.name)));
     unreachable
 }
 
+/// Sends the queued entries to another member in batches, until the queue is closed.
 async fn replicate_entries(cluster: impl TraceCluster, mut waiting: mpsc::Receiver<Entry>) {
     while let Some(first) = waiting.recv().await {
-        let (mut bytes, mut entries) = (first.weight(), vec![first]);
+        let mut bytes = first.weight();
+        let mut entries = vec![first];
         while bytes < COPY_BYTES
             && let Ok(entry) = waiting.try_recv()
         {
             bytes += entry.weight();
             entries.push(entry);
         }
+
         let view = cluster.view();
-        let others = view.live().map(|one| one.id).filter(|id| *id != view.me);
+        let others = view
+            .live()
+            .map(|member| member.id)
+            .filter(|id| *id != view.me);
         // Choose the next member in id order, wrapping around, and prefer another site.
         let next = others.min_by_key(|id| (!view.is_abroad(*id), *id < view.me, *id));
         if let Some(next) = next {

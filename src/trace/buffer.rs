@@ -76,6 +76,16 @@ impl TraceFilter {
     pub(super) fn selects_same_calls(&self, other: &Self) -> bool {
         self.texts() == other.texts()
     }
+
+    fn matches(&self, entry: &Entry) -> bool {
+        let Some((call_id, [from, to])) = entry.parties() else {
+            return false;
+        };
+
+        self.from.as_ref().is_none_or(|text| from.contains(text))
+            && self.to.as_ref().is_none_or(|text| to.contains(text))
+            && self.call_id.as_ref().is_none_or(|id| id == call_id)
+    }
 }
 
 /// Selects the trace entries to fetch.
@@ -87,19 +97,15 @@ pub struct EntryQuery {
     pub last_us: Option<u64>,
 }
 
-pub(super) fn find(buffers: &[TraceBuffer], filter: &TraceFilter) -> Vec<(u64, u64)> {
-    let within = |text: &Option<String>, uri: &str| text.as_ref().is_none_or(|t| uri.contains(t));
-    let fits = |(call_id, [from, to]): (&str, &[String; 2])| {
-        within(&filter.from, from)
-            && within(&filter.to, to)
-            && filter.call_id.as_ref().is_none_or(|id| id == call_id)
-    };
-    let all = buffers.iter().flat_map(|buffer| &buffer.entries);
-    let found = all.filter(|entry| entry.parties().is_some_and(fits));
-    latest(
-        found.map(|one| (one.key.position, one.began_us())),
-        filter.limit,
-    )
+/// Returns the positions of the latest calls that match `filter`, each with its start time.
+pub(super) fn find(buffers: &[&TraceBuffer], filter: &TraceFilter) -> Vec<(u64, u64)> {
+    let found = buffers
+        .iter()
+        .flat_map(|buffer| &buffer.entries)
+        .filter(|entry| filter.matches(entry))
+        .map(|entry| (entry.key.position, entry.began_us()));
+
+    latest(found, filter.limit)
 }
 
 /// Keeps the latest time of each position, and returns the `limit` most recent positions, oldest
@@ -110,27 +116,36 @@ pub fn latest(all: impl IntoIterator<Item = (u64, u64)>, limit: usize) -> Vec<(u
         let known = times.entry(position).or_default();
         *known = at_us.max(*known);
     }
-    let mut all: Vec<(u64, u64)> = times.into_iter().collect();
-    all.dyn_sort_by_key(|(_, at_us)| *at_us);
-    all.split_off(all.len().saturating_sub(limit))
+
+    let mut positions: Vec<(u64, u64)> = times.into_iter().collect();
+    positions.dyn_sort_by_key(|(_, at_us)| *at_us);
+    positions.split_off(positions.len().saturating_sub(limit))
 }
 
-pub(super) fn entries(buffers: &[TraceBuffer], query: &EntryQuery) -> (Vec<Entry>, bool) {
-    let from = query
+/// Returns the entries that `query` selects, and whether the size limit left some out.
+pub(super) fn entries(buffers: &[&TraceBuffer], query: &EntryQuery) -> (Vec<Entry>, bool) {
+    let since_us = query
         .last_us
         .map_or(0, |span| super::now_us().saturating_sub(span));
-    let is_wanted = |one: &&Entry| one.at_us >= from && query.positions.contains(&one.key.position);
-    let all = buffers.iter().flat_map(TraceBuffer::latest_first);
-    let mut all: Vec<&Entry> = all.filter(is_wanted).collect();
+    let mut selected: Vec<&Entry> = buffers
+        .iter()
+        .flat_map(|buffer| buffer.latest_first())
+        .filter(|entry| entry.at_us >= since_us && query.positions.contains(&entry.key.position))
+        .collect();
+
     // If the reply is too large, the oldest SIP messages are dropped first.
-    all.dyn_sort_by_key(|entry| matches!(entry.what, EntryKind::Message(_)));
+    selected.dyn_sort_by_key(|entry| matches!(entry.what, EntryKind::Message(_)));
     let mut bytes = 0;
-    let fitting = all.iter().take_while(|entry| {
+    let mut entries = Vec::new();
+    for &entry in &selected {
         bytes += entry.weight();
-        bytes <= REPLY_BYTES_MAX
-    });
-    let entries: Vec<Entry> = fitting.map(|&entry| entry.clone()).collect();
-    let more = entries.len() < all.len();
+        if bytes > REPLY_BYTES_MAX {
+            break;
+        }
+        entries.push(entry.clone());
+    }
+
+    let more = entries.len() < selected.len();
     (entries, more)
 }
 
@@ -166,7 +181,7 @@ mod tests {
             limit: 2,
             ..TraceFilter::default()
         };
-        let buffers = [buffer];
+        let buffers = [&buffer];
         assert_eq!(find(&buffers, &filter), [(997, 997), (999, 999)]);
         filter.to = Some("other".into());
         assert_eq!(find(&buffers, &filter), []);

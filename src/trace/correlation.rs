@@ -12,8 +12,10 @@ const CALL_ID_BYTES_MAX: usize = 256;
 /// The Call-IDs of the latest traced calls, by ring position.
 #[derive(Debug, Default)]
 pub(super) struct Correlations {
-    /// The newer generation is first.
-    generations: [HashMap<u64, Legs>; 2],
+    /// The current generation.
+    newer: HashMap<u64, Legs>,
+    /// The previous generation, which is dropped when the current one is full.
+    older: HashMap<u64, Legs>,
 }
 
 #[derive(Debug)]
@@ -30,17 +32,22 @@ impl Correlations {
         if call_id.is_empty() || call_id.len() > CALL_ID_BYTES_MAX {
             return call_id;
         }
-        let [newer, older] = &mut self.generations;
-        let known = newer.remove(&position).or_else(|| older.remove(&position));
-        if newer.len() >= CALLS_MAX {
-            *older = std::mem::take(newer);
+
+        let known = self
+            .newer
+            .remove(&position)
+            .or_else(|| self.older.remove(&position));
+        if self.newer.len() >= CALLS_MAX {
+            self.older = std::mem::take(&mut self.newer);
         }
-        let legs = newer
+        let legs = self
+            .newer
             .entry(position)
             .or_insert(known.unwrap_or_else(|| Legs {
                 first: call_id.to_owned(),
                 other: None,
             }));
+
         if legs.first == call_id {
             return legs.other.as_deref().unwrap_or(call_id);
         }

@@ -120,12 +120,16 @@ fn micros(at: SystemTime) -> u64 {
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
+/// The fields of an [`Entry`] that identify it in the cluster.
+pub(super) struct EntryId {
+    pub(super) member: Arc<str>,
+    pub(super) boot: u32,
+    pub(super) serial: u64,
+}
+
 impl Entry {
-    pub(super) fn from_event(
-        event: TraceEvent,
-        (member, boot, serial): (Arc<str>, u32, u64),
-    ) -> Self {
-        let what = match event.seen {
+    pub(super) fn from_event(event: TraceEvent, id: EntryId) -> Self {
+        let kind = match event.seen {
             TraceEventKind::Step(step) => match *step {
                 // Members of earlier versions can read this form.
                 Step::Rejected(request) => EntryKind::End(Box::new(End::from_rejection(*request))),
@@ -139,7 +143,11 @@ impl Entry {
                 remote,
                 bytes,
             } => {
-                let (call_id, title, begins) = summarize(&bytes).unwrap_or_default();
+                let MessageSummary {
+                    call_id,
+                    title,
+                    begins,
+                } = summarize(&bytes).unwrap_or_default();
                 EntryKind::Message(Box::new(Packet {
                     sent,
                     transport: transport.uri_name().to_owned(),
@@ -153,13 +161,14 @@ impl Entry {
             }
             _ => unreachable!("the runtime of this version has no other kind of trace event"),
         };
+
         Self {
             at_us: micros(event.at),
-            member,
-            boot,
-            serial,
+            member: id.member,
+            boot: id.boot,
+            serial: id.serial,
             key: event.key,
-            what,
+            what: kind,
         }
     }
 
@@ -195,42 +204,68 @@ impl Entry {
         let parties = self.parties();
         let texts = parties.map_or(0, |(id, [from, to])| id.len() + from.len() + to.len());
         let own = match &self.what {
-            EntryKind::Message(one) => size_of::<Packet>() + one.title.len() + one.sip.len() + 96,
+            EntryKind::Message(packet) => {
+                size_of::<Packet>() + packet.title.len() + packet.sip.len() + 96
+            }
             EntryKind::End(end) => {
                 let text = end.text.as_ref().map_or(0, String::len);
                 size_of::<End>() + 2 * size_of::<LegEnd>() + text + 48
             }
             EntryKind::Step(_) => size_of::<Step>() + 64,
         };
+
         size_of::<Self>() + own + texts
     }
 }
 
-/// Returns a message's Call-ID, its title and, for an out-of-dialog request, its From and To URIs.
-fn summarize(bytes: &Bytes) -> Option<(String, String, Option<[String; 2]>)> {
+/// The fields of a [`Packet`] that are parsed from its message.
+#[derive(Default)]
+struct MessageSummary {
+    call_id: String,
+    title: String,
+    begins: Option<[String; 2]>,
+}
+
+/// Returns `None` if not even a part of the message can be parsed.
+fn summarize(bytes: &Bytes) -> Option<MessageSummary> {
     let (message, fault) = match Message::parse(bytes.clone()) {
         Ok(message) => (message, ""),
-        Err(bad) => (*bad.partial?, ", malformed"),
+        Err(error) => (*error.partial?, ", malformed"),
     };
+
     let title = match message.status() {
         Some(status) => format!("{status} {} ({})", message.reason(), message.cseq().method),
         None => format!("{}{fault}", message.method()),
     };
-    let ends = [message.from(), message.to()];
-    let uris = || ends.map(|end| end.map_or("", |end| end.uri.as_str()).to_owned());
-    let begins = (message.is_request() && message.to_tag().is_none()).then(uris);
-    Some((message.call_id().to_owned(), title, begins))
+    let is_outside_dialog = message.is_request() && message.to_tag().is_none();
+    let begins = is_outside_dialog.then(|| {
+        [message.from(), message.to()]
+            .map(|party| party.map_or("", |party| party.uri.as_str()).to_owned())
+    });
+
+    Some(MessageSummary {
+        call_id: message.call_id().to_owned(),
+        title,
+        begins,
+    })
 }
 
 impl End {
     fn from_call_end(end: CallEnd) -> Self {
-        let leg = |(remote, (status, reason)): (_, (_, &str))| LegEnd {
-            remote,
-            status,
-            why: reason.to_owned(),
+        let first = LegEnd {
+            remote: end.source,
+            status: end.status,
+            why: end.why.to_owned(),
         };
-        let first = leg((end.source, (end.status, end.why)));
-        let callee = end.destination.zip(end.callee).map(leg);
+        let callee = end
+            .destination
+            .zip(end.callee)
+            .map(|(remote, (status, cause))| LegEnd {
+                remote,
+                status,
+                why: cause.to_owned(),
+            });
+
         Self {
             call_id: end.call_id,
             parties: [end.from, end.to],
@@ -251,6 +286,7 @@ impl End {
             status: request.status,
             why: EndCause::Refused.as_str().to_owned(),
         };
+
         Self {
             call_id: request.call_id,
             parties: request.parties,
@@ -268,14 +304,18 @@ impl Packet {
     /// Returns the source and destination addresses, in the same address family.
     #[must_use]
     pub fn ends(&self) -> [SocketAddr; 2] {
-        let plain = |one: SocketAddr| SocketAddr::new(one.ip().to_canonical(), one.port());
-        let (mut local, remote) = (plain(self.local), plain(self.remote));
+        let canonical =
+            |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+        let mut local = canonical(self.local);
+        let remote = canonical(self.remote);
+
         // A dual-stack wildcard listener can differ in family from the remote address.
         match (local.is_ipv4(), remote.is_ipv4()) {
             (true, false) => local.set_ip([0_u16; 8].into()),
             (false, true) => local.set_ip([0_u8; 4].into()),
             _ => {}
         }
+
         if self.sent {
             [local, remote]
         } else {
@@ -284,12 +324,14 @@ impl Packet {
     }
 }
 
-fn write_key<S: Serializer>(key: &CallId, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(key)
+fn write_key<S: Serializer>(key: &CallId, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(key)
 }
 
-fn read_key<'de, D: Deserializer<'de>>(from: D) -> Result<CallId, D::Error> {
-    String::deserialize(from)?.parse().map_err(D::Error::custom)
+fn read_key<'de, D: Deserializer<'de>>(deserializer: D) -> Result<CallId, D::Error> {
+    String::deserialize(deserializer)?
+        .parse()
+        .map_err(D::Error::custom)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -299,15 +341,15 @@ enum EncodedBytes {
     Base64(String),
 }
 
-fn write_bytes<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+fn write_bytes<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
     match str::from_utf8(bytes) {
-        Ok(text) => EncodedBytes::Text(text.to_owned()).serialize(to),
-        Err(_) => EncodedBytes::Base64(BASE64.encode(bytes)).serialize(to),
+        Ok(text) => EncodedBytes::Text(text.to_owned()).serialize(serializer),
+        Err(_) => EncodedBytes::Base64(BASE64.encode(bytes)).serialize(serializer),
     }
 }
 
-fn read_bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-    match EncodedBytes::deserialize(from)? {
+fn read_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+    match EncodedBytes::deserialize(deserializer)? {
         EncodedBytes::Text(text) => Ok(text.into()),
         EncodedBytes::Base64(text) => {
             let bytes = BASE64.decode(text.as_bytes());

@@ -109,7 +109,7 @@ fn describe_step(step: &Step) -> String {
 }
 
 fn describe_redial(number: u8, stage: RedialStage, server: Option<std::net::SocketAddr>) -> String {
-    let server = server.map_or_else(|| "the server".to_owned(), |one| one.to_string());
+    let server = server.map_or_else(|| "the server".to_owned(), |address| address.to_string());
     match stage {
         RedialStage::Started => format!("lost the leg to {server}, and started redial {number}."),
         RedialStage::Connected => format!("connected redial {number} to {server}."),
@@ -126,23 +126,27 @@ fn describe_end(end: &End) -> String {
         1 => &["the endpoint"],
         _ => &["the caller", "the callee"],
     };
+
     // The status of a callee that rejects our credentials is replaced with 500.
     let is_replaced = |leg: &LegEnd| {
         end.reason == Some(Reason::PeerAuthFailed) && leg.why == "rejected" && leg.status == 500
     };
-    let legs = end
+    let mut legs: Vec<_> = end
         .legs
         .iter()
         .zip(roles)
-        .filter(|(leg, _)| !is_replaced(leg));
-    let mut legs: Vec<_> = legs.map(|(leg, role)| describe_leg(leg, role)).collect();
-    legs.dyn_sort_by_key(|(is_ours, _)| *is_ours); // the cause before its consequence
-    let legs: Vec<String> = legs.into_iter().map(|(_, text)| text).collect();
+        .filter(|(leg, _)| !is_replaced(leg))
+        .map(|(leg, role)| describe_leg(leg, role))
+        .collect();
+    // The cause comes before its consequence.
+    legs.dyn_sort_by_key(|leg| leg.is_ended_by_callring);
+    let legs: Vec<String> = legs.into_iter().map(|leg| leg.text).collect();
+
     let lasted = span(end.duration_ms.saturating_mul(1_000));
-    let codes = end.reason.zip(end.ended_by);
-    let Some((reason, ended_by)) = codes else {
+    let Some((reason, ended_by)) = end.reason.zip(end.ended_by) else {
         return format!("ended the call after {lasted}: {}.", legs.join("; "));
     };
+
     let codes = format!("reason {}, ended by {}", reason.code(), ended_by.code());
     let text = end.text.as_deref().unwrap_or(reason.text());
     match (&end.method, end.legs.first()) {
@@ -162,25 +166,39 @@ fn describe_end(end: &End) -> String {
     }
 }
 
-/// Returns whether callring ended the leg, and a description of how it ended.
-fn describe_leg(leg: &LegEnd, role: &str) -> (bool, String) {
-    let (party, status) = (format!("{role} at {}", leg.remote), leg.status);
+/// How a leg ended.
+struct LegDescription {
+    is_ended_by_callring: bool,
+    text: String,
+}
+
+fn describe_leg(leg: &LegEnd, role: &str) -> LegDescription {
+    let party = format!("{role} at {}", leg.remote);
+    let status = leg.status;
+    let by_callring = |text| LegDescription {
+        is_ended_by_callring: true,
+        text,
+    };
+    let by_remote = |text| LegDescription {
+        is_ended_by_callring: false,
+        text,
+    };
+
     match leg.why.as_str() {
-        "the peer hung up" => (false, format!("{party} hung up")),
-        "hung up" => (true, format!("{party} was sent a BYE")),
-        "cancelled" => (false, format!("{party} cancelled the call")),
-        "refused" => (true, format!("{party} was rejected with {status}")),
+        "the peer hung up" => by_remote(format!("{party} hung up")),
+        "hung up" => by_callring(format!("{party} was sent a BYE")),
+        "cancelled" => by_remote(format!("{party} cancelled the call")),
+        "refused" => by_callring(format!("{party} was rejected with {status}")),
         "rejected" if matches!(status, 0 | 408) => {
-            (false, format!("{party} sent no response, or 408"))
+            by_remote(format!("{party} sent no response, or 408"))
         }
-        "rejected" if status == 487 => (true, format!("{party} was sent a CANCEL")),
-        "rejected" => (false, format!("{party} responded with {status}")),
-        "the peer lost it" => (
-            false,
-            format!("{party} lost the dialog (481, 408 or timeout on an in-dialog request)"),
-        ),
-        "expired" => (false, format!("{party} did not refresh its subscription")),
-        other => (false, format!("{party}: {other}")),
+        "rejected" if status == 487 => by_callring(format!("{party} was sent a CANCEL")),
+        "rejected" => by_remote(format!("{party} responded with {status}")),
+        "the peer lost it" => by_remote(format!(
+            "{party} lost the dialog (481, 408 or timeout on an in-dialog request)"
+        )),
+        "expired" => by_remote(format!("{party} did not refresh its subscription")),
+        other => by_remote(format!("{party}: {other}")),
     }
 }
 

@@ -55,7 +55,9 @@ impl Failure {
             return None;
         };
         let reason = end.reason.filter(|reason| reason.is_failure())?;
-        let (first, [from, to]) = (end.legs.first()?, end.parties.clone());
+        let first = end.legs.first()?;
+        let [from, to] = end.parties.clone();
+
         Some(Self {
             key: entry.key.to_string(),
             at_us: entry.at_us,
@@ -75,14 +77,20 @@ impl Failure {
 
 /// Keeps the latest `limit` calls and the latest `limit` requests, latest first. The limits are
 /// separate, so that a scanner's requests do not hide the calls.
-pub(super) fn latest(mut all: Vec<Failure>, limit: usize) -> Vec<Failure> {
-    all.dyn_sort_by(|one, other| (other.at_us, &other.key).cmp(&(one.at_us, &one.key)));
-    all.dedup(); // a traced call's entries are also on a second member
-    let mut counts = [0, 0];
-    all.retain(|one| {
-        let count = &mut counts[usize::from(one.is_call)];
+pub(super) fn latest(mut failures: Vec<Failure>, limit: usize) -> Vec<Failure> {
+    failures.dyn_sort_by(|one, other| (other.at_us, &other.key).cmp(&(one.at_us, &one.key)));
+    failures.dedup(); // A traced call's entries are also on a second member.
+
+    let mut calls = 0;
+    let mut requests = 0;
+    failures.retain(|failure| {
+        let count = if failure.is_call {
+            &mut calls
+        } else {
+            &mut requests
+        };
         *count += 1;
         *count <= limit
     });
-    all
+    failures
 }

@@ -23,6 +23,34 @@ const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 /// send has failed for this long.
 const RECOVERY: Duration = Duration::from_secs(10);
 
+/// The size of the header of a packet, and also of a chunk.
+const HEADER_BYTES: usize = 6;
+const FAMILY_IPV4: u8 = 2;
+const FAMILY_IPV6: u8 = 10;
+const PROTOCOL_TCP: u8 = 6;
+const PROTOCOL_UDP: u8 = 17;
+const PAYLOAD_SIP: u8 = 1;
+
+/// The types of HEP's generic chunks.
+mod chunk {
+    pub(super) const IP_FAMILY: u16 = 1;
+    pub(super) const IP_PROTOCOL: u16 = 2;
+    pub(super) const IPV4_SOURCE: u16 = 3;
+    pub(super) const IPV4_DESTINATION: u16 = 4;
+    pub(super) const IPV6_SOURCE: u16 = 5;
+    pub(super) const IPV6_DESTINATION: u16 = 6;
+    pub(super) const SOURCE_PORT: u16 = 7;
+    pub(super) const DESTINATION_PORT: u16 = 8;
+    pub(super) const SECONDS: u16 = 9;
+    pub(super) const MICROSECONDS: u16 = 10;
+    pub(super) const PAYLOAD_TYPE: u16 = 11;
+    pub(super) const AGENT_ID: u16 = 12;
+    pub(super) const PASSWORD: u16 = 14;
+    pub(super) const PAYLOAD: u16 = 15;
+    pub(super) const CORRELATION_ID: u16 = 17;
+    pub(super) const NODE_NAME: u16 = 19;
+}
+
 /// The password that authenticates HEP packets. It is never printed.
 #[derive(Clone)]
 pub(crate) struct HepPassword(pub(super) Arc<str>);
@@ -36,6 +64,7 @@ impl fmt::Debug for HepPassword {
 /// A sender of HEP packets, which is idle without a collector.
 #[derive(Debug, Default)]
 pub(super) struct HepExporter {
+    /// The collector's `host:port`, and our capture agent id.
     collector: Option<(String, u32)>,
     password: Option<HepPassword>,
     resolved_at: Option<Instant>,
@@ -61,14 +90,21 @@ impl HepExporter {
     ) {
         self.password = password;
         if collector != self.collector {
-            (self.collector, self.resolved_at, self.socket) = (collector, None, None);
+            self.collector = collector;
+            self.resolved_at = None;
+            self.socket = None;
         }
-        let is_due = self
-            .resolved_at
-            .is_none_or(|at| at.elapsed() >= RESOLVE_INTERVAL);
-        let Some((collector, _)) = self.collector.as_ref().filter(|_| is_due) else {
+
+        let Some((collector, _)) = &self.collector else {
             return;
         };
+        if self
+            .resolved_at
+            .is_some_and(|at| at.elapsed() < RESOLVE_INTERVAL)
+        {
+            return;
+        }
+
         self.resolved_at = Some(Instant::now());
         let service = Service::new(ServiceKind::Hep, collector);
         match open(collector).await {
@@ -79,23 +115,34 @@ impl HepExporter {
 
     /// Records legs of the call at `position`, whose messages may pass through other members.
     pub(super) fn add_legs(&mut self, position: u64, call_ids: &[String]) {
-        for call_id in call_ids.iter().filter(|_| self.collector.is_some()) {
+        if self.collector.is_none() {
+            return;
+        }
+
+        for call_id in call_ids {
             self.correlations.add(position, call_id);
         }
     }
 
     pub(super) fn send(&mut self, entry: &Entry) {
-        let (EntryKind::Message(packet), Some((socket, service)), Some((_, id))) =
+        let (EntryKind::Message(packet), Some((socket, service)), Some((_, agent_id))) =
             (&entry.what, &self.socket, &self.collector)
         else {
             return;
         };
+
         let correlation = self.correlations.add(entry.key.position, &packet.call_id);
-        let agent = (*id, self.password.as_ref());
-        let Some(bytes) = encode(entry, packet, agent, correlation) else {
+        let Some(bytes) = encode(
+            entry,
+            packet,
+            *agent_id,
+            self.password.as_ref(),
+            correlation,
+        ) else {
             let error = "a message is too long for a HEP packet";
             return self.errors.report(service, None, &error);
         };
+
         if let Err(error) = socket.send(&bytes) {
             self.errors.report(service, None, &error);
             // The error may belong to an earlier packet, and this one has not been sent.
@@ -107,14 +154,17 @@ impl HepExporter {
 }
 
 async fn open(collector: &str) -> io::Result<UdpSocket> {
-    let to = timeout(DNS_TIMEOUT, lookup_host(collector)).await??.next();
-    let to = to.ok_or(io::ErrorKind::NotFound)?;
-    let socket = match to {
+    let address = timeout(DNS_TIMEOUT, lookup_host(collector))
+        .await??
+        .next()
+        .ok_or(io::ErrorKind::NotFound)?;
+    let socket = match address {
         SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
     }?;
+
     socket.set_nonblocking(true)?;
-    socket.connect(to)?;
+    socket.connect(address)?;
     Ok(socket)
 }
 
@@ -122,37 +172,50 @@ async fn open(collector: &str) -> io::Result<UdpSocket> {
 fn encode(
     entry: &Entry,
     packet: &Packet,
-    (id, password): (u32, Option<&HepPassword>),
+    agent_id: u32,
+    password: Option<&HepPassword>,
     correlation: &str,
 ) -> Option<Vec<u8>> {
     let [from, to] = packet.ends();
-    let (family, address) = if from.is_ipv4() { (2, 3) } else { (10, 5) };
-    let protocol = if packet.transport == "udp" { 17 } else { 6 };
-    let [seconds, micros] = [entry.at_us / 1_000_000, entry.at_us % 1_000_000].map(u32::try_from);
+    let (family, source_chunk, destination_chunk) = if from.is_ipv4() {
+        (FAMILY_IPV4, chunk::IPV4_SOURCE, chunk::IPV4_DESTINATION)
+    } else {
+        (FAMILY_IPV6, chunk::IPV6_SOURCE, chunk::IPV6_DESTINATION)
+    };
+    let protocol = if packet.transport == "udp" {
+        PROTOCOL_UDP
+    } else {
+        PROTOCOL_TCP
+    };
+    let seconds = u32::try_from(entry.at_us / 1_000_000).ok()?;
+    let micros = u32::try_from(entry.at_us % 1_000_000).ok()?;
     let password = password.map_or("", |password| &password.0);
+
     // Some collectors require the first ten chunks in this order, and then the password.
     let chunks: [(u16, &[u8]); 14] = [
-        (1, &[family]),
-        (2, &[protocol]),
-        (7, &from.port().to_be_bytes()),
-        (8, &to.port().to_be_bytes()),
-        (9, &seconds.ok()?.to_be_bytes()),
-        (10, &micros.ok()?.to_be_bytes()),
-        (11, &[1]), // SIP
-        (12, &id.to_be_bytes()),
-        (address, &octets(from.ip())),
-        (address + 1, &octets(to.ip())),
-        (14, password.as_bytes()),
-        (15, &packet.sip),
-        (17, correlation.as_bytes()),
-        (19, entry.member.as_bytes()),
+        (chunk::IP_FAMILY, &[family]),
+        (chunk::IP_PROTOCOL, &[protocol]),
+        (chunk::SOURCE_PORT, &from.port().to_be_bytes()),
+        (chunk::DESTINATION_PORT, &to.port().to_be_bytes()),
+        (chunk::SECONDS, &seconds.to_be_bytes()),
+        (chunk::MICROSECONDS, &micros.to_be_bytes()),
+        (chunk::PAYLOAD_TYPE, &[PAYLOAD_SIP]),
+        (chunk::AGENT_ID, &agent_id.to_be_bytes()),
+        (source_chunk, &octets(from.ip())),
+        (destination_chunk, &octets(to.ip())),
+        (chunk::PASSWORD, password.as_bytes()),
+        (chunk::PAYLOAD, &packet.sip),
+        (chunk::CORRELATION_ID, correlation.as_bytes()),
+        (chunk::NODE_NAME, entry.member.as_bytes()),
     ];
+
     let mut body = Vec::new();
     for (kind, value) in chunks.into_iter().filter(|(_, value)| !value.is_empty()) {
-        let length = u16::try_from(value.len() + 6).ok()?;
+        let length = u16::try_from(value.len() + HEADER_BYTES).ok()?;
         body.extend([0, kind, length].map(u16::to_be_bytes).concat());
         body.extend_from_slice(value);
     }
-    let length = u16::try_from(body.len() + 6).ok()?;
+
+    let length = u16::try_from(body.len() + HEADER_BYTES).ok()?;
     Some([&b"HEP3"[..], &length.to_be_bytes(), &body].concat())
 }

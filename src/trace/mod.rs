@@ -24,9 +24,10 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::buffer::TraceBuffer;
+use self::entry::EntryId;
 use self::hep::{HepExporter, HepPassword};
 use crate::node::Node;
-use crate::runtime::TraceEventKind;
+use crate::runtime::{TraceEvent, TraceEventKind};
 use crate::util::{BatchPacer, locked};
 
 pub use self::buffer::{EntryQuery, TraceFilter, latest};
@@ -44,21 +45,51 @@ const LEASES_MAX: usize = 16;
 /// How long a followed call is traced unless the client renews the lease.
 pub const LEASE: Duration = Duration::from_secs(30);
 
+/// The extra rules for a trace that a client follows.
+#[derive(Debug)]
+struct Lease {
+    filter: TraceFilter,
+    rules: TraceRules,
+    expiry: Instant,
+}
+
+/// The separate buffers for each kind of entry, so that no kind evicts another.
+#[derive(Debug)]
+struct Buffers {
+    traced: TraceBuffer,
+    /// The ends and takeovers of the calls that are not traced.
+    untraced: TraceBuffer,
+    rejections: TraceBuffer,
+}
+
+impl Buffers {
+    const fn all(&self) -> [&TraceBuffer; 3] {
+        [&self.traced, &self.untraced, &self.rejections]
+    }
+
+    fn push(&mut self, entry: Entry, is_traced: bool) {
+        let buffer = match &entry.what {
+            EntryKind::End(end) if end.method.is_some() => &mut self.rejections,
+            _ if is_traced => &mut self.traced,
+            _ => &mut self.untraced,
+        };
+        buffer.push(entry);
+    }
+}
+
 #[derive(Debug)]
 struct TracerState {
     config: TraceConfig,
     hep_password: Option<HepPassword>,
-    /// The followed traces, each with its filter, its extra rules and its expiry.
-    leases: Vec<(TraceFilter, TraceRules, Instant)>,
-    /// Separate buffers for traced calls, for other calls and for rejected requests, so that none
-    /// evicts another's entries.
-    buffers: [TraceBuffer; 3],
+    leases: Vec<Lease>,
+    buffers: Buffers,
 }
 
 /// Collects, buffers and exports a node's trace entries.
 #[derive(Debug)]
 pub struct Tracer {
     state: Mutex<TracerState>,
+    /// Notified when the configuration or the leases change.
     changed: Notify,
     /// Notified once the shards have been sent their first rules.
     pub(crate) started: Notify,
@@ -68,13 +99,18 @@ impl Tracer {
     /// Creates a tracer, which receives no events before [`Tracer::run`].
     #[must_use]
     pub fn new(config: TraceConfig) -> Arc<Self> {
-        let [traced, others] = config.budgets;
+        let [traced, untraced] = config.budgets;
         let state = TracerState {
-            buffers: [traced, others, REJECTIONS_BYTES].map(TraceBuffer::new),
+            buffers: Buffers {
+                traced: TraceBuffer::new(traced),
+                untraced: TraceBuffer::new(untraced),
+                rejections: TraceBuffer::new(REJECTIONS_BYTES),
+            },
             config,
             hep_password: None,
             leases: Vec::new(),
         };
+
         Arc::new(Self {
             state: Mutex::new(state),
             changed: Notify::new(),
@@ -85,10 +121,11 @@ impl Tracer {
     /// Replaces the configuration.
     pub fn configure(&self, config: TraceConfig) {
         let mut state = locked(&self.state);
-        for (buffer, budget) in state.buffers.iter_mut().zip(config.budgets) {
-            buffer.set_budget(budget);
-        }
+        let [traced, untraced] = config.budgets;
+        state.buffers.traced.set_budget(traced);
+        state.buffers.untraced.set_budget(untraced);
         state.config = config;
+
         self.changed.notify_one();
     }
 
@@ -100,47 +137,63 @@ impl Tracer {
     /// Also traces the calls that `rules` selects, for one [`LEASE`], and lets `filter` find them.
     /// Returns false if there are too many leases.
     pub fn lease(&self, filter: TraceFilter, rules: TraceRules) -> bool {
-        let (leases, now) = (&mut locked(&self.state).leases, Instant::now());
-        let is_same = |(known, other): (&TraceFilter, &TraceRules)| {
-            known.selects_same_calls(&filter) && (filter.names_any() || *other == rules)
+        let leases = &mut locked(&self.state).leases;
+        let now = Instant::now();
+        let is_renewed = |lease: &Lease| {
+            lease.filter.selects_same_calls(&filter) && (filter.names_any() || lease.rules == rules)
         };
-        leases.retain(|(known, other, until)| !is_same((known, other)) && *until > now);
+        leases.retain(|lease| !is_renewed(lease) && lease.expiry > now);
+
         let has_room = leases.len() < LEASES_MAX;
-        leases.extend(has_room.then_some((filter, rules, now + LEASE)));
+        if has_room {
+            leases.push(Lease {
+                filter,
+                rules,
+                expiry: now + LEASE,
+            });
+        }
+
         self.changed.notify_one();
         has_room
     }
 
     /// Returns the rules in effect, including those of leases, and the time of the next expiry.
     fn rules(&self) -> (TraceRules, Instant) {
-        let (state, now) = (locked(&self.state), Instant::now());
-        let (mut all, mut next) = (state.config.rules.clone(), now + Duration::from_hours(24));
-        for (_, rules, until) in state.leases.iter().filter(|(.., until)| *until > now) {
-            all.numbers.extend_from_slice(&rules.numbers);
-            all.keys.extend_from_slice(&rules.keys);
-            next = next.min(*until);
+        let state = locked(&self.state);
+        let now = Instant::now();
+
+        let mut rules = state.config.rules.clone();
+        let mut next_expiry = now + Duration::from_hours(24);
+        for lease in state.leases.iter().filter(|lease| lease.expiry > now) {
+            rules.numbers.extend_from_slice(&lease.rules.numbers);
+            rules.keys.extend_from_slice(&lease.rules.keys);
+            next_expiry = next_expiry.min(lease.expiry);
         }
-        (all, next)
+
+        (rules, next_expiry)
     }
 
     /// Stores entries replicated from another member, so that they outlive it.
     pub fn keep(&self, entries: Vec<Entry>) {
-        let [traced, ..] = &mut locked(&self.state).buffers;
-        entries.into_iter().for_each(|entry| traced.push(entry));
+        let mut state = locked(&self.state);
+        for entry in entries {
+            state.buffers.traced.push(entry);
+        }
     }
 
     /// Returns the positions of the latest matching calls, each with its start time.
     #[must_use]
     pub fn find(&self, filter: &TraceFilter) -> Vec<(u64, u64)> {
         let state = locked(&self.state);
-        let mut found = buffer::find(&state.buffers, filter);
+        let mut found = buffer::find(&state.buffers.all(), filter);
+
         // In-dialog entries do not name the caller and callee, so add the followed calls by key.
-        let same = state
+        let followed = state
             .leases
             .iter()
-            .filter(|one| one.0.selects_same_calls(filter));
-        let active = same.flat_map(|(_, rules, _)| &rules.keys);
-        found.extend(active.map(|key| (key.position, 0)));
+            .filter(|lease| lease.filter.selects_same_calls(filter))
+            .flat_map(|lease| &lease.rules.keys);
+        found.extend(followed.map(|key| (key.position, 0)));
         found
     }
 
@@ -149,50 +202,60 @@ impl Tracer {
     pub fn failures(&self, limit: usize) -> Vec<Failure> {
         let state = locked(&self.state);
         let latest = |buffer: &TraceBuffer| -> Vec<Failure> {
-            let failures = buffer.latest_first().filter_map(Failure::of);
-            failures.take(limit).collect()
+            buffer
+                .latest_first()
+                .filter_map(Failure::of)
+                .take(limit)
+                .collect()
         };
-        failures::latest(state.buffers.iter().flat_map(latest).collect(), limit)
+
+        failures::latest(
+            state.buffers.all().into_iter().flat_map(latest).collect(),
+            limit,
+        )
     }
 
     /// Returns the local entries of these calls, and whether the size limit left some out.
     #[must_use]
     pub fn entries(&self, query: &EntryQuery) -> (Vec<Entry>, bool) {
-        buffer::entries(&locked(&self.state).buffers, query)
+        buffer::entries(&locked(&self.state).buffers.all(), query)
     }
 
     /// Collects the events of `node` until the future is dropped. Entries of traced calls also go
     /// to `copies`, unless it is full.
     pub async fn run(&self, node: &Node, copies: mpsc::Sender<Entry>) {
-        let (to, mut events) = mpsc::channel(QUEUE_MAX);
-        let (member, boot) = (
-            Arc::<str>::from(node.name()),
-            node.member_id().incarnation.boot,
-        );
-        let (mut serials, mut batch) = (0.., Vec::new());
+        let (event_sender, mut events) = mpsc::channel::<TraceEvent>(QUEUE_MAX);
+        let member = Arc::<str>::from(node.name());
+        let boot = node.member_id().incarnation.boot;
+        let mut serials = 0..;
+        let mut batch = Vec::new();
         let mut pacer = BatchPacer::default();
         let mut hep = HepExporter::new(node.tasks().errors().clone());
         #[cfg(feature = "otlp")]
         let spans = otlp_export::Exporter::start(node.tasks());
-        let (mut rules, mut next) = self.rules();
-        node.trace(rules.clone(), to.clone()).await;
+
+        let (mut rules, mut next_expiry) = self.rules();
+        node.trace(rules.clone(), event_sender.clone()).await;
         self.started.notify_one();
+
         loop {
             let rules_changed = tokio::select! {
                 _ = events.recv_many(&mut batch, QUEUE_MAX) => false,
                 () = self.changed.notified() => true,
-                () = sleep_until(next) => true,
+                () = sleep_until(next_expiry) => true,
             };
             if rules_changed {
-                (rules, next) = self.rules();
-                node.trace(rules.clone(), to.clone()).await;
+                (rules, next_expiry) = self.rules();
+                node.trace(rules.clone(), event_sender.clone()).await;
                 continue;
             }
+
             if !rules.is_empty() {
                 let collector = locked(&self.state).config.hep.clone();
                 let password = locked(&self.state).hep_password.clone();
                 hep.set_collector(collector, password).await;
             }
+
             let pause = pacer.pause_after(batch.len(), Instant::now().into_std());
             for (event, serial) in batch.drain(..).zip(&mut serials) {
                 if let TraceEventKind::Step(step) = &event.seen
@@ -202,24 +265,30 @@ impl Tracer {
                     hep.add_legs(event.key.position, call_ids);
                     continue;
                 }
-                let entry = Entry::from_event(event, (member.clone(), boot, serial));
+
+                let entry = Entry::from_event(
+                    event,
+                    EntryId {
+                        member: member.clone(),
+                        boot,
+                        serial,
+                    },
+                );
                 let is_traced = matches!(entry.what, EntryKind::Message(_))
-                    || entry.key.is_traced() && !rules.is_empty()
+                    || (entry.key.is_traced() && !rules.is_empty())
                     || rules.keys.contains(&entry.key);
+
                 let mut state = locked(&self.state);
                 if is_traced {
                     hep.send(&entry);
                     #[cfg(feature = "otlp")]
                     spans.export(state.config.otlp.as_ref(), &entry);
-                    // this member still has the entry
+                    // If the queue is full, this member still has the entry.
                     let _ = copies.try_send(entry.clone());
                 }
-                let buffer = match &entry.what {
-                    EntryKind::End(end) if end.method.is_some() => 2,
-                    _ => usize::from(!is_traced),
-                };
-                state.buffers[buffer].push(entry);
+                state.buffers.push(entry, is_traced);
             }
+
             if let Some(pause) = pause {
                 sleep(pause).await;
             }

@@ -19,19 +19,25 @@ const SERVER: u8 = 2;
 /// Returns the body of a request that exports `spans`.
 pub(super) fn request_body(spans: &[Value]) -> Bytes {
     let resource = json!({ "attributes": [attribute("service.name", "callring")] });
-    let all = json!([{ "resource": resource, "scopeSpans": [{ "spans": spans }] }]);
-    json!({ "resourceSpans": all }).to_string().into()
+    let resource_spans = json!([{ "resource": resource, "scopeSpans": [{ "spans": spans }] }]);
+    json!({ "resourceSpans": resource_spans })
+        .to_string()
+        .into()
 }
 
 fn attribute(key: &str, value: &str) -> Value {
     json!({ "key": key, "value": { "stringValue": value } })
 }
 
+/// Encodes an entry as a span. Returns `None` for a SIP message.
 pub(super) fn span(entry: &Entry) -> Option<Value> {
     let description = sentence(entry)?;
-    let mut attributes = vec![attribute("callring.member", &entry.member)];
-    attributes.push(attribute("callring.what", &description));
-    let root = format!("{:016x}", entry.key.nonce);
+    let mut attributes = vec![
+        attribute("callring.member", &entry.member),
+        attribute("callring.what", &description),
+    ];
+    let root_id = format!("{:016x}", entry.key.nonce);
+
     let (name, took_us) = match &entry.what {
         EntryKind::Message(_) => return None,
         EntryKind::End(end) => {
@@ -51,12 +57,14 @@ pub(super) fn span(entry: &Entry) -> Option<Value> {
             _ => (json!(step)["step"].take(), 0),
         },
     };
-    let mut own = DefaultHasher::new();
-    entry.identity().hash(&mut own);
+
+    let mut hasher = DefaultHasher::new();
+    entry.identity().hash(&mut hasher);
     let (kind, id, parent) = match entry.what {
-        EntryKind::End(_) => (SERVER, root, String::new()),
-        _ => (INTERNAL, format!("{:016x}", own.finish()), root),
+        EntryKind::End(_) => (SERVER, root_id, String::new()),
+        _ => (INTERNAL, format!("{:016x}", hasher.finish()), root_id),
     };
+
     Some(json!({
         "traceId": format!("{:032x}", u128::from_be_bytes(entry.key.to_bytes())),
         "spanId": id,

@@ -21,8 +21,10 @@ const QUEUE_MAX: usize = 4_096;
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// The first and the longest delay before a retry, without jitter.
-const BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+/// The delay before the first retry, without jitter.
+const BACKOFF_FIRST: Duration = Duration::from_secs(1);
+/// The longest delay before a retry, without jitter.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// How long a batch is retried.
 const RETRY_FOR: Duration = Duration::from_mins(5);
 
@@ -56,12 +58,14 @@ struct ExportError {
 impl Exporter {
     /// Starts the task, with the HTTP settings and service errors of a node's `tasks`.
     pub(super) fn start(tasks: &Tasks) -> Self {
-        let ((spans, waiting), state) = (mpsc::channel(QUEUE_MAX), Arc::default());
+        let (spans, waiting) = mpsc::channel(QUEUE_MAX);
+        let state = Arc::default();
         let task = ExportTask {
             client: tasks.http_client(),
             errors: tasks.errors().clone(),
             state: Arc::clone(&state),
         };
+
         spawn(task.run(waiting));
         Self { spans, state }
     }
@@ -71,8 +75,12 @@ impl Exporter {
         if state.url.as_ref() != url {
             state.url = url.cloned();
         }
-        if let Some(span) = url.and_then(|_| span(entry)) {
-            state.dropped += u64::from(self.spans.try_send(span).is_err());
+
+        if url.is_some()
+            && let Some(span) = span(entry)
+            && self.spans.try_send(span).is_err()
+        {
+            state.dropped += 1;
         }
     }
 }
@@ -89,37 +97,45 @@ impl ExportTask {
 
     /// Posts a batch of `count` spans until it is accepted or given up.
     async fn export(&self, body: Bytes, count: usize) {
-        let (deadline, mut backoff) = (Instant::now() + RETRY_FOR, BACKOFF[0]);
+        let deadline = Instant::now() + RETRY_FOR;
+        let mut backoff = BACKOFF_FIRST;
+
         loop {
             let Some(url) = locked(&self.state).url.clone() else {
                 return;
             };
-            let (service, began) = (Service::new(ServiceKind::Otlp, &url), Instant::now());
+
+            let service = Service::new(ServiceKind::Otlp, &url);
+            let began = Instant::now();
             let result = self.post(&url, body.clone(), count).await;
             let dropped = std::mem::take(&mut locked(&self.state).dropped);
             if dropped > 0 {
                 let error = format!("{dropped} spans are lost, because the queue is full");
                 self.errors.report(&service, None, &error);
             }
+
             let Err(ExportError { text, retry_after }) = result else {
                 return self.errors.succeeded(&service, began);
             };
-            let Some(delay) = retry_after.map(|least| least.max(with_jitter(backoff))) else {
+            let Some(delay) = retry_after.map(|minimum| minimum.max(with_jitter(backoff))) else {
                 return self.errors.report(&service, None, &text);
             };
-            let left = deadline.saturating_duration_since(Instant::now());
-            let outcome = match delay > left {
-                true => format!("{count} spans are lost"),
-                false => "retrying".to_owned(),
+
+            let gives_up = delay > deadline.saturating_duration_since(Instant::now());
+            let outcome = if gives_up {
+                format!("{count} spans are lost")
+            } else {
+                "retrying".to_owned()
             };
             self.errors
                 .report(&service, None, &format!("{text}; {outcome}"));
+
             // The next batch must wait too.
             sleep(delay.min(RETRY_FOR)).await;
-            if delay > left {
+            if gives_up {
                 return;
             }
-            backoff = (backoff * 2).min(BACKOFF[1]);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
@@ -128,6 +144,7 @@ impl ExportTask {
         let json = [("content-type", "application/json")];
         let target = (Method::POST, url);
         let sent = self.client.send(target, &json, body, RESPONSE_BYTES_MAX);
+
         let response = match timeout(TIMEOUT, sent).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return failed(error.to_string(), Some(Duration::ZERO)),
@@ -136,6 +153,7 @@ impl ExportTask {
                 return failed(text, Some(Duration::ZERO));
             }
         };
+
         let describe = || describe_response(url, &response);
         match response.status().as_u16() {
             200..300 => partial_success(response.body()).or_else(|text| failed(text, None)),
@@ -150,12 +168,14 @@ fn partial_success(body: &[u8]) -> Result<(), String> {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     let partial = &response["partialSuccess"];
     let message = partial["errorMessage"].as_str().unwrap_or_default();
+
     // A 64-bit integer may be a string or a number.
     let rejected = &partial["rejectedSpans"];
     let parsed = rejected.as_str().and_then(|text| text.parse().ok());
     if let Some(count @ 1..) = parsed.or(rejected.as_u64()) {
         return Err(format!("the collector rejected {count} spans: {message}"));
     }
+
     if !message.is_empty() {
         let warning = callring_proto::base::escape::Escaped(message);
         tracing::warn!(%warning, "the OpenTelemetry collector returned a warning");

@@ -26,9 +26,13 @@ pub fn record(entry: &Entry) -> Vec<u8> {
     let EntryKind::Message(packet) = &entry.what else {
         return Vec::new();
     };
+
     let payload = &packet.sip[..packet.sip.len().min(PAYLOAD_MAX)];
-    let datagram = datagram(packet.ends(), payload);
-    let (seconds, micros) = (entry.at_us / 1_000_000, entry.at_us % 1_000_000);
+    let [from, to] = packet.ends();
+    let datagram = datagram(from, to, payload);
+
+    let seconds = entry.at_us / 1_000_000;
+    let micros = entry.at_us % 1_000_000;
     let words = [
         seconds,
         micros,
@@ -39,25 +43,30 @@ pub fn record(entry: &Entry) -> Vec<u8> {
     [words.concat(), datagram].concat()
 }
 
-fn datagram([from, to]: [SocketAddr; 2], payload: &[u8]) -> Vec<u8> {
-    let length = |more: usize| u16::try_from(payload.len() + more).unwrap_or(u16::MAX);
+/// Builds the IP packet of a UDP datagram.
+fn datagram(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
+    let length = |headers: usize| u16::try_from(payload.len() + headers).unwrap_or(u16::MAX);
     let addresses = [octets(from.ip()), octets(to.ip())].concat();
+
     let mut udp = [from.port(), to.port(), length(8), 0]
         .map(u16::to_be_bytes)
         .concat();
     udp.extend_from_slice(payload);
+
     // The pseudo-header of RFC 768. IPv6 sums the same words (RFC 8200 8.1).
     let pseudo = [&addresses[..], &[0, UDP], &length(8).to_be_bytes(), &udp].concat();
     udp[6..8].copy_from_slice(&checksum(&pseudo));
+
     if from.is_ipv6() {
-        let head = [&[0x60, 0, 0, 0][..], &length(8).to_be_bytes(), &[UDP, TTL]].concat();
-        return [head, addresses, udp].concat();
+        let header = [&[0x60, 0, 0, 0][..], &length(8).to_be_bytes(), &[UDP, TTL]].concat();
+        return [header, addresses, udp].concat();
     }
+
     let rest = [0, 0, 0, 0, TTL, UDP, 0, 0];
-    let mut head = [&[0x45, 0][..], &length(28).to_be_bytes(), &rest, &addresses].concat();
-    let sum = checksum(&head);
-    head[10..12].copy_from_slice(&sum);
-    [head, udp].concat()
+    let mut header = [&[0x45, 0][..], &length(28).to_be_bytes(), &rest, &addresses].concat();
+    let sum = checksum(&header);
+    header[10..12].copy_from_slice(&sum);
+    [header, udp].concat()
 }
 
 /// The Internet checksum (RFC 1071). Never 0, which in UDP means that there is no checksum.
