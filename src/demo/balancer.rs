@@ -27,9 +27,11 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
     cluster.listen(vec![BALANCER.into()]);
     let edge = cluster.add()?;
     cluster.meet()?;
-    let (balancer, took) = (cluster.node(edge).sip(), ms(start.elapsed()));
-    let at = |node: usize| cluster.node(node).sip().port();
-    let (first, second) = (at(0), at(1));
+
+    let balancer = cluster.node(edge).sip();
+    let took = ms(start.elapsed());
+    let first = cluster.node(0).sip().port();
+    let second = cluster.node(1).sip().port();
     let text = format!(
         "n1 on port {first}, n2 on {second}, the balancer (an edge node) on {}; ready in {took}",
         balancer.port()
@@ -38,18 +40,19 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
 
     let phone = Phone::bind(([127, 0, 0, 1], 0).into())?;
     let (call, invite) = phone.invite(balancer, AckRule::Wait);
-    let response = final_of(&phone, invite, "INVITE")?;
-    let lines = cluster.calls(edge, 1)?;
-    let line = lines
+    let response = final_status(&phone, invite, "INVITE")?;
+
+    let calls = cluster.calls(edge, 1)?;
+    let listed = calls
         .first()
         .ok_or(DemoError("the cluster lists no call".into()))?;
     let owner = cluster
-        .by_name(&line.owner)
+        .by_name(&listed.owner)
         .ok_or(DemoError("the call's owner is not one of the nodes".into()))?;
     let text = format!(
         "INVITE to the balancer gets {response}; {} owns the call, and replicated it to {} first",
-        line.owner,
-        line.replicas.join(",")
+        listed.owner,
+        listed.replicas.join(",")
     );
     printer.print("call", &text);
 
@@ -58,19 +61,19 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
     let pid = cluster.node(owner).pid();
     printer.print(
         "kill",
-        &format!("SIGKILL to {}, pid {pid}, on the ACK", line.owner),
+        &format!("SIGKILL to {}, pid {pid}, on the ACK", listed.owner),
     );
 
     let bye = phone.request(call, Method::Bye, balancer);
-    let status = final_of(&phone, bye, "BYE")?;
+    let status = final_status(&phone, bye, "BYE")?;
     let took = ms(killed.elapsed());
     let successor = cluster
-        .call(edge, &line.key)
-        .map(|response| response.call.owner);
-    let successor = successor.unwrap_or_else(|_| "an unknown node".into());
+        .call(edge, &listed.key)
+        .map_or_else(|_| "an unknown node".into(), |response| response.call.owner);
     let text = format!("BYE to the balancer gets {status} from {successor}, {took} after the kill");
     printer.print("hang up", &text);
-    let survived = status == 200 && successor != line.owner;
+
+    let survived = status == 200 && successor != listed.owner;
     let result = if survived {
         "the call survived the failure of its node"
     } else {
@@ -81,8 +84,9 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
 }
 
 /// Waits for a request's final response and returns its status.
-fn final_of(phone: &Phone, request: TransactionNo, what: &str) -> Result<u16, DemoError> {
+fn final_status(phone: &Phone, request: TransactionNo, method: &str) -> Result<u16, DemoError> {
     let response = phone.wait_final(request, TIMEOUT);
-    let response = response.ok_or_else(|| DemoError(format!("no final response to the {what}")))?;
+    let response =
+        response.ok_or_else(|| DemoError(format!("no final response to the {method}")))?;
     Ok(response.status)
 }

@@ -89,6 +89,7 @@ impl Cluster {
     pub fn new(plan: Plan) -> io::Result<Self> {
         let dir = TempDir::new()?;
         pki::init(&dir.path().join("pki"), "demo", SystemTime::now()).map_err(io::Error::other)?;
+
         Ok(Self {
             plan,
             processes: ProcessSet::default(),
@@ -106,6 +107,7 @@ impl Cluster {
         for _ in 0..count {
             cluster.add()?;
         }
+
         cluster.meet()?;
         Ok(cluster)
     }
@@ -119,6 +121,7 @@ impl Cluster {
         let pki = self.dir.path().join("pki");
         pki::issue(&pki, &name, &["127.0.0.1".into()], SystemTime::now())
             .map_err(io::Error::other)?;
+
         let node = self.spawn(&name, &name, &pki)?;
         self.nodes.push(node);
         Ok(self.nodes.len() - 1)
@@ -161,16 +164,18 @@ impl Cluster {
     /// # Errors
     /// If they do not in time.
     pub fn meet(&self) -> io::Result<()> {
-        let running = self.running().into_iter();
-        await_members(&Vec::from_iter(
-            running.map(|at| self.nodes[at].ready().clone()),
-        ))
+        let nodes: Vec<ReadyLine> = self
+            .running()
+            .into_iter()
+            .map(|index| self.nodes[index].ready().clone())
+            .collect();
+        await_members(&nodes)
     }
 
-    /// Returns the node with index `at`.
+    /// Returns the node with this index.
     #[must_use]
-    pub fn node(&self, at: usize) -> &NodeProcess {
-        &self.nodes[at]
+    pub fn node(&self, index: usize) -> &NodeProcess {
+        &self.nodes[index]
     }
 
     /// Returns the program that the nodes run.
@@ -179,9 +184,9 @@ impl Cluster {
         &self.plan.binary
     }
 
-    /// Returns the node with index `at` mutably, so that it can be killed.
-    pub fn node_mut(&mut self, at: usize) -> &mut NodeProcess {
-        &mut self.nodes[at]
+    /// Returns the node with this index mutably, so that it can be killed.
+    pub fn node_mut(&mut self, index: usize) -> &mut NodeProcess {
+        &mut self.nodes[index]
     }
 
     /// Returns all nodes, including killed ones.
@@ -194,7 +199,7 @@ impl Cluster {
     #[must_use]
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len())
-            .filter(|at| self.nodes[*at].killed().is_none())
+            .filter(|index| self.nodes[*index].killed().is_none())
             .collect()
     }
 
@@ -208,32 +213,34 @@ impl Cluster {
     ///
     /// # Errors
     /// If its ready line had no valid URL.
-    pub fn client(&self, at: usize) -> Result<Client, ClientError> {
-        Client::new(&self.nodes[at].ready().admin)
+    pub fn client(&self, index: usize) -> Result<Client, ClientError> {
+        Client::new(&self.nodes[index].ready().admin)
     }
 
     /// Queries a node like `callring members`.
     ///
     /// # Errors
     /// If it does not respond.
-    pub fn members(&self, at: usize) -> Result<MembersResponse, ClientError> {
-        self.client(at)?.get("/v1/members")
+    pub fn members(&self, index: usize) -> Result<MembersResponse, ClientError> {
+        self.client(index)?.get("/v1/members")
     }
 
     /// Queries a node like `callring status`.
     ///
     /// # Errors
     /// If it does not respond.
-    pub fn status(&self, at: usize) -> Result<StatusResponse, ClientError> {
-        self.client(at)?.get("/v1/status")
+    pub fn status(&self, index: usize) -> Result<StatusResponse, ClientError> {
+        self.client(index)?.get("/v1/status")
     }
 
     /// Queries a node like `callring calls --limit`.
     ///
     /// # Errors
     /// If it does not respond.
-    pub fn calls(&self, at: usize, limit: usize) -> Result<Vec<Call>, ClientError> {
-        let response: CallsResponse = self.client(at)?.get(&format!("/v1/calls?limit={limit}"))?;
+    pub fn calls(&self, index: usize, limit: usize) -> Result<Vec<Call>, ClientError> {
+        let response: CallsResponse = self
+            .client(index)?
+            .get(&format!("/v1/calls?limit={limit}"))?;
         Ok(response.calls)
     }
 
@@ -241,9 +248,13 @@ impl Cluster {
     ///
     /// # Errors
     /// If it does not respond.
-    pub fn registrations(&self, at: usize, limit: u32) -> Result<Vec<Registration>, ClientError> {
+    pub fn registrations(
+        &self,
+        index: usize,
+        limit: u32,
+    ) -> Result<Vec<Registration>, ClientError> {
         let path = format!("/v1/registrations?limit={limit}");
-        let response: RegistrationsResponse = self.client(at)?.get(&path)?;
+        let response: RegistrationsResponse = self.client(index)?.get(&path)?;
         Ok(response.registrations)
     }
 
@@ -251,18 +262,18 @@ impl Cluster {
     ///
     /// # Errors
     /// If it does not respond or does not know the call.
-    pub fn call(&self, at: usize, key: &str) -> Result<CallResponse, ClientError> {
-        self.client(at)?.get(&format!("/v1/calls/{key}"))
+    pub fn call(&self, index: usize, key: &str) -> Result<CallResponse, ClientError> {
+        self.client(index)?.get(&format!("/v1/calls/{key}"))
     }
 
     /// Hangs up a call through a node, like `callring hangup KEY`.
     ///
     /// # Errors
     /// If the node does not respond or rejects the request.
-    pub fn hang_up(&self, at: usize, key: &str) -> Result<(), ClientError> {
+    pub fn hang_up(&self, index: usize, key: &str) -> Result<(), ClientError> {
         let path = format!("/v1/calls/{key}/hangup");
         let _: serde::de::IgnoredAny = self
-            .client(at)?
+            .client(index)?
             .post(&path, bytes::Bytes::from_static(b"{}"))?;
         Ok(())
     }
@@ -287,6 +298,7 @@ impl Cluster {
         }
     }
 
+    /// Starts a node whose configuration and log are named `file`, with their extensions.
     fn spawn(&self, file: &str, name: &str, pki: &Path) -> io::Result<NodeProcess> {
         let config = self.dir.path().join(format!("{file}.toml"));
         std::fs::write(&config, self.config(name, pki))?;
@@ -294,9 +306,11 @@ impl Cluster {
         let Plan {
             binary, log_level, ..
         } = &self.plan;
-        let command = match self.plan.own_app {
-            true => Command::new(binary),
-            false => callring_node(binary),
+
+        let command = if self.plan.own_app {
+            Command::new(binary)
+        } else {
+            callring_node(binary)
         };
         NodeProcess::start(
             &self.processes,
@@ -309,11 +323,13 @@ impl Cluster {
     }
 
     fn config(&self, name: &str, pki: &Path) -> String {
-        let seeds = self.running().into_iter();
-        let seeds: Vec<String> = seeds
-            .filter_map(|at| self.nodes[at].ready().cluster)
+        let seeds: Vec<String> = self
+            .running()
+            .into_iter()
+            .filter_map(|index| self.nodes[index].ready().cluster)
             .map(|address| format!("\"{address}\""))
             .collect();
+
         let Plan {
             copies,
             ack,
@@ -322,11 +338,13 @@ impl Cluster {
             ring,
             ..
         } = &self.plan;
+
         let silence = self.plan.silence.map_or_else(String::new, |silence| {
             format!("silence_ms = {}\n", silence.as_millis())
         });
         let listener = |url| format!("[[sip.listener]]\nlisten = \"{url}\"\n");
         let listeners: String = self.plan.sip.iter().map(listener).collect();
+
         let mut text = format!(
             "[node]\nname = \"{name}\"\nrole = \"{role}\"\nshards = {shards}\n{listeners}\
              [cluster]\nlisten = \"127.0.0.1:0\"\nseeds = [{}]\npki = {:?}\n\
@@ -335,12 +353,14 @@ impl Cluster {
             seeds.join(", "),
             pki.display().to_string(),
         );
+
         if self.plan.own_app {
             return text;
         }
         if let Some(app) = &self.plan.app {
             return text + app;
         }
+
         // Writing to a String never fails.
         let ring = ring.as_millis();
         let _ = writeln!(text, "[app]\nkind = \"answer\"\nring_ms = {ring}");
@@ -387,8 +407,10 @@ pub struct EmergencyStop {
 
 impl EmergencyStop {
     pub(super) fn new(processes: ProcessSet, dir: &Path) -> Self {
-        let dir = dir.to_owned();
-        Self { processes, dir }
+        Self {
+            processes,
+            dir: dir.to_owned(),
+        }
     }
 
     /// Kills all processes and removes the directory.
@@ -399,10 +421,13 @@ impl EmergencyStop {
     }
 }
 
-/// A private directory under the system's temporary directory. It is removed on drop unless the
-/// flag is set.
+/// A private directory under the system's temporary directory. It is removed on drop, unless
+/// [`TempDir::keep`] has been called.
 #[derive(Debug)]
-pub struct TempDir(PathBuf, bool);
+pub struct TempDir {
+    path: PathBuf,
+    is_kept: bool,
+}
 
 impl TempDir {
     /// Creates a directory with a unique name.
@@ -411,32 +436,37 @@ impl TempDir {
     /// If it cannot be created.
     pub fn new() -> io::Result<Self> {
         use std::os::unix::fs::DirBuilderExt as _;
+
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let stamp = since.unwrap_or_default().as_nanos();
         let name = format!("callring-{}-{stamp:x}", std::process::id());
         let path = std::env::temp_dir().join(name);
+
         std::fs::DirBuilder::new().mode(0o700).create(&path)?;
-        Ok(Self(path, false))
+        Ok(Self {
+            path,
+            is_kept: false,
+        })
     }
 
     /// Returns the directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 
     /// Keeps the directory after the drop and returns its path.
     pub fn keep(&mut self) -> PathBuf {
-        self.1 = true;
-        self.0.clone()
+        self.is_kept = true;
+        self.path.clone()
     }
 }
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        if !self.1 {
+        if !self.is_kept {
             // An error cannot be handled here.
-            let _ = std::fs::remove_dir_all(&self.0);
+            let _ = std::fs::remove_dir_all(&self.path);
         }
     }
 }

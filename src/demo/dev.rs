@@ -69,16 +69,19 @@ pub struct DevArgs {
 
 /// Returns the first loopback address from `port` on that is free for UDP and TCP.
 fn free_port(port: u16) -> io::Result<SocketAddr> {
-    let mut all = (port..port + 100).step_by(10);
-    let is_free = |at: &SocketAddr| UdpSocket::bind(at).is_ok() && TcpListener::bind(at).is_ok();
-    let free = all.find_map(|port| Some((Ipv4Addr::LOCALHOST, port).into()).filter(is_free));
-    free.ok_or_else(|| io::Error::other(format!("port {port} and those after it are in use")))
+    (port..port + 100)
+        .step_by(10)
+        .map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+        .find(|address| UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok())
+        .ok_or_else(|| io::Error::other(format!("port {port} and those after it are in use")))
 }
 
 fn is_installed(program: &str) -> bool {
-    let mut command = Command::new(program);
-    let command = command.arg("--version").stdin(Stdio::null());
-    command.output().is_ok()
+    Command::new(program)
+        .arg("--version")
+        .stdin(Stdio::null())
+        .output()
+        .is_ok()
 }
 
 impl DevArgs {
@@ -98,22 +101,23 @@ impl DevArgs {
     fn sounds(&self) -> Result<PathBuf, DemoError> {
         let default = Some(Path::new("sounds")).filter(|dir| dir.is_dir());
         let dir = self.sounds.as_deref().or(default).unwrap_or(Path::new("."));
-        let found = dir.canonicalize();
-        found.map_err(|error| DemoError(format!("--sounds {}: {error}", dir.display())))
+        dir.canonicalize()
+            .map_err(|error| DemoError(format!("--sounds {}: {error}", dir.display())))
     }
 
     /// Returns the lines of `[app.dev]`. Those of `--set` replace the others.
     fn settings(&self, addresses: &Addresses) -> Result<Vec<String>, DemoError> {
         let mut keys = Vec::new();
         for line in &self.settings {
-            let is_toml = toml::de::DeTable::parse(line).is_ok();
-            let Some((key, _)) = line.split_once('=').filter(|_| is_toml) else {
-                return Err(DemoError(format!(
-                    "--set {line}: expected KEY=VALUE in TOML, with quotes around a text, such \
-                     as --set 'hold = \"music.wav\"'"
-                )));
-            };
-            keys.push(key.trim());
+            match line.split_once('=') {
+                Some((key, _)) if toml::de::DeTable::parse(line).is_ok() => keys.push(key.trim()),
+                _ => {
+                    return Err(DemoError(format!(
+                        "--set {line}: expected KEY=VALUE in TOML, with quotes around a text, \
+                         such as --set 'hold = \"music.wav\"'"
+                    )));
+                }
+            }
         }
 
         let service = |path| json!(format!("http://{}/{path}", addresses.page));
@@ -148,8 +152,8 @@ impl DevArgs {
 
         let defaults = defaults
             .iter()
-            .filter(|(key, value)| !keys.contains(key) && !value.is_null());
-        let defaults = defaults.map(|(key, value)| format!("{key} = {value}"));
+            .filter(|(key, value)| !keys.contains(key) && !value.is_null())
+            .map(|(key, value)| format!("{key} = {value}"));
         Ok(defaults.chain(self.settings.iter().cloned()).collect())
     }
 
@@ -185,12 +189,12 @@ impl DevArgs {
         printer.print("register", &login);
         printer.print("admin", &format!("http://{}", addresses.admin));
         printer.print("api", &format!("http://{}", addresses.api));
-        if self.twiml
-            && !self
-                .settings
-                .iter()
-                .any(|line| line.starts_with("account_sid"))
-        {
+
+        let has_account_sid = self
+            .settings
+            .iter()
+            .any(|line| line.starts_with("account_sid"));
+        if self.twiml && !has_account_sid {
             printer.print("account", &default_account_sid("dev"));
         }
         printer.print("", "Open the phone in a browser. Press Ctrl-C to stop.");
@@ -199,8 +203,10 @@ impl DevArgs {
 
 /// Runs until a signal ends the process, or the node with the SIP address exits.
 pub(super) fn run(args: &DevArgs) -> Result<bool, DemoError> {
-    let (processes, dir) = (ProcessSet::default(), TempDir::new()?);
+    let processes = ProcessSet::default();
+    let dir = TempDir::new()?;
     let emergency = EmergencyStop::new(processes.clone(), dir.path());
+
     let must_stop = Arc::new(AtomicBool::new(false));
     let flag = must_stop.clone();
     watch_signals(move || {
@@ -221,7 +227,8 @@ fn serve(
     dir: &Path,
     must_stop: &AtomicBool,
 ) -> Result<(), DemoError> {
-    let (addresses, journal) = (args.addresses()?, Arc::new(Journal::default()));
+    let addresses = args.addresses()?;
+    let journal = Arc::new(Journal::default());
     let listener = TcpListener::bind(addresses.page)?;
     let settings = args.settings(&addresses)?.join("\n");
     let can_speak = is_installed("espeak-ng");
@@ -259,12 +266,15 @@ fn serve(
         if !is_stopping && (must_stop.load(Ordering::Relaxed) || Printer::is_closed()) {
             is_stopping = nodes.stop().is_ok();
         }
+
         let is_running = nodes.is_running();
         transcript::show(&nodes.read_logs()?, &journal);
-        match is_running {
-            true => std::thread::sleep(POLL_INTERVAL),
-            false if is_stopping => return Ok(()),
-            false => return Err(DemoError("the node has exited".to_owned())),
+        if is_running {
+            std::thread::sleep(POLL_INTERVAL);
+        } else if is_stopping {
+            return Ok(());
+        } else {
+            return Err(DemoError("the node has exited".to_owned()));
         }
     }
 }

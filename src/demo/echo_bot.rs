@@ -18,6 +18,7 @@ pub(super) fn serve(at: SocketAddr) -> io::Result<()> {
 fn echo(stream: TcpStream) -> Result<(), Box<dyn Error>> {
     stream.set_nodelay(true)?;
     let mut socket = tungstenite::accept(stream)?;
+
     loop {
         let message: Value =
             serde_json::from_slice(&socket.read()?.into_data()).unwrap_or_default();

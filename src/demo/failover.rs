@@ -11,9 +11,9 @@ use super::phone::{AckRule, CallNo, End, Outcome, Phone, TransactionNo};
 use super::steps::{
     self, BatchResult, TIMEOUT, count_names, list, wait_for_batch, wait_for_window,
 };
-use super::timeline::{self, CallHistory};
+use super::timeline::{self, CallHistory, RequestTimes};
 use super::{DemoArgs, DemoError};
-use crate::admin::api::Call as Line;
+use crate::admin::api::Call as ListedCall;
 use crate::proto::sip::Method;
 
 /// One in this many calls is ended by the cluster instead of the user agent.
@@ -23,7 +23,8 @@ const HANG_UP_EVERY: usize = 5;
 struct DemoCall {
     call: CallNo,
     invite: TransactionNo,
-    line: Line,
+    /// The cluster's list entry for the call before the kill.
+    listed: ListedCall,
     /// A live node that is neither its owner nor a replica.
     outsider: usize,
     /// True if the cluster is to end the call.
@@ -41,17 +42,21 @@ pub(super) fn run(
     let phone = Phone::bind(([127, 0, 0, 1], 0).into())?;
     let (answered, called) = set_up(args, &cluster, &phone, printer)?;
     let (victim, mut demo_calls) = locate_calls(&cluster, &phone, &answered, printer)?;
+
     let name = cluster.node(victim).name().to_owned();
-    let call = format!("call {}", demo_calls[0].line.key);
+    let call = format!("call {}", demo_calls[0].listed.key);
     let commands = ["calls --limit 5", &call];
     steps::pause(args, &cluster, victim, &commands, printer);
+
     let killed = cluster.node_mut(victim).kill()?;
     let pid = cluster.node(victim).pid();
     printer.print("kill", &format!("SIGKILL to {name}, pid {pid}"));
     steps::pause(args, &cluster, victim, &commands, printer);
+
     let (mut batches, history) = continue_calls(&cluster, &phone, &mut demo_calls, killed, printer);
     batches.insert(0, called);
     batches.extend(hang_up(&cluster, &phone, &mut demo_calls, printer));
+
     steps::table(&batches, printer);
     if let Some(history) = history {
         let title = "one of these calls, in milliseconds from the kill:";
@@ -74,15 +79,19 @@ fn set_up(
     for count in 1..=args.calls {
         wait_for_window(phone, &invites);
         printer.progress(&format!("call {count} of {}", args.calls));
-        invites.push(phone.invite(first.sip(), AckRule::Same).1);
+        let (_, invite) = phone.invite(first.sip(), AckRule::Same);
+        invites.push(invite);
     }
     let batch = wait_for_batch("INVITE to a node", phone, &invites);
+
     let calls = phone.look(|agent| {
-        let all = invites.iter();
-        let all = all.map(|invite| (agent.exchange(*invite).call, *invite));
-        all.filter(|(call, _)| agent.call(*call).was_answered())
+        invites
+            .iter()
+            .map(|invite| (agent.exchange(*invite).call, *invite))
+            .filter(|(call, _)| agent.call(*call).was_answered())
             .collect::<Vec<_>>()
     });
+
     let text = format!(
         "{} of {} answered by {} in {}",
         calls.len(),
@@ -91,9 +100,11 @@ fn set_up(
         ms(start.elapsed())
     );
     printer.print("calls", &text);
+
     if calls.is_empty() {
         return Err(DemoError("no call was answered".into()));
     }
+
     Ok((calls, batch))
 }
 
@@ -105,9 +116,14 @@ fn locate_calls(
     printer: &Printer,
 ) -> Result<(usize, Vec<DemoCall>), DemoError> {
     // An ACK may still be in flight when its 200 has arrived.
-    let lines = phone_calls(cluster, phone, answered)?;
-    let owners = count_names(lines.values().map(|line| line.owner.clone()));
-    let replicas = count_names(lines.values().flat_map(|line| line.replicas.clone()));
+    let listed_calls = phone_calls(cluster, phone, answered)?;
+    let owners = count_names(listed_calls.values().map(|listed| listed.owner.clone()));
+    let replicas = count_names(
+        listed_calls
+            .values()
+            .flat_map(|listed| listed.replicas.clone()),
+    );
+
     printer.print(
         "",
         &format!(
@@ -116,32 +132,35 @@ fn locate_calls(
             list(&replicas)
         ),
     );
-    let (victim, _) = owners
+
+    let victim = owners
         .iter()
         .max_by_key(|(_, count)| **count)
-        .and_then(|(name, _)| cluster.by_name(name).zip(Some(())))
+        .and_then(|(name, _)| cluster.by_name(name))
         .ok_or_else(|| DemoError("the cluster lists no calls".into()))?;
     let victim_name = cluster.node(victim).name().to_owned();
+
     let mut demo_calls = Vec::new();
-    for (n, &(call, invite)) in answered.iter().enumerate() {
-        let line = &lines[&call];
+    for (index, &(call, invite)) in answered.iter().enumerate() {
+        let listed = &listed_calls[&call];
         let outsiders: Vec<usize> = (0..cluster.nodes().len())
-            .filter(|at| {
-                let name = cluster.node(*at).name();
+            .filter(|node| {
+                let name = cluster.node(*node).name();
                 name != victim_name
-                    && name != line.owner
-                    && !line.replicas.iter().any(|replica| replica == name)
+                    && name != listed.owner
+                    && !listed.replicas.iter().any(|replica| replica == name)
             })
             .collect();
-        let other = *outsiders
-            .get(n % outsiders.len().max(1))
+        let outsider = *outsiders
+            .get(index % outsiders.len().max(1))
             .ok_or_else(|| DemoError("every node is the owner or a replica of this call".into()))?;
+
         demo_calls.push(DemoCall {
             call,
             invite,
-            line: line.clone(),
-            outsider: other,
-            by_cluster: n % HANG_UP_EVERY == HANG_UP_EVERY - 1,
+            listed: listed.clone(),
+            outsider,
+            by_cluster: index % HANG_UP_EVERY == HANG_UP_EVERY - 1,
             survived: false,
         });
     }
@@ -153,24 +172,28 @@ fn phone_calls(
     cluster: &Cluster,
     phone: &Phone,
     answered: &[(CallNo, TransactionNo)],
-) -> Result<BTreeMap<CallNo, Line>, DemoError> {
+) -> Result<BTreeMap<CallNo, ListedCall>, DemoError> {
     let by_id: BTreeMap<String, CallNo> = answered
         .iter()
         .map(|(call, _)| (phone.call(*call).call_id, *call))
         .collect();
+
     let until = Instant::now() + Duration::from_secs(5);
     loop {
-        let lines: BTreeMap<CallNo, Line> = cluster
+        let listed_calls: BTreeMap<CallNo, ListedCall> = cluster
             .calls(1, 10_000)?
             .into_iter()
-            .filter_map(|line| Some((*by_id.get(&line.call_id)?, line)))
+            .filter_map(|listed| Some((*by_id.get(&listed.call_id)?, listed)))
             .collect();
-        if lines.len() == answered.len() {
-            return Ok(lines);
+        if listed_calls.len() == answered.len() {
+            return Ok(listed_calls);
         }
         if Instant::now() > until {
-            let (got, all) = (lines.len(), answered.len());
-            return Err(DemoError(format!("the cluster lists {got} of {all} calls")));
+            return Err(DemoError(format!(
+                "the cluster lists {} of {} calls",
+                listed_calls.len(),
+                answered.len()
+            )));
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -185,11 +208,12 @@ fn continue_calls(
     killed: Instant,
     printer: &Printer,
 ) -> (Vec<BatchResult>, Option<CallHistory>) {
-    let ours: Vec<&mut DemoCall> = demo_calls
+    let continued: Vec<&mut DemoCall> = demo_calls
         .iter_mut()
         .filter(|demo_call| !demo_call.by_cluster)
         .collect();
-    let send_all = |what: &'static str, method: Method, demo_calls: &[&mut DemoCall]| {
+
+    let send_all = |label: &'static str, method: Method, demo_calls: &[&mut DemoCall]| {
         let mut requests = Vec::new();
         for demo_call in demo_calls {
             wait_for_window(phone, &requests);
@@ -201,15 +225,18 @@ fn continue_calls(
             let to = cluster.node(demo_call.outsider).sip();
             requests.push(phone.request(demo_call.call, method.clone(), to));
         }
-        let batch = wait_for_batch(what, phone, &requests);
+        let batch = wait_for_batch(label, phone, &requests);
         (requests, batch)
     };
+
     let elsewhere = "re-INVITE to a node without the call's state";
-    let (invites, reinvite) = send_all(elsewhere, Method::Invite, &ours);
+    let (invites, reinvite) = send_all(elsewhere, Method::Invite, &continued);
     let first = phone.look(|agent| {
-        let answers = invites.iter().map(|invite| agent.exchange(*invite));
-        let times = answers.filter_map(|exchange| Some(exchange.sent_at + exchange.took()?));
-        times.min()
+        invites
+            .iter()
+            .map(|invite| agent.exchange(*invite))
+            .filter_map(|exchange| Some(exchange.sent_at + exchange.took()?))
+            .min()
     });
     let since_kill = first.map(|at| (phone.epoch() + at).saturating_duration_since(killed));
     let text = format!(
@@ -218,37 +245,44 @@ fn continue_calls(
         since_kill.map_or_else(|| "never".into(), ms)
     );
     printer.print("failover", &text);
+
     // Query the new owner before the BYE removes the call.
-    let requests = cluster.running().first().copied().zip(ours.first());
-    let successor = requests.and_then(|(at, demo_call)| cluster.call(at, &demo_call.line.key).ok());
-    let successor = successor.map(|answer| (answer.call.owner, answer.call.epoch));
-    let (byes, ended) = send_all("BYE to the same node", Method::Bye, &ours);
-    let history = ours.first().zip(invites.first().zip(byes.first()));
-    let history = history.and_then(|(demo_call, (reinvite, bye))| {
+    let successor = continued.first().and_then(|demo_call| {
+        let node = *cluster.running().first()?;
+        let response = cluster.call(node, &demo_call.listed.key).ok()?;
+        Some((response.call.owner, response.call.epoch))
+    });
+
+    let (byes, ended) = send_all("BYE to the same node", Method::Bye, &continued);
+    let history = continued.first().and_then(|demo_call| {
         Some(CallHistory {
-            owner: demo_call.line.owner.clone(),
-            replicas: demo_call.line.replicas.clone(),
+            owner: demo_call.listed.owner.clone(),
+            replicas: demo_call.listed.replicas.clone(),
             other: cluster.node(demo_call.outsider).name().to_owned(),
             successor,
             invite: request_times(phone, demo_call.invite)?,
             killed: killed.saturating_duration_since(phone.epoch()),
-            reinvite: request_times(phone, *reinvite)?,
-            bye: request_times(phone, *bye)?,
+            reinvite: request_times(phone, *invites.first()?)?,
+            bye: request_times(phone, *byes.first()?)?,
         })
     });
-    for (demo_call, (invite, bye)) in ours.into_iter().zip(invites.iter().zip(&byes)) {
+
+    for (demo_call, (invite, bye)) in continued.into_iter().zip(invites.iter().zip(&byes)) {
         demo_call.survived = [invite, bye]
             .iter()
-            .all(|requests| phone.exchange(**requests).status() == Some(200));
+            .all(|request| phone.exchange(**request).status() == Some(200));
     }
     (vec![reinvite, ended], history)
 }
 
 /// Returns the times of a request and of its final response.
-fn request_times(phone: &Phone, request: TransactionNo) -> Option<(Duration, Duration)> {
+fn request_times(phone: &Phone, request: TransactionNo) -> Option<RequestTimes> {
     let exchange = phone.exchange(request);
     match exchange.outcome {
-        Some(Outcome::Answered(answer)) => Some((exchange.sent_at, answer.at)),
+        Some(Outcome::Answered(answer)) => Some(RequestTimes {
+            sent: exchange.sent_at,
+            answered: answer.at,
+        }),
         Some(Outcome::TimedOut(_)) | None => None,
     }
 }
@@ -260,51 +294,61 @@ fn hang_up(
     demo_calls: &mut [DemoCall],
     printer: &Printer,
 ) -> Option<BatchResult> {
-    let mut theirs: Vec<&mut DemoCall> = demo_calls
+    let mut calls: Vec<&mut DemoCall> = demo_calls
         .iter_mut()
         .filter(|demo_call| demo_call.by_cluster)
         .collect();
-    if theirs.is_empty() {
+    if calls.is_empty() {
         return None;
     }
+
     let mut rejection = None;
     let mut requested_at = Vec::new();
-    for demo_call in &theirs {
+    for demo_call in &calls {
         printer.progress(&format!(
             "hanging up {} of {}",
             requested_at.len() + 1,
-            theirs.len()
+            calls.len()
         ));
         requested_at.push(phone.epoch().elapsed());
-        if let Err(error) = cluster.hang_up(demo_call.outsider, &demo_call.line.key) {
+        if let Err(error) = cluster.hang_up(demo_call.outsider, &demo_call.listed.key) {
             rejection.get_or_insert(error.to_string());
         }
     }
-    let running = cluster.running().into_iter();
-    let living: Vec<_> = running.map(|at| cluster.node(at).sip()).collect();
+
+    let live_addresses: Vec<_> = cluster
+        .running()
+        .into_iter()
+        .map(|node| cluster.node(node).sip())
+        .collect();
     let until = Instant::now() + TIMEOUT;
     let mut times = Vec::new();
-    for (demo_call, requested_at) in theirs.iter_mut().zip(requested_at) {
-        let left = until.saturating_duration_since(Instant::now());
-        let ended = phone.wait_end(demo_call.call, left) == Some(End::Remote);
+    for (demo_call, requested_at) in calls.iter_mut().zip(requested_at) {
+        let remaining = until.saturating_duration_since(Instant::now());
+        let ended = phone.wait_end(demo_call.call, remaining) == Some(End::Remote);
         let call = phone.call(demo_call.call);
         let byes: Vec<_> = call.incoming_with(&Method::Bye).collect();
-        let one = byes.len() == 1 && byes[0].answered == 200 && living.contains(&byes[0].source);
-        demo_call.survived = ended && one;
+        let has_single_bye = match byes[..] {
+            [bye] => bye.answered == 200 && live_addresses.contains(&bye.source),
+            _ => false,
+        };
+        demo_call.survived = ended && has_single_bye;
         times.extend(byes.first().map(|bye| bye.at.saturating_sub(requested_at)));
     }
-    let survived = theirs.iter().filter(|demo_call| demo_call.survived).count();
+
+    let survived = calls.iter().filter(|demo_call| demo_call.survived).count();
     let text = format!(
         "{} calls are hung up through a node that does not have their state",
-        theirs.len()
+        calls.len()
     );
     printer.print("hang up", &text);
     if let Some(text) = rejection {
         printer.print("", &format!("a node rejected the request: {text}"));
     }
+
     Some(BatchResult {
-        what: "`callring hangup`, until the phone receives a BYE",
-        sent: theirs.len(),
+        label: "`callring hangup`, until the phone receives a BYE",
+        sent: calls.len(),
         succeeded: survived,
         latencies: times.into_iter().collect(),
     })
@@ -314,10 +358,11 @@ fn print_cluster_status(cluster: &Cluster, printer: &Printer) {
     let Some(status) = cluster
         .running()
         .first()
-        .and_then(|at| cluster.status(*at).ok())
+        .and_then(|node| cluster.status(*node).ok())
     else {
         return;
     };
+
     let status = status.status;
     let text = format!(
         "{} takeovers, {} messages relayed, {} calls left",
@@ -336,6 +381,7 @@ fn verdict(args: &DemoArgs, demo_calls: &[DemoCall], printer: &Printer) -> bool 
     if unanswered > 0 {
         text.push_str(&format!("; {unanswered} were never answered"));
     }
+
     printer.print("result", &text);
     survived == demo_calls.len() && unanswered == 0
 }

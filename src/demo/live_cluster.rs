@@ -59,11 +59,10 @@ pub struct RehearseArgs {
 }
 
 fn key(text: &str) -> Result<char, String> {
-    let key = text
-        .parse()
+    text.parse()
         .ok()
-        .filter(|key: &char| DTMF_DIGITS.contains(*key));
-    key.ok_or_else(|| format!("one of {DTMF_DIGITS} is expected"))
+        .filter(|key: &char| DTMF_DIGITS.contains(*key))
+        .ok_or_else(|| format!("one of {DTMF_DIGITS} is expected"))
 }
 
 impl RehearseArgs {
@@ -85,6 +84,7 @@ impl RehearseArgs {
                 "{uri:?} is not a SIP URI such as sip:menu@192.0.2.10"
             )));
         }
+
         let mut via = self.via.clone();
         if via.is_empty() {
             let no_address = || {
@@ -94,16 +94,19 @@ impl RehearseArgs {
             };
             via.push(next_hop_of(uri, &[]).address().ok_or_else(no_address)?);
         }
+
         if !self.yes {
-            let commands = [&self.kill_app, &self.kill_node, &self.kill_engine]
+            let commands: String = [&self.kill_app, &self.kill_node, &self.kill_engine]
                 .into_iter()
-                .flatten();
-            let commands: String = commands.map(|one| format!("  {one}\n")).collect();
+                .flatten()
+                .map(|command| format!("  {command}\n"))
+                .collect();
             return Err(DemoError(format!(
                 "this would call {uri}, and run these commands, which also affect real calls:\n\
                  {commands}add --yes to proceed"
             )));
         }
+
         Ok(self.script(uri.to_owned(), via))
     }
 }
@@ -125,9 +128,15 @@ impl RehearsalTarget for LiveCluster<'_> {
         let Some(command) = command else {
             return Ok(None);
         };
+
         let first = &rehearsal.callers[0];
         let call = first.phone().call(CALL);
-        let host = |at: Option<SocketAddr>| at.map(|at| at.ip().to_string()).unwrap_or_default();
+        let host = |address: Option<SocketAddr>| {
+            address
+                .map(|address| address.ip().to_string())
+                .unwrap_or_default()
+        };
+
         rehearsal.printer.print("kill", command);
         let killed = Instant::now();
         let status = Command::new("/bin/sh")
@@ -141,6 +150,7 @@ impl RehearsalTarget for LiveCluster<'_> {
                 "`{command}` failed ({status}); the remaining kill commands were not run"
             )));
         }
+
         std::thread::sleep(Duration::from_secs(self.0.settle));
         if let Some(key) = self.0.key {
             rehearsal.send_dtmf(key);
@@ -148,7 +158,7 @@ impl RehearsalTarget for LiveCluster<'_> {
         Ok(Some(killed))
     }
 
-    fn note(&self) -> Option<u32> {
+    fn expected_tone(&self) -> Option<u32> {
         None
     }
 }

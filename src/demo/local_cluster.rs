@@ -9,7 +9,7 @@ use super::cluster::Cluster;
 use super::output::Printer;
 use super::percentiles::ms;
 use super::process::{NodeProcess, Server};
-use super::rehearsal::{CALL, Rehearsal, RehearsalTarget, Victim};
+use super::rehearsal::{CALL, KilledProcess, Rehearsal, RehearsalTarget, Victim};
 use super::rtpengine::{Engine, free_address};
 use super::{DemoError, menu};
 
@@ -18,7 +18,8 @@ const APP_DOWNTIME: Duration = Duration::from_millis(400);
 
 pub(super) struct LocalCluster {
     engines: [Engine; 2],
-    menu: (Server, SocketAddr),
+    menu: Server,
+    menu_address: SocketAddr,
     /// The number of digits that each caller has sent.
     digits: usize,
     cluster: Cluster,
@@ -28,15 +29,19 @@ impl LocalCluster {
     pub(super) fn start(mut cluster: Cluster, printer: &Printer) -> Result<Self, DemoError> {
         let start = Instant::now();
         printer.progress("starting engines, application and nodes");
+
         let engines = [Engine::start(&cluster)?, Engine::start(&cluster)?];
-        let at = free_address(9_000)?;
-        let menu = (start_menu(&cluster, at)?, at);
-        cluster
-            .serve(menu::install(cluster.dir(), at)? + &engines[0].table() + &engines[1].table());
+        let menu_address = free_address(9_000)?;
+        let menu = start_menu(&cluster, menu_address)?;
+
+        let app = menu::install(cluster.dir(), menu_address)?;
+        cluster.serve(app + &engines[0].table() + &engines[1].table());
+
         for _ in 0..3 {
             cluster.add()?;
         }
         cluster.meet()?;
+
         let took = ms(start.elapsed());
         printer.print(
             "cluster",
@@ -46,9 +51,11 @@ impl LocalCluster {
             "",
             "the application is a stateless IVR menu: each DTMF digit raises the tone one step",
         );
+
         Ok(Self {
             engines,
             menu,
+            menu_address,
             digits: 0,
             cluster,
         })
@@ -58,14 +65,16 @@ impl LocalCluster {
         self.cluster.nodes().iter().map(NodeProcess::sip).collect()
     }
 
+    /// Returns the index of the node that owns the first call.
     fn owner(&self, rehearsal: &Rehearsal<'_>) -> Result<usize, DemoError> {
         let id = rehearsal.callers[0].phone().call(CALL).call_id;
+
         // Retry, because a list omits the calls of members that respond slowly.
-        let mut lists = (0..9).flat_map(|at| self.cluster.calls(at % 3, 1_000).unwrap_or_default());
-        let owner = lists
-            .find(|line| line.call_id == id)
-            .and_then(|line| self.cluster.by_name(&line.owner));
-        owner.ok_or_else(|| DemoError("the cluster does not list the call".into()))
+        (0..9)
+            .flat_map(|attempt| self.cluster.calls(attempt % 3, 1_000).unwrap_or_default())
+            .find(|call| call.call_id == id)
+            .and_then(|call| self.cluster.by_name(&call.owner))
+            .ok_or_else(|| DemoError("the cluster does not list the call".into()))
     }
 }
 
@@ -74,10 +83,11 @@ pub(super) fn engine_of<'a>(
     engines: &'a [Engine],
     rehearsal: &Rehearsal<'_>,
 ) -> Result<&'a Server, DemoError> {
-    let host = rehearsal.callers[0].engine().map(|at| at.ip());
-    let engine = engines.iter().find(|one| Some(one.address.ip()) == host);
-    engine
-        .map(|one| &one.process)
+    let host = rehearsal.callers[0].engine().map(|address| address.ip());
+    engines
+        .iter()
+        .find(|engine| Some(engine.address.ip()) == host)
+        .map(|engine| &engine.process)
         .ok_or_else(|| DemoError("the call has no media engine".into()))
 }
 
@@ -93,53 +103,47 @@ impl RehearsalTarget for LocalCluster {
         victim: Victim,
         rehearsal: &Rehearsal<'_>,
     ) -> Result<Option<Instant>, DemoError> {
-        let (what, pid, killed) = match victim {
-            Victim::Application => (
-                "the application".to_owned(),
-                self.menu.0.pid(),
-                self.menu.0.kill(),
-            ),
+        let killed = match victim {
+            Victim::Application => KilledProcess::server(&self.menu, "the application"),
             Victim::Node => {
                 let owner = self.owner(rehearsal)?;
-                let node = self.cluster.node_mut(owner);
-                (
-                    format!("{}, the owner of call 1", node.name()),
-                    node.pid(),
-                    node.kill()?,
-                )
+                KilledProcess::node(self.cluster.node_mut(owner), "the owner of call 1")?
             }
             Victim::Engine => {
                 let engine = engine_of(&self.engines, rehearsal)?;
-                (
-                    "the media engine of call 1".to_owned(),
-                    engine.pid(),
-                    engine.kill(),
-                )
+                KilledProcess::server(engine, "the media engine of call 1")
             }
         };
-        rehearsal
-            .printer
-            .print("kill", &format!("SIGKILL to {what}, pid {pid}"));
+        killed.print(rehearsal.printer);
+
         // Wait for audio from the new media server, because DTMF sent to the dead one would be
         // lost.
-        if victim == Victim::Engine && rehearsal.wait_for_audio(self.note()).contains(&false) {
-            return Ok(Some(killed));
+        if victim == Victim::Engine
+            && rehearsal
+                .wait_for_audio(self.expected_tone())
+                .contains(&false)
+        {
+            return Ok(Some(killed.at));
         }
+
         self.digits += 1;
         rehearsal.send_dtmf(char::from(b'0' + self.digits as u8));
+
         if victim == Victim::Application {
             std::thread::sleep(APP_DOWNTIME);
-            self.menu.0 = start_menu(&self.cluster, self.menu.1)?;
-            let (pid, after) = (self.menu.0.pid(), ms(killed.elapsed()));
+            self.menu = start_menu(&self.cluster, self.menu_address)?;
+            let pid = self.menu.pid();
+            let after = ms(killed.at.elapsed());
             rehearsal.printer.print(
                 "",
                 &format!("restarted as pid {pid}, {after} after the kill"),
             );
         }
-        Ok(Some(killed))
+
+        Ok(Some(killed.at))
     }
 
-    fn note(&self) -> Option<u32> {
+    fn expected_tone(&self) -> Option<u32> {
         Some(menu::tone(self.digits))
     }
 }

@@ -17,11 +17,13 @@ pub(super) const fn tone(keys: usize) -> u32 {
     NOTES[keys % NOTES.len()]
 }
 
+/// Returns the response to a webhook event.
 fn step(event: &Value) -> Value {
     let keys = event["state"]["keys"].as_u64().unwrap_or(0) as usize % NOTES.len();
     let keys = keys + event["digits"].as_str().map_or(0, str::len);
     let play = json!({"play": format!("{}.wav", tone(keys))});
     let collect = json!({"collect": {"max": 1, "first_s": 1}});
+
     match event["event"].as_str() {
         Some("incoming") => json!({"state": {"keys": 0}, "do": [{"answer": {}}, play, collect]}),
         Some("digits") => json!({"state": {"keys": keys}, "do": [play, collect]}),
@@ -49,6 +51,7 @@ pub(super) fn install(dir: &Path, at: SocketAddr) -> io::Result<String> {
             pcm::wav(&tones::tone(hz, RATE).repeat(30)),
         )?;
     }
+
     Ok(format!(
         "[app]\nkind = \"menu\"\n[app.menu]\nurl = [\"http://{at}/\"]\nsounds = {sounds:?}\n"
     ))

@@ -139,15 +139,20 @@ pub fn rehearse(args: &RehearseArgs) -> ExitCode {
     })
 }
 
+/// Starts a local cluster and runs the script that `script` builds from its URI and nodes.
 fn rehearse_locally<'a>(
     script: impl FnOnce(String, Vec<SocketAddr>) -> rehearsal::Script<'a>,
 ) -> Result<bool, DemoError> {
     let mut plan = Plan::new(std::env::current_exe()?);
-    plan.copies = 3; // see `run_scenario`
-    let (cluster, printer) = (Cluster::new(plan)?, Printer::new());
+    // As in `run_scenario`, one replica may have been skipped until the kill.
+    plan.copies = 3;
+    let cluster = Cluster::new(plan)?;
+    let printer = Printer::new();
+
     let _watchdog = cluster.processes.watchdog(cluster.dir())?;
     let emergency = cluster.emergency();
     watch_signals(move || emergency.end())?;
+
     let mut target = LocalCluster::start(cluster, &printer)?;
     let via = target.nodes();
     rehearsal::run(
@@ -170,15 +175,16 @@ fn exit_code(result: Result<bool, DemoError>) -> ExitCode {
 }
 
 fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
-    if let Some(at) = args.menu {
-        menu::serve(at)?;
+    if let Some(address) = args.menu {
+        menu::serve(address)?;
         return Ok(true);
     }
-    if let Some(at) = args.echo_bot {
-        echo_bot::serve(at)
-            .map_err(|error| DemoError(format!("cannot listen on {at}: {error}")))?;
+    if let Some(address) = args.echo_bot {
+        echo_bot::serve(address)
+            .map_err(|error| DemoError(format!("cannot listen on {address}: {error}")))?;
         return Ok(true);
     }
+
     if args.app {
         return rehearse_locally(|uri, via| rehearsal::Script {
             uri,
@@ -189,16 +195,19 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
             wav: Some(&args.wav),
         });
     }
+
     let mut plan = Plan::new(std::env::current_exe()?);
     if args.phones || args.agent {
         // The kill comes at once, and on a busy machine one replica may have been skipped until
         // then.
         plan.copies = 3;
     }
+
     let cluster = Cluster::new(plan)?;
     let _watchdog = cluster.processes.watchdog(cluster.dir())?;
     let emergency = cluster.emergency();
     watch_signals(move || emergency.end())?;
+
     if args.agent {
         return agent::run(cluster, &Printer::new());
     }
@@ -217,18 +226,17 @@ fn run_scenario(args: &DemoArgs) -> Result<bool, DemoError> {
 /// On Ctrl-C, SIGTERM, SIGHUP or SIGQUIT, calls `stop` and exits.
 fn watch_signals(stop: impl FnOnce() + Send + 'static) -> io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let (mut interrupt, mut terminate, mut hangup, mut quit) = {
-        let _inside = runtime.enter();
-        let (interrupt, quit) = (
-            signal(SignalKind::interrupt())?,
-            signal(SignalKind::quit())?,
-        );
-        let hangup = signal(SignalKind::hangup())?;
-        (interrupt, signal(SignalKind::terminate())?, hangup, quit)
-    };
+    let context = runtime.enter();
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut quit = signal(SignalKind::quit())?;
+    let mut hangup = signal(SignalKind::hangup())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    drop(context);
+
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(move || {

@@ -39,10 +39,11 @@ impl Printer {
     /// Returns whether stdout is a pipe that has lost its reader.
     pub(super) fn is_closed() -> bool {
         use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
         let stdout = io::stdout();
-        let mut all = [PollFd::new(&stdout, PollFlags::empty())];
-        let _ = poll(&mut all, Some(&Timespec::default()));
-        all[0].revents().contains(PollFlags::ERR)
+        let mut descriptors = [PollFd::new(&stdout, PollFlags::empty())];
+        let _ = poll(&mut descriptors, Some(&Timespec::default()));
+        descriptors[0].revents().contains(PollFlags::ERR)
     }
 
     /// Shows the progress of a long step, if stderr is a terminal.

@@ -40,6 +40,7 @@ impl ReadyLine {
             let (_, bare) = url.split_once("://")?;
             bare.parse().ok()
         });
+
         Some(Self {
             name: field("name")?.to_owned(),
             sip: sip.collect::<Option<_>>()?,
@@ -92,6 +93,7 @@ impl ProcessSet {
         if children.closed {
             return Err(io::Error::other("the cluster is shutting down"));
         }
+
         // The terminal's Ctrl-C must reach only the parent process.
         command.process_group(children.group);
         let child = Arc::new(Mutex::new(command.spawn()?));
@@ -117,7 +119,10 @@ impl Server {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(File::create(log)?);
-        let (server, start) = (Self(processes.spawn(&mut command)?), Instant::now());
+
+        let server = Self(processes.spawn(&mut command)?);
+
+        let start = Instant::now();
         while std::net::TcpStream::connect(at).is_err() {
             if locked(&server.0).try_wait()?.is_some() || start.elapsed() > READY_TIMEOUT {
                 let program = command.get_program().display();
@@ -128,6 +133,7 @@ impl Server {
             }
             std::thread::sleep(Duration::from_millis(10));
         }
+
         Ok(server)
     }
 
@@ -175,41 +181,42 @@ impl NodeProcess {
         log: &Path,
         timeout: Duration,
     ) -> io::Result<Self> {
-        let own = command.get_envs();
-        let own = own.filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())));
-        let own: Vec<_> = own.collect();
+        let own_variables: Vec<_> = command
+            .get_envs()
+            .filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned())))
+            .collect();
         command
             .arg("--config")
             .arg(config)
             .args(["--log-level", log_level])
             // Do not inherit `CALLRING_*` settings that are meant for the user's own node.
             .env_clear()
-            .envs(own)
+            .envs(own_variables)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(File::create(log)?);
+
         let child = processes.spawn(&mut command)?;
         let (pid, stdout) = {
             let mut child = locked(&child);
             (child.id(), child.stdout.take())
         };
-        match stdout.and_then(|stdout| first_line(stdout, timeout)) {
-            Some(ready) => Ok(Self {
-                child,
-                pid,
-                ready,
-                log: log.to_owned(),
-                killed: None,
-            }),
-            None => {
-                let mut child = locked(&child);
-                let _ = child.kill();
-                let status = child.wait()?;
-                let end = tail(log);
-                let text = format!("a node did not become ready ({status}): {end}");
-                Err(io::Error::other(text))
-            }
-        }
+
+        let Some(ready) = stdout.and_then(|stdout| first_line(stdout, timeout)) else {
+            let mut child = locked(&child);
+            let _ = child.kill();
+            let status = child.wait()?;
+            let text = format!("a node did not become ready ({status}): {}", tail(log));
+            return Err(io::Error::other(text));
+        };
+
+        Ok(Self {
+            child,
+            pid,
+            ready,
+            log: log.to_owned(),
+            killed: None,
+        })
     }
 
     /// Returns the parsed ready line.
@@ -254,6 +261,7 @@ impl NodeProcess {
     pub fn kill(&mut self) -> io::Result<Instant> {
         let at = Instant::now();
         self.killed.get_or_insert(at);
+
         let mut child = locked(&self.child);
         child.kill()?;
         child.wait()?;
@@ -311,8 +319,8 @@ fn kill_and_reap(child: &Mutex<Child>) {
 /// node never blocks on a full pipe.
 fn first_line(stdout: ChildStdout, timeout: Duration) -> Option<ReadyLine> {
     let (sender, receiver) = mpsc::channel();
-    let reader = std::thread::Builder::new().name("node stdout".into());
-    reader
+    std::thread::Builder::new()
+        .name("node stdout".into())
         .spawn(move || {
             let mut stdout = BufReader::new(stdout);
             let mut line = String::new();
@@ -322,6 +330,7 @@ fn first_line(stdout: ChildStdout, timeout: Duration) -> Option<ReadyLine> {
             let _ = io::copy(&mut stdout, &mut io::sink());
         })
         .ok()?;
+
     ReadyLine::parse(&receiver.recv_timeout(timeout).ok()?)
 }
 
@@ -338,6 +347,7 @@ fn tail(log: &Path) -> String {
     let mut text = String::new();
     // An unreadable log is treated as empty.
     let _ = File::open(log).and_then(|mut file| file.read_to_string(&mut text));
+
     let lines: Vec<&str> = text.lines().rev().take(3).collect();
     if lines.is_empty() {
         return "it logged nothing".into();

@@ -60,11 +60,15 @@ impl UaRegistration {
         node: usize,
         shared: Option<&Arc<Phone>>,
     ) -> Result<Self, DemoError> {
-        let [udp, tcp] = [0, 1].map(|listener| cluster.node(node).ready().sip[listener]);
+        // The order of the listeners is that of `configure_users`.
+        let listeners = &cluster.node(node).ready().sip;
+        let udp = listeners[0];
+        let tcp = listeners[1];
         let (phone, to) = match shared {
             Some(phone) => (Arc::clone(phone), udp),
             None => (Arc::new(Phone::connect(tcp)?), tcp),
         };
+
         let register = phone.register(Login::new(user, &password(user))?, DOMAIN, to);
         Ok(Self {
             node,
@@ -99,9 +103,13 @@ impl RegisteredUa {
     ) -> Option<Call> {
         let timeout = until.saturating_duration_since(Instant::now());
         self.phone().wait(timeout, |agent| {
-            let mut calls = agent.calls().iter().rev();
-            let ours = |call: &&Call| call.user == self.user && call.was_answered();
-            calls.find(ours).filter(|call| is_wanted(call)).cloned()
+            agent
+                .calls()
+                .iter()
+                .rev()
+                .find(|call| call.user == self.user && call.was_answered())
+                .filter(|call| is_wanted(call))
+                .cloned()
         })
     }
 
@@ -110,20 +118,23 @@ impl RegisteredUa {
         &self,
         cluster: &Cluster,
         caller: &Phone,
-        (victim, killed): (usize, Instant),
+        victim: usize,
+        killed: Instant,
     ) -> Vec<String> {
         let name = |node: usize| cluster.node(node).name();
         let mut events = EventLog(vec![(killed, format!("{} is killed", name(victim)))]);
-        for (registration, how) in self
+
+        for (registration, verb) in self
             .registrations
             .iter()
             .zip(["registers", "registers again"])
         {
-            let text = format!("{} {how} with {}", self.user, name(registration.node));
+            let text = format!("{} {verb} with {}", self.user, name(registration.node));
             events.note_request(&registration.phone, registration.register, text, "it");
             let lost = registration.phone.look(Agent::lost);
             events.note(&registration.phone, lost, "its connection is lost".into());
         }
+
         if let Some(called) = &self.called {
             let text = format!(
                 "a caller dials {} through {}",
@@ -131,14 +142,18 @@ impl RegisteredUa {
                 name(called.node)
             );
             events.note_request(caller, called.invite, text, "the caller");
-            let answered = self.answered_call(Instant::now(), |_| true);
-            let answered = answered.and_then(|call| Some(call.answered?.0));
+
+            let answered = self
+                .answered_call(Instant::now(), |_| true)
+                .and_then(|call| call.answered)
+                .map(|(at, _)| at);
             let text = format!("{} rings and answers", self.user);
             events.note(self.phone(), answered, text);
             if let Some(bye) = called.bye {
                 events.note_request(caller, bye, "the caller hangs up".into(), "the caller");
             }
         }
+
         events.lines(killed)
     }
 }
@@ -147,16 +162,19 @@ impl RegisteredUa {
 struct EventLog(Vec<(Instant, String)>);
 
 impl EventLog {
+    /// Records an event if it has happened. `at` is relative to the epoch of `phone`.
     fn note(&mut self, phone: &Phone, at: Option<Duration>, text: String) {
-        self.0.extend(at.map(|at| (phone.epoch() + at, text)));
+        if let Some(at) = at {
+            self.0.push((phone.epoch() + at, text));
+        }
     }
 
-    /// Records a request and the response that its sender, `who`, received.
-    fn note_request(&mut self, phone: &Phone, request: TransactionNo, text: String, who: &str) {
+    /// Records a request and the response that its `sender` received.
+    fn note_request(&mut self, phone: &Phone, request: TransactionNo, text: String, sender: &str) {
         let exchange = phone.exchange(request);
         self.note(phone, Some(exchange.sent_at), text);
         if let Some((status, took)) = exchange.status().zip(exchange.took()) {
-            let text = format!("{who} receives {status}");
+            let text = format!("{sender} receives {status}");
             self.note(phone, Some(exchange.sent_at + took), text);
         }
     }

@@ -34,28 +34,42 @@ pub(super) fn run(
     configure_users(&users, &mut cluster)?;
     let copies = "two replicas per call and registration";
     steps::start_cluster(args, &mut cluster, copies, printer)?;
+
     let caller = Phone::bind(([127, 0, 0, 1], 0).into())?;
     let (mut uas, registered) = register(users, &cluster, printer)?;
+
     let known = cluster.registrations(HOME, args.calls)?;
     let owners = count_names(known.iter().map(|user| user.owner.clone()));
-    let copies = count_names(known.iter().flat_map(|user| user.replicas.clone()));
-    let text = format!("owned by {}; replicas on {}", list(&owners), list(&copies));
+    let replicas = count_names(known.iter().flat_map(|user| user.replicas.clone()));
+    let text = format!(
+        "owned by {}; replicas on {}",
+        list(&owners),
+        list(&replicas)
+    );
     printer.print("", &text);
+
     let tcp = over_tcp(uas.len());
     let first = format!("registrations {}", uas[0].user);
     let commands = ["registrations --limit 5", &first];
     steps::pause(args, &cluster, HOME, &commands, printer);
+
     let killed = kill(&mut cluster, &uas[..tcp], printer)?;
     steps::pause(args, &cluster, HOME, &commands, printer);
+
     let called = call(&cluster, &caller, &mut uas, killed, printer);
-    let [reregistered, rings] = reconnect(&cluster, &caller, &mut uas[..tcp], printer)?;
+    let Reconnection {
+        reregistered,
+        rings,
+    } = reconnect(&cluster, &caller, &mut uas[..tcp], printer)?;
     let ended = hang_up(&cluster, &caller, &mut uas, printer);
+
     let mut batches = vec![registered, called, reregistered, rings, ended];
     batches.retain(|batch| batch.sent > 0);
     steps::table(&batches, printer);
+
     let first = &uas[0];
     let title = format!("{}, over TCP, in milliseconds from the kill:", first.user);
-    let timeline = first.timeline(&cluster, &caller, (HOME, killed));
+    let timeline = first.timeline(&cluster, &caller, HOME, killed);
     steps::timeline(&title, &timeline, printer);
     Ok(verdict(&caller, &uas, printer))
 }
@@ -70,6 +84,7 @@ fn configure_users(users: &[String], cluster: &mut Cluster) -> Result<(), DemoEr
     let file = cluster.dir().join("users");
     let lines: String = users.iter().map(|user| htdigest_line(user)).collect();
     pki::write_new(&file, &lines)?;
+
     let listeners = ["udp", "tcp"].map(|kind| format!("{kind}://127.0.0.1:0"));
     cluster.listen(listeners.into());
     cluster.serve(format!(
@@ -88,18 +103,23 @@ fn register(
 ) -> Result<(Vec<RegisteredUa>, BatchResult), DemoError> {
     let start = Instant::now();
     let shared = Arc::new(Phone::bind(([127, 0, 0, 1], 0).into())?);
-    let (all, tcp) = (users.len(), over_tcp(users.len()));
+    let total = users.len();
+    let tcp = over_tcp(total);
+
     let mut uas: Vec<RegisteredUa> = Vec::new();
     let mut requests = Vec::new();
     for user in users {
         let count = uas.len();
-        printer.progress(&format!("phone {} of {all}", count + 1));
+        printer.progress(&format!("phone {} of {total}", count + 1));
         wait_for_window(&shared, &requests);
+
+        let uses_udp = count >= tcp;
         let registration =
-            UaRegistration::begin(&user, cluster, HOME, (count >= tcp).then_some(&shared))?;
-        if count >= tcp {
+            UaRegistration::begin(&user, cluster, HOME, uses_udp.then_some(&shared))?;
+        if uses_udp {
             requests.push(registration.register);
         }
+
         uas.push(RegisteredUa {
             user,
             registrations: vec![registration],
@@ -107,19 +127,24 @@ fn register(
             reached: false,
         });
     }
-    let responses = uas.iter().map(|one| one.registrations[0].registered());
-    let responses: Vec<ClientTransaction> = responses.collect();
+
+    let responses: Vec<ClientTransaction> = uas
+        .iter()
+        .map(|ua| ua.registrations[0].registered())
+        .collect();
     let batch = summarise(
         "REGISTER to a node, with digest authentication",
         responses.iter(),
     );
+
     let text = format!(
-        "{all}, {tcp} of them over TCP; {} have registered with {} in {}",
+        "{total}, {tcp} of them over TCP; {} have registered with {} in {}",
         batch.succeeded,
         cluster.node(HOME).name(),
         ms(start.elapsed())
     );
     printer.print("phones", &text);
+
     if batch.succeeded == 0 {
         return Err(DemoError("no phone has registered".into()));
     }
@@ -134,7 +159,8 @@ fn kill(
 ) -> Result<Instant, DemoError> {
     let node = cluster.node_mut(HOME);
     let killed = node.kill()?;
-    let has_lost = |one: &&RegisteredUa| one.phone().wait(TIMEOUT, Agent::lost).is_some();
+
+    let has_lost = |ua: &&RegisteredUa| ua.phone().wait(TIMEOUT, Agent::lost).is_some();
     let text = format!(
         "SIGKILL to {}, pid {}; {} TCP connections are lost",
         node.name(),
@@ -154,13 +180,16 @@ fn call(
     killed: Instant,
     printer: &Printer,
 ) -> BatchResult {
-    let (all, tcp, living) = (uas.len(), over_tcp(uas.len()), cluster.running());
+    let total = uas.len();
+    let tcp = over_tcp(total);
+    let live_nodes = cluster.running();
+
     let mut requests: Vec<TransactionNo> = Vec::new();
     for (count, ua) in uas.iter_mut().enumerate() {
         // Waiting calls do not count towards the window.
         wait_for_window(caller, requests.get(tcp..).unwrap_or_default());
-        printer.progress(&format!("call {} of {all}", count + 1));
-        let node = living[count % living.len()];
+        printer.progress(&format!("call {} of {total}", count + 1));
+        let node = live_nodes[count % live_nodes.len()];
         let to = cluster.node(node).sip();
         let (call, invite) = caller.invite_uri(&ua.uri(), to, AckRule::Same);
         ua.called = Some(PlacedCall {
@@ -171,38 +200,58 @@ fn call(
         });
         requests.push(invite);
     }
+
     let (waiting, others) = requests.split_at(tcp);
     let answered = wait_for_batch(
         "INVITE to another node, for phones over UDP",
         caller,
         others,
     );
+
     let mut text = String::from("every phone is called through the other nodes");
     let first = caller.look(|agent| {
-        let responses = others.iter().map(|invite| agent.exchange(*invite));
-        let times = responses.filter_map(|one| Some(one.sent_at + one.took()?));
-        times.min()
+        others
+            .iter()
+            .map(|invite| agent.exchange(*invite))
+            .filter_map(|exchange| Some(exchange.sent_at + exchange.took()?))
+            .min()
     });
     if let Some(first) = first {
-        let since_kill = (caller.epoch() + first).saturating_duration_since(killed);
-        let (done, since_kill) = (answered.succeeded, ms(since_kill));
-        text += &format!("; {done} answer, the first {since_kill} after the kill");
+        let since_kill = ms((caller.epoch() + first).saturating_duration_since(killed));
+        text += &format!(
+            "; {} answer, the first {since_kill} after the kill",
+            answered.succeeded
+        );
     }
     printer.print("call", &text);
+
     // A 100 Trying shows that the node has accepted the call.
-    let waits = |one: &ClientTransaction| one.outcome.is_none() && !one.provisional.is_empty();
+    let is_waiting =
+        |invite: &ClientTransaction| invite.outcome.is_none() && !invite.provisional.is_empty();
     let _ = caller.wait(TIMEOUT, |agent| {
-        let mut waiting = waiting.iter().map(|invite| agent.exchange(*invite));
-        let is_known = |one: &ClientTransaction| one.outcome.is_some() || waits(one);
-        waiting.all(is_known).then_some(())
+        waiting
+            .iter()
+            .map(|invite| agent.exchange(*invite))
+            .all(|invite| invite.outcome.is_some() || is_waiting(invite))
+            .then_some(())
     });
-    let still = caller.look(|agent| {
-        let waiting = waiting.iter().map(|invite| agent.exchange(*invite));
-        waiting.filter(|one| waits(one)).count()
+    let count = caller.look(|agent| {
+        waiting
+            .iter()
+            .filter(|invite| is_waiting(agent.exchange(**invite)))
+            .count()
     });
-    let text = format!("{still} calls wait for phones that have lost their connection");
+    let text = format!("{count} calls wait for phones that have lost their connection");
     printer.print("", &text);
+
     answered
+}
+
+/// The results for the TCP clients that register again.
+struct Reconnection {
+    reregistered: BatchResult,
+    /// The waiting calls, timed from the REGISTER until they ring.
+    rings: BatchResult,
 }
 
 /// Registers the disconnected TCP clients with other nodes, so that their waiting calls ring.
@@ -211,39 +260,51 @@ fn reconnect(
     caller: &Phone,
     uas: &mut [RegisteredUa],
     printer: &Printer,
-) -> Result<[BatchResult; 2], DemoError> {
-    let living = cluster.running();
+) -> Result<Reconnection, DemoError> {
+    let live_nodes = cluster.running();
     for (count, ua) in uas.iter_mut().enumerate() {
         // Use a different node from the caller's.
-        let node = living[(count + 1) % living.len()];
+        let node = live_nodes[(count + 1) % live_nodes.len()];
         let registration = UaRegistration::begin(&ua.user, cluster, node, None)?;
         ua.registrations.push(registration);
     }
-    let responses = uas.iter().map(|one| one.registrations[1].registered());
-    let responses: Vec<ClientTransaction> = responses.collect();
+
+    let responses: Vec<ClientTransaction> = uas
+        .iter()
+        .map(|ua| ua.registrations[1].registered())
+        .collect();
     let reregistered = summarise("REGISTER to another node, over TCP", responses.iter());
-    let invites = uas.iter().filter_map(|one| one.called.as_ref());
-    let invites: Vec<TransactionNo> = invites.map(|called| called.invite).collect();
+
+    let invites: Vec<TransactionNo> = uas
+        .iter()
+        .filter_map(|ua| ua.called.as_ref())
+        .map(|called| called.invite)
+        .collect();
     let answered = wait_for_batch(
         "from that REGISTER until the waiting call rings",
         caller,
         &invites,
     );
+
     let until = Instant::now() + TIMEOUT;
-    let rings = uas.iter().zip(&responses).filter_map(|(one, register)| {
-        let (at, _) = one.answered_call(until, |_| true)?.answered?;
+    let rings = uas.iter().zip(&responses).filter_map(|(ua, register)| {
+        let (at, _) = ua.answered_call(until, |_| true)?.answered?;
         Some(at.saturating_sub(register.sent_at))
     });
     let rings = BatchResult {
         latencies: rings.collect(),
         ..answered
     };
+
     let text = format!(
         "{} phones register with other nodes; {} waiting calls ring and are answered",
         reregistered.succeeded, rings.succeeded
     );
     printer.print("reconnect", &text);
-    Ok([reregistered, rings])
+    Ok(Reconnection {
+        reregistered,
+        rings,
+    })
 }
 
 /// Ends all calls from the caller's side and checks that each callee receives the BYE.
@@ -254,7 +315,7 @@ fn hang_up(
     printer: &Printer,
 ) -> BatchResult {
     let mut byes = Vec::new();
-    for called in uas.iter_mut().filter_map(|one| one.called.as_mut()) {
+    for called in uas.iter_mut().filter_map(|ua| ua.called.as_mut()) {
         if caller.call(called.call).was_answered() {
             wait_for_window(caller, &byes);
             printer.progress(&format!("BYE {}", byes.len() + 1));
@@ -264,28 +325,36 @@ fn hang_up(
             byes.push(bye);
         }
     }
+
     let answered = wait_for_batch(
         "BYE to the same node, until the phone receives it",
         caller,
         &byes,
     );
+
     let until = Instant::now() + TIMEOUT;
     let mut times = Vec::new();
     for ua in uas {
         let Some(bye) = ua.called.as_ref().and_then(|called| called.bye) else {
             continue;
         };
-        let over = |call: &Call| call.state == CallState::Ended(End::Remote);
-        let answered_call = ua.answered_call(until, over);
-        let received =
-            answered_call.and_then(|call| Some(call.incoming_with(&Method::Bye).next()?.at));
+
+        let has_ended = |call: &Call| call.state == CallState::Ended(End::Remote);
+        let received = ua
+            .answered_call(until, has_ended)
+            .and_then(|call| Some(call.incoming_with(&Method::Bye).next()?.at));
+
         let bye = caller.exchange(bye);
-        if let Some(received) = received.filter(|_| bye.status() == Some(200)) {
-            let (from, to) = (caller.epoch() + bye.sent_at, ua.phone().epoch() + received);
-            times.push(to.saturating_duration_since(from));
+        if let Some(received) = received
+            && bye.status() == Some(200)
+        {
+            let sent_at = caller.epoch() + bye.sent_at;
+            let received_at = ua.phone().epoch() + received;
+            times.push(received_at.saturating_duration_since(sent_at));
             ua.reached = true;
         }
     }
+
     BatchResult {
         succeeded: times.len(),
         latencies: times.into_iter().collect(),
@@ -295,20 +364,25 @@ fn hang_up(
 
 /// Prints the result. Returns true if every user was reached.
 fn verdict(caller: &Phone, uas: &[RegisteredUa], printer: &Printer) -> bool {
-    let is_known = |one: &&RegisteredUa| one.registrations[0].registered().status() == Some(200);
-    let (known, unregistered): (Vec<_>, Vec<_>) = uas.iter().partition(is_known);
-    let reached = known.iter().filter(|one| one.reached).count();
-    let others = uas.iter().filter(|one| !one.reached);
-    let statuses = count_names(others.map(|one| {
-        let called = one.called.as_ref();
+    let is_registered = |ua: &&RegisteredUa| ua.registrations[0].registered().status() == Some(200);
+    let (registered, unregistered): (Vec<_>, Vec<_>) = uas.iter().partition(is_registered);
+    let reached = registered.iter().filter(|ua| ua.reached).count();
+    let others = uas.iter().filter(|ua| !ua.reached);
+    let statuses = count_names(others.map(|ua| {
+        let called = ua.called.as_ref();
         let status = called.and_then(|called| caller.exchange(called.invite).status());
         status.map_or_else(|| "no response".into(), |status| status.to_string())
     }));
+
     if !statuses.is_empty() {
         let text = format!("calls to the remaining phones got {}", list(&statuses));
         printer.print("", &text);
     }
-    let mut text = format!("{reached} of {} registered phones reached", known.len());
+
+    let mut text = format!(
+        "{reached} of {} registered phones reached",
+        registered.len()
+    );
     if !unregistered.is_empty() {
         text.push_str(&format!("; {} could not register", unregistered.len()));
     }

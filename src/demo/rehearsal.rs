@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::DemoError;
 use super::output::Printer;
 use super::phone::{AckRule, CallNo, CallState, End};
+use super::process::{NodeProcess, Server};
 use super::rtp_ua::Caller;
 use super::tones::AudioClass;
 use crate::proto::sip::Method;
@@ -29,6 +30,40 @@ pub(super) enum Victim {
     Engine,
 }
 
+/// A process of a local cluster that has been killed.
+pub(super) struct KilledProcess {
+    description: String,
+    pid: u32,
+    pub(super) at: Instant,
+}
+
+impl KilledProcess {
+    /// Kills an auxiliary server.
+    pub(super) fn server(server: &Server, description: &str) -> Self {
+        Self {
+            description: description.to_owned(),
+            pid: server.pid(),
+            at: server.kill(),
+        }
+    }
+
+    /// Kills a node. `role` describes its part in the call.
+    pub(super) fn node(node: &mut NodeProcess, role: &str) -> std::io::Result<Self> {
+        Ok(Self {
+            description: format!("{}, {role}", node.name()),
+            pid: node.pid(),
+            at: node.kill()?,
+        })
+    }
+
+    pub(super) fn print(&self, printer: &Printer) {
+        let Self {
+            description, pid, ..
+        } = self;
+        printer.print("kill", &format!("SIGKILL to {description}, pid {pid}"));
+    }
+}
+
 /// A cluster in which a rehearsal injects failures.
 pub(super) trait RehearsalTarget {
     /// Kills the `victim` that serves the first caller, and makes the callers send DTMF. Returns
@@ -40,10 +75,10 @@ pub(super) trait RehearsalTarget {
     ) -> Result<Option<Instant>, DemoError>;
 
     /// Returns the frequency that callers should be receiving, or `None` for any audio.
-    fn note(&self) -> Option<u32>;
+    fn expected_tone(&self) -> Option<u32>;
 
     /// Returns the frequency that callers send, or 0 for silence.
-    fn voice(&self) -> u32 {
+    fn sent_tone(&self) -> u32 {
         0
     }
 }
@@ -68,6 +103,14 @@ pub(super) struct Rehearsal<'a> {
     script: &'a Script<'a>,
 }
 
+/// The result of the kills.
+enum KillsOutcome {
+    /// Every call survived the failures of these components.
+    Survived(Vec<&'static str>),
+    /// A call failed at the described stage.
+    Failed(String),
+}
+
 /// Runs the rehearsal. Returns true if every caller received the expected audio and could hang up.
 pub(super) fn run(
     target: &mut dyn RehearsalTarget,
@@ -76,15 +119,17 @@ pub(super) fn run(
 ) -> Result<bool, DemoError> {
     let host = host_towards(script.via[0])?;
     let callers = (0..script.calls)
-        .map(|_| Caller::new(host, target.voice()))
+        .map(|_| Caller::new(host, target.sent_tone()))
         .collect::<Result<_, _>>()?;
     let rehearsal = Rehearsal {
         callers,
         printer,
         script,
     };
+
     let result = rehearsal.run_kills(target);
     let ended = rehearsal.hang_up();
+
     if let Some(path) = script.wav {
         let name = path.display();
         std::fs::write(path, rehearsal.callers[0].wav())
@@ -94,52 +139,54 @@ pub(super) fn run(
             &format!("{name} has the audio that caller 1 received"),
         );
     }
-    let (good, text) = match result? {
-        Ok(_) if !ended => (false, "failed: not every call could be hung up".to_owned()),
-        Ok(dead) => (
+
+    let (passed, text) = match result? {
+        KillsOutcome::Survived(_) if !ended => {
+            (false, "failed: not every call could be hung up".to_owned())
+        }
+        KillsOutcome::Survived(components) => (
             true,
             format!(
                 "passed: every call survived the failure of its {}",
-                dead.join(", its ")
+                components.join(", its ")
             ),
         ),
-        Err(when) => (false, format!("failed {when}")),
+        KillsOutcome::Failed(stage) => (false, format!("failed {stage}")),
     };
     printer.print("result", &text);
-    Ok(good)
+    Ok(passed)
 }
 
+/// Returns the local IP address from which packets to `node` are sent.
 pub(super) fn host_towards(node: SocketAddr) -> std::io::Result<IpAddr> {
     let socket = UdpSocket::bind(if node.is_ipv4() {
         "0.0.0.0:0"
     } else {
         "[::]:0"
     })?;
+
     socket.connect(node)?;
     Ok(socket.local_addr()?.ip())
 }
 
 impl Rehearsal<'_> {
-    /// Places the calls and kills each component in turn. Returns the names of those killed, or the
-    /// stage that failed. Nothing more is killed after a failure.
-    fn run_kills(
-        &self,
-        target: &mut dyn RehearsalTarget,
-    ) -> Result<Result<Vec<&'static str>, String>, DemoError> {
-        let (
-            Script {
-                uri, via, calls, ..
-            },
-            start,
-        ) = (self.script, Instant::now());
+    /// Places the calls and kills each component in turn. Nothing more is killed after a failure.
+    fn run_kills(&self, target: &mut dyn RehearsalTarget) -> Result<KillsOutcome, DemoError> {
+        let Script {
+            uri, via, calls, ..
+        } = self.script;
+        let start = Instant::now();
         self.printer.print("call", &format!("{calls} to {uri}"));
         for caller in &self.callers {
             caller.phone().invite_uri(uri, via[0], AckRule::Source);
         }
-        if !self.check_audio(start, target.note(), None) {
-            return Ok(Err("before anything was killed".to_owned()));
+        if !self.check_audio(start, target.expected_tone(), None) {
+            return Ok(KillsOutcome::Failed(
+                "before anything was killed".to_owned(),
+            ));
         }
-        let mut dead = Vec::new();
+
+        let mut survived = Vec::new();
         for (victim, name) in [
             (Victim::Application, "application"),
             (Victim::Node, "node"),
@@ -148,12 +195,12 @@ impl Rehearsal<'_> {
             let Some(killed) = target.kill(victim, self)? else {
                 continue;
             };
-            if !self.check_audio(killed, target.note(), self.script.max_gap) {
-                return Ok(Err(format!("after the {name} was killed")));
+            if !self.check_audio(killed, target.expected_tone(), self.script.max_gap) {
+                return Ok(KillsOutcome::Failed(format!("after the {name} was killed")));
             }
-            dead.push(name);
+            survived.push(name);
         }
-        Ok(Ok(dead))
+        Ok(KillsOutcome::Survived(survived))
     }
 
     pub(super) fn send_dtmf(&self, key: char) {
@@ -169,6 +216,7 @@ impl Rehearsal<'_> {
             |class: AudioClass| tone.map_or(class.is_audible(), |hz| class == AudioClass::Note(hz));
         // Wait longer for a tone: if it changes to the next one, a digit was processed twice.
         let packets = if tone.is_some() { 5 * PACKETS } else { PACKETS };
+
         let mut found = vec![None; self.callers.len()];
         while found.contains(&None) && since.elapsed() < self.script.timeout {
             std::thread::sleep(Duration::from_millis(10));
@@ -182,17 +230,16 @@ impl Rehearsal<'_> {
                 }
             }
         }
-        found.into_iter().map(|one| one == Some(true)).collect()
+
+        found.into_iter().map(|found| found == Some(true)).collect()
     }
 
+    /// Prints the audio that each caller has received since `since`. Returns true if all of it is
+    /// as expected.
     fn check_audio(&self, since: Instant, tone: Option<u32>, max_gap: Option<Duration>) -> bool {
-        let mut good = true;
-        for (at, (caller, has_audio)) in self
-            .callers
-            .iter()
-            .zip(self.wait_for_audio(tone))
-            .enumerate()
-        {
+        let mut passed = true;
+        let audio = self.wait_for_audio(tone);
+        for (index, (caller, has_audio)) in self.callers.iter().zip(audio).enumerate() {
             let spans = caller.heard(since);
             let fault = match state(caller) {
                 CallState::Ended(End::Refused(status)) => Some(format!("rejected with {status}")),
@@ -208,20 +255,22 @@ impl Rehearsal<'_> {
                     .filter(|limit| longest_gap(&spans) > *limit)
                     .map(|limit| format!("a gap of more than {} ms", limit.as_millis())),
             };
-            good &= fault.is_none();
+
+            passed &= fault.is_none();
             let fault = fault
-                .map(|why| format!("; FAILED: {why}"))
+                .map(|reason| format!("; FAILED: {reason}"))
                 .unwrap_or_default();
             self.printer.print(
                 "",
                 &format!(
                     "caller {} received {}{fault}",
-                    at + 1,
+                    index + 1,
                     describe_spans(&spans)
                 ),
             );
         }
-        good
+
+        passed
     }
 
     /// Hangs up all calls. Returns true if all were established and ended normally.
@@ -238,30 +287,38 @@ impl Rehearsal<'_> {
         ended == self.callers.len()
     }
 
+    /// Sends the BYE, and moves it to another node each time that it is retransmitted. Returns true
+    /// if the call ends normally.
     fn end_call(&self, caller: &Caller) -> bool {
-        let (phone, start) = (caller.phone(), Instant::now());
+        let phone = caller.phone();
+        let start = Instant::now();
         let call = phone.call(CALL);
         if call.state != CallState::Answered {
             return false;
         }
+
         let via = &self.script.via;
         let mut to = next_hop_of(&call.target, &call.routes)
             .address()
             .unwrap_or(via[0]);
         let bye = phone.request(CALL, Method::Bye, to);
+
         for next in via.iter().rev().cycle() {
             let sent = phone.exchange(bye).transmissions;
             phone.reroute(to, *next);
             to = *next;
-            let left = self.script.timeout.saturating_sub(start.elapsed());
-            let over = phone.wait(left, |agent| {
+
+            let remaining = self.script.timeout.saturating_sub(start.elapsed());
+            let is_complete = phone.wait(remaining, |agent| {
                 let bye = agent.exchange(bye);
-                (bye.outcome.is_some() || bye.transmissions > sent).then_some(bye.outcome.is_some())
+                let is_complete = bye.outcome.is_some();
+                (is_complete || bye.transmissions > sent).then_some(is_complete)
             });
-            if over != Some(false) {
+            if is_complete != Some(false) {
                 break;
             }
         }
+
         state(caller) == CallState::Ended(End::Local)
     }
 }
@@ -271,8 +328,10 @@ fn state(caller: &Caller) -> CallState {
 }
 
 fn longest_gap(spans: &[(AudioClass, Duration)]) -> Duration {
-    let gaps = spans.iter().filter(|(class, _)| *class == AudioClass::Gap);
-    gaps.map(|(_, duration)| *duration)
+    spans
+        .iter()
+        .filter(|(class, _)| *class == AudioClass::Gap)
+        .map(|(_, duration)| *duration)
         .max()
         .unwrap_or_default()
 }
@@ -284,18 +343,21 @@ fn describe_spans(spans: &[(AudioClass, Duration)]) -> String {
             .map(|(class, duration)| format!("{class} {:.2} s", duration.as_secs_f64()));
         texts.collect::<Vec<_>>().join(", ")
     };
+
     match spans.len() {
         0 => return "nothing".to_owned(),
         1..=SPANS_MAX => return list(spans),
         _ => {}
     }
+
     let mut sums: Vec<(AudioClass, Duration)> = Vec::new();
     for &(class, duration) in spans {
-        match sums.iter_mut().find(|sum| sum.0 == class) {
-            Some(sum) => sum.1 += duration,
+        match sums.iter_mut().find(|(other, _)| *other == class) {
+            Some((_, sum)) => *sum += duration,
             None => sums.push((class, duration)),
         }
     }
+
     format!(
         "in total {}; longest gap {:.2} s",
         list(&sums),

@@ -15,12 +15,37 @@ use crate::media::pcm;
 use crate::sdp::{Codec, Media};
 use crate::util::locked;
 
-const PACKET: Duration = Duration::from_millis(20);
+const PACKET_INTERVAL: Duration = Duration::from_millis(20);
+/// The number of samples in a packet.
 const SAMPLES: u32 = 160;
 /// Enough for the longest test call, at 10 ms per packet.
 const PACKETS_MAX: usize = 400_000;
 /// The DTMF digits, in the order of their RFC 4733 event codes.
 pub(super) const DTMF_DIGITS: &str = "0123456789*#";
+/// The number of packets that a DTMF digit lasts. The last of them has the end bit.
+const DTMF_PACKETS: u16 = 5;
+/// How often the final packet of a DTMF event is repeated, so that it is sent three times.
+const DTMF_END_REPEATS: u16 = 2;
+/// The power level of a DTMF digit, in -dBm0.
+const DTMF_VOLUME: u8 = 10;
+
+/// One packet of a DTMF event (RFC 4733).
+#[derive(Clone, Copy, Debug)]
+struct DtmfPacket {
+    event: u8,
+    /// The packet's position within the event.
+    index: u16,
+}
+
+impl DtmfPacket {
+    fn payload(self) -> Vec<u8> {
+        let packets = (self.index + 1).min(DTMF_PACKETS);
+        let is_end = packets == DTMF_PACKETS;
+        let [high, low] = (packets * SAMPLES as u16).to_be_bytes();
+
+        vec![self.event, u8::from(is_end) << 7 | DTMF_VOLUME, high, low]
+    }
+}
 
 /// A user agent that sends and records RTP. Dropping it stops its threads.
 #[derive(Debug)]
@@ -34,8 +59,8 @@ struct Shared {
     /// The samples still to be sent in place of the tone.
     audio_queue: Mutex<VecDeque<i16>>,
     received: Mutex<Vec<AudioFrame>>,
-    /// The DTMF packets still to be sent, as event code and index within the event.
-    dtmf_queue: Mutex<VecDeque<(u8, u16)>>,
+    /// The DTMF packets still to be sent.
+    dtmf_queue: Mutex<VecDeque<DtmfPacket>>,
 }
 
 impl Caller {
@@ -63,11 +88,12 @@ impl Caller {
             received: Mutex::default(),
             dtmf_queue: Mutex::default(),
         });
+
         let weak = Arc::downgrade(&shared);
-        let source = getrandom::u32().map_err(io::Error::other)?;
+        let ssrc = getrandom::u32().map_err(io::Error::other)?;
         std::thread::Builder::new()
             .name("sound".into())
-            .spawn(move || run(&weak, hz, source))?;
+            .spawn(move || run(&weak, hz, ssrc))?;
         Ok(Self(shared))
     }
 
@@ -100,8 +126,12 @@ impl Caller {
 
     /// Sends a DTMF digit of 100 ms.
     pub fn press(&self, key: char) {
-        if let Some(number) = DTMF_DIGITS.find(key) {
-            locked(&self.0.dtmf_queue).extend((0..7).map(|at| (number as u8, at)));
+        if let Some(event) = DTMF_DIGITS.find(key) {
+            let packets = (0..DTMF_PACKETS + DTMF_END_REPEATS).map(|index| DtmfPacket {
+                event: event as u8,
+                index,
+            });
+            locked(&self.0.dtmf_queue).extend(packets);
         }
     }
 
@@ -112,7 +142,7 @@ impl Caller {
         received
             .iter()
             .rev()
-            .take_while(|one| one.at > since && wanted(one.class))
+            .take_while(|frame| frame.at > since && wanted(frame.class))
             .count()
     }
 
@@ -167,7 +197,8 @@ impl Shared {
             .look(|agent| RemoteMedia::of(agent.calls().first()?, &self.media))
     }
 
-    fn send_packet(&self, count: u32, source: u32, tone: &[i16]) {
+    /// Sends the packet with the number `count`: a queued DTMF packet, queued audio, or `tone`.
+    fn send_packet(&self, count: u32, ssrc: u32, tone: &[i16]) {
         // Queued audio also advances on hold and during a digit, so that it ends on time.
         let samples: Vec<i16> = {
             let mut queue = locked(&self.audio_queue);
@@ -175,6 +206,7 @@ impl Shared {
                 .map(|sample| queue.pop_front().unwrap_or(*sample))
                 .collect()
         };
+
         let Some(remote) = self.remote().filter(|remote| remote.accepts_audio) else {
             return;
         };
@@ -184,20 +216,14 @@ impl Shared {
             g711::to_ulaw
         };
 
-        let (kind, began, payload) = match locked(&self.dtmf_queue)
-            .pop_front()
-            .zip(remote.dtmf_payload_type)
-        {
-            // The final packet of an event is sent three times.
-            Some(((key, at), kind)) => {
-                let [high, low] = ((at.min(4) + 1) * SAMPLES as u16).to_be_bytes();
-                let event = vec![key, u8::from(at >= 4) << 7 | 10, high, low];
-                (
-                    kind | u8::from(at == 0) << 7,
-                    count.wrapping_sub(at.into()),
-                    event,
-                )
-            }
+        let dtmf = locked(&self.dtmf_queue).pop_front();
+        let (marker_and_type, start, payload) = match dtmf.zip(remote.dtmf_payload_type) {
+            // The first packet of an event has the marker bit, and all have its timestamp.
+            Some((dtmf, payload_type)) => (
+                payload_type | u8::from(dtmf.index == 0) << 7,
+                count.wrapping_sub(dtmf.index.into()),
+                dtmf.payload(),
+            ),
             None => (
                 remote.codec.payload,
                 count,
@@ -205,24 +231,28 @@ impl Shared {
             ),
         };
         let packet: [&[u8]; 5] = [
-            &[0x80, kind],
+            &[0x80, marker_and_type],
             &(count as u16).to_be_bytes(),
-            &began.wrapping_mul(SAMPLES).to_be_bytes(),
-            &source.to_be_bytes(),
+            &start.wrapping_mul(SAMPLES).to_be_bytes(),
+            &ssrc.to_be_bytes(),
             &payload,
         ];
-        // the media server may be dead
+
+        // An error is ignored, because the media server may be dead.
         let _ = self.socket.send_to(&packet.concat(), remote.address);
     }
 
+    /// Waits up to `timeout` for a packet, and records its audio. Returns `None` if there is none.
     fn receive_packet(&self, timeout: Duration) -> Option<()> {
         let mut packet = [0; 1_500];
         self.socket.set_read_timeout(Some(timeout)).ok()?;
         let (length, from) = self.socket.recv_from(&mut packet).ok()?;
+
         // Ignore audio from a new media server until the SDP names it, because it would not receive
         // our DTMF before that.
         self.remote()
             .filter(|remote| remote.address.ip() == from.ip())?;
+
         let at = self.phone.epoch().elapsed();
         let samples = samples(packet.get(..length)?)?;
         let frame = AudioFrame {
@@ -230,21 +260,29 @@ impl Shared {
             class: AudioClass::of(&samples),
             samples,
         };
+
         let mut received = locked(&self.received);
-        (received.len() < PACKETS_MAX).then(|| received.push(frame))
+        if received.len() < PACKETS_MAX {
+            received.push(frame);
+        }
+        Some(())
     }
 }
 
-fn run(shared: &Weak<Shared>, hz: u32, source: u32) {
+/// Sends a packet at each interval and receives in between, until the [`Caller`] is dropped.
+fn run(shared: &Weak<Shared>, hz: u32, ssrc: u32) {
     // Each tone has a whole number of periods per packet.
     let tone = tones::tone(hz, SAMPLES);
-    let (mut due, mut count) = (Instant::now(), 0_u32);
+    let mut due = Instant::now();
+    let mut count = 0_u32;
+
     while let Some(shared) = shared.upgrade() {
         if let Some(timeout) = due.checked_duration_since(Instant::now()) {
             shared.receive_packet(timeout);
         } else {
-            (due, count) = (due + PACKET, count.wrapping_add(1));
-            shared.send_packet(count, source, &tone);
+            due += PACKET_INTERVAL;
+            count = count.wrapping_add(1);
+            shared.send_packet(count, ssrc, &tone);
         }
     }
 }

@@ -64,8 +64,10 @@ impl Engine {
             .arg(format!("--listen-ng={address}"))
             .arg(format!("--listen-tcp-ng={address}"))
             .args(options);
+
         let process = Server::start(processes, command, address, dir).map_err(explain_missing)?;
         let engine = Self { process, address };
+        // This checks that the control protocol responds.
         engine.calls()?;
         Ok(engine)
     }
@@ -88,11 +90,13 @@ impl Engine {
     pub fn calls(&self) -> io::Result<usize> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
         socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+
         let cookie = format!("{:016x} ", getrandom::u64().map_err(io::Error::other)?);
         socket.send_to(
             format!(r#"{cookie}{{"command":"list"}}"#).as_bytes(),
             self.address,
         )?;
+
         let mut response = [0; 8_192];
         let length = socket.recv(&mut response)?;
         let response: serde_json::Value =
@@ -108,9 +112,11 @@ impl Engine {
 /// and TCP.
 pub(super) fn free_address(port: u16) -> io::Result<SocketAddr> {
     let [a, b, c, _] = getrandom::u32().map_err(io::Error::other)?.to_le_bytes();
-    let mut all =
-        (port..port + 100).map(|port| SocketAddr::from(([127, a | 128, b, c % 254 + 1], port)));
-    all.find(|at| UdpSocket::bind(at).is_ok() && TcpListener::bind(at).is_ok())
+    let ip = Ipv4Addr::new(127, a | 128, b, c % 254 + 1);
+
+    (port..port + 100)
+        .map(|port| SocketAddr::from((ip, port)))
+        .find(|address| UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok())
         .ok_or_else(|| io::Error::other("cannot listen on any address in 127.0.0.0/8"))
 }
 

@@ -21,26 +21,27 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Starts a server. Its address serves SIP over UDP, and the admin API over TCP.
 fn start_server(cluster: &Cluster, name: &str) -> Result<(Server, SocketAddr), DemoError> {
-    let (at, config) = (
-        free_address(5_090)?,
-        cluster.dir().join(format!("{name}.toml")),
-    );
+    let address = free_address(5_090)?;
+    let config = cluster.dir().join(format!("{name}.toml"));
     let text = format!(
-        "[node]\nname = \"{name}\"\nshards = 1\n[admin]\nlisten = \"{at}\"\n\
-         [[sip.listener]]\nlisten = \"udp://{at}\"\n"
+        "[node]\nname = \"{name}\"\nshards = 1\n[admin]\nlisten = \"{address}\"\n\
+         [[sip.listener]]\nlisten = \"udp://{address}\"\n"
     );
     std::fs::write(&config, text)?;
+
     let mut command = Command::new(cluster.program());
     command.env_clear().args(["node", "--config"]).arg(config);
-    Ok((cluster.beside(command, at)?, at))
+    Ok((cluster.beside(command, address)?, address))
 }
 
 /// Waits until a server has `count` calls, and returns whether it has.
 fn wait_for_calls(server: SocketAddr, count: usize) -> Result<bool, DemoError> {
-    let (client, start) = (Client::new(&format!("http://{server}"))?, Instant::now());
+    let client = Client::new(&format!("http://{server}"))?;
+    let start = Instant::now();
+
     while start.elapsed() < TIMEOUT {
         let status = client.get::<StatusResponse>("/v1/status");
-        if status.is_ok_and(|one| one.status.calls_owned == count as u64) {
+        if status.is_ok_and(|response| response.status.calls_owned == count as u64) {
             return Ok(true);
         }
         std::thread::sleep(Duration::from_millis(20));
@@ -52,6 +53,7 @@ fn wait_for_calls(server: SocketAddr, count: usize) -> Result<bool, DemoError> {
 pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoError> {
     let (first, a) = start_server(&cluster, "a")?;
     let (_second, b) = start_server(&cluster, "b")?;
+
     cluster.serve(format!(
         "[app]\nkind = \"b2bua\"\n\
          [[peer]]\nname = \"phones\"\nsources = [\"127.0.0.1\"]\n\
@@ -65,23 +67,26 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
         cluster.add()?;
     }
     cluster.meet()?;
+
     printer.print(
         "cluster",
         &format!("3 nodes in front of server A at {a} and B at {b}"),
     );
 
-    let (phone, node) = (
-        Phone::bind(([127, 0, 0, 1], 0).into())?,
-        cluster.node(0).sip(),
-    );
+    let phone = Phone::bind(([127, 0, 0, 1], 0).into())?;
+    let node = cluster.node(0).sip();
     let succeeds = |request: TransactionNo| {
         let response = phone.wait_final(request, TIMEOUT);
-        response.is_some_and(|one| one.status == 200)
+        response.is_some_and(|response| response.status == 200)
     };
-    let invites = (0..CALLS).map(|_| phone.invite(node, AckRule::Same));
-    let calls: Vec<CallNo> = invites
-        .filter_map(|(call, invite)| succeeds(invite).then_some(call))
-        .collect();
+
+    let mut calls: Vec<CallNo> = Vec::new();
+    for _ in 0..CALLS {
+        let (call, invite) = phone.invite(node, AckRule::Same);
+        if succeeds(invite) {
+            calls.push(call);
+        }
+    }
     if !wait_for_calls(a, CALLS)? {
         return Err(DemoError("not all calls have reached server A".into()));
     }
@@ -97,16 +102,19 @@ pub(super) fn run(mut cluster: Cluster, printer: &Printer) -> Result<bool, DemoE
             &format!("all are connected to B, {took} after the kill"),
         );
     }
+
     let ended = calls
         .iter()
         .filter(|call| succeeds(phone.request(**call, Method::Bye, node)))
         .count();
     printer.print("hang up", &format!("{ended} of {CALLS} BYEs get 200"));
+
     let survived = have_moved && ended == CALLS && wait_for_calls(b, 0)?;
-    let result = [
-        "calls were lost",
-        "every call survived the failure of its server",
-    ];
-    printer.print("result", result[usize::from(survived)]);
+    let result = if survived {
+        "every call survived the failure of its server"
+    } else {
+        "calls were lost"
+    };
+    printer.print("result", result);
     Ok(survived)
 }

@@ -18,7 +18,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(35);
 
 /// The result of a batch of requests: how many were sent, how many succeeded, and their latencies.
 pub(super) struct BatchResult {
-    pub(super) what: &'static str,
+    /// The description of the requests in the table.
+    pub(super) label: &'static str,
     pub(super) sent: usize,
     pub(super) succeeded: usize,
     pub(super) latencies: Latencies,
@@ -37,8 +38,10 @@ pub(super) fn start_cluster(
         printer.progress(&format!("starting node {count} of {}", args.nodes));
         cluster.add()?;
     }
+
     printer.progress("waiting for the cluster to form");
     cluster.meet()?;
+
     let names: Vec<&str> = cluster.nodes().iter().map(NodeProcess::name).collect();
     let text = format!(
         "{} on loopback, one process each, {copies}; ready in {}",
@@ -58,12 +61,14 @@ pub(super) fn pause(
     printer: &Printer,
 ) {
     let Some(seconds) = args.pause else { return };
-    let survivor = cluster.running().into_iter().find(|at| *at != victim);
-    let Some(node) = survivor.map(|at| cluster.node(at)) else {
+    let survivor = cluster.running().into_iter().find(|index| *index != victim);
+    let Some(node) = survivor.map(|index| cluster.node(index)) else {
         return;
     };
+
     let program = cluster.program().display();
-    let (name, admin) = (node.name(), &node.ready().admin);
+    let name = node.name();
+    let admin = &node.ready().admin;
     printer.print("pause", "try these in another terminal:");
     printer.print_raw(&format!(
         "  export CALLRING_ADMIN={admin}   # {name}, which is not killed"
@@ -71,13 +76,17 @@ pub(super) fn pause(
     for command in ["status", "top"].iter().chain(commands) {
         printer.print_raw(&format!("  {program} {command}"));
     }
+
     let seconds = Duration::from_secs(seconds.into());
     printer.wait((!seconds.is_zero()).then_some(seconds));
 }
 
 /// Waits until fewer than [`WINDOW`] of these requests are outstanding.
 pub(super) fn wait_for_window(phone: &Phone, requests: &[TransactionNo]) {
-    let oldest = requests.len().checked_sub(WINDOW).map(|at| requests[at]);
+    let oldest = requests
+        .len()
+        .checked_sub(WINDOW)
+        .map(|index| requests[index]);
     if let Some(oldest) = oldest {
         let _ = phone.wait(TIMEOUT, |agent| {
             agent.exchange(oldest).outcome.is_some().then_some(())
@@ -87,34 +96,35 @@ pub(super) fn wait_for_window(phone: &Phone, requests: &[TransactionNo]) {
 
 /// Waits until all of these requests have completed, and summarises them.
 pub(super) fn wait_for_batch(
-    what: &'static str,
+    label: &'static str,
     phone: &Phone,
     requests: &[TransactionNo],
 ) -> BatchResult {
     let _ = phone.wait(TIMEOUT, |agent| {
-        let over = |requests: &TransactionNo| {
-            let exchange = agent.exchange(*requests);
+        let is_complete = |request: &TransactionNo| {
+            let exchange = agent.exchange(*request);
             let ended = matches!(agent.call(exchange.call).state, CallState::Ended(_));
             exchange.outcome.is_some() || ended
         };
-        requests.iter().all(over).then_some(())
+        requests.iter().all(is_complete).then_some(())
     });
+
     phone.look(|agent| {
         summarise(
-            what,
-            requests.iter().map(|requests| agent.exchange(*requests)),
+            label,
+            requests.iter().map(|request| agent.exchange(*request)),
         )
     })
 }
 
 /// Counts the successful requests and collects the latencies of those with a response.
 pub(super) fn summarise<'a>(
-    what: &'static str,
+    label: &'static str,
     requests: impl Iterator<Item = &'a ClientTransaction> + Clone,
 ) -> BatchResult {
     let statuses = requests.clone().map(ClientTransaction::status);
     BatchResult {
-        what,
+        label,
         sent: requests.clone().count(),
         succeeded: statuses.filter(|status| *status == Some(200)).count(),
         latencies: requests.filter_map(ClientTransaction::took).collect(),
@@ -128,16 +138,17 @@ pub(super) fn table(batches: &[BatchResult], printer: &Printer) {
         "{:<50}  {:>5}  {:>5}  {:>8}  {:>8}  {:>8}",
         "REQUEST", "SENT", "OK", "P50", "P99", "MAX"
     ));
+
     for batch in batches {
         let [p50, p99, max] = [50, 99, 100].map(|percent| ms(batch.latencies.percentile(percent)));
         let BatchResult {
-            what,
-            sent: requests,
+            label,
+            sent,
             succeeded,
             ..
         } = batch;
         printer.print_raw(&format!(
-            "{what:<50}  {requests:>5}  {succeeded:>5}  {p50:>8}  {p99:>8}  {max:>8}"
+            "{label:<50}  {sent:>5}  {succeeded:>5}  {p50:>8}  {p99:>8}  {max:>8}"
         ));
     }
 }

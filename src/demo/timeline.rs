@@ -2,6 +2,19 @@
 
 use std::time::Duration;
 
+/// The times of a request and of its final response.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RequestTimes {
+    pub(super) sent: Duration,
+    pub(super) answered: Duration,
+}
+
+impl RequestTimes {
+    fn latency_ms(self) -> f64 {
+        ms(self.answered) - ms(self.sent)
+    }
+}
+
 /// The recorded events of one call. Times are relative to the user agent's start.
 #[derive(Clone, Debug)]
 pub(super) struct CallHistory {
@@ -14,53 +27,57 @@ pub(super) struct CallHistory {
     /// The new owner and its epoch.
     pub(super) successor: Option<(String, u32)>,
     /// The INVITE and its 200.
-    pub(super) invite: (Duration, Duration),
+    pub(super) invite: RequestTimes,
     /// When the owner was killed.
     pub(super) killed: Duration,
     /// The re-INVITE and its 200.
-    pub(super) reinvite: (Duration, Duration),
+    pub(super) reinvite: RequestTimes,
     /// The BYE and its 200.
-    pub(super) bye: (Duration, Duration),
+    pub(super) bye: RequestTimes,
 }
 
 /// Returns a line for each event, with its time in milliseconds from the kill.
 pub(super) fn lines(history: &CallHistory) -> Vec<String> {
     let CallHistory { owner, other, .. } = history;
     let replicas = history.replicas.join(" and ");
-    let since = |(from, to): (Duration, Duration)| ms(to) - ms(from);
-    let taken = match &history.successor {
+    let takeover = match &history.successor {
         Some((successor, epoch)) => format!("{successor} has taken over the call (epoch {epoch})"),
         None => "the call continues".into(),
     };
+
     let events = [
-        (history.invite.0, format!("the phone calls {owner}")),
+        (history.invite.sent, format!("the phone calls {owner}")),
         (
-            history.invite.1,
+            history.invite.answered,
             format!(
                 "it receives 200: {owner} owns the call, and replicated it to {replicas} first"
             ),
         ),
         (history.killed, format!("{owner} is killed")),
         (
-            history.reinvite.0,
+            history.reinvite.sent,
             format!("the phone sends a re-INVITE to {other}, which has no state for the call"),
         ),
         (
-            history.reinvite.1,
+            history.reinvite.answered,
             format!(
-                "it receives 200 after {:.1} ms: {taken}",
-                since(history.reinvite)
+                "it receives 200 after {:.1} ms: {takeover}",
+                history.reinvite.latency_ms()
             ),
         ),
-        (history.bye.0, format!("the phone sends a BYE to {other}")),
         (
-            history.bye.1,
+            history.bye.sent,
+            format!("the phone sends a BYE to {other}"),
+        ),
+        (
+            history.bye.answered,
             format!(
                 "it receives the response after {:.1} ms",
-                since(history.bye)
+                history.bye.latency_ms()
             ),
         ),
     ];
+
     format_events(events, history.killed)
 }
 
@@ -69,8 +86,10 @@ pub(super) fn format_events(
     events: impl IntoIterator<Item = (Duration, String)>,
     killed: Duration,
 ) -> Vec<String> {
-    let line = |(at, text): (Duration, String)| format!("{:>9.1}  {text}", ms(at) - ms(killed));
-    events.into_iter().map(line).collect()
+    events
+        .into_iter()
+        .map(|(at, text)| format!("{:>9.1}  {text}", ms(at) - ms(killed)))
+        .collect()
 }
 
 fn ms(time: Duration) -> f64 {
@@ -84,15 +103,19 @@ mod tests {
     #[test]
     fn times_are_relative_to_the_kill() {
         let ms = Duration::from_millis;
+        let times = |sent, answered| RequestTimes {
+            sent: ms(sent),
+            answered: ms(answered),
+        };
         let history = CallHistory {
             owner: "n1".into(),
             replicas: vec!["n2".into()],
             other: "n4".into(),
             successor: Some(("n2".into(), 2)),
-            invite: (ms(100), ms(101)),
+            invite: times(100, 101),
             killed: ms(500),
-            reinvite: (ms(501), ms(561)),
-            bye: (ms(570), ms(573)),
+            reinvite: times(501, 561),
+            bye: times(570, 573),
         };
         assert_eq!(
             lines(&history),

@@ -41,17 +41,29 @@ impl fmt::Display for AudioClass {
 impl AudioClass {
     pub(super) fn of(samples: &[i16]) -> Self {
         let count = samples.len() as f64;
-        let energy: f64 = samples.iter().map(|one| f64::from(*one).powi(2)).sum();
+        let energy: f64 = samples
+            .iter()
+            .map(|sample| f64::from(*sample).powi(2))
+            .sum();
         if energy <= QUIET * count {
             return Self::Silence;
         }
+
         // Goertzel algorithm: a tone matches if its frequency holds nearly all of the energy.
         let matches_tone = |hz: &u32| {
             let factor = 2.0 * (TAU * f64::from(*hz) / f64::from(RATE)).cos();
-            let step = |(a, b): (f64, f64), one: &i16| (f64::from(*one) + factor * a - b, a);
-            let (a, b) = samples.iter().fold((0.0, 0.0), step);
-            2.0 * (a * a + b * b - factor * a * b) > 0.95 * energy * count
+            let mut last = 0.0;
+            let mut before_last = 0.0;
+            for sample in samples {
+                let next = f64::from(*sample) + factor * last - before_last;
+                before_last = last;
+                last = next;
+            }
+
+            let power = last * last + before_last * before_last - factor * last * before_last;
+            2.0 * power > 0.95 * energy * count
         };
+
         NOTES
             .into_iter()
             .find(matches_tone)
@@ -79,24 +91,27 @@ pub(super) fn spans(
 ) -> Vec<(AudioClass, Duration)> {
     let mut spans: Vec<(AudioClass, Duration)> = Vec::new();
     let mut add = |class, duration| match spans.last_mut() {
-        Some(last) if last.0 == class => last.1 += duration,
+        Some((last_class, total)) if *last_class == class => *total += duration,
         _ => spans.push((class, duration)),
     };
-    let mut before = from;
-    for frame in frames.iter().filter(|one| from < one.at && one.at <= to) {
-        let duration = frame.at.saturating_sub(before);
-        add(
-            if duration > GAP {
-                AudioClass::Gap
-            } else {
-                frame.class
-            },
-            duration,
-        );
-        before = frame.at;
+
+    let mut previous_at = from;
+    for frame in frames
+        .iter()
+        .filter(|frame| from < frame.at && frame.at <= to)
+    {
+        let duration = frame.at.saturating_sub(previous_at);
+        let class = if duration > GAP {
+            AudioClass::Gap
+        } else {
+            frame.class
+        };
+        add(class, duration);
+        previous_at = frame.at;
     }
-    if to > before + GAP {
-        add(AudioClass::Gap, to - before);
+
+    if to > previous_at + GAP {
+        add(AudioClass::Gap, to - previous_at);
     }
     spans
 }
@@ -105,15 +120,16 @@ pub(super) fn spans(
 pub(super) fn joined(frames: &[AudioFrame]) -> Vec<i16> {
     let count = |span: Duration| (span.as_secs_f64() * f64::from(RATE)) as usize;
     let start = frames.first().map_or(Duration::ZERO, |first| first.at);
-    let mut all = Vec::new();
+
+    let mut samples = Vec::new();
     for frame in frames {
         let due = count(frame.at.saturating_sub(start));
-        if due > all.len() + count(GAP) {
-            all.resize(due, 0);
+        if due > samples.len() + count(GAP) {
+            samples.resize(due, 0);
         }
-        all.extend(&frame.samples);
+        samples.extend(&frame.samples);
     }
-    all
+    samples
 }
 
 // The names of earlier releases.

@@ -12,9 +12,12 @@ const A_DAY_S: u32 = 86_400;
 
 fn respond(event: &Value, can_speak: bool) -> Value {
     let text = |field| event[field].as_str().unwrap_or_default();
-    let say = |words: &str| match can_speak {
-        true => json!({"say": words}),
-        false => json!({"play": "tone:beep"}),
+    let say = |words: &str| {
+        if can_speak {
+            json!({"say": words})
+        } else {
+            json!({"play": "tone:beep"})
+        }
     };
     let key = |seconds: u32| json!({"collect": {"max": 1, "first_s": seconds}});
     let menu = |start: &str| vec![say(&format!("{start}{MENU}")), key(10)];
@@ -31,7 +34,7 @@ fn respond(event: &Value, can_speak: bool) -> Value {
 
     let mut commands = match (text("event"), text("digits")) {
         ("incoming", _) => menu("Welcome to callring. "),
-        ("digits", digit) if digit == "1" || digit.is_empty() && count > 1 => {
+        ("digits", digit) if digit == "1" || (digit.is_empty() && count > 1) => {
             state["count"] = json!(count);
             vec![say(&count.to_string()), key(1)]
         }
@@ -49,6 +52,7 @@ fn respond(event: &Value, can_speak: bool) -> Value {
         ("failed", _) => menu(&format!("No tab with the name {other} has answered. ")),
         _ => return json!({}),
     };
+
     if event["state"]["in_room"] == true {
         commands.insert(0, json!({"stop": {"what": "conference"}}));
     }

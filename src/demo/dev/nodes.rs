@@ -76,8 +76,10 @@ impl Nodes {
         if self.members == 1 {
             self.spawn("dev")?;
         } else {
-            let (dir, now) = (self.dir.join("pki"), SystemTime::now());
+            let dir = self.dir.join("pki");
+            let now = SystemTime::now();
             pki::init(&dir, "dev", now).map_err(io::Error::other)?;
+
             let members = (1..=self.members).map(|number| format!("n{number}"));
             for name in [EDGE.to_owned()].into_iter().chain(members) {
                 pki::issue(&dir, &name, &["127.0.0.1".into()], now).map_err(io::Error::other)?;
@@ -85,16 +87,16 @@ impl Nodes {
             }
             self.await_members()?;
         }
+
         Ok(locked(&self.all)[0].process.sip())
     }
 
     fn await_members(&self) -> io::Result<()> {
-        let all = Vec::from_iter(
-            locked(&self.all)
-                .iter()
-                .map(|node| node.process.ready().clone()),
-        );
-        await_members(&all)
+        let ready_lines: Vec<_> = locked(&self.all)
+            .iter()
+            .map(|node| node.process.ready().clone())
+            .collect();
+        await_members(&ready_lines)
     }
 
     /// Returns the listeners of the first node.
@@ -121,6 +123,7 @@ impl Nodes {
             format!("http://{page}"),
             format!("http://localhost:{}", page.port())
         ]);
+
         format!(
             "{}origins = {origins}\n[admin]\nlisten = \"{admin}\"\n[api]\nlisten = \"{api}\"\n",
             urls.map(listener).concat()
@@ -134,13 +137,15 @@ impl Nodes {
         );
 
         let all = locked(&self.all);
-        text += &match all.is_empty() {
-            true => self.front_tables(),
-            false => format!(
+        if all.is_empty() {
+            text += &self.front_tables();
+        } else {
+            text += &format!(
                 "[[sip.listener]]\nlisten = \"udp://{}:0\"\n[admin]\nlisten = \"127.0.0.1:0\"\n",
                 self.addresses.sip.ip()
-            ),
-        };
+            );
+        }
+
         if self.members > 1 {
             let seeds = Vec::from_iter(all.first().and_then(|edge| edge.process.ready().cluster));
             // The third copy keeps a call whose owner is killed again at once.
@@ -151,12 +156,14 @@ impl Nodes {
                 self.members.min(3)
             );
         }
+
         text + &self.tables
     }
 
     /// Starts a node, in place of an earlier one with this name.
     fn spawn(&self, name: &str) -> io::Result<()> {
-        let [config, log] = ["toml", "log"].map(|end| self.dir.join(format!("{name}.{end}")));
+        let config = self.dir.join(format!("{name}.toml"));
+        let log = self.dir.join(format!("{name}.log"));
         std::fs::write(&config, self.config(name))?;
         // The reader of an earlier log must not get the new one.
         let _ = std::fs::remove_file(&log);

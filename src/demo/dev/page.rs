@@ -58,15 +58,15 @@ struct Challenge {
 }
 
 /// Computes the phone's response (RFC 7616 3.4.1), because browsers have no MD5.
-async fn digest(
-    Json(Challenge {
+async fn digest(Json(challenge): Json<Challenge>) -> Json<String> {
+    let Challenge {
         user,
         nonce,
         cnonce,
-    }): Json<Challenge>,
-) -> Json<String> {
+    } = challenge;
     let request = Hash::Md5.of(&[b"REGISTER:sip", DOMAIN.as_bytes()]);
     let secret = ha1(&user);
+
     let parts = [&*secret, &nonce, "00000001", &cnonce, "auth", &request];
     Json(Hash::Md5.of(&parts.map(str::as_bytes)))
 }
@@ -76,6 +76,7 @@ async fn cluster(State(page): State<Arc<Page>>) -> Result<Json<Value>, HttpError
     let (calls, phones) =
         tokio::try_join!(query("/v1/calls?limit=200"), query("/v1/registrations"))
             .map_err(|error| HttpError(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+
     Ok(Json(json!({
         "calls": calls["calls"],
         "registrations": phones["registrations"],
@@ -86,8 +87,9 @@ async fn cluster(State(page): State<Arc<Page>>) -> Result<Json<Value>, HttpError
 
 async fn open_relay(Path(port): Path<u16>) -> Result<Json<IpAddr>, HttpError> {
     let advice = |error| format!("connect to any network, which the browser needs ({error})");
-    let host = relay::open(port).await;
-    host.map(Json)
+    relay::open(port)
+        .await
+        .map(Json)
         .map_err(|error| HttpError(StatusCode::SERVICE_UNAVAILABLE, advice(error)))
 }
 
@@ -98,9 +100,11 @@ async fn kill_owner(
     let key = key
         .parse()
         .map_err(|_| bad_request("expected a call key"))?;
-    let permit = page.failover.clone().try_acquire_owned();
-    let permit =
-        permit.map_err(|_| conflict("Wait until the last node that was killed runs again."))?;
+    let permit = page
+        .failover
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| conflict("Wait until the last node that was killed runs again."))?;
 
     spawn(async move {
         if let Err(error) = takeover::run(page.nodes.clone(), &page.journal, key).await {

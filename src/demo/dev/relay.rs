@@ -15,18 +15,21 @@ const OUTSIDE: ([u8; 4], u16) = ([192, 0, 2, 1], 9);
 /// A browser sends a consent check every five seconds (RFC 7675).
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// Drops the packets of other machines.
+/// Relays packets between the browser and the engine, and drops those of other machines.
 async fn forward(socket: UdpSocket) -> io::Result<()> {
     let own = socket.local_addr()?;
     let engine = SocketAddr::from((Ipv4Addr::LOCALHOST, own.port()));
-    let (mut packet, mut browser) = ([0; 2_048], None);
+    let mut packet = [0; 2_048];
+    let mut browser = None;
 
     loop {
         let (length, source) = timeout(IDLE_MAX, socket.recv_from(&mut packet)).await??;
         if source.ip() == own.ip() {
             browser = Some(source);
             socket.send_to(&packet[..length], engine).await?;
-        } else if let Some(browser) = browser.filter(|_| source == engine) {
+        } else if source == engine
+            && let Some(browser) = browser
+        {
             socket.send_to(&packet[..length], browser).await?;
         }
     }

@@ -40,9 +40,10 @@ struct Speech {
     language: Option<String>,
 }
 
+/// Whether `name` consists of ASCII letters, digits and the characters in `others`.
 fn is_plain(name: &str, others: &str) -> bool {
     name.chars()
-        .all(|one| one.is_ascii_alphanumeric() || others.contains(one))
+        .all(|character| character.is_ascii_alphanumeric() || others.contains(character))
 }
 
 /// Returns a WAV file.
@@ -51,46 +52,56 @@ fn synthesise(speech: &Speech) -> io::Result<Vec<u8>> {
         .voice
         .as_ref()
         .filter(|name| !is_twilio_voice(name))
-        .or(speech.language.as_ref());
-    let voice = voice.map_or("en", String::as_str);
+        .or(speech.language.as_ref())
+        .map_or("en", String::as_str);
     // espeak-ng would open any other name as a path.
     if !is_plain(voice, "-_+") {
         return Err(io::Error::other(
             "expected a language of `espeak-ng --voices`, such as en-us",
         ));
     }
+
     let mut command = Command::new("espeak-ng");
     command.args(["-v", voice, "-b", "1", "--stdin", "--stdout"]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = command.stdin(Stdio::piped()).spawn();
-    let mut child = child.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => io::Error::other(ESPEAK_MISSING),
-        _ => error,
-    })?;
+    let mut child = command
+        .stdin(Stdio::piped())
+        .spawn()
+        .map_err(|error| match error.kind() {
+            ErrorKind::NotFound => io::Error::other(ESPEAK_MISSING),
+            _ => error,
+        })?;
+
     if let Some(mut input) = child.stdin.take() {
         // It would read [[...]] as phonemes. If it has exited, its status has the cause.
         let _ = input.write_all(speech.text.replace('[', "[ ").as_bytes());
     }
+
     let output = child.wait_with_output()?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(io::Error::other(format!("espeak-ng: {}", errors.trim()))),
+    if !output.status.success() {
+        let errors = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("espeak-ng: {}", errors.trim())));
     }
+    Ok(output.stdout)
 }
 
+/// Saves a recording that a node has posted, and returns the empty body of the response.
 fn save(dir: &Path, headers: &HeaderMap, audio: &[u8], journal: &Journal) -> io::Result<Vec<u8>> {
     let header = |name| headers.get(name)?.to_str().ok();
-    let parts = header("idempotency-key").zip(header("callring-recording"));
-    let name = parts.map(|(part, name)| format!("{part}-{name}.wav"));
-    let name = name.filter(|name| is_plain(name, "-_.%"));
+    let name = header("idempotency-key")
+        .zip(header("callring-recording"))
+        .map(|(key, name)| format!("{key}-{name}.wav"))
+        .filter(|name| is_plain(name, "-_.%"));
     let path = dir.join(name.ok_or(ErrorKind::InvalidFilename)?);
-    let saved = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&path, audio));
-    saved.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
+
+    std::fs::create_dir_all(dir)
+        .and_then(|()| std::fs::write(&path, audio))
+        .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
     journal.add("saved", &path.display().to_string());
     Ok(Vec::new())
 }
 
+/// Runs blocking `work`, and returns its result as the response.
 async fn respond(
     work: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
 ) -> Result<Vec<u8>, (StatusCode, String)> {
@@ -110,13 +121,16 @@ fn music() -> Vec<u8> {
         [392, 494, 587, 494],
     ];
     const NOTE: u32 = RATE * 2 / 5;
+
     let note = |hz: &u32| {
-        let fade = |(sample, left)| (f32::from(sample) * left as f32 / NOTE as f32) as i16;
+        let fade =
+            |(sample, remaining)| (f32::from(sample) * remaining as f32 / NOTE as f32) as i16;
         pcm::tone(*hz, NOTE)
             .into_iter()
             .zip((0..NOTE).rev())
             .map(fade)
     };
+
     pcm::wav(&Vec::from_iter(CHORDS.as_flattened().iter().flat_map(note)))
 }
 
@@ -135,6 +149,7 @@ pub(super) fn routes(recordings: PathBuf, journal: Arc<Journal>) -> Router {
         respond(move || save(&recordings, &headers, &audio, &journal))
     };
     let store = post(store).layer(DefaultBodyLimit::max(RECORDING_BYTES_MAX));
+
     Router::new()
         .route("/speech", post(speak))
         .route("/music.wav", get(Bytes::from(music())))
@@ -159,6 +174,7 @@ pub(super) fn start(listener: TcpListener, routes: Router) -> io::Result<()> {
         .enable_all()
         .build()?;
     let serve = async { axum::serve(tokio::net::TcpListener::from_std(listener)?, router).await };
+
     let thread = std::thread::Builder::new().name("services".into());
     thread.spawn(move || runtime.block_on(serve))?;
     Ok(())

@@ -14,8 +14,9 @@ use crate::admin::Client;
 use crate::admin::api::CallResponse;
 use crate::util::spawn_blocking;
 
-/// The resolution of the measurement, and the number of its steps.
+/// The resolution of the measurement.
 const STEP: Duration = Duration::from_millis(50);
+/// The number of steps after which the measurement gives up.
 const STEPS_MAX: u32 = 300;
 /// A query shows the state at its start, but waits a second for the dead member.
 const QUERIES_MAX: usize = 24;

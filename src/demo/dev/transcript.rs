@@ -15,6 +15,7 @@ fn take(fields: &mut Fields, name: &str) -> Option<String> {
     fields.remove(name)?.as_str().map(str::to_owned)
 }
 
+/// Prints an event and the application's response to it.
 fn print_exchange(mut fields: Fields, journal: &Journal) {
     let mut key = take(&mut fields, "key").unwrap_or_default();
     key.truncate(KEY_SHOWN);
@@ -22,20 +23,23 @@ fn print_exchange(mut fields: Fields, journal: &Journal) {
     let Some(body) = take(&mut fields, "body") else {
         return journal.add(&key, &format!("→ {kind} (hidden after a secret collect)"));
     };
+
     let text = take(&mut fields, "response");
-    let response = text.as_deref().map(|one| (one, one.parse::<Value>()));
+    let response = text.as_deref().map(|text| (text, text.parse::<Value>()));
     // The events and commands of a TwiML application are the node's own.
     if let Some((_, Ok(json))) = &response
         && let Some(notes) = json["twiml"]["notes"].as_array()
     {
-        return notes
-            .iter()
-            .filter_map(Value::as_str)
-            .for_each(|note| journal.add(&key, &Escaped(note).to_string()));
+        for note in notes.iter().filter_map(Value::as_str) {
+            journal.add(&key, &Escaped(note).to_string());
+        }
+        return;
     }
+
     let mut event: Fields = serde_json::from_str(&body).unwrap_or_default();
     event.retain(|name, _| !matches!(&**name, "call" | "id" | "event"));
     journal.add(&key, &format!("→ {kind} {}", Value::from(event)));
+
     let response = match response {
         Some((_, Ok(json))) => json.to_string(),
         Some((text, Err(_))) => Escaped(text).to_string(),
@@ -51,6 +55,7 @@ fn print_line(line: &str, journal: &Journal) {
     if take(&mut fields, "target").as_deref() == Some(EXCHANGE_TARGET) {
         return print_exchange(fields, journal);
     }
+
     fields.retain(|name, _| !matches!(&**name, "timestamp" | "level"));
     let message = take(&mut fields, "message").unwrap_or_default();
     journal.warn(&format!("{message} {}", Value::from(fields)));

@@ -69,22 +69,24 @@ impl Phone {
     }
 
     fn new(socket: UaSocket) -> io::Result<Self> {
-        let place = socket.place()?;
-        let local = place.local;
+        let addresses = socket.addresses()?;
+        let local = addresses.local;
         let since = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let seed = format!("{:x}p{}", since.as_nanos(), local.port());
+
         let shared = Arc::new(Shared {
             socket,
             local,
             state: Mutex::new(State {
-                agent: Agent::at(place, &seed),
+                agent: Agent::at(addresses, &seed),
                 capture: Capture::new(),
             }),
             changed: Condvar::new(),
             stop: AtomicBool::new(false),
         });
+
         let reader = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("phone".into())
@@ -172,16 +174,17 @@ impl Phone {
     ) -> Option<T> {
         let until = Instant::now() + timeout;
         let mut state = self.lock();
+
         loop {
             if let Some(found) = look(&state.agent) {
                 return Some(found);
             }
-            let left = until.checked_duration_since(Instant::now())?;
+            let remaining = until.checked_duration_since(Instant::now())?;
             state = self
                 .shared
                 .changed
-                .wait_timeout(state, left)
-                .map_or_else(|broken| broken.into_inner().0, |(state, _)| state);
+                .wait_timeout(state, remaining)
+                .map_or_else(|poisoned| poisoned.into_inner().0, |(state, _)| state);
         }
     }
 
@@ -262,6 +265,7 @@ impl Shared {
                     .clamp(Duration::from_millis(1), POLL_INTERVAL)
             };
             let received = reader.receive(&self.socket, pause);
+
             let mut state = self.lock();
             let now = state.capture.epoch.elapsed();
             let lost = received.is_err();
@@ -276,13 +280,16 @@ impl Shared {
                     call,
                 });
             }
+
             if lost {
                 state.agent.on_lost(now);
             }
             state.agent.on_time(now);
+
             self.flush(&mut state);
             drop(state);
             self.changed.notify_all();
+
             if lost {
                 return;
             }

@@ -43,11 +43,12 @@ impl UaSocket {
     }
 
     /// Returns the local address and transport.
-    pub(super) fn place(&self) -> io::Result<UaAddresses> {
+    pub(super) fn addresses(&self) -> io::Result<UaAddresses> {
         let (local, transport) = match self {
             Self::Udp(socket) => (socket.local_addr()?, Transport::Udp),
             Self::Tcp(stream, _) => (stream.local_addr()?, Transport::Tcp),
         };
+
         Ok(UaAddresses {
             local,
             transport,
@@ -92,15 +93,20 @@ impl MessageReader {
             UaSocket::Udp(socket) => {
                 // Ignore errors, such as an ICMP port unreachable for an earlier datagram to a dead
                 // node.
-                let read = socket.set_read_timeout(Some(timeout));
-                let read = read.and_then(|()| socket.recv_from(&mut self.buffer));
-                let messages = read.map(|(length, source)| {
-                    (source, Bytes::copy_from_slice(&self.buffer[..length]))
-                });
-                return Ok(messages.into_iter().collect());
+                let read = socket
+                    .set_read_timeout(Some(timeout))
+                    .and_then(|()| socket.recv_from(&mut self.buffer));
+                let Ok((length, source)) = read else {
+                    return Ok(Vec::new());
+                };
+                return Ok(vec![(
+                    source,
+                    Bytes::copy_from_slice(&self.buffer[..length]),
+                )]);
             }
             UaSocket::Tcp(stream, node) => (stream, *node),
         };
+
         stream.set_read_timeout(Some(timeout))?;
         match stream.read(&mut self.buffer) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -112,6 +118,7 @@ impl MessageReader {
                 _ => return Err(error),
             },
         }
+
         let mut messages = Vec::new();
         while let Some(framed) = self.framing.poll().map_err(io::Error::other)? {
             if let Framed::Message(bytes) = framed {

@@ -39,11 +39,13 @@ pub(super) fn invitation(args: &TestCallArgs, env: &Env) -> Result<Invitation, D
     })
 }
 
-/// The error omits the text, which may contain a password.
+/// Parses a URI that a test call can use. The error omits the text, which may contain a password.
 fn sip_uri<'a>(name: &str, text: &'a str) -> Result<Uri<'a>, DemoError> {
     let invalid = |problem| DemoError(format!("{name} {problem}"));
-    let uri = Uri::parse(text).ok().filter(Uri::is_sip);
-    let uri = uri.ok_or_else(|| invalid("is not a SIP URI such as sip:menu@example.com"))?;
+    let uri = Uri::parse(text)
+        .ok()
+        .filter(Uri::is_sip)
+        .ok_or_else(|| invalid("is not a SIP URI such as sip:menu@example.com"))?;
 
     let requested = uri.param("transport").unwrap_or("udp");
     let is_requested = |transport: &Transport| transport.uri_name().eq_ignore_ascii_case(requested);

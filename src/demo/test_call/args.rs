@@ -71,9 +71,10 @@ pub(super) struct Timed {
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    let number = text.parse().ok();
-    let time = number.and_then(|number| Duration::try_from_secs_f64(number).ok());
-    time.filter(|time| *time <= DURATION_MAX)
+    text.parse()
+        .ok()
+        .and_then(|number| Duration::try_from_secs_f64(number).ok())
+        .filter(|time| *time <= DURATION_MAX)
         .ok_or_else(|| format!("expected 0 to {} seconds", DURATION_MAX.as_secs()))
 }
 

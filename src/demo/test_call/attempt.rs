@@ -106,9 +106,10 @@ impl<'a> CallAttempt<'a> {
     }
 
     fn transport_failure(&self) -> String {
-        match self.is_disconnected() {
-            true => format!("the connection to {} was closed", self.target.address),
-            false => format!("no response from {}", self.target.address),
+        if self.is_disconnected() {
+            format!("the connection to {} was closed", self.target.address)
+        } else {
+            format!("no response from {}", self.target.address)
         }
     }
 
@@ -141,13 +142,13 @@ impl<'a> CallAttempt<'a> {
                 self.send(&step.action)?;
             }
             if elapsed >= script.duration {
-                let seconds = script.duration.as_secs_f64();
-                return match args.expect_hangup {
-                    true => Err(Failed(format!(
+                if args.expect_hangup {
+                    let seconds = script.duration.as_secs_f64();
+                    return Err(Failed(format!(
                         "the callee did not hang up within {seconds:.1} s"
-                    ))),
-                    false => Ok(()),
-                };
+                    )));
+                }
+                return Ok(());
             }
         }
     }
@@ -180,7 +181,9 @@ impl<'a> CallAttempt<'a> {
 
     /// Reports the audio since the answer, and fails if there was none or it had too long a gap.
     pub(super) fn check_audio(&self, answered: Instant) -> Result<(), CallFailure> {
-        let [mut audio, mut silence, mut gap] = [Duration::ZERO; 3];
+        let mut audio = Duration::ZERO;
+        let mut silence = Duration::ZERO;
+        let mut gap = Duration::ZERO;
         for (class, duration) in self.caller.heard(answered) {
             match class {
                 AudioClass::Note(_) | AudioClass::Sound => audio += duration,
@@ -188,6 +191,7 @@ impl<'a> CallAttempt<'a> {
                 AudioClass::Gap => gap = gap.max(duration),
             }
         }
+
         let gap = gap.as_millis();
         self.test.log(&format!(
             "received {:.1} s of audio and {:.1} s of silence; longest gap {gap} ms",
@@ -196,12 +200,14 @@ impl<'a> CallAttempt<'a> {
         ));
 
         if audio.is_zero() && !self.test.args.allow_silence {
-            let what = if silence.is_zero() {
+            let received = if silence.is_zero() {
                 "no RTP"
             } else {
                 "only silence"
             };
-            return Err(Failed(format!("no audio: {what} arrived after the answer")));
+            return Err(Failed(format!(
+                "no audio: {received} arrived after the answer"
+            )));
         }
         match self.test.args.max_gap {
             Some(max) if gap > max.into() => Err(Failed(format!(
@@ -240,8 +246,9 @@ impl<'a> CallAttempt<'a> {
                 })
             });
             if let Some(invite) = proceeding
-                && cancelled.replace(invite) != proceeding
+                && cancelled != proceeding
             {
+                cancelled = proceeding;
                 self.phone()
                     .act(|agent, now| agent.cancel(now, TransactionNo(invite)));
                 self.test.log(&format!("CANCEL to {}", self.target.address));
@@ -261,6 +268,7 @@ impl<'a> CallAttempt<'a> {
             if matches!(call.state, CallState::Ended(End::Local | End::Remote)) {
                 return Ok(());
             }
+
             match request.outcome {
                 Some(Outcome::Answered(response)) => {
                     let response = summary(&response.message);

@@ -49,7 +49,7 @@ pub fn test_call(args: &TestCallArgs, env: &Env) -> ExitCode {
         Err(usage) => (2, usage),
     };
 
-    let _ = exit_code(Err(error)); // prints the error
+    let _ = exit_code(Err(error)); // This prints the error.
     ExitCode::from(code)
 }
 
@@ -87,8 +87,8 @@ impl<'a> TestCall<'a> {
 
     fn run(&self) -> Result<(), CallFailure> {
         let Invitation { uri, proxy, .. } = &self.invitation;
-        let targets = addressing::resolve(proxy.as_ref().unwrap_or(uri));
-        let targets = targets.map_err(|DemoError(reason)| CallFailure::Failed(reason))?;
+        let targets = addressing::resolve(proxy.as_ref().unwrap_or(uri))
+            .map_err(|DemoError(reason)| CallFailure::Failed(reason))?;
 
         for (index, target) in targets.iter().enumerate() {
             let has_next = index + 1 < targets.len();
@@ -104,6 +104,7 @@ impl<'a> TestCall<'a> {
 
     fn call(&self, target: Target, has_next: bool) -> Result<(), CallFailure> {
         self.check_interrupt()?;
+
         let unreachable = |error: io::Error| {
             CallFailure::Unavailable(format!("cannot reach {}: {error}", target.address))
         };
@@ -143,10 +144,10 @@ impl<'a> TestCall<'a> {
     }
 
     fn check_interrupt(&self) -> Result<(), CallFailure> {
-        match self.interrupted.load(Ordering::Relaxed) {
-            true => Err(CallFailure::Interrupted),
-            false => Ok(()),
+        if self.interrupted.load(Ordering::Relaxed) {
+            return Err(CallFailure::Interrupted);
         }
+        Ok(())
     }
 
     fn log(&self, event: &str) {

@@ -32,7 +32,8 @@ impl CallProgress {
             }
         }
 
-        let has_changed = std::mem::replace(&mut self.media, media) != media;
+        let has_changed = self.media != media;
+        self.media = media;
         let Some(media) = media else { return lines };
         if has_changed {
             let note = if media.accepts_audio {
@@ -47,8 +48,10 @@ impl CallProgress {
             self.silent_since = Some(Instant::now());
         }
 
-        let is_audible = |since: &mut Instant| caller.hears(*since, AudioClass::is_audible) > 0;
-        if self.silent_since.take_if(is_audible).is_some() {
+        if let Some(since) = self.silent_since
+            && caller.hears(since, AudioClass::is_audible) > 0
+        {
+            self.silent_since = None;
             lines.push(format!("audio from {}", media.address));
         }
         lines

@@ -13,8 +13,9 @@ use crate::util::text_file;
 
 /// The time between the starts of two digits.
 const DIGIT_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the call continues after the last step by default, and with `--expect-hangup`.
+/// How long the call continues after the last step by default.
 const LINGER: Duration = Duration::from_secs(5);
+/// How long the call continues after the last step with `--expect-hangup`.
 const HANGUP_WAIT: Duration = Duration::from_secs(60);
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
@@ -77,8 +78,10 @@ impl CallScript {
             .last()
             .map(|step| step.at)
             .max(files.last().map(Step::end));
-        let required = args.duration.filter(|_| !args.expect_hangup);
-        let earliest_end = required.or(sent).unwrap_or_default();
+        let earliest_end = match args.duration {
+            Some(duration) if !args.expect_hangup => duration,
+            _ => sent.unwrap_or_default(),
+        };
 
         let mut steps: Vec<Step> = digits.into_iter().chain(files).collect();
         steps.dyn_sort_by_key(|step| step.at);
