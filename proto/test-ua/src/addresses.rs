@@ -21,6 +21,7 @@ impl UaAddresses {
         let Self {
             local, transport, ..
         } = self;
+
         match transport.uri_name() {
             "udp" => format!("<sip:{user}@{local}>"),
             other => format!("<sip:{user}@{local};transport={other}>"),

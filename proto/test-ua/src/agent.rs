@@ -38,9 +38,15 @@ pub(super) enum Timer {
     Retransmit(TransactionNo),
     /// Timers B and F.
     Timeout(TransactionNo),
-    /// Retransmits a response to an INVITE (RFC 3261 13.3.1.4). Holds the transaction key, the
-    /// interval and the status.
-    RetransmitResponse(String, Duration, u16),
+    /// Retransmits a response to an INVITE (RFC 3261 13.3.1.4).
+    RetransmitResponse {
+        /// The server transaction's key.
+        key: String,
+        /// The time since the previous transmission.
+        interval: Duration,
+        /// The response's status. The timer is stale if the transaction has sent another since.
+        status: u16,
+    },
 }
 
 /// A server transaction: a sent response, kept to be replayed for retransmitted requests.
@@ -55,7 +61,7 @@ pub(super) struct ServerTransaction {
     pub(super) unacked: Option<u32>,
     pub(super) status: u16,
     /// When retransmission stops.
-    pub(super) until: Duration,
+    pub(super) deadline: Duration,
 }
 
 /// A sans-IO SIP user agent with its calls and transactions.
@@ -63,29 +69,31 @@ pub(super) struct ServerTransaction {
 pub struct Agent {
     pub(super) addresses: UaAddresses,
     pub(super) seed: String,
-    count: u64,
+    /// The latest number that was used for a tag, a branch or a timer.
+    last_number: u64,
     pub(super) calls: Vec<Call>,
-    pub(super) exchanges: Vec<ClientTransaction>,
+    pub(super) transactions: Vec<ClientTransaction>,
     /// Calls by Call-ID, which is unique for each call.
     pub(super) by_call_id: HashMap<String, CallNo>,
     /// Client transactions by [`client_key`].
     pub(super) clients: HashMap<String, TransactionNo>,
     /// Server transactions by branch, sent-by and method.
     pub(super) servers: HashMap<String, ServerTransaction>,
+    /// Timers by deadline and then in the order in which they were armed.
     pub(super) timers: BTreeMap<(Duration, u64), Timer>,
     outbox: VecDeque<Outgoing>,
     /// Whether incoming calls are answered.
-    pub(super) accepts: bool,
+    pub(super) accepts_calls: bool,
     /// Whether a 180 is sent before answering.
-    pub(super) rings: bool,
+    pub(super) sends_ringing: bool,
     /// Whether incoming calls wait for [`Agent::respond`].
-    pub(super) holds: bool,
+    pub(super) holds_calls: bool,
     /// The INVITEs of those calls, with their sources.
-    pub(super) held: HashMap<CallNo, (Message, SocketAddr)>,
+    pub(super) held_invites: HashMap<CallNo, (Message, SocketAddr)>,
     /// Whether [`Agent::set_strict`] was called.
-    pub(super) strict: bool,
+    pub(super) is_strict: bool,
     /// When its connection closed.
-    lost: Option<Duration>,
+    lost_at: Option<Duration>,
 }
 
 impl Agent {
@@ -93,15 +101,12 @@ impl Agent {
     /// Call-IDs, tags and branches unique.
     #[must_use]
     pub fn new(local: SocketAddr, seed: &str) -> Self {
-        let transport = Transport::Udp;
-        Self::at(
-            UaAddresses {
-                local,
-                transport,
-                rtp_port: None,
-            },
-            seed,
-        )
+        let addresses = UaAddresses {
+            local,
+            transport: Transport::Udp,
+            rtp_port: None,
+        };
+        Self::at(addresses, seed)
     }
 
     /// Sets the RTP port that later SDP bodies advertise.
@@ -115,38 +120,39 @@ impl Agent {
         Self {
             addresses,
             seed: seed.to_owned(),
-            count: 0,
+            last_number: 0,
             calls: Vec::new(),
-            exchanges: Vec::new(),
+            transactions: Vec::new(),
             by_call_id: HashMap::new(),
             clients: HashMap::new(),
             servers: HashMap::new(),
             timers: BTreeMap::new(),
             outbox: VecDeque::new(),
-            accepts: false,
-            rings: false,
-            holds: false,
-            held: HashMap::new(),
-            strict: false,
-            lost: None,
+            accepts_calls: false,
+            sends_ringing: false,
+            holds_calls: false,
+            held_invites: HashMap::new(),
+            is_strict: false,
+            lost_at: None,
         }
     }
 
     /// Answers incoming calls immediately. Otherwise they get 481, like any request outside a known
     /// dialog.
     pub fn accept_calls(&mut self) {
-        self.accepts = true;
+        self.accepts_calls = true;
     }
 
     /// Leaves incoming calls pending until [`Agent::respond`] is called or a CANCEL arrives.
     pub fn hold_calls(&mut self) {
-        (self.accepts, self.holds) = (true, true);
+        self.accepts_calls = true;
+        self.holds_calls = true;
     }
 
     /// Enables early dialogs (RFC 3261 12.1.2) and the rejection of overlapping offers (14.2).
     /// Responses then also carry Allow and repeat the request's Session-Expires (RFC 4028 9).
     pub fn set_strict(&mut self) {
-        self.strict = true;
+        self.is_strict = true;
     }
 
     /// Registers `login` in `domain` with the node `to`, responding to a digest challenge if
@@ -158,10 +164,13 @@ impl Agent {
         login: Login,
         domain: &str,
     ) -> TransactionNo {
-        (self.accepts, self.rings) = (true, true);
+        self.accepts_calls = true;
+        self.sends_ringing = true;
+
         let aor = format!("<sip:{}@{domain}>", login.user());
         let mut call = self.new_call(login.user(), aor.clone(), aor, format!("sip:{domain}"));
         call.digest = Some(DigestClient::new(Arc::new(login)));
+
         let no = self.add(call);
         self.request(now, no, Method::Register, to)
     }
@@ -177,6 +186,7 @@ impl Agent {
         let from = format!("<sip:{}@{}>", messages::USER, self.addresses.local);
         let mut call = self.new_call(messages::USER, from, format!("<{uri}>"), uri.to_owned());
         call.ack = ack;
+
         let no = self.add(call);
         (no, self.request(now, no, Method::Invite, to))
     }
@@ -191,6 +201,7 @@ impl Agent {
             login,
             media,
         } = invitation;
+
         let mut call = self.new_call(messages::USER, format!("<{from}>"), format!("<{uri}>"), uri);
         call.ack = AckRule::Wait;
         call.routes.extend(proxy.map(|proxy| format!("<{proxy}>")));
@@ -209,12 +220,13 @@ impl Agent {
         to: String,
         target: String,
     ) -> Call {
-        let n = self.next_number();
+        let number = self.next_number();
         let seed = &self.seed;
-        let local_tag = format!("{seed}t{n}");
+        let local_tag = format!("{seed}t{number}");
+
         Call {
             user: user.to_owned(),
-            call_id: format!("{seed}-{n}@{}", self.addresses.local.ip()),
+            call_id: format!("{seed}-{number}@{}", self.addresses.local.ip()),
             local: format!("{from};tag={local_tag}"),
             local_tag,
             remote: to,
@@ -273,13 +285,13 @@ impl Agent {
             call.sdp_version += 1;
         }
         let cseq = call.cseq;
+
         let offer = (method == Method::Invite).then(|| messages::sdp(self.addresses, call, &[]));
         let credentials = call.credentials(&method, &branch, offer.unwrap_or_default().as_bytes());
         let bytes = messages::request(self.addresses, call, &method, cseq, &branch, &credentials);
-        self.start(
-            ClientTransaction::new(no, method, cseq, to, now, bytes),
-            &branch,
-        )
+
+        let transaction = ClientTransaction::new(no, method, cseq, to, now, bytes);
+        self.start(transaction, &branch)
     }
 
     /// Sends a request other than ACK that the caller has built. An unknown Call-ID starts a call.
@@ -289,29 +301,49 @@ impl Agent {
         to: SocketAddr,
         request: &Message,
     ) -> TransactionNo {
-        let known = self.by_call_id.get(request.call_id()).copied();
-        let no = known.unwrap_or_else(|| {
-            let value = |name| request.header(name).unwrap_or_default().to_owned();
-            let (remote, target) = (value(HeaderName::To), request.request_uri().to_owned());
-            let mut call = self.new_call(messages::USER, String::new(), remote, target);
-            call.call_id = request.call_id().to_owned();
-            call.local = value(HeaderName::From);
-            call.local_tag = request.from_tag().unwrap_or_default().to_owned();
-            call.ack = AckRule::Source;
-            self.add(call)
-        });
-        let (method, cseq) = (request.method().clone(), request.cseq_number());
-        self.calls[no.0].cseq = self.calls[no.0].cseq.max(cseq);
-        let exchange = ClientTransaction::new(no, method, cseq, to, now, request.bytes().clone());
-        self.start(exchange, request.branch().unwrap_or_default())
+        let no = match self.by_call_id.get(request.call_id()) {
+            Some(no) => *no,
+            None => self.add_call_for(request),
+        };
+
+        let cseq = request.cseq_number();
+        let call = &mut self.calls[no.0];
+        call.cseq = call.cseq.max(cseq);
+
+        let method = request.method().clone();
+        let transaction =
+            ClientTransaction::new(no, method, cseq, to, now, request.bytes().clone());
+        self.start(transaction, request.branch().unwrap_or_default())
     }
 
-    pub(super) fn start(&mut self, exchange: ClientTransaction, branch: &str) -> TransactionNo {
-        let (no, now) = (TransactionNo(self.exchanges.len()), exchange.sent_at);
-        let key = client_key(branch, &exchange.method);
+    /// Adds the call that an outgoing request starts.
+    fn add_call_for(&mut self, request: &Message) -> CallNo {
+        let header = |name| request.header(name).unwrap_or_default().to_owned();
+        let remote = header(HeaderName::To);
+        let target = request.request_uri().to_owned();
+
+        let mut call = self.new_call(messages::USER, String::new(), remote, target);
+        call.call_id = request.call_id().to_owned();
+        call.local = header(HeaderName::From);
+        call.local_tag = request.from_tag().unwrap_or_default().to_owned();
+        call.ack = AckRule::Source;
+        self.add(call)
+    }
+
+    /// Sends the request of a new client transaction, and arms its timers.
+    pub(super) fn start(&mut self, transaction: ClientTransaction, branch: &str) -> TransactionNo {
+        let no = TransactionNo(self.transactions.len());
+        let now = transaction.sent_at;
+
+        let key = client_key(branch, &transaction.method);
         self.clients.insert(key.into_owned(), no);
-        self.send(exchange.to, exchange.request.clone(), Some(exchange.call));
-        self.exchanges.push(exchange);
+        self.send(
+            transaction.to,
+            transaction.request.clone(),
+            Some(transaction.call),
+        );
+        self.transactions.push(transaction);
+
         if self.addresses.transport == Transport::Udp {
             self.arm(now + T1, Timer::Retransmit(no));
         }
@@ -323,22 +355,28 @@ impl Agent {
     /// retransmitted 2xx.
     pub fn ack(&mut self, no: CallNo, to: SocketAddr) {
         self.calls[no.0].ack = AckRule::To(to);
-        let newest = self.exchanges.iter().rposition(|exchange| {
-            exchange.call == no
-                && exchange.method == Method::Invite
-                && exchange.status().is_some_and(|status| status < 300)
+
+        let newest = self.transactions.iter().rposition(|transaction| {
+            transaction.call == no
+                && transaction.method == Method::Invite
+                && transaction.status().is_some_and(|status| status < 300)
         });
-        if let Some(at) = newest {
-            self.ack_success(TransactionNo(at), to);
+        if let Some(index) = newest {
+            self.ack_success(TransactionNo(index), to);
         }
     }
 
     /// Retransmits all requests pending at `dead` to `next` instead, as when an address moves or a
     /// proxy picks another target. Returns how many there are.
     pub fn reroute(&mut self, dead: SocketAddr, next: SocketAddr) -> usize {
-        let waiting = self.exchanges.iter_mut();
-        let waiting = waiting.filter(|one| one.outcome.is_none() && one.to == dead);
-        waiting.map(|one| one.to = next).count()
+        let mut rerouted = 0;
+        for transaction in &mut self.transactions {
+            if transaction.outcome.is_none() && transaction.to == dead {
+                transaction.to = next;
+                rerouted += 1;
+            }
+        }
+        rerouted
     }
 
     /// Handles a received message and returns the call that it belongs to.
@@ -357,27 +395,32 @@ impl Agent {
 
     /// Fails pending transactions because the connection has closed (RFC 3261 17.1.4).
     pub fn on_lost(&mut self, now: Duration) {
-        self.lost = Some(now);
-        for at in 0..self.exchanges.len() {
-            self.time_out(now, TransactionNo(at));
+        self.lost_at = Some(now);
+        for index in 0..self.transactions.len() {
+            self.time_out(now, TransactionNo(index));
         }
     }
 
     /// When the connection closed. `None` while it is open, and for UDP.
     #[must_use]
     pub const fn lost(&self) -> Option<Duration> {
-        self.lost
+        self.lost_at
     }
 
     /// Fires the timers that are due.
     pub fn on_time(&mut self, now: Duration) {
         while let Some(entry) = self.timers.first_entry()
-            && entry.key().0 <= now
+            && let (deadline, _) = *entry.key()
+            && deadline <= now
         {
             match entry.remove() {
-                Timer::Retransmit(exchange) => self.retransmit(now, exchange),
-                Timer::Timeout(exchange) => self.time_out(now, exchange),
-                Timer::RetransmitResponse(key, interval, status) => {
+                Timer::Retransmit(no) => self.retransmit(now, no),
+                Timer::Timeout(no) => self.time_out(now, no),
+                Timer::RetransmitResponse {
+                    key,
+                    interval,
+                    status,
+                } => {
                     self.retransmit_response(now, key, interval, status);
                 }
             }
@@ -387,7 +430,7 @@ impl Agent {
     /// When [`Agent::on_time`] is to be called next.
     #[must_use]
     pub fn deadline(&self) -> Option<Duration> {
-        self.timers.keys().next().map(|(at, _)| *at)
+        self.timers.keys().next().map(|(deadline, _)| *deadline)
     }
 
     /// The next datagram to send.
@@ -410,35 +453,36 @@ impl Agent {
     /// The transaction with this number or, if it was challenged, its retry with credentials.
     #[must_use]
     pub fn exchange(&self, no: TransactionNo) -> &ClientTransaction {
-        let exchange = &self.exchanges[no.0];
-        exchange
-            .retry
-            .map_or(exchange, |again| self.exchange(again))
+        let transaction = &self.transactions[no.0];
+        match transaction.retry {
+            Some(retry) => self.exchange(retry),
+            None => transaction,
+        }
     }
 
     /// All requests, in the order they were sent.
     #[must_use]
     pub fn exchanges(&self) -> &[ClientTransaction] {
-        &self.exchanges
+        &self.transactions
     }
 
     pub(super) fn send(&mut self, to: SocketAddr, bytes: Bytes, call: Option<CallNo>) {
         self.outbox.push_back(Outgoing { to, bytes, call });
     }
 
-    pub(super) fn arm(&mut self, at: Duration, timer: Timer) {
-        let n = self.next_number();
-        self.timers.insert((at, n), timer);
+    pub(super) fn arm(&mut self, deadline: Duration, timer: Timer) {
+        let number = self.next_number();
+        self.timers.insert((deadline, number), timer);
     }
 
     pub(super) fn new_branch(&mut self) -> String {
-        let n = self.next_number();
-        format!("z9hG4bK{}b{n}", self.seed)
+        let number = self.next_number();
+        format!("z9hG4bK{}b{number}", self.seed)
     }
 
     pub(super) fn next_number(&mut self) -> u64 {
-        self.count += 1;
-        self.count
+        self.last_number += 1;
+        self.last_number
     }
 
     pub(super) fn add(&mut self, call: Call) -> CallNo {
@@ -449,27 +493,34 @@ impl Agent {
     }
 
     fn retransmit(&mut self, now: Duration, no: TransactionNo) {
-        let exchange = &mut self.exchanges[no.0];
-        if exchange.has_stopped_retransmitting() {
+        let transaction = &mut self.transactions[no.0];
+        if transaction.has_stopped_retransmitting() {
             return;
         }
-        exchange.transmissions += 1;
-        exchange.interval = exchange.next_interval();
-        let (to, call, interval) = (exchange.to, exchange.call, exchange.interval);
-        let request = exchange.request.clone();
+
+        transaction.transmissions += 1;
+        transaction.interval = transaction.next_interval();
+
+        let ClientTransaction {
+            to, call, interval, ..
+        } = *transaction;
+        let request = transaction.request.clone();
         self.send(to, request, Some(call));
         self.arm(now + interval, Timer::Retransmit(no));
     }
 
+    /// Fails a pending transaction, and ends its call.
     fn time_out(&mut self, now: Duration, no: TransactionNo) {
-        let exchange = &mut self.exchanges[no.0];
+        let transaction = &mut self.transactions[no.0];
         // RFC 3261 17.1.1.2: a provisional response ends Timer B as well.
-        let waits = exchange.method == Method::Invite && !exchange.provisional.is_empty();
-        if exchange.outcome.is_some() || waits {
+        let is_proceeding =
+            transaction.method == Method::Invite && !transaction.provisional.is_empty();
+        if transaction.outcome.is_some() || is_proceeding {
             return;
         }
-        exchange.outcome = Some(Outcome::TimedOut(now));
-        let call = &mut self.calls[exchange.call.0];
+
+        transaction.outcome = Some(Outcome::TimedOut(now));
+        let call = &mut self.calls[transaction.call.0];
         call.state = CallState::Ended(match call.state {
             CallState::Calling | CallState::Ringing => End::Unreachable,
             CallState::Answered => End::Lost(408),

@@ -113,6 +113,7 @@ pub struct Call {
 }
 
 impl Call {
+    /// Keeps the message's SDP, if it has one, as the latest remote SDP.
     pub(super) fn record_sdp(&mut self, message: &Message) {
         if has_sdp(message) {
             self.description = sdp_of(message);
@@ -142,13 +143,16 @@ impl Call {
         branch: &str,
         body: &[u8],
     ) -> Vec<(String, String)> {
+        let Some(digest) = &mut self.digest else {
+            return Vec::new();
+        };
+
         let request = SignedRequest {
             method: method.as_str(),
             uri: &self.target,
             body,
         };
-        let digest = self.digest.as_mut();
-        digest.map_or_else(Vec::new, |digest| digest.show(&request, branch))
+        digest.show(&request, branch)
     }
 
     /// Whether the INVITE was answered with a 2xx.

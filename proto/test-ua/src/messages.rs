@@ -26,14 +26,15 @@ pub(super) fn sdp(addresses: UaAddresses, call: &Call, offer: &[u8]) -> String {
         return body.replacen(generated.expect("SDP has an origin"), &origin, 1);
     }
 
-    let (port, second, name) = match addresses.rtp_port {
+    // The payload type and the encoding that are offered besides PCMU.
+    let (port, payload_type, encoding) = match addresses.rtp_port {
         Some(port) => (port, 101, "telephone-event"),
         None => (40_000, 8, "PCMA"),
     };
     format!(
         "v=0\r\n{origin}\r\ns=-\r\nc=IN {family} {ip}\r\nt=0 0\r\n\
-         m=audio {port} RTP/AVP 0 {second}\r\na=rtpmap:0 PCMU/8000\r\n\
-         a=rtpmap:{second} {name}/8000\r\n"
+         m=audio {port} RTP/AVP 0 {payload_type}\r\na=rtpmap:0 PCMU/8000\r\n\
+         a=rtpmap:{payload_type} {encoding}/8000\r\n"
     )
 }
 
@@ -52,6 +53,7 @@ pub(super) fn request_head<'a>(
         .call_id(call.call_id.as_str())
         .cseq(cseq)
         .routes(call.routes.iter().map(String::as_str));
+
     match method {
         Method::Invite | Method::Update => builder.contact(addresses.contact(&call.user)),
         _ => builder,
@@ -81,14 +83,17 @@ pub(super) fn request(
         }
         _ => {}
     }
+
     for (name, value) in credentials {
         builder = builder.header(name.as_str(), value.as_str());
     }
+
     builder
         .build()
         .expect("all fields are generated or were parsed")
 }
 
+/// Whether the response with this status needs a Contact (RFC 3261 12.1.1, RFC 3311 5.2).
 fn refreshes_target(request: &Message, status: u16) -> bool {
     matches!(request.method(), Method::Invite | Method::Update) && status < 300
 }
@@ -104,36 +109,41 @@ pub(super) fn response_head<'a>(
     let builder = ResponseBuilder::new(request, status)
         .source(source)
         .to_tag(tag);
-    match refreshes_target(request, status) {
-        true => builder.contact(addresses.contact(USER)),
-        false => builder,
+
+    if refreshes_target(request, status) {
+        builder.contact(addresses.contact(USER))
+    } else {
+        builder
     }
 }
 
-/// Builds the response to `request`. It includes SDP if `offer_answer` is given. For `strict`, see
-/// [`Agent::set_strict`](super::Agent::set_strict).
+/// Builds the response to `request`. It includes the SDP of `sdp_call`, if that is given. For
+/// `is_strict`, see [`Agent::set_strict`](super::Agent::set_strict).
 pub(super) fn response(
     addresses: UaAddresses,
     request: &Message,
     source: SocketAddr,
     status: u16,
-    stray_tag: &str,
-    offer_answer: Option<&Call>,
-    strict: bool,
+    tag: &str,
+    sdp_call: Option<&Call>,
+    is_strict: bool,
 ) -> Bytes {
-    let mut builder = response_head(addresses, request, source, status, stray_tag);
-    if strict && refreshes_target(request, status) {
+    let mut builder = response_head(addresses, request, source, status, tag);
+
+    if is_strict && refreshes_target(request, status) {
         builder = builder.header("Allow", ALLOW);
         if let Some(expires) = request.header(HeaderName::SessionExpires) {
             builder = builder.header("Session-Expires", expires);
         }
     }
+
     if *request.method() == Method::Options {
         builder = builder.header("Allow", ALLOW).header("Accept", SDP);
     }
-    if let Some(call) = offer_answer {
+    if let Some(call) = sdp_call {
         builder = builder.body(SDP, sdp(addresses, call, request.sdp()).into_bytes());
     }
+
     builder
         .build()
         .expect("a response repeats what was read from a message")

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::agent::{Agent, ServerTransaction, Timer};
+use super::agent::{Agent, Timer};
 use super::call::{AckRule, CallNo, CallState, End};
 use super::messages::{self, SDP, USER};
+use super::server::{EncodedResponse, IncomingRef};
 use super::transaction::{ClientTransaction, Outcome, TransactionNo};
 use callring_sip::write::cancel_of;
 use callring_sip::{HeaderName, Message, Method};
@@ -47,38 +48,45 @@ impl Agent {
     /// Creates a call without sending a request. Each 2xx waits for [`Self::ack_with`].
     pub fn open(&mut self, call_id: String, from: &str, to: &str, target: &str) -> CallNo {
         let mut call = self.new_call(USER, format!("<{from}>"), format!("<{to}>"), target.into());
-        (call.call_id, call.ack) = (call_id, AckRule::Wait);
+        call.call_id = call_id;
+        call.ack = AckRule::Wait;
         self.add(call)
     }
 
-    /// Sends a request other than ACK or CANCEL, with the call's next CSeq.
+    /// Sends a request other than ACK or CANCEL, with the call's next CSeq. `request` has the call
+    /// and the method.
     pub fn request_with(
         &mut self,
         now: Duration,
-        (no, method): (CallNo, Method),
+        request: (CallNo, Method),
         to: SocketAddr,
         content: &Content,
     ) -> TransactionNo {
+        let (no, method) = request;
         self.calls[no.0].cseq += 1;
-        let (cseq, branch) = (self.calls[no.0].cseq, self.new_branch());
-        let bytes = self.build_request(no, (&method, cseq), &branch, content);
-        let exchange = ClientTransaction::new(no, method, cseq, to, now, bytes);
-        self.start(exchange, &branch)
+        let cseq = self.calls[no.0].cseq;
+        let branch = self.new_branch();
+
+        let bytes = self.build_request(no, &method, cseq, &branch, content);
+        let transaction = ClientTransaction::new(no, method, cseq, to, now, bytes);
+        self.start(transaction, &branch)
     }
 
     /// Acknowledges the 2xx to an INVITE, and then each of its retransmissions.
     pub fn ack_with(&mut self, invite: TransactionNo, to: SocketAddr, content: &Content) {
-        let ClientTransaction { call, cseq, .. } = self.exchanges[invite.0];
+        let ClientTransaction { call, cseq, .. } = self.transactions[invite.0];
         let branch = self.new_branch();
-        let bytes = self.build_request(call, (&Method::Ack, cseq), &branch, content);
-        self.exchanges[invite.0].ack = Some((to, bytes.clone()));
+        let bytes = self.build_request(call, &Method::Ack, cseq, &branch, content);
+
+        self.transactions[invite.0].ack = Some((to, bytes.clone()));
         self.send(to, bytes, Some(call));
     }
 
     fn build_request(
         &self,
         no: CallNo,
-        (method, cseq): (&Method, u32),
+        method: &Method,
+        cseq: u32,
         branch: &str,
         content: &Content,
     ) -> Bytes {
@@ -90,20 +98,23 @@ impl Agent {
         if let Some(sdp) = &content.sdp {
             request = request.body(SDP, &sdp[..]);
         }
+
         request.build().expect("a script's headers are valid")
     }
 
     /// Cancels an INVITE at its latest destination.
     pub fn cancel(&mut self, now: Duration, invite: TransactionNo) {
-        let ClientTransaction { request, to, .. } = &self.exchanges[invite.0];
-        let parse = |bytes| Message::parse(bytes).expect("our own request can be read");
-        let cancel = cancel_of(&parse(request.clone())).build();
-        self.send_request(now, *to, &parse(cancel.expect("a CANCEL can be written")));
+        let ClientTransaction { request, to, .. } = &self.transactions[invite.0];
+        let invite = Message::parse(request.clone()).expect("our own request can be read");
+        let bytes = cancel_of(&invite).build().expect("a CANCEL can be written");
+        let cancel = Message::parse(bytes).expect("our own request can be read");
+
+        self.send_request(now, *to, &cancel);
     }
 
     /// Stops waiting for the response to a request. The call continues.
     pub fn abandon(&mut self, now: Duration, no: TransactionNo) {
-        let outcome = &mut self.exchanges[no.0].outcome;
+        let outcome = &mut self.transactions[no.0].outcome;
         outcome.get_or_insert(Outcome::TimedOut(now));
     }
 
@@ -120,11 +131,12 @@ impl Agent {
     ) {
         for (_, timer) in self.timers.range(..=(now, u64::MAX)) {
             if let Timer::Retransmit(no) = timer
-                && !self.exchanges[no.0].has_stopped_retransmitting()
+                && !self.transactions[no.0].has_stopped_retransmitting()
             {
-                self.exchanges[no.0].to = route(&self.exchanges[no.0]);
+                self.transactions[no.0].to = route(&self.transactions[no.0]);
             }
         }
+
         self.on_time(now);
     }
 
@@ -135,17 +147,23 @@ impl Agent {
         source: SocketAddr,
         response: &Message,
     ) -> Option<TransactionNo> {
-        let (no, status) = (self.transaction_of(response)?, response.status()?);
-        let was_pending = self.exchanges[no.0].outcome.is_none();
+        let no = self.transaction_of(response)?;
+        let status = response.status()?;
+        let was_pending = self.transactions[no.0].outcome.is_none();
         self.on_response(now, source, status, response.clone());
+
         // RFC 3261 12.1.2: PRACK and UPDATE are sent in the latest early dialog.
-        let call = &mut self.calls[self.exchanges[no.0].call.0];
-        if let (101..200, CallState::Ringing, Some(tag)) = (status, call.state, response.to_tag()) {
+        let call = &mut self.calls[self.transactions[no.0].call.0];
+        if (101..200).contains(&status)
+            && call.state == CallState::Ringing
+            && let Some(tag) = response.to_tag()
+        {
             call.remote_tag = Some(tag.to_owned());
             response
                 .header(HeaderName::To)?
                 .clone_into(&mut call.remote);
         }
+
         was_pending.then_some(no)
     }
 
@@ -159,9 +177,9 @@ impl Agent {
     ) -> bool {
         match request.method() {
             Method::Ack => {
-                let before = self.unacked().count();
+                let unacked_before = self.unacked().count();
                 self.on_request(now, source, request);
-                self.unacked().count() < before
+                self.unacked().count() < unacked_before
             }
             Method::Invite if request.to_tag().is_none() => {
                 self.hold_calls();
@@ -177,45 +195,52 @@ impl Agent {
     /// Responds to a call's initial INVITE, unless the call is answered or has ended.
     pub fn respond_with(&mut self, now: Duration, no: CallNo, status: u16, content: &Content) {
         if let Some((invite, source)) = self.record_response(now, no, status) {
-            self.send_content(now, (source, &invite), status, Some((no, 0)), content);
+            let incoming = IncomingRef::initial_invite(no);
+            self.send_content(now, source, &invite, status, Some(incoming), content);
         }
     }
 
-    /// Responds to any other request.
+    /// Responds to any other request. `received` has the request's source and the request.
     pub fn reply(
         &mut self,
         now: Duration,
-        (source, request): (SocketAddr, &Message),
+        received: (SocketAddr, &Message),
         status: u16,
         content: &Content,
     ) {
+        let (source, request) = received;
         if *request.method() == Method::Prack && status == 200 {
             self.stop_responses(|status, _| status < 200);
         }
+
         let call = self.call_of(request);
-        let incoming = call.map(|no| (no, self.record_request(now, no, source, request, status)));
-        self.send_content(now, (source, request), status, incoming, content);
+        let incoming = call.map(|no| self.record_request(now, no, source, request, status));
+        self.send_content(now, source, request, status, incoming, content);
     }
 
+    /// Builds and sends a response with a script's content.
     fn send_content(
         &mut self,
         now: Duration,
-        (source, request): (SocketAddr, &Message),
+        source: SocketAddr,
+        request: &Message,
         status: u16,
-        incoming: Option<(CallNo, usize)>,
+        incoming: Option<IncomingRef>,
         content: &Content,
     ) {
         let call = self.by_call_id.get(request.call_id());
         let own_tag = call.map_or(&self.seed, |no| &self.call(*no).local_tag);
         let tag = content.to_tag.as_ref().unwrap_or(own_tag);
-        let mut response = messages::response_head(self.addresses, request, source, status, tag);
+
+        let mut builder = messages::response_head(self.addresses, request, source, status, tag);
         for (name, value) in &content.headers {
-            response = response.header(name, value);
+            builder = builder.header(name, value);
         }
         if let Some(sdp) = &content.sdp {
-            response = response.body(SDP, &sdp[..]);
+            builder = builder.body(SDP, &sdp[..]);
         }
-        let bytes = response.build().expect("a script's headers are valid");
+        let bytes = builder.build().expect("a script's headers are valid");
+
         let needs_ack = match status {
             _ if *request.method() != Method::Invite => false,
             ..200 => content.headers.iter().any(|(name, _)| name == "RSeq"),
@@ -223,20 +248,28 @@ impl Agent {
             // A re-INVITE has no provisional response, so its sender still retransmits it.
             _ => request.to_tag().is_none(),
         };
-        self.transmit(now, (source, request), (status, bytes), incoming, needs_ack);
+        let response = EncodedResponse {
+            status,
+            bytes,
+            needs_ack,
+        };
+        self.transmit(now, source, request, response, incoming);
     }
 
     /// The status and deadline of each response that awaits its ACK or PRACK, in any order.
     pub fn unacked(&self) -> impl Iterator<Item = (u16, Duration)> {
-        let waiting = self.servers.values().filter(|one| one.unacked.is_some());
-        waiting.map(|one| (one.status, one.until))
+        self.servers
+            .values()
+            .filter(|server| server.unacked.is_some())
+            .map(|server| (server.status, server.deadline))
     }
 
     /// Stops retransmitting the responses whose status and deadline match.
     pub fn stop_responses(&mut self, matches: impl Fn(u16, Duration) -> bool) {
-        let matches = |one: &&mut ServerTransaction| matches(one.status, one.until);
-        for one in self.servers.values_mut().filter(matches) {
-            one.unacked = None;
+        for server in self.servers.values_mut() {
+            if matches(server.status, server.deadline) {
+                server.unacked = None;
+            }
         }
     }
 }

@@ -292,7 +292,7 @@ fn registered_agent_rings_and_answers() {
     agent.on_datagram(2 * MS, node(), invite.build().unwrap());
     let statuses: Vec<_> = sent(&mut agent)
         .iter()
-        .map(|(_, one)| one.status())
+        .map(|(_, response)| response.status())
         .collect();
     assert_eq!(statuses, [Some(180), Some(200)]);
     let call = agent.calls().last().unwrap();

@@ -121,11 +121,11 @@ impl ClientTransaction {
         }
     }
 
-    /// Whether it is pending, and is an INVITE or has a body.
+    /// Whether it is pending, and is an INVITE or an UPDATE with a body.
     pub(super) fn is_open_offer(&self) -> bool {
         let has_body = !self.request.ends_with(b"\r\n\r\n");
-        self.outcome.is_none()
-            && (self.method == Method::Invite || self.method == Method::Update && has_body)
+        let is_offer = self.method == Method::Invite || (self.method == Method::Update && has_body);
+        self.outcome.is_none() && is_offer
     }
 
     /// Whether retransmission has stopped, because the transaction ended or a provisional response
@@ -140,6 +140,7 @@ impl ClientTransaction {
         if self.method == Method::Invite {
             return self.interval.saturating_mul(2);
         }
+
         if self.provisional.is_empty() {
             self.interval.saturating_mul(2).min(T2)
         } else {
