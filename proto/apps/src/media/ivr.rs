@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::commands::{DTMF_PREFIX, LegAudio, LineId, PlayingPrompt, Speech};
-use crate::common::{Ms, is_default, is_due};
+use crate::common::{Ms, is_due};
 
 /// The minimum interval at which the `hold` prompt restarts.
 const HOLD_MIN: Ms = 300;
@@ -30,9 +30,12 @@ pub(crate) struct Playback {
     /// The remaining prompts. The first is playing or about to.
     prompts: Vec<String>,
     /// When the current prompt ends, once it has started.
-    pub(crate) until: Option<Ms>,
+    #[serde(rename = "until")]
+    pub(crate) ends_at: Option<Ms>,
     /// The total length of the prompts that have started, less what an interruption has cut off.
-    ms: Ms,
+    #[serde(rename = "ms")]
+    played_ms: Ms,
+    /// Whether it only fills silence, and repeats.
     is_hold: bool,
 }
 
@@ -42,8 +45,8 @@ impl Playback {
         Self {
             number,
             prompts,
-            until: None,
-            ms: 0,
+            ends_at: None,
+            played_ms: 0,
             is_hold,
         }
     }
@@ -54,7 +57,7 @@ impl Playback {
 
     /// Returns the playback's number and the prompt to start, if one is due.
     pub(crate) fn due(&self) -> Option<(u32, String)> {
-        if self.until.is_some() {
+        if self.ends_at.is_some() {
             return None;
         }
 
@@ -72,13 +75,13 @@ impl Playback {
         Some(PlayingPrompt {
             line,
             name: name.clone(),
-            remaining_ms: self.until?.checked_sub(now)?,
+            remaining_ms: self.ends_at?.checked_sub(now)?,
         })
     }
 
     /// Returns whether a part of it has been played, or is playing.
     pub(crate) const fn has_started(&self) -> bool {
-        self.ms > 0
+        self.played_ms > 0
     }
 
     /// Returns the next few audio prompts after the current one.
@@ -91,7 +94,7 @@ impl Playback {
     /// Returns the position at which the prompt that is due starts.
     pub(crate) const fn offset(&self) -> Ms {
         match self.is_hold {
-            true => self.ms - self.ms % RESUME_STEP,
+            true => self.played_ms - self.played_ms % RESUME_STEP,
             false => 0,
         }
     }
@@ -104,7 +107,7 @@ impl Playback {
 
     /// Starts the pause in a sequence of digits, if one is due. It needs no engine.
     pub(crate) fn start_pause(&mut self, now: Ms) {
-        if self.until.is_none() && self.digit() == Some(DIGIT_PAUSE) {
+        if self.ends_at.is_none() && self.digit() == Some(DIGIT_PAUSE) {
             self.on_started(self.number, Some(DIGIT_PAUSE_LENGTH), now);
         }
     }
@@ -127,8 +130,8 @@ impl Playback {
             return false;
         }
         if self.is_hold {
-            self.ms = self.offset() + ms.unwrap_or_default();
-            self.until = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN));
+            self.played_ms = self.offset() + ms.unwrap_or_default();
+            self.ends_at = Some(now + ms.unwrap_or(HOLD_RETRY).max(HOLD_MIN));
             return false;
         }
         let Some(ms) = ms else {
@@ -137,15 +140,15 @@ impl Playback {
 
         // A digit is sent during its step, and `ms` is what remains of its period.
         let is_digit = self.digit().is_some_and(|digit| digit != DIGIT_PAUSE);
-        self.ms += if is_digit { DIGIT_PERIOD } else { ms };
-        self.until = Some(now + ms);
+        self.played_ms += if is_digit { DIGIT_PERIOD } else { ms };
+        self.ends_at = Some(now + ms);
         false
     }
 
     /// Advances to the next digit or prompt if the current one has ended. Returns true if it was
     /// the last. The `hold` prompt starts again.
     pub(crate) fn on_timer(&mut self, now: Ms) -> bool {
-        if !is_due(&mut self.until, now) {
+        if !is_due(&mut self.ends_at, now) {
             return false;
         }
 
@@ -154,7 +157,7 @@ impl Playback {
                 self.prompts[0].remove(DTMF_PREFIX.len());
             }
             _ if self.prompts.len() > 1 => drop(self.prompts.remove(0)),
-            _ if self.is_hold => self.ms = 0,
+            _ if self.is_hold => self.played_ms = 0,
             _ => return true,
         }
         false
@@ -162,9 +165,9 @@ impl Playback {
 
     /// Interrupts the current prompt. Returns its name and the total time played.
     pub(crate) fn interrupt(&mut self, now: Ms) -> (&str, Ms) {
-        let remaining = self.until.take().map_or(0, |end| end.saturating_sub(now));
-        self.ms = self.ms.saturating_sub(remaining);
-        (self.name(), self.ms)
+        let remaining = self.ends_at.take().map_or(0, |end| end.saturating_sub(now));
+        self.played_ms = self.played_ms.saturating_sub(remaining);
+        (self.name(), self.played_ms)
     }
 }
 
@@ -172,92 +175,91 @@ impl Playback {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DigitCollector {
     pub(crate) digits: String,
-    pub(crate) max: u8,
-    pub(crate) end: String,
-    /// The timeouts for the first digit and for each later one.
-    pub(crate) first: Ms,
-    pub(crate) next: Ms,
+    #[serde(rename = "max")]
+    pub(crate) max_digits: u8,
+    /// The digits that complete the collection, and are not part of it.
+    #[serde(rename = "end")]
+    pub(crate) end_digits: String,
+    #[serde(rename = "first")]
+    pub(crate) first_digit_timeout: Ms,
+    #[serde(rename = "next")]
+    pub(crate) inter_digit_timeout: Ms,
     pub(crate) is_secret: bool,
-    pub(crate) until: Option<Ms>,
+    /// When the timeout expires, while the timer runs.
+    #[serde(rename = "until")]
+    pub(crate) deadline: Option<Ms>,
     /// Whether the timeout has expired and is queued behind digits that may have arrived earlier.
-    pub(crate) is_late: bool,
+    #[serde(rename = "is_late")]
+    pub(crate) has_timed_out: bool,
 }
 
 impl DigitCollector {
     pub(crate) fn start_timer(&mut self, now: Ms) {
         let timeout = if self.digits.is_empty() {
-            self.first
+            self.first_digit_timeout
         } else {
-            self.next
+            self.inter_digit_timeout
         };
-        if !self.is_late {
-            self.until.get_or_insert(now + timeout);
+        if !self.has_timed_out {
+            self.deadline.get_or_insert(now + timeout);
         }
     }
 
     pub(crate) const fn stop_timer(&mut self) {
-        self.until = None;
-        self.is_late = false;
+        self.deadline = None;
+        self.has_timed_out = false;
     }
 
     /// Returns whether the timeout has just expired.
     pub(crate) fn on_timer(&mut self, now: Ms) -> bool {
-        let has_expired = is_due(&mut self.until, now);
-        self.is_late |= has_expired;
+        let has_expired = is_due(&mut self.deadline, now);
+        self.has_timed_out |= has_expired;
         has_expired
     }
 
     /// Adds a digit. Returns the reason if that completes the collection.
     pub(crate) fn push(&mut self, digit: char) -> Option<&'static str> {
         self.stop_timer();
-        if self.end.contains(digit) {
+        if self.end_digits.contains(digit) {
             return Some("end");
         }
 
         self.digits.push(digit);
-        let is_full = self.digits.len() >= self.max.into();
+        let is_full = self.digits.len() >= self.max_digits.into();
         is_full.then_some("full")
     }
 }
 
-/// A recording of the whole call, or of one leg.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A recording of the whole call, or of one leg. `remote::codec::recording` defines how it is
+/// stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recording {
     pub(crate) name: String,
-    /// Identifies the segment recorded on one engine. `None` until it is due to start there.
-    pub(crate) take: Option<u32>,
-    /// The party that it belongs to, and the digits with which that party can end it.
+    /// The number of the party that it belongs to.
     pub(crate) party: u32,
-    pub(crate) end: String,
-    pub(crate) max: Ms,
-    pub(crate) began: Option<Ms>,
-    #[serde(skip)]
-    pub(crate) ext: RecordingExtension,
-}
+    /// `None` if it records the whole call.
+    pub(crate) leg: Option<LegAudio>,
+    /// Whether it includes prompts, and therefore waits for none.
+    pub(crate) has_prompts: bool,
+    pub(crate) transcription: Option<TranscriptionOptions>,
 
-/// The fields of a [`Recording`] that are stored after the original layout of the call's state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct RecordingExtension {
+    /// The digits with which its party can end it.
+    pub(crate) end_digits: String,
+    pub(crate) max_length: Ms,
+    pub(crate) silence: Option<SilenceLimit>,
+
+    /// The number of the part that is recorded on one engine. `None` until it is due to start
+    /// there.
+    pub(crate) part: Option<u32>,
+    /// When its first part became due.
+    pub(crate) began_at: Option<Ms>,
     /// Whether an engine has been asked to record a part of it.
     pub(crate) is_started: bool,
-    pub(crate) silence: Option<SilenceLimit>,
-    /// `None` if it records the whole call.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) leg: Option<LegAudio>,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_paused: bool,
     /// Whether its current pause is left out, rather than silent.
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) skips_pause: bool,
     /// Whether it has been resumed after it was due to start.
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) was_resumed: bool,
-    /// Whether it includes prompts, and therefore waits for none.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) has_prompts: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    pub(crate) transcription: Option<TranscriptionOptions>,
 }
 
 /// How a recording is transcribed.
@@ -313,62 +315,59 @@ impl SilenceLimit {
 }
 
 impl Recording {
-    /// Returns its `take` if the engine must be recording it now.
-    pub(crate) fn running_take(&self) -> Option<u32> {
-        if self.ext.is_paused { None } else { self.take }
+    /// Returns the number of its part if the engine must be recording it now.
+    pub(crate) fn running_part(&self) -> Option<u32> {
+        if self.is_paused { None } else { self.part }
     }
 
     /// Pauses or resumes it. The time of a pause does not count as silence.
     pub(crate) fn set_paused(&mut self, is_paused: bool, now: Ms) {
-        let was_paused = std::mem::replace(&mut self.ext.is_paused, is_paused);
+        let was_paused = std::mem::replace(&mut self.is_paused, is_paused);
         if !was_paused || is_paused {
             return;
         }
 
-        let was_skipped = std::mem::take(&mut self.ext.skips_pause);
-        self.ext.was_resumed = self.began.is_some() && !was_skipped;
-        if let Some(silence) = &mut self.ext.silence {
+        let was_skipped = std::mem::take(&mut self.skips_pause);
+        self.was_resumed = self.began_at.is_some() && !was_skipped;
+        if let Some(silence) = &mut self.silence {
             silence.on_measured(0, now);
         }
     }
 
     /// Leaves out the pause that is about to begin. It continues in the part with the number
-    /// `take`, and parts are joined without a gap.
-    pub(crate) fn skip_pause(&mut self, take: u32) {
-        if !self.ext.is_paused {
-            self.ext.skips_pause = true;
-            self.take = self.take.map(|_| take);
+    /// `part`, and parts are joined without a gap.
+    pub(crate) fn skip_pause(&mut self, part: u32) {
+        if !self.is_paused {
+            self.skips_pause = true;
+            self.part = self.part.map(|_| part);
         }
     }
 
     /// Returns for how long it has been paused, when an engine is first asked to record it.
     pub(crate) fn first_pause(&self, now: Ms) -> Ms {
-        match self.began {
-            Some(began) if self.ext.was_resumed => now.saturating_sub(began),
+        match self.began_at {
+            Some(began_at) if self.was_resumed => now.saturating_sub(began_at),
             _ => 0,
         }
     }
 
     /// Returns whether it includes the prompts of this line.
     pub(crate) fn has_prompts_of(&self, line: LineId) -> bool {
-        self.ext.has_prompts && self.ext.leg.is_none_or(|leg| leg.line == line)
+        self.has_prompts && self.leg.is_none_or(|leg| leg.line == line)
     }
 
     pub(crate) fn deadline(&self) -> Option<Ms> {
-        self.began.map(|began| began + self.max)
+        self.began_at.map(|began_at| began_at + self.max_length)
     }
 
     /// Returns the time limit and the time of the next measurement of silence.
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = Ms> {
-        let silence = self.ext.silence.as_ref().and_then(SilenceLimit::deadline);
+        let silence = self.silence.as_ref().and_then(SilenceLimit::deadline);
         self.deadline().into_iter().chain(silence)
     }
 
     /// Returns the silence limit, if its measurement is at this stage.
     pub(crate) fn silence_in(&mut self, poll: SilencePoll) -> Option<&mut SilenceLimit> {
-        self.ext
-            .silence
-            .as_mut()
-            .filter(|silence| silence.poll == poll)
+        self.silence.as_mut().filter(|silence| silence.poll == poll)
     }
 }

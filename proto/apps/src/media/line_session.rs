@@ -71,8 +71,8 @@ impl EngineState {
         lines: &BTreeSet<LineId>,
         quiet: impl Iterator<Item = LineId>,
     ) -> NextStep {
-        if !keeps_file && let Some((take, name)) = self.recording.take() {
-            return Some((MediaStep::Recorded(take), StepPurpose::Deliver(take, name)));
+        if !keeps_file && let Some((part, name)) = self.recording.take() {
+            return Some((MediaStep::Recorded(part), StepPurpose::Deliver(part, name)));
         }
 
         if !self.lines.is_empty() && self.lines.is_disjoint(lines) {
@@ -128,10 +128,10 @@ impl EngineState {
 
         let due = recordings
             .iter()
-            .filter_map(|recording| Some((recording.running_take()?, &recording.name)));
-        let (take, name) = due.max()?;
-        self.recording = Some((take, name.clone()));
-        Some((MediaStep::Record(take), StepPurpose::Record))
+            .filter_map(|recording| Some((recording.running_part()?, &recording.name)));
+        let (part, name) = due.max()?;
+        self.recording = Some((part, name.clone()));
+        Some((MediaStep::Record(part), StepPurpose::Record))
     }
 
     pub(crate) fn join(&mut self, joins: &Joins) -> NextStep {
@@ -189,10 +189,10 @@ impl LineSession {
     }
 
     /// Returns the number of the file that the engine is writing or finishing.
-    pub(crate) fn recording_take(&self) -> Option<u32> {
+    pub(crate) fn recording_part(&self) -> Option<u32> {
         match &self.running {
-            Some((StepPurpose::Deliver(take, _), _)) => Some(*take),
-            _ => self.actual.recording.as_ref().map(|(take, _)| *take),
+            Some((StepPurpose::Deliver(part, _), _)) => Some(*part),
+            _ => self.actual.recording.as_ref().map(|(part, _)| *part),
         }
     }
 

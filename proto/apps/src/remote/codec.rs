@@ -9,6 +9,7 @@
 //! decoded.
 
 mod party;
+mod recording;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_bytes::ByteBuf;
 
 use self::party::{DialingExtension, PartyExtension, StoredParties};
+use self::recording::{RecordingExtension, StoredRecording};
 use super::caller_identity::CallerIdentity;
 use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
@@ -27,7 +29,7 @@ use super::signal_ids::SignalHashes;
 use super::state::State;
 use super::uploads::OpenRecording;
 use crate::common::is_default;
-use crate::media::ivr::{Recording, RecordingExtension};
+use crate::media::ivr::Recording;
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -46,7 +48,7 @@ impl Serialize for State {
             &self.origin,
             &self.timers,
             &self.engine,
-            call_recording(self),
+            call_recording(self).map(StoredRecording::of),
             &self.signals,
             &self.uploads,
             &self.cdr,
@@ -61,7 +63,7 @@ impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut state = Self::default();
         let parties: StoredParties<'_>;
-        let recording: Option<Recording>;
+        let recording: Option<StoredRecording<'_>>;
         let trailer: Trailer;
         (
             state.app,
@@ -78,15 +80,14 @@ impl<'de> Deserialize<'de> for State {
             state.numbers,
             trailer,
         ) = Deserialize::deserialize(deserializer)?;
-        state.recordings.extend(recording);
 
         let mut extension = match trailer.0 {
-            None => StateExtension::for_earlier_release(&state),
+            None => StateExtension::for_earlier_release(recording.as_ref()),
             Some(json) if json.is_empty() => StateExtension::default(),
             Some(json) => serde_json::from_slice(&json).map_err(de::Error::custom)?,
         };
         state.parties = parties.into_parties(&mut extension.parties, &mut extension.dialing);
-        extension.apply(&mut state);
+        extension.apply(recording, &mut state);
 
         Ok(state)
     }
@@ -97,7 +98,7 @@ fn call_recording(state: &State) -> Option<&Recording> {
     state
         .recordings
         .iter()
-        .find(|recording| recording.ext.leg.is_none())
+        .find(|recording| recording.leg.is_none())
 }
 
 /// The extension's JSON. `None` if the state ends before it.
@@ -122,7 +123,7 @@ struct StateExtension<'a> {
     parties: BTreeMap<u32, PartyExtension<'a>>,
     /// Completes the recording of the whole call.
     #[serde(skip_serializing_if = "is_default")]
-    recording: Option<Cow<'a, RecordingExtension>>,
+    recording: Option<RecordingExtension<'a>>,
     #[serde(skip_serializing_if = "is_default")]
     open_recording: Option<Cow<'a, OpenRecording>>,
     #[serde(skip_serializing_if = "is_default")]
@@ -133,7 +134,7 @@ struct StateExtension<'a> {
     #[serde(skip_serializing_if = "is_default")]
     identity: Cow<'a, CallerIdentity>,
     #[serde(skip_serializing_if = "is_default")]
-    leg_recordings: Vec<(Cow<'a, Recording>, Cow<'a, RecordingExtension>)>,
+    leg_recordings: Vec<(StoredRecording<'a>, RecordingExtension<'a>)>,
     #[serde(skip_serializing_if = "is_default")]
     open_leg_recordings: Vec<Cow<'a, OpenRecording>>,
     #[serde(skip_serializing_if = "is_default")]
@@ -176,8 +177,13 @@ impl<'a> StateExtension<'a> {
         let leg_recordings = state
             .recordings
             .iter()
-            .filter(|recording| recording.ext.leg.is_some())
-            .map(|recording| (Cow::Borrowed(recording), Cow::Borrowed(&recording.ext)))
+            .filter(|recording| recording.leg.is_some())
+            .map(|recording| {
+                (
+                    StoredRecording::of(recording),
+                    RecordingExtension::of(recording),
+                )
+            })
             .collect();
 
         let mut open_recording = None;
@@ -191,7 +197,7 @@ impl<'a> StateExtension<'a> {
 
         Self {
             parties,
-            recording: call_recording(state).map(|recording| Cow::Borrowed(&recording.ext)),
+            recording: call_recording(state).map(RecordingExtension::of),
             open_recording,
             streams: Cow::Borrowed(&state.streams),
             dialing,
@@ -213,37 +219,32 @@ impl<'a> StateExtension<'a> {
         }
     }
 
-    /// Derives the extension of a state that an earlier release wrote.
-    fn for_earlier_release(state: &State) -> Self {
-        let started = call_recording(state).filter(|recording| recording.began.is_some());
-        let Some(recording) = started else {
+    /// Derives the extension of a state that an earlier release wrote, from its recording.
+    fn for_earlier_release(recording: Option<&StoredRecording<'_>>) -> Self {
+        let Some(recording) = recording.filter(|recording| recording.has_begun()) else {
             return Self::default();
         };
 
         Self {
-            recording: Some(Cow::Owned(RecordingExtension {
-                is_started: true,
-                ..RecordingExtension::default()
-            })),
-            open_recording: Some(Cow::Owned(OpenRecording::new(&recording.name))),
+            recording: Some(RecordingExtension::started()),
+            open_recording: Some(Cow::Owned(OpenRecording::new(recording.name()))),
             ..Self::default()
         }
     }
 
     /// Moves the fields into a decoded state, except those that belong to its parties.
-    fn apply(self, state: &mut State) {
+    /// `call_recording` is the recording in the original layout.
+    fn apply(self, call_recording: Option<StoredRecording<'_>>, state: &mut State) {
         if let Some(origin) = &mut state.origin {
             origin.identity = self.identity.into_owned();
         }
 
-        if let Some(recording) = state.recordings.first_mut() {
-            recording.ext = self.recording.unwrap_or_default().into_owned();
+        if let Some(stored) = call_recording {
+            let extension = self.recording.unwrap_or_default();
+            state.recordings.push(stored.into_recording(extension));
         }
-        for (recording, extension) in self.leg_recordings {
-            state.recordings.push(Recording {
-                ext: extension.into_owned(),
-                ..recording.into_owned()
-            });
+        for (stored, extension) in self.leg_recordings {
+            state.recordings.push(stored.into_recording(extension));
         }
 
         // An earlier release does not store which part the engine's file belongs to.
@@ -251,7 +252,7 @@ impl<'a> StateExtension<'a> {
         if let Some(open) = &mut open_recording
             && self.open_leg_recordings.is_empty()
         {
-            open.take = open.take.or(state.engine.recording_take());
+            open.part = open.part.or(state.engine.recording_part());
         }
         state.open_recordings.all = open_recording
             .into_iter()

@@ -9,9 +9,7 @@ use super::party::{Counter, Parties};
 use super::speech_input::{Progress, SpeechInput};
 use crate::common::{Ms, is_due};
 use crate::media::commands::LegAudio;
-use crate::media::ivr::{
-    DigitCollector, Playback, Recording, RecordingExtension, SilenceLimit, TranscriptionOptions,
-};
+use crate::media::ivr::{DigitCollector, Playback, Recording, SilenceLimit, TranscriptionOptions};
 
 const FIRST_DIGIT_TIMEOUT: Ms = 10_000;
 const INTER_DIGIT_TIMEOUT: Ms = 5_000;
@@ -62,8 +60,8 @@ impl Ivr<'_> {
 
         let waits_for_prompt = |recording: &Recording| {
             recording.party == party.number
-                && recording.began.is_none()
-                && !recording.ext.has_prompts
+                && recording.began_at.is_none()
+                && !recording.has_prompts
         };
         let has_sequel = party.collecting.is_some()
             || party.is_leaving
@@ -128,10 +126,10 @@ impl Ivr<'_> {
         // When a single digit is collected, # is an ordinary choice.
         let end = if collect.max == Some(1) { "" } else { "#" };
         self.parties[index].collecting = Some(DigitCollector {
-            max: collect.max.unwrap_or(DIGITS_MAX),
-            end: collect.end.as_deref().unwrap_or(end).to_owned(),
-            first: collect.first_s.map_or(FIRST_DIGIT_TIMEOUT, |span| span.0),
-            next: collect.next_s.map_or(INTER_DIGIT_TIMEOUT, |span| span.0),
+            max_digits: collect.max.unwrap_or(DIGITS_MAX),
+            end_digits: collect.end.as_deref().unwrap_or(end).to_owned(),
+            first_digit_timeout: collect.first_s.map_or(FIRST_DIGIT_TIMEOUT, |span| span.0),
+            inter_digit_timeout: collect.next_s.map_or(INTER_DIGIT_TIMEOUT, |span| span.0),
             is_secret: collect.secret,
             ..DigitCollector::default()
         });
@@ -147,8 +145,9 @@ impl Ivr<'_> {
     ) -> bool {
         let party = &mut self.parties[index];
         let number = party.number;
-        let ends =
-            |recording: &Recording| recording.party == number && recording.end.contains(digit);
+        let ends = |recording: &Recording| {
+            recording.party == number && recording.end_digits.contains(digit)
+        };
         if self.recordings.iter().any(ends) {
             party.playing = None;
             self.end_recordings_by(index, "key", Some(digit), ends);
@@ -184,7 +183,7 @@ impl Ivr<'_> {
                 let index = self.parties.numbered(number)?;
                 let party = &self.parties[index];
                 let has_result = party.speech().is_some_and(SpeechInput::is_finished);
-                let has_ended = has_result || party.collecting.as_ref()?.is_late;
+                let has_ended = has_result || party.collecting.as_ref()?.has_timed_out;
                 if !has_ended {
                     return None;
                 }
@@ -235,10 +234,24 @@ impl Ivr<'_> {
         });
         let name = record.name().to_owned();
         let is_replaced = |existing: &Recording| {
-            let are_of_whole_call = existing.ext.leg.is_none() && leg.is_none();
+            let are_of_whole_call = existing.leg.is_none() && leg.is_none();
             existing.name == name || are_of_whole_call
         };
         self.end_any_recordings("stopped", is_replaced);
+
+        let recording = Recording {
+            name,
+            party: self.parties[index].number,
+            leg,
+            has_prompts: record.prompts,
+            transcription: record.transcribe.then(|| TranscriptionOptions {
+                language: record.language.map(|tag| tag.0),
+            }),
+            end_digits: record.end.unwrap_or_default(),
+            max_length: record.max_s.map_or(RECORDING_MAX, |span| span.0),
+            silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
+            ..Recording::default()
+        };
 
         // A decoded state has the recording of the whole call first.
         let position = if leg.is_some() {
@@ -246,26 +259,7 @@ impl Ivr<'_> {
         } else {
             0
         };
-        self.recordings.insert(
-            position,
-            Recording {
-                name,
-                take: None,
-                party: self.parties[index].number,
-                end: record.end.unwrap_or_default(),
-                max: record.max_s.map_or(RECORDING_MAX, |span| span.0),
-                began: None,
-                ext: RecordingExtension {
-                    silence: record.silence_s.map(|limit| SilenceLimit::new(limit.0)),
-                    leg,
-                    has_prompts: record.prompts,
-                    transcription: record.transcribe.then(|| TranscriptionOptions {
-                        language: record.language.map(|tag| tag.0),
-                    }),
-                    ..RecordingExtension::default()
-                },
-            },
-        );
+        self.recordings.insert(position, recording);
     }
 
     /// Ends the recordings that match, whichever party they belong to.
@@ -303,8 +297,8 @@ impl Ivr<'_> {
 
         for ended in self.recordings.extract_if(.., ends) {
             let ms = ended
-                .began
-                .map_or(0, |began| self.now.saturating_sub(began));
+                .began_at
+                .map_or(0, |began_at| self.now.saturating_sub(began_at));
             let name = &ended.name;
             let event = party.closing_event(&AppEvent::Recorded {
                 name,
@@ -347,7 +341,7 @@ impl Ivr<'_> {
         }
 
         for recording in self.recordings.iter_mut() {
-            recording.take = None;
+            recording.part = None;
         }
     }
 
@@ -376,7 +370,7 @@ impl Ivr<'_> {
         }
 
         for recording in self.recordings.iter_mut() {
-            if let Some(silence) = &mut recording.ext.silence {
+            if let Some(silence) = &mut recording.silence {
                 silence.on_timer(now);
             }
         }
@@ -415,25 +409,25 @@ impl Ivr<'_> {
         let party = &self.parties[index];
         // A dialled party gets another line at each answer.
         for recording in self.recordings.iter_mut() {
-            if let Some(leg) = &mut recording.ext.leg
+            if let Some(leg) = &mut recording.leg
                 && recording.party == party.number
                 && leg.line != party.line
             {
                 leg.line = party.line;
-                recording.take = None;
+                recording.part = None;
             }
         }
 
         let is_due = |recording: &&mut Recording| {
-            let is_new = recording.began.is_none();
-            let waits = is_new && party.is_prompted() && !recording.ext.has_prompts;
+            let is_new = recording.began_at.is_none();
+            let waits = is_new && party.is_prompted() && !recording.has_prompts;
             let is_own = recording.party == party.number && party.is_media_ready();
-            is_own && recording.take.is_none() && !waits
+            is_own && recording.part.is_none() && !waits
         };
         for recording in self.recordings.iter_mut().filter(is_due) {
-            recording.take = Some(self.numbers.next());
-            recording.began.get_or_insert(self.now);
-            if let Some(silence) = &mut recording.ext.silence {
+            recording.part = Some(self.numbers.next());
+            recording.began_at.get_or_insert(self.now);
+            if let Some(silence) = &mut recording.silence {
                 silence.on_measured(0, self.now);
             }
         }

@@ -127,13 +127,13 @@ impl MediaControl<'_> {
                 });
                 options.playing = playing.collect();
             }
-            Some(&MediaStep::Silence(take)) => {
+            Some(&MediaStep::Silence(part)) => {
                 let recording = self
                     .legs
                     .recordings
                     .iter()
-                    .find(|recording| recording.take == Some(take));
-                options.line = recording.and_then(|recording| Some(recording.ext.leg?.line));
+                    .find(|recording| recording.part == Some(part));
+                options.line = recording.and_then(|recording| Some(recording.leg?.line));
             }
             Some(&MediaStep::Stream(id, _)) => {
                 options = (self.streams.options(&self.legs, id)).unwrap_or_default();
@@ -303,7 +303,7 @@ impl MediaControl<'_> {
     fn next_addition(&mut self, joins: &Joins) -> NextStep {
         let actual = &mut self.engine.actual;
         let recordings = &*self.legs.recordings;
-        if recordings.iter().any(|recording| recording.ext.has_prompts)
+        if recordings.iter().any(|recording| recording.has_prompts)
             && let Some(step) = actual.record(recordings)
         {
             return Some(step);
@@ -338,9 +338,9 @@ impl MediaControl<'_> {
     /// Returns the step that measures a recording's silence, if that is due.
     fn next_measurement(&mut self) -> NextStep {
         self.legs.recordings.iter_mut().find_map(|recording| {
-            let take = recording.running_take()?;
+            let part = recording.running_part()?;
             recording.silence_in(SilencePoll::Due)?.poll = SilencePoll::Running;
-            upkeep(MediaStep::Silence(take))
+            upkeep(MediaStep::Silence(part))
         })
     }
 
@@ -356,7 +356,7 @@ impl MediaControl<'_> {
                     silent = silence.on_measured(ms.into(), now).then_some(name);
                 }
                 (Some(silence), StepResult::Lost) => silence.poll = SilencePoll::Due,
-                _ => recording.ext.silence = None,
+                _ => recording.silence = None,
             }
         }
 
@@ -475,7 +475,7 @@ impl MediaControl<'_> {
             }
             (StepPurpose::Record, StepResult::Refused(_)) => {
                 self.uploads.on_file_refused();
-                let is_due = |recording: &Recording| recording.running_take().is_some();
+                let is_due = |recording: &Recording| recording.running_part().is_some();
                 legs.ivr().end_any_recordings("failed", is_due);
             }
             (StepPurpose::Deliver(..), StepResult::Recorded(place)) => {

@@ -306,7 +306,7 @@ impl Party {
             return true;
         };
 
-        let ends_utterance = input.has_utterance() && collector.end.contains(digit);
+        let ends_utterance = input.has_utterance() && collector.end_digits.contains(digit);
         input.takes_digits && !ends_utterance
     }
 
@@ -360,7 +360,7 @@ impl Party {
 
         input.progress = Progress::Unavailable(truncate(reason).to_owned());
         if !input.takes_digits {
-            collector.first = 0;
+            collector.first_digit_timeout = 0;
             collector.stop_timer();
         }
     }
@@ -499,8 +499,8 @@ impl Party {
                 .as_ref()
                 .and_then(|listener| listener.idle_until),
             self.pending_referral.map(|referral| referral.until),
-            self.playing.as_ref().and_then(|playback| playback.until),
-            self.replaced_music.as_ref().and_then(|music| music.until),
+            self.playing.as_ref().and_then(|playback| playback.ends_at),
+            self.replaced_music.as_ref().and_then(|music| music.ends_at),
             if self.is_leaving {
                 self.audible_until
             } else {
@@ -508,7 +508,7 @@ impl Party {
             },
             self.collecting
                 .as_ref()
-                .and_then(|collector| collector.until),
+                .and_then(|collector| collector.deadline),
         ];
         let requests = self.requests.iter().map(|request| request.until);
 

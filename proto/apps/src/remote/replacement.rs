@@ -44,7 +44,7 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
     };
 
     legs.ivr()
-        .end_recordings(index, "left", |recording| recording.ext.leg.is_some());
+        .end_recordings(index, "left", |recording| recording.leg.is_some());
     legs.complete_requests(index, None, |_| true);
 
     let party = &mut legs.parties[index];

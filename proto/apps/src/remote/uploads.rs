@@ -31,8 +31,8 @@ pub(super) struct OpenRecording {
     #[serde(skip_serializing_if = "is_default")]
     pub(super) leg: Option<LegAudio>,
     /// The number of the part that is being recorded.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(super) take: Option<u32>,
+    #[serde(rename = "take", skip_serializing_if = "is_default")]
+    pub(super) part: Option<u32>,
     /// How many of the latest finished files belong to that part.
     #[serde(skip_serializing_if = "is_default")]
     files: usize,
@@ -65,13 +65,13 @@ impl OpenRecording {
     fn is_of(&self, recording: &Recording) -> bool {
         let is_stereo = |leg: Option<LegAudio>| leg.map(|leg| leg.is_stereo);
         let is_same =
-            recording.name == self.name && is_stereo(recording.ext.leg) == is_stereo(self.leg);
-        recording.ext.is_started && is_same
+            recording.name == self.name && is_stereo(recording.leg) == is_stereo(self.leg);
+        recording.is_started && is_same
     }
 
-    /// Notes that the engine is asked to start a file for this `take`.
-    fn resume(&mut self, take: u32, now: Ms) {
-        self.take = Some(take);
+    /// Notes that the engine is asked to start a file for the part with this number.
+    fn resume(&mut self, part: u32, now: Ms) {
+        self.part = Some(part);
         self.is_paused = false;
 
         // The times of its packets show a pause between two files of a part.
@@ -110,19 +110,19 @@ pub(super) struct Uploads<'a> {
 impl Uploads<'_> {
     /// Returns whether the engine's file is for exactly the recordings that are due.
     pub(super) fn is_file_current(&self, recordings: &[Recording]) -> bool {
-        let wanted = || recordings.iter().filter_map(Recording::running_take);
+        let wanted = || recordings.iter().filter_map(Recording::running_part);
         let open = || {
             self.open
                 .all
                 .iter()
                 .filter(|open| !open.is_paused)
-                .filter_map(|open| open.take)
+                .filter_map(|open| open.part)
         };
 
         let count = wanted().count();
         count > 0
             && count == open().count()
-            && wanted().all(|take| open().any(|open_take| open_take == take))
+            && wanted().all(|part| open().any(|open_part| open_part == part))
     }
 
     /// Notes that the engine is asked to start a file for the recordings that are due.
@@ -132,21 +132,21 @@ impl Uploads<'_> {
         }
 
         for recording in recordings.iter_mut() {
-            let Some(take) = recording.running_take() else {
+            let Some(part) = recording.running_part() else {
                 continue;
             };
-            recording.ext.is_started = true;
+            recording.is_started = true;
             match self.open.all.iter_mut().find(|open| open.is_of(recording)) {
                 Some(open) => {
-                    open.leg = recording.ext.leg;
-                    open.resume(take, now);
+                    open.leg = recording.leg;
+                    open.resume(part, now);
                 }
                 None => self.open.all.push(OpenRecording {
-                    leg: recording.ext.leg,
-                    take: Some(take),
+                    leg: recording.leg,
+                    part: Some(part),
                     leading_pause: recording.first_pause(now),
-                    has_prompts: recording.ext.has_prompts,
-                    transcription: recording.ext.transcription.clone(),
+                    has_prompts: recording.has_prompts,
+                    transcription: recording.transcription.clone(),
                     ..OpenRecording::new(&recording.name)
                 }),
             }
@@ -163,7 +163,7 @@ impl Uploads<'_> {
     /// Adds the file that the engine has finished at `place`.
     pub(super) fn on_file_finished(&mut self, legs: &mut Legs<'_>, place: String) {
         self.open.files.push(place);
-        for open in self.open.all.iter_mut().filter(|open| open.take.is_some()) {
+        for open in self.open.all.iter_mut().filter(|open| open.part.is_some()) {
             open.paused_files |= u32::from(open.is_paused) << open.files;
             open.files += 1;
         }
@@ -181,25 +181,24 @@ impl Uploads<'_> {
                 .find(|recording| open.is_of(recording));
             let is_last = wanted.is_none();
 
-            let is_silent =
-                |wanted: &&mut Recording| wanted.ext.is_paused && !wanted.ext.skips_pause;
+            let is_silent = |wanted: &&mut Recording| wanted.is_paused && !wanted.skips_pause;
             if wanted.as_ref().is_some_and(is_silent) {
                 open.paused_at.get_or_insert(legs.now);
             }
 
             if let Some(wanted) =
-                wanted.filter(|wanted| wanted.take.is_some() && wanted.take == open.take)
+                wanted.filter(|wanted| wanted.part.is_some() && wanted.part == open.part)
             {
                 if open.files < FILES_MAX {
                     continue;
                 }
-                wanted.take = Some(legs.numbers.next());
+                wanted.part = Some(legs.numbers.next());
             }
 
             if is_last || open.files > 0 {
                 self.queue_part(legs, index, is_last);
             }
-            self.open.all[index].take = None;
+            self.open.all[index].part = None;
             if is_last {
                 self.open.all.remove(index);
             }
@@ -221,7 +220,7 @@ impl Uploads<'_> {
         let part = RecordingDelivery {
             app: legs.settings.name.to_owned(),
             name: open.name.clone(),
-            number: open.take.unwrap_or_else(|| legs.numbers.next()),
+            number: open.part.unwrap_or_else(|| legs.numbers.next()),
             place: earlier.pop().unwrap_or_default(),
             is_last,
         };
