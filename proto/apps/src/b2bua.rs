@@ -65,7 +65,7 @@ pub use state::State;
 pub use {header_policy::is_reserved, legacy::IntoRouter};
 
 pub use crate::dialler::FailoverPolicy;
-use crate::dialler::forking::log_push_failure;
+use crate::dialler::forking::{UserBindings, log_push_failure};
 
 /// The timer IDs that the submodules use.
 const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=silent_pbx::LIMIT_TIMER;
@@ -150,7 +150,12 @@ impl B2bua {
                 phones,
                 is_user,
             } => {
-                let has_failed = forking::on_bindings(router, call, &user, is_user, &phones);
+                let lookup = UserBindings {
+                    user: &user,
+                    is_known: is_user,
+                    bindings: &phones,
+                };
+                let has_failed = forking::on_bindings(router, call, lookup);
                 if has_failed {
                     attempt::try_next(router, call);
                 }

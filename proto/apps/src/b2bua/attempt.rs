@@ -24,7 +24,7 @@ use super::{
     silent_pbx, transfer,
 };
 use crate::common::{Headers, check_limits, is_among, uri_of};
-use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, note_joined};
+use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, TransferPolicy, note_joined};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::dialler::{FailoverPolicy, resolve_local};
 
@@ -203,8 +203,12 @@ fn dial_internal(
     internal: &InternalTarget,
 ) {
     let caller = call.state.caller;
-    let is_executed = call.state.tail.extension().executes_transfers;
-    let mut dial = internal.invite(call, caller, is_executed);
+    let transfers = if call.state.tail.extension().executes_transfers {
+        TransferPolicy::ExecuteAll
+    } else {
+        TransferPolicy::PerParty
+    };
+    let mut dial = internal.invite(call, caller, transfers);
     dial.body = body_of(invite);
 
     let fields = call.state.header_policy.passed(invite).into_iter();

@@ -125,13 +125,13 @@ pub(crate) fn request<S>(call: &mut Call<'_, S>, owner: CallId, dialog: DialogQu
     send(call, owner, &signal);
 }
 
-/// Responds to a lookup. `query` has the key of the requesting call and the mark of its request.
+/// Responds to a lookup. `requester` is the key of the call whose request had this `mark`.
 pub(crate) fn respond<S>(
     call: &mut Call<'_, S>,
-    query: (&str, u32),
+    requester: &str,
+    mark: u32,
     mut place: Option<FoundDialog>,
 ) {
-    let (requester, mark) = query;
     let Ok(requester) = requester.parse::<CallId>() else {
         return;
     };

@@ -13,7 +13,9 @@ use super::legs::setup_invite;
 use super::replaces;
 use super::router::Router;
 use super::state::{Call, TargetKind, explain};
-use crate::dialler::forking::{ForkDialler, ForkDriver, ForkTimer, Forking, ForkingEnd};
+use crate::dialler::forking::{
+    ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
+};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 
 /// The first task ID for push notifications.
@@ -68,14 +70,14 @@ impl ForkDriver<LegId> for Driver<'_> {
 }
 
 impl ForkDialler<LegId> for Driver<'_> {
-    fn dial(&mut self, binding: &Binding, is_direct: bool) -> Option<LegId> {
+    fn dial(&mut self, binding: &Binding, path: ForkPath) -> Option<LegId> {
         let (invite, router) = self.invite.as_ref()?;
         let call = &mut self.call;
 
         let from = &call.at(call.state.caller).dialog().remote_uri;
-        let mut dial = match is_direct {
-            true => Dial::new(&binding.uri, from),
-            false => Dial::to_phone(binding, from),
+        let mut dial = match path {
+            ForkPath::Contact => Dial::new(&binding.uri, from),
+            ForkPath::Flow => Dial::to_phone(binding, from),
         };
         dial = complete_invite(call, dial, invite);
 
@@ -143,9 +145,7 @@ pub(super) fn step(
 pub(super) fn on_bindings(
     router: &dyn Router,
     call: &mut Call<'_>,
-    user: &str,
-    is_user: bool,
-    bindings: &[Binding],
+    lookup: UserBindings<'_>,
 ) -> bool {
     let Some(invite) = setup_invite(call) else {
         return false; // The call was cancelled or answered.
@@ -155,12 +155,7 @@ pub(super) fn on_bindings(
     step(call, |forking, driver| {
         let call = driver.call.at(driver.call.leg());
         let invite = Some((invite, router));
-        forking.on_bindings(
-            &mut Driver { call, invite },
-            &target,
-            (user, is_user),
-            bindings,
-        )
+        forking.on_bindings(&mut Driver { call, invite }, &target, lookup)
     })
 }
 

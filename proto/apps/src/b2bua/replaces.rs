@@ -104,7 +104,7 @@ pub(super) fn on_signal(
                 Some(found) if admits(call, dialog.by) => Some(found),
                 _ => None,
             };
-            dialog_lookup::respond(call, (&asker, mark), found);
+            dialog_lookup::respond(call, &asker, mark, found);
             None
         }
         LookupSignal::Has { place, mark } => {

@@ -48,11 +48,29 @@ pub(crate) trait ForkDriver<Id> {
     fn record_failure(&mut self, failure: Reply);
 }
 
+/// How the INVITE of a fork reaches the UA of a binding.
+#[derive(Clone, Copy)]
+pub(crate) enum ForkPath {
+    /// Over the flow on which it has registered.
+    Flow,
+    /// Directly at its Contact.
+    Contact,
+}
+
+/// The result of a location lookup.
+#[derive(Clone, Copy)]
+pub(crate) struct UserBindings<'a> {
+    /// The user that was looked up.
+    pub(crate) user: &'a str,
+    /// Whether the registrar knows that user.
+    pub(crate) is_known: bool,
+    pub(crate) bindings: &'a [Binding],
+}
+
 /// A driver that can start INVITEs.
 pub(crate) trait ForkDialler<Id>: ForkDriver<Id> {
-    /// Dials a binding over the flow on which it registered or, if `is_direct`, at its Contact.
-    /// Returns `None` if the binding may not be called.
-    fn dial(&mut self, binding: &Binding, is_direct: bool) -> Option<Id>;
+    /// Dials a binding. Returns `None` if the binding may not be called.
+    fn dial(&mut self, binding: &Binding, path: ForkPath) -> Option<Id>;
 }
 
 /// Why forking has ended without an answer. No fork is left, and the failure has been recorded.
@@ -183,22 +201,20 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     }
 
     /// Handles the result of a location lookup: dials the bindings that have not been dialled yet.
-    /// `target` is the `registered:` target, which may select one device. `lookup` has the user
-    /// that was looked up, and whether the registrar knows that user.
+    /// `target` is the `registered:` target, which may select one device.
     pub(crate) fn on_bindings(
         &mut self,
         driver: &mut impl ForkDialler<Id>,
         target: &str,
-        lookup: (&str, bool),
-        bindings: &[Binding],
+        lookup: UserBindings<'_>,
     ) -> Option<ForkingEnd> {
-        let (user, is_user) = lookup;
         let callee = Callee::of(target)?;
-        if callee.user != user || self.user != user {
+        if callee.user != lookup.user || self.user != lookup.user {
             return None;
         }
 
-        let bindings: &[Binding] = &proxied::follow(callee, bindings, &mut self.push_devices);
+        let bindings: &[Binding] =
+            &proxied::follow(callee, lookup.bindings, &mut self.push_devices);
         self.update_unresponsive(driver, bindings);
         // Allow one poll interval for a response.
         let silent = if self.polls > 0 {
@@ -240,7 +256,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         // NAMES.md N17: 480 if the user has no bindings, 404 if the user is unknown.
         match bindings {
             _ if waits || !self.forks.is_empty() => None,
-            [] if !is_user => Some(unanswered(driver, 404, Reason::UnknownUser)),
+            [] if !lookup.is_known => Some(unanswered(driver, 404, Reason::UnknownUser)),
             [_, ..] if driver.best_failure().is_some() => Some(ForkingEnd::Rejected),
             _ => Some(unanswered(driver, 480, Reason::NotRegistered)),
         }
@@ -294,7 +310,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
 
     /// Dials a binding over the flow on which it registered.
     fn ring(&mut self, driver: &mut impl ForkDialler<Id>, binding: &Binding) {
-        if let Some(leg) = driver.dial(binding, false) {
+        if let Some(leg) = driver.dial(binding, ForkPath::Flow) {
             self.add(leg, binding);
         }
         driver.set_timer(ForkTimer::Probe, PROBE_DELAY);
@@ -311,7 +327,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             && self.direct_forks.len() < FORKS_MAX
             && self.direct_forks.iter().all(|(_, id)| *id != binding.id)
             && self.forks.iter().all(|fork| fork.phone != binding.phone)
-            && let Some(leg) = driver.dial(binding, true)
+            && let Some(leg) = driver.dial(binding, ForkPath::Contact)
         {
             self.add(leg, binding);
             self.direct_forks.push((leg, binding.id));

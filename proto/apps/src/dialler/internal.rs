@@ -27,20 +27,29 @@ pub(crate) struct InternalTarget {
     pub(crate) is_early_only: bool,
 }
 
+/// Which transfers the call that sends an internal INVITE executes itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TransferPolicy {
+    /// Those of both parties.
+    ExecuteAll,
+    /// Those of a party for which the router requires it.
+    PerParty,
+}
+
 impl InternalTarget {
     /// Returns the INVITE, without its body, for the UA at the end of `leg`.
     pub(crate) fn invite<S>(
         &self,
         call: &mut Call<'_, S>,
         leg: LegId,
-        executes_transfers: bool,
+        transfers: TransferPolicy,
     ) -> Dial {
         let dialog = call.at(leg).dialog();
         let request = ReplacementRequest {
             tag: self.tag.clone(),
             is_early_only: self.is_early_only,
             is_for_internal_leg: is_internal(&dialog.flow),
-            executes_transfers,
+            executes_transfers: transfers == TransferPolicy::ExecuteAll,
         };
         let request = serde_json::to_string(&request).unwrap_or_default();
 

@@ -36,7 +36,7 @@ use super::uploads::Uploads;
 use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
 use crate::b2bua::Router;
 use crate::common::{Ms, is_due, ms, unavailable};
-use crate::dialler::forking::log_push_failure;
+use crate::dialler::forking::{UserBindings, log_push_failure};
 use crate::dialler::internal::is_internal_leg;
 use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
 use crate::media::conference::LEAVE_ROOM;
@@ -217,7 +217,14 @@ impl EventContext<'_> {
                 user,
                 phones,
                 is_user,
-            } => self.setup().on_bindings(&user, is_user, &phones),
+            } => {
+                let lookup = UserBindings {
+                    user: &user,
+                    is_known: is_user,
+                    bindings: &phones,
+                };
+                self.setup().on_bindings(lookup);
+            }
             Event::Task { id, outcome } => self.on_task(id, outcome),
             Event::Shared { outcome, .. } => {
                 if let Some(event) = self.state.shared.finish(outcome) {

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::commands;
 use crate::common::{Ms, is_due, ms};
-use crate::dialler::forking::{ForkDialler, ForkDriver, ForkTimer, Forking, ForkingEnd};
+use crate::dialler::forking::{
+    ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
+};
 use crate::dialler::{is_better, resolve_local, take_target};
 use crate::media::commands::{LineId, MediaProfile};
 use crate::media::line_session::LineSession;
@@ -106,7 +108,7 @@ impl<Lines> ForkDriver<LineId> for Driver<'_, '_, '_, Lines> {
 }
 
 impl ForkDialler<LineId> for Driver<'_, '_, '_, &mut LineSession> {
-    fn dial(&mut self, binding: &Binding, _: bool) -> Option<LineId> {
+    fn dial(&mut self, binding: &Binding, _: ForkPath) -> Option<LineId> {
         let line = self.lines.new_line();
         self.dialing.add_fork(line, Some(binding));
 
@@ -331,13 +333,11 @@ impl Dialing {
         &mut self,
         cx: &mut DialContext<'_, '_>,
         engine: &mut LineSession,
-        user: &str,
-        is_user: bool,
-        bindings: &[Binding],
+        lookup: UserBindings<'_>,
     ) {
         let target = self.target.clone();
         self.step(cx, engine, |forking, driver| {
-            forking.on_bindings(driver, &target, (user, is_user), bindings)
+            forking.on_bindings(driver, &target, lookup)
         });
     }
 

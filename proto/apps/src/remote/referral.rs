@@ -123,7 +123,7 @@ impl EventContext<'_> {
                     }
                     _ => None,
                 };
-                dialog_lookup::respond(&mut self.call, (&asker, mark), found);
+                dialog_lookup::respond(&mut self.call, &asker, mark, found);
             }
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use callring_app::{
-    Binding, Callee, Dial, EndCause, HangupOptions, LegId, Message, RedialStage, Reply, RequestId,
+    Callee, Dial, EndCause, HangupOptions, LegId, Message, RedialStage, Reply, RequestId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,8 @@ use super::{commands, redial, routed};
 use crate::b2bua::identity::{self, IdentityFilter, Trust};
 use crate::b2bua::{HeaderPolicy, peers};
 use crate::common::{Ms, check_limits, header_uri, uri_of};
-use crate::dialler::internal::{NOT_REPLACEABLE, note_joined};
+use crate::dialler::forking::UserBindings;
+use crate::dialler::internal::{NOT_REPLACEABLE, TransferPolicy, note_joined};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::media::commands::LineId;
 use crate::media::line_session::LineSession;
@@ -249,10 +250,10 @@ impl LegSetup<'_> {
         }
     }
 
-    pub(super) fn on_bindings(&mut self, user: &str, is_user: bool, bindings: &[Binding]) {
+    pub(super) fn on_bindings(&mut self, lookup: UserBindings<'_>) {
         for index in self.legs.parties.indexes() {
             self.legs.with_dialing(index, |dialing, cx| {
-                dialing.on_bindings(cx, self.engine, user, is_user, bindings);
+                dialing.on_bindings(cx, self.engine, lookup);
             });
         }
     }
@@ -341,7 +342,11 @@ impl LegSetup<'_> {
         let internal = parties[index].internal_target.as_ref()?;
         let partner = &parties[parties.partner_of(index)?];
 
-        let mut dial = internal.invite(&mut self.legs.call, partner.leg?, true);
+        let mut dial = internal.invite(
+            &mut self.legs.call,
+            partner.leg?,
+            TransferPolicy::ExecuteAll,
+        );
         dial.headers
             .extend(dialing.invite(fork, &internal.uri).headers);
 
