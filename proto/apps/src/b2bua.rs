@@ -6,7 +6,7 @@
 //!
 //! The modules form layers, and each imports only from its own layer and those below it:
 //!
-//! 1. Types and pure functions, such as `router`, `header_policy`, `identity` and `offer_answer`.
+//! 1. Types and pure functions, such as `identity` and `offer_answer`.
 //! 2. `state`, the queries in `legs`, and the translation of messages in `bridge`.
 //! 3. `plan`, which applies a route with the help of `balance`, `challenges` and `redial`.
 //! 4. The features, such as `transfer`, `replaces`, `forking` and `in_dialog`. If the next target
@@ -24,7 +24,6 @@ pub(crate) mod dialog_id;
 pub(crate) mod dialog_lookup;
 mod forking;
 mod forwarding;
-mod header_policy;
 pub(crate) mod identity;
 mod in_dialog;
 mod legacy;
@@ -44,7 +43,6 @@ mod relay_queue;
 mod replacement;
 mod replaces;
 pub mod route_webhook;
-mod router;
 pub mod routes;
 mod silent_pbx;
 mod state;
@@ -57,15 +55,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use callring_app::{App, Call, Event, LegId, Method, PeerRules, TaskId, TaskOutcome, TimerId};
-pub use header_policy::{AddressField, HeaderPolicy};
-use replaces::LookupResult;
-pub use router::{Balance, FarmOptions, Plan, Redirects, RouteOptions, Router};
-pub use state::State;
 #[doc(hidden)]
-pub use {header_policy::is_reserved, legacy::IntoRouter};
+pub use legacy::IntoRouter;
+use replaces::LookupResult;
+pub use state::State;
 
 pub use crate::dialler::FailoverPolicy;
 use crate::dialler::forking::{UserBindings, log_push_failure};
+#[doc(hidden)]
+pub use crate::dialler::header_policy::is_reserved;
+pub use crate::dialler::header_policy::{AddressField, HeaderPolicy};
+pub use crate::dialler::router::{Balance, FarmOptions, Plan, Redirects, RouteOptions, Router};
 
 /// The timer IDs that the submodules use.
 const TIMERS: std::ops::RangeInclusive<TimerId> = reinvite::RETRY_TIMER..=silent_pbx::LIMIT_TIMER;

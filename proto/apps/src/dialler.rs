@@ -1,9 +1,12 @@
-//! What routes and webhook applications share for placing a call: the right to a target, the order
-//! of the targets, when the next one is tried, the best response, and forking to a user's bindings.
+//! What routes and webhook applications share for placing a call: the `Router` and its plan, the
+//! right to a target, the order of the targets, when the next one is tried, the best response, and
+//! forking to a user's bindings.
 
 pub(crate) mod forking;
+pub(crate) mod header_policy;
 pub(crate) mod internal;
 pub(crate) mod rights;
+pub(crate) mod router;
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -17,7 +17,6 @@ use super::identity::{Party, Trust};
 use super::legs::{caller_invite, setup_invite};
 use super::plan::{self, ROUTE_TASK};
 use super::route_webhook::RouteResponse;
-use super::router::Router;
 use super::state::{Call, TargetKind, TransferStage, explain};
 use super::{
     challenges, delayed_offer, forking, forwarding, peers, redial, replaces, route_webhook,
@@ -26,6 +25,7 @@ use super::{
 use crate::common::{Headers, check_limits, is_among, uri_of};
 use crate::dialler::internal::{InternalTarget, NOT_REPLACEABLE, TransferPolicy, note_joined};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
+use crate::dialler::router::Router;
 use crate::dialler::{FailoverPolicy, resolve_local};
 
 /// How often a target is redialled because the call's owner failed while it was ringing.

@@ -8,8 +8,8 @@ use callring_base::sort::DynSort as _;
 use callring_sip::digest::relay::server_id;
 use siphasher::sip::SipHasher13;
 
-use super::router::{Balance, FarmOptions, Plan, splitmix64};
 use crate::common::peer_table;
+use crate::dialler::router::{Balance, FarmOptions, Plan, splitmix64};
 
 /// Orders a plan's targets for `key` by rendezvous hashing, so that the loss of a server moves only
 /// its own keys. A target draws as many numbers as its weight, and its highest counts.

@@ -9,11 +9,11 @@ use callring_app::{Callee, Dial, Message, Reply};
 use callring_sip::HeaderName;
 use callring_sip::dialog::has_sdp;
 
-use super::header_policy;
 use super::identity::IdentityFilter;
 use super::legs::user_of;
 use super::state::Call;
 use crate::common::{Body, Fields};
+use crate::dialler::header_policy;
 use crate::dialler::internal::REQUEST_FIELD;
 use crate::media::relay_session::CallSide;
 

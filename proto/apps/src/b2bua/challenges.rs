@@ -9,9 +9,9 @@ use callring_sip::digest::relay::{
 use callring_sip::header::HeaderName;
 
 use super::balance::is_spread;
-use super::router::{FarmOptions, Plan, Router};
 use super::state::Call;
 use crate::common::peer_table;
+use crate::dialler::router::{FarmOptions, Plan, Router};
 
 /// Returns the source of the caller's leg, whichever leg is the current one.
 fn caller<'a>(call: &Call<'a>) -> Source<'a> {

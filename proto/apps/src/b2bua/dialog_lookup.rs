@@ -10,11 +10,11 @@ use callring_sip::dialog::{Dialog, DialogState, next_hop_of};
 use serde::{Deserialize, Serialize};
 
 use super::dialog_id::{DialogLocation, DialogRef, has_replaces};
-use super::router::Router;
 use crate::common::{peer_table, uri_of};
 use crate::dialler::internal::InternalTarget;
 use crate::dialler::resolve_local;
 use crate::dialler::rights::{ChosenBy, Target};
+use crate::dialler::router::Router;
 
 /// The timeout of a lookup. It is longer than a takeover of the queried call.
 pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,15 +8,15 @@ use callring_app::{
 use callring_sip::registrar::proxied;
 
 use super::bridge::complete_invite;
-use super::header_policy::AddressField;
 use super::legs::setup_invite;
 use super::replaces;
-use super::router::Router;
 use super::state::{Call, TargetKind, explain};
 use crate::dialler::forking::{
     ForkDialler, ForkDriver, ForkPath, ForkTimer, Forking, ForkingEnd, UserBindings,
 };
+use crate::dialler::header_policy::AddressField;
 use crate::dialler::rights::{ChosenBy, Priority, Target};
+use crate::dialler::router::Router;
 
 /// The first task ID for push notifications.
 pub(super) const PUSH_TASK: TaskId = 2;

@@ -6,11 +6,11 @@ use callring_app::{Callee, Command, Message, Reply, Source, Task};
 use callring_base::cdr::{CdrTransfer, TransferKind};
 use callring_sip::HeaderName;
 
-use super::header_policy::HeaderPolicy;
-use super::router::Router;
 use super::state::Call;
 use super::{forking, plan, transfer};
 use crate::common::{is_among, uri_of};
+use crate::dialler::header_policy::HeaderPolicy;
+use crate::dialler::router::Router;
 
 /// The maximum number of times that one call or transfer is forwarded.
 const FORWARDS_MAX: u8 = 5;

@@ -12,9 +12,9 @@ use callring_sip::uri::{unescape, user_address};
 use callring_sip::{HeaderName, NameAddr, Uri};
 use serde::{Deserialize, Serialize};
 
-use super::header_policy::{AddressField, HeaderPolicy};
-use super::router::Router;
 use crate::common::{Fields, is_among};
+use crate::dialler::header_policy::{AddressField, HeaderPolicy};
+use crate::dialler::router::Router;
 use crate::media::relay_session::CallSide;
 
 const ASSERTED: &str = "P-Asserted-Identity";

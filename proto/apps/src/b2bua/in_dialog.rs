@@ -11,8 +11,9 @@ use super::bridge::{body_of, forwarded_headers, forwarded_reply, identity_filter
 use super::dialog_id::{DialogLocation, rewrite_dialog_ids};
 use super::legs::{bridged_leg, was_sent};
 use super::state::{Call, ForwardedRequest};
-use super::{header_policy, refer, reinvite, transfer};
+use super::{refer, reinvite, transfer};
 use crate::common::{in_dialog_request, retry_later};
+use crate::dialler::header_policy;
 use crate::dialler::internal::is_internal_leg;
 use crate::media::codecs::Codecs;
 use crate::media::sdp::{SDP, answer_for};

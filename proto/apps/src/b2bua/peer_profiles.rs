@@ -9,10 +9,10 @@ use callring_base::flow::Flow;
 use callring_sip::dialog::DialogState;
 use callring_sip::sdp::description::Description;
 
-use super::router::Router;
 use super::state::State;
 use crate::common::peer_table;
 use crate::dialler::internal::is_internal_leg;
+use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::{Requirement, is_webrtc};
 

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use callring_app::{Message, Reply, Source, Task, TaskId};
 
-use super::router::{Plan, Router};
 use super::state::Call;
 use super::{balance, challenges, redial};
 use crate::common::{Fields, ms};
+use crate::dialler::router::{Plan, Router};
 use crate::media::sdp::SDP;
 
 /// The task that queries the routing webhook.

@@ -12,11 +12,11 @@ use callring_app::{
 use super::bridge::complete_invite;
 use super::identity::{Party, Trust};
 use super::offer_answer::SdpSync;
-use super::router::{FarmOptions, Router};
 use super::state::{Call, RedialState};
 use super::{challenges, peers};
 use crate::common::{ms, retry_later};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
+use crate::dialler::router::{FarmOptions, Router};
 use crate::redial::{HEADERS, Redial, RedialStep, server_lost};
 
 /// Fires when the next attempt is due.

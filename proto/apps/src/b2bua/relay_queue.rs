@@ -16,10 +16,10 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::attempt::respond_to_caller;
 use super::legs::ack_with_previous_sdp;
-use super::router::Router;
 use super::state::{State, TransferStage};
 use super::{forking, in_dialog, peer_profiles, replacement};
 use crate::common::{Body, Fields, in_dialog_request, is_ipv6_target, retry_later};
+use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
 use crate::media::interworking::{self, Offerer, Recipient};
 use crate::media::profile::{Requirement, is_webrtc, is_websocket, profile_of, requires_srtp};

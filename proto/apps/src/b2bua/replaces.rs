@@ -24,10 +24,10 @@ use super::dialog_lookup::{
     self, DialogQuery, FoundDialog, LOOKUP_TIMEOUT, LookupSignal, Requester, is_participant,
 };
 use super::legs::user_of;
-use super::router::Router;
 use super::state::{Call, PendingLookup};
 use super::transfer;
 use crate::common::peer_table;
+use crate::dialler::router::Router;
 
 /// Fires when a lookup times out.
 pub(super) const LOOKUP_TIMER: TimerId = 2;

@@ -29,12 +29,12 @@ pub use self::lookup::RouteRejection;
 pub use self::matching::Matches;
 use self::route_entry::TableSettings;
 pub use self::test_call::TestCall;
-use super::header_policy::HeaderPolicy;
 use super::peers;
 #[doc(inline)]
 pub use super::peers::Peer;
 use super::placement::PlacementRule;
-use super::router::{Plan, Redirects, Router};
+use crate::dialler::header_policy::HeaderPolicy;
+use crate::dialler::router::{Plan, Redirects, Router};
 
 /// One entry of the routing table.
 #[derive(Clone, Debug)]

@@ -6,10 +6,10 @@ use std::time::Duration;
 use callring_app::{Dial, TimerId};
 use callring_sip::leg::Leg;
 
-use super::router::Router;
 use super::state::Call;
 use crate::common::peer_table;
 use crate::dialler;
+use crate::dialler::router::Router;
 
 /// Fires periodically, to check whether the OPTIONS pings have found the PBX lost.
 pub(super) const CHECK_TIMER: TimerId = 13;

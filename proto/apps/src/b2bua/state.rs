@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::dialog_id::{DialogLocation, DialogRef};
-use super::header_policy::HeaderPolicy;
 use super::identity::{Parties, Party};
 use super::offer_answer::SdpSync;
 use super::redirect::RedirectHistory;
-use super::router::Redirects;
 use crate::dialler::forking::Forking;
+use crate::dialler::header_policy::HeaderPolicy;
 use crate::dialler::internal::InternalTarget;
+use crate::dialler::router::Redirects;
 use crate::dialler::{FailoverPolicy, is_better};
 use crate::media::codecs::Codecs;
 use crate::media::relay_session::CallSide;
@@ -225,7 +225,7 @@ impl From<StateTail> for EncodedTail {
 pub(super) struct RedialState {
     /// The caller's INVITE, whose header fields each attempt repeats.
     pub(super) invite: Message,
-    /// See [`super::router::FarmOptions::hold`].
+    /// See [`crate::dialler::router::FarmOptions::hold`].
     pub(super) hold: Option<String>,
     /// Whether the media engine has been asked to play `hold`.
     pub(super) is_holding: bool,

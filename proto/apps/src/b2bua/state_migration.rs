@@ -3,8 +3,8 @@
 use callring_app::{LegId, Reply, RequestId};
 use serde::Deserialize;
 
-use super::header_policy::HeaderPolicy;
 use super::state::{ForwardedRefer, ForwardedRequest, ReferProgress, Renegotiation, State};
+use crate::dialler::header_policy::HeaderPolicy;
 
 #[derive(Deserialize)]
 struct PendingV1 {

@@ -17,10 +17,10 @@ use super::identity::Parties;
 use super::legs::{ack_with_previous_sdp, is_present, user_of};
 use super::offer_answer::SdpSync;
 use super::plan;
-use super::router::Router;
 use super::state::{Call, Replacement, State, Transfer, TransferStage};
 use crate::common::{is_default, retry_later, uri_of};
 use crate::dialler::internal::is_internal_leg;
+use crate::dialler::router::Router;
 use crate::media::codecs::Codecs;
 
 /// The maximum number of REFERs of one call that are executed or rejected by the dial plan.

@@ -7,7 +7,7 @@ use callring_app::{Binding, Call, Callee, Command, Dial, EndedBy, LegId, Reason,
 use callring_sip::dialog::{next_hop_of, next_hop_uri};
 use regex_lite::Regex;
 
-use crate::b2bua::Router;
+use super::router::Router;
 use crate::common::{peer_table, uri_of};
 
 /// The party that has chosen a target, with the source of its rights.

@@ -17,8 +17,8 @@ use super::matching::MatchInput;
 use super::route_entry::TableSettings;
 use super::{Peer, Routes, TestCall};
 use crate::b2bua::peers;
-use crate::b2bua::router::{FarmOptions, Plan, RouteOptions, Router};
 use crate::b2bua::template::with_sample_values;
+use crate::dialler::router::{FarmOptions, Plan, RouteOptions, Router};
 use crate::media::commands::MediaProfile;
 
 /// An immutable [`Routes`] with an index, so that the cost of a call does not grow with the number

@@ -10,7 +10,7 @@ use super::route_entry::RouteEntry;
 use crate::b2bua::identity::{IdentityFilter, Party, Trust};
 use crate::b2bua::media_relay::Relay;
 use crate::b2bua::peers;
-use crate::b2bua::router::{Plan, Router as _};
+use crate::dialler::router::{Plan, Router as _};
 
 /// The largest number of skipped routes that a report explains.
 const SKIPPED_MAX: usize = 20;

@@ -13,11 +13,11 @@ use super::matching::{Groups, MatchInput};
 use super::route_entry::{RouteEntry, TableSettings};
 use super::variables::Variables;
 use super::{REGISTERED, Routes};
-use crate::b2bua::header_policy::{AddressField, HeaderPolicy};
 use crate::b2bua::identity::{IdentityFilter, Party, Trust};
-use crate::b2bua::router::{Plan, Router as _};
 use crate::b2bua::template::{self, AddressTemplate, Value};
 use crate::b2bua::{balance, peers, route_webhook};
+use crate::dialler::header_policy::{AddressField, HeaderPolicy};
+use crate::dialler::router::{Plan, Router as _};
 
 /// Why the routing table rejects a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,8 +9,8 @@ use super::DialPlan;
 use super::lookup::RoutedPlan;
 use crate::b2bua::balance::{is_spread, order_by_hash};
 use crate::b2bua::identity::Party;
-use crate::b2bua::router::Router as _;
 use crate::common::header_uri;
+use crate::dialler::router::Router as _;
 
 /// The fields that a B2BUA writes for each leg, but that a proxy forwards.
 const END_TO_END: [HeaderName; 5] = [

@@ -10,9 +10,9 @@ use std::time::Duration;
 use callring_app::{AppSelection, Method};
 
 use super::{Hook, Matches, Route};
-use crate::b2bua::header_policy::HeaderPolicy;
 use crate::b2bua::placement::PlacementRule;
-use crate::b2bua::router::{FarmOptions, Redirects, RouteOptions};
+use crate::dialler::header_policy::HeaderPolicy;
+use crate::dialler::router::{FarmOptions, Redirects, RouteOptions};
 
 /// The parts of a route for which [`Route`] has no field.
 #[derive(Clone, Debug, Default)]

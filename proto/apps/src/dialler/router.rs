@@ -10,8 +10,8 @@ use callring_app::{Message, PeerRules, Reply, Source, Task};
 use callring_sip::dialog::next_hop_of;
 use serde::{Deserialize, Serialize};
 
+use super::FailoverPolicy;
 use super::header_policy::HeaderPolicy;
-use crate::dialler::FailoverPolicy;
 use crate::media::commands::MediaProfile;
 
 /// How 3xx responses are handled.
@@ -140,7 +140,7 @@ impl Plan {
 }
 
 /// Returns the next pseudo-random number (one SplitMix64 step).
-pub(super) const fn splitmix64(number: u64) -> u64 {
+pub(crate) const fn splitmix64(number: u64) -> u64 {
     let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

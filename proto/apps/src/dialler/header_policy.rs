@@ -44,7 +44,7 @@ fn supported_replaces(message: &Message) -> Option<(String, String)> {
 
 /// Returns a Require field with the extensions that callring does not implement, which the other UA
 /// must then support (for example RFC 7866 6.1.1).
-pub(super) fn required(request: &Message) -> Option<(String, String)> {
+pub(crate) fn required(request: &Message) -> Option<(String, String)> {
     let tags = unsupported(request)?;
     Some(("Require".to_owned(), tags))
 }
@@ -131,14 +131,14 @@ impl HeaderPolicy {
     }
 
     /// Returns whether a field with this name, which is written as `text`, is forwarded.
-    pub(super) fn forwards(&self, name: HeaderName, text: &str) -> bool {
+    pub(crate) fn forwards(&self, name: HeaderName, text: &str) -> bool {
         let is_passed =
             self.pass.is_empty() || self.pass.iter().any(|rule| matches_rule(rule, name, text));
         !is_per_leg(name) && is_passed && !self.drops(name, text)
     }
 
     /// Returns whether `drop` lists a field with this name, which is written as `text`.
-    pub(super) fn drops(&self, name: HeaderName, text: &str) -> bool {
+    pub(crate) fn drops(&self, name: HeaderName, text: &str) -> bool {
         self.drop.iter().any(|rule| matches_rule(rule, name, text))
     }
 
@@ -153,7 +153,7 @@ impl HeaderPolicy {
     }
 
     /// Returns the fields of a response that are forwarded, in order.
-    pub(super) fn response_headers(&self, response: &Message) -> Fields {
+    pub(crate) fn response_headers(&self, response: &Message) -> Fields {
         let mut fields = self.passed(response);
         let needed = needed_by(response.status().unwrap_or(0));
         fields.extend(copy_fields(response, |field| needed.contains(&field.name)));
@@ -164,7 +164,7 @@ impl HeaderPolicy {
     }
 
     /// Adds the configured fields and `Supported: replaces` to the forwarded fields of an INVITE.
-    pub(super) fn with_added(&self, mut fields: Fields, invite: &Message) -> Fields {
+    pub(crate) fn with_added(&self, mut fields: Fields, invite: &Message) -> Fields {
         fields.retain(|(text, _)| {
             let name = HeaderName::from_bytes(text.as_bytes());
             !self
