@@ -10,8 +10,31 @@ use crate::media::commands::StreamPhase;
 
 /// For how long an empty room is kept, so that late participants and exits learn of its end.
 const KEPT_FOR: u64 = 60_000;
-/// The reason with which a host rejects the request of an earlier owner or step.
-const SUPERSEDED: &str = "a later step has seated the leg";
+
+/// Why a host does not seat a participant.
+#[derive(Clone, Copy)]
+enum JoinError {
+    /// The room or the host has no space.
+    Full,
+    /// The request is from an earlier owner or step.
+    Superseded,
+}
+
+impl JoinError {
+    /// Returns the text that stands for the error in the public methods and between members.
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Full => ROOM_FULL,
+            Self::Superseded => "a later step has seated the leg",
+        }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        [Self::Full, Self::Superseded]
+            .into_iter()
+            .find(|error| error.as_str() == text)
+    }
+}
 
 /// The names of an application and a room, and a serial number.
 pub type RoomKey = (String, String, u64);
@@ -104,6 +127,20 @@ impl Rooms {
     ) -> Result<RoomKey, &'static str> {
         let (token, seat) = entering;
         let (new_id, has_space) = host;
+        self.try_join(app, token, seat, new_id, has_space, now)
+            .map_err(JoinError::as_str)
+    }
+
+    /// Implements [`Self::join`].
+    fn try_join(
+        &mut self,
+        app: &str,
+        token: u64,
+        seat: Seat,
+        new_id: u64,
+        has_space: bool,
+        now: u64,
+    ) -> Result<RoomKey, JoinError> {
         let name = (app, seat.participant.room.as_str());
         let id = seat.participant.state.id;
 
@@ -116,13 +153,13 @@ impl Rooms {
         let replaced = room.and_then(|room| room.find(is_same_line));
         let previous = room.zip(replaced).map(|(room, token)| &room.seats[&token]);
         if previous.is_some_and(|previous| previous.version > seat.version) {
-            return Err(SUPERSEDED);
+            return Err(JoinError::Superseded);
         }
 
         let had_place = previous.is_some_and(Seat::is_counted);
         let is_full = !has_space || room.is_some_and(|room| room.is_full(&seat));
         if is_full && id == 0 && seat.is_counted() && !had_place {
-            return Err(ROOM_FULL);
+            return Err(JoinError::Full);
         }
 
         let key = found.unwrap_or_else(|| {
@@ -145,10 +182,9 @@ impl Rooms {
     /// and its application would end the call.
     #[must_use]
     pub fn phase_after(reason: &str) -> Option<StreamPhase> {
-        match reason {
-            ROOM_FULL => Some(StreamPhase::Failed(ROOM_FULL.into())),
-            SUPERSEDED => Some(StreamPhase::Connecting),
-            _ => None,
+        match JoinError::parse(reason)? {
+            JoinError::Full => Some(StreamPhase::Failed(ROOM_FULL.into())),
+            JoinError::Superseded => Some(StreamPhase::Connecting),
         }
     }
 
