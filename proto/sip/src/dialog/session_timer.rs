@@ -31,20 +31,21 @@ pub struct SessionTimer<T = Instant> {
 }
 
 /// The value of a Session-Expires header field.
-struct SessionExpires {
-    seconds: u32,
-    refresher: Option<Refresher>,
+#[derive(Default)]
+pub(crate) struct SessionExpires {
+    pub(crate) seconds: u32,
+    pub(crate) refresher: Option<Refresher>,
 }
 
 /// The side that refreshes the session, named by its role in the transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Refresher {
+pub(crate) enum Refresher {
     Uac,
     Uas,
 }
 
 /// Parses a message's Session-Expires (RFC 4028 4).
-fn parse_session_expires(message: &Message) -> Option<SessionExpires> {
+pub(crate) fn parse_session_expires(message: &Message) -> Option<SessionExpires> {
     let value = message.header(HeaderName::SessionExpires)?;
     let (seconds, params) = scan::cut_before(value, b';');
     let seconds = scan::number(scan::trim(seconds))?;
@@ -58,15 +59,6 @@ fn parse_session_expires(message: &Message) -> Option<SessionExpires> {
         seconds: u32::try_from(seconds).unwrap_or(u32::MAX),
         refresher,
     })
-}
-
-/// The seconds in Session-Expires, and whether it names the request's UAC as the refresher.
-pub(crate) fn session_expires(message: &Message) -> Option<(u32, Option<bool>)> {
-    let SessionExpires { seconds, refresher } = parse_session_expires(message)?;
-    Some((
-        seconds,
-        refresher.map(|refresher| refresher == Refresher::Uac),
-    ))
 }
 
 /// Whether the request came over a WebSocket. A browser ends the call if its refresh hits a dead

@@ -16,7 +16,9 @@
 
 use std::borrow::Cow;
 
-use crate::dialog::session_timer::{MIN_SE, SessionTimer, min_se, session_expires};
+use crate::dialog::session_timer::{
+    MIN_SE, Refresher, SessionExpires, SessionTimer, min_se, parse_session_expires,
+};
 use crate::header::HeaderName;
 use crate::message::Message;
 use callring_base::time::Instant;
@@ -157,7 +159,8 @@ impl SessionTimerState {
     pub(super) fn on_422(&mut self, request: &Message, response: &Message) -> Option<TimerFields> {
         self.learn_min_se(response);
 
-        let (seconds, uac) = session_expires(request).unwrap_or_default();
+        let SessionExpires { seconds, refresher } =
+            parse_session_expires(request).unwrap_or_default();
         // A proxy may shorten the interval down to our Min-SE, so either value can be the cause.
         let shortest = seconds.min(min_se(request).unwrap_or(MIN_SE));
         if min_se(response)? <= shortest || self.retries >= RETRIES_MAX {
@@ -165,11 +168,11 @@ impl SessionTimerState {
         }
 
         self.retries = self.retries.saturating_add(1);
-        let refresher = match uac {
-            Some(true) => ";refresher=uac",
-            Some(false) => ";refresher=uas",
+        let parameter = match refresher {
+            Some(Refresher::Uac) => ";refresher=uac",
+            Some(Refresher::Uas) => ";refresher=uas",
             None => "",
         };
-        Some(self.fields(format!("{}{refresher}", seconds.max(self.min_se))))
+        Some(self.fields(format!("{}{parameter}", seconds.max(self.min_se))))
     }
 }
