@@ -3,12 +3,20 @@
 //!
 //! The other parts are opaque and never modified.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 
 /// The maximum nesting depth of multipart bodies.
 const DEPTH_MAX: u8 = 3;
+
+/// The start of every boundary that we generate.
+const BOUNDARY_PREFIX: &str = "part";
+/// The maximum length of a boundary (RFC 2046 5.1.1).
+const BOUNDARY_MAX: usize = 70;
+/// The number of hex digits in a numbered boundary.
+const BOUNDARY_DIGITS: usize = 8;
 
 /// Returns the byte range of the SDP in a body. Runs in linear time.
 #[must_use]
@@ -42,15 +50,7 @@ pub fn combine_with_sdp(sdp: Bytes, others: Option<(String, Bytes)>) -> (String,
         return ("application/sdp".to_owned(), sdp);
     };
 
-    let contains = |content: &[u8], word: &str| {
-        content
-            .windows(word.len())
-            .any(|window| window == word.as_bytes())
-    };
-    let mut boundary = "part".to_owned();
-    while contains(&sdp, &boundary) || contains(&body, &boundary) {
-        boundary.push('-');
-    }
+    let boundary = unused_boundary(&[&sdp, &body]);
 
     let mut multipart = Vec::new();
     for (content_type, content) in [("application/sdp", &sdp), (content_type.as_str(), &body)] {
@@ -63,6 +63,43 @@ pub fn combine_with_sdp(sdp: Bytes, others: Option<(String, Bytes)>) -> (String,
 
     let content_type = format!("multipart/mixed;boundary=\"{boundary}\"");
     (content_type, multipart.into())
+}
+
+/// Returns a boundary that occurs in none of `contents`: the prefix with as few dashes as possible
+/// or, if that would be too long, with a number.
+fn unused_boundary(contents: &[&[u8]]) -> String {
+    let suffixes = || {
+        contents
+            .iter()
+            .flat_map(|content| after_each_prefix(content))
+    };
+
+    let dashes = suffixes()
+        .map(|suffix| suffix.iter().take_while(|byte| **byte == b'-').count())
+        .max()
+        .map_or(0, |longest| longest.saturating_add(1));
+    if BOUNDARY_PREFIX.len().saturating_add(dashes) <= BOUNDARY_MAX {
+        return format!("{BOUNDARY_PREFIX}{}", "-".repeat(dashes));
+    }
+
+    // Each occurrence of the prefix rules out at most one number, so the search ends early.
+    let used: BTreeSet<&[u8]> = suffixes()
+        .filter_map(|suffix| suffix.get(..BOUNDARY_DIGITS))
+        .collect();
+    let number = (0..=u32::MAX)
+        .map(|number| format!("{number:0BOUNDARY_DIGITS$x}"))
+        .find(|number| !used.contains(number.as_bytes()))
+        .unwrap_or_default();
+    format!("{BOUNDARY_PREFIX}{number}")
+}
+
+/// Returns the rest of `content` after each occurrence of [`BOUNDARY_PREFIX`].
+fn after_each_prefix(content: &[u8]) -> impl Iterator<Item = &[u8]> {
+    (0..content.len()).filter_map(|start| {
+        content
+            .get(start..)?
+            .strip_prefix(BOUNDARY_PREFIX.as_bytes())
+    })
 }
 
 /// Returns the Content-Type and content of the single part besides the SDP, or `None` if the body
@@ -279,5 +316,32 @@ mod tests {
         assert_eq!(rest, Some((kind.clone(), isup())));
         let apart = strip_sdp(&kind, &isup());
         assert_eq!(apart, Some((kind, isup())));
+    }
+
+    /// Combines SDP with `text`, checks that both can be extracted again, and returns the boundary.
+    fn boundary_for(text: &str) -> String {
+        let sdp = Bytes::from_static(b"v=0\r\n");
+        let other = ("text/plain".to_owned(), Bytes::from(text.to_owned()));
+        let (content_type, body) = combine_with_sdp(sdp.clone(), Some(other.clone()));
+
+        assert_eq!(body.slice(find_sdp(&content_type, &body).unwrap()), sdp);
+        assert_eq!(strip_sdp(&content_type, &body), Some(other));
+
+        let boundary = boundary(&content_type).unwrap();
+        assert!(!text.contains(&boundary));
+        boundary
+    }
+
+    #[test]
+    fn boundary_has_at_most_70_characters() {
+        let dashed = |dashes| format!("part{}", "-".repeat(dashes));
+        assert_eq!(boundary_for("text"), "part");
+        assert_eq!(boundary_for("a part"), "part-");
+        assert_eq!(boundary_for("part-- part part-"), "part---");
+        assert_eq!(boundary_for(&dashed(65)), dashed(66));
+
+        assert_eq!(boundary_for(&dashed(66)), "part00000000");
+        let numbered = format!("{} part00000001 part00000000x part0", dashed(60_000));
+        assert_eq!(boundary_for(&numbered), "part00000002");
     }
 }
