@@ -246,11 +246,12 @@ impl ReferSubscriptions {
         });
     }
 
-    /// Ends the subscription, but not the call, after a rejected NOTIFY (RFC 6665 4.2.2).
+    /// Ends the subscription, but not the call, after a rejected NOTIFY (RFC 6665 4.2.2). Each side
+    /// has its own CSeq numbers, so a subscription in the other direction may have the same ID.
     pub(super) fn end(&mut self, notify: &Message) {
         let named = event(notify);
         self.list
-            .retain(|subscription| Some(subscription.id) != named);
+            .retain(|subscription| !(subscription.ours && Some(subscription.id) == named));
     }
 
     /// Queues a NOTIFY again, unless a newer one is queued or in flight.
@@ -275,7 +276,7 @@ impl ReferSubscriptions {
         let is_active = self
             .list
             .iter()
-            .any(|subscription| subscription.id == retry.id);
+            .any(|subscription| subscription.ours && subscription.id == retry.id);
         if is_active || retry.state.starts_with("terminated") {
             self.notifies.push(retry);
             out.mark_changed();

@@ -237,3 +237,68 @@ fn refresh_at_the_gate_is_dropped_when_the_peer_hangs_up() {
     assert_eq!(statuses, [Some(200)]);
     assert!(leg.take_changed() && leg.is_quiescent(), "{leg:?}");
 }
+
+/// Returns an established leg and the REFER that it has sent, whose CSeq the peer can use too.
+fn referring() -> (Leg, Message) {
+    let now = Instant::START;
+    let mut leg = accepted("INVITE", "");
+    leg.on_request(request("ACK", 1, ";tag=us", ""), &flow(), now);
+
+    let egress = Egress {
+        cseq_floor: 10,
+        ..egress("refer")
+    };
+    assert!(leg.request(Method::Refer, &[], None, 0, egress).is_ok());
+    let refer = sent(&mut leg, now).remove(0);
+    (leg, refer)
+}
+
+/// Returns a leg with a REFER subscription in each direction, and the ID that both have.
+fn referred_in_both_directions() -> (Leg, u32) {
+    let now = Instant::START;
+    let (mut leg, refer) = referring();
+    respond(&mut leg, &refer, 202, now);
+
+    let id = refer.cseq_number();
+    let refer = request("REFER", id, ";tag=us", "Refer-To: <sip:c@192.0.2.3>\r\n");
+    leg.on_request(refer, &flow(), now);
+    let (request_id, _) = leg.open_requests().remove(0);
+    assert_eq!(leg.respond(request_id, &Reply::new(202)), Ok(()));
+    sent(&mut leg, now);
+    (leg, id)
+}
+
+/// Sends the NOTIFY that is due, and returns it.
+fn sent_notify(leg: &mut Leg, branch: &str) -> Message {
+    assert_eq!(leg.send_notify(egress(branch), Instant::START), Ok(()));
+    sent(leg, Instant::START).remove(0)
+}
+
+#[test]
+fn rejected_notify_ends_only_its_own_subscription() {
+    let now = Instant::START;
+    let (mut leg, id) = referred_in_both_directions();
+    let notify = sent_notify(&mut leg, "notify");
+    respond(&mut leg, &notify, 481, now);
+
+    leg.notify(id, "SIP/2.0 180 Ringing", false);
+    assert!(!leg.owes_notify(now), "the peer's subscription has ended");
+
+    let fields = format!("Event: refer;id={id}\r\nSubscription-State: active\r\n");
+    leg.on_request(request("NOTIFY", id + 1, ";tag=us", &fields), &flow(), now);
+    assert_eq!(leg.open_requests().len(), 1, "our subscription continues");
+}
+
+// The subscription in the other direction must not count as the NOTIFY's own.
+#[test]
+fn notify_of_an_ended_subscription_is_not_retried() {
+    let now = Instant::START;
+    let (mut leg, id) = referred_in_both_directions();
+    let trying = sent_notify(&mut leg, "trying");
+    leg.notify(id, "SIP/2.0 180 Ringing", false);
+    let ringing = sent_notify(&mut leg, "ringing");
+
+    respond(&mut leg, &trying, 481, now);
+    respond(&mut leg, &ringing, 491, now);
+    assert!(!leg.owes_notify(now + Duration::from_secs(2)));
+}
