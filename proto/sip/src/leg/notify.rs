@@ -12,7 +12,7 @@ use super::client_transactions::ClientTransactions;
 use super::error::CallError;
 use super::notifier::{Notifier, NotifyContent};
 use super::outbox::Outbox;
-use super::refer::{OwedNotify, ReferSubscriptions, Subscription};
+use super::refer::{OwedNotify, ReferSubscriptions, Subscription, declines_subscription};
 use super::reply::Reply;
 use super::server_transactions::SentResponse;
 use super::uac::{Egress, RequestWriter, as_body};
@@ -300,7 +300,6 @@ impl Subscriptions {
         }
 
         let request = clients.find(outcome.id)?.message()?;
-        let declined = |message: &Message| message.header_named("Refer-Sub") == Some("false");
         match request.method() {
             Method::Notify if retry_at.is_some() => {
                 self.referrals.retry_notify(&request, clients, out);
@@ -308,7 +307,7 @@ impl Subscriptions {
             }
             Method::Notify if status >= 300 => self.referrals.end(&request),
             Method::Refer => {
-                let accepted = status < 300 && !outcome.response.is_some_and(declined);
+                let accepted = status < 300 && !outcome.response.is_some_and(declines_subscription);
                 self.referrals
                     .on_refer_outcome(&request, accepted, outcome.now);
             }

@@ -116,6 +116,16 @@ pub(super) fn is_other_package(request: &Message) -> bool {
     request.header(HeaderName::Event).is_some() && event(request).is_none()
 }
 
+/// Whether a REFER or its 2xx has `Refer-Sub: false` (RFC 4488 4).
+pub(super) fn declines_subscription(message: &Message) -> bool {
+    message.header_named("Refer-Sub").is_some_and(is_false)
+}
+
+/// Whether a Refer-Sub value is `false`. Tokens are case-insensitive (RFC 3261 7.3.1).
+fn is_false(value: &str) -> bool {
+    value.trim().eq_ignore_ascii_case("false")
+}
+
 /// The REFER subscriptions of a dialog, in both directions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReferSubscriptions {
@@ -146,14 +156,13 @@ impl ReferSubscriptions {
     /// Creates the subscription for an accepted REFER, unless `Refer-Sub: false` suppresses it (RFC
     /// 4488 4).
     pub(super) fn accept(&mut self, refer: &Message, reply: &mut Reply) {
-        let is_false = |value: &str| value.trim().eq_ignore_ascii_case("false");
         let is_refer_sub = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("Refer-Sub");
         let refer_sub = reply.headers.iter().find(is_refer_sub);
         if refer_sub.is_some_and(|(_, value)| is_false(value)) {
             return; // suppressed by the application
         }
 
-        if refer.header_named("Refer-Sub").is_some_and(is_false) {
+        if declines_subscription(refer) {
             reply.headers.push(("Refer-Sub".into(), "false".into()));
             return;
         }

@@ -302,3 +302,15 @@ fn notify_of_an_ended_subscription_is_not_retried() {
     respond(&mut leg, &ringing, 491, now);
     assert!(!leg.owes_notify(now + Duration::from_secs(2)));
 }
+
+#[test]
+fn refer_sub_in_a_response_is_case_insensitive() {
+    for (value, is_subscribed) in [("true", true), ("false", false), ("FALSE", false)] {
+        let (mut leg, refer) = referring();
+        let response = ResponseBuilder::new(&refer, 202).header("Refer-Sub", value);
+        let response = Message::parse(response.build().unwrap()).unwrap();
+        leg.on_response(&response, Instant::START);
+
+        assert_eq!(leg.refer_expiry().is_some(), is_subscribed, "{value}");
+    }
+}
