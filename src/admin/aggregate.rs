@@ -16,12 +16,12 @@ pub(crate) fn total<'a>(parts: impl IntoIterator<Item = &'a Summary>) -> Summary
 }
 
 /// Adds numeric fields.
-macro_rules! plain {
+macro_rules! add_numbers {
     ($sum:ident; $($field:ident)+) => { $($sum.$field += $field;)+ };
 }
 
 /// Adds fields with the given function.
-macro_rules! by {
+macro_rules! add_with {
     ($add:ident, $sum:ident; $($field:ident)+) => { $($add(&mut $sum.$field, $field);)+ };
 }
 
@@ -36,16 +36,21 @@ fn add_outcomes(sum: &mut OutcomeSummary, part: &OutcomeSummary) {
     add_labelled(&mut sum.redials, &part.redials);
     add_labelled(&mut sum.calls_ended, &part.calls_ended);
     add_labelled(&mut sum.requests_rejected, &part.requests_rejected);
-    let sum = &mut sum.cdr_sinks;
-    for one in &part.cdr_sinks {
-        let Some(known) = sum.iter_mut().find(|known| known.sink == one.sink) else {
-            sum.push(one.clone());
+
+    for sink in &part.cdr_sinks {
+        let same_sink = sum
+            .cdr_sinks
+            .iter_mut()
+            .find(|known| known.sink == sink.sink);
+        let Some(known) = same_sink else {
+            sum.cdr_sinks.push(sink.clone());
             continue;
         };
-        known.pending += one.pending;
-        known.delivered_total += one.delivered_total;
-        known.dropped_total += one.dropped_total;
-        known.error = known.error.take().or_else(|| one.error.clone());
+
+        known.pending += sink.pending;
+        known.delivered_total += sink.delivered_total;
+        known.dropped_total += sink.dropped_total;
+        known.error = known.error.take().or_else(|| sink.error.clone());
     }
 }
 
@@ -107,21 +112,24 @@ fn add(sum: &mut Summary, part: &Summary) {
         duties,
         duty_runs,
     } = part;
-    plain! { sum;
+
+    add_numbers! { sum;
     calls_owned calls_replica under_replicated in_setup uncovered in_minority births held
     transactions connections_left registrations registrations_uncovered names_merged_total
     degraded_total takeovers_total claimed_total adopted_total invited_total
     handed_over_total repaired_total gaps_total claims_refused_total relayed_total
     submitted_total resubmitted_total births_ended_total fenced_total frames_bad_total
     gate_released_total out_of_memory shared_records shared_uncovered subscriptions ownerless }
+
     sum.yielded_ms = sum.yielded_ms.into_iter().chain(*yielded_ms).min();
     sum.has_heirs |= has_heirs;
-    by! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
+
+    add_with! { add_labelled, sum; sip_in sip_out sip_rejected auth registers duty_runs }
     add_flows(&mut sum.flows, flows);
     sum.users_hash = sum.users_hash.or(*users_hash);
-    by! { add_outcomes, sum; outcomes }
-    by! { add_histogram, sum; gate_hold takeover batch_records }
-    by! { add_to_set, sum; silent servers missing_registrations }
+    add_with! { add_outcomes, sum; outcomes }
+    add_with! { add_histogram, sum; gate_hold takeover batch_records }
+    add_with! { add_to_set, sum; silent servers missing_registrations }
     add_peers(&mut sum.peers, peers);
     sum.duties.extend_from_slice(duties);
     add_round_trips(&mut sum.rtt_us, rtt_us);
@@ -144,15 +152,16 @@ fn add_round_trips(sum: &mut Vec<(MemberId, u64)>, part: &[(MemberId, u64)]) {
 }
 
 fn add_peers(sum: &mut Vec<PeerSummary>, part: &[PeerSummary]) {
-    let mut part_by_name = HashMap::<_, _>::from_iter(part.iter().map(|one| (&*one.name, one)));
+    let mut part_by_name = HashMap::<_, _>::from_iter(part.iter().map(|peer| (&*peer.name, peer)));
     for known in &mut *sum {
-        if let Some(one) = part_by_name.remove(&*known.name) {
-            add_peer(known, one);
+        if let Some(peer) = part_by_name.remove(&*known.name) {
+            add_peer(known, peer);
         }
     }
+
     sum.extend(
         part.iter()
-            .filter(|one| part_by_name.contains_key(&*one.name))
+            .filter(|peer| part_by_name.contains_key(&*peer.name))
             .cloned(),
     );
 }
@@ -164,6 +173,7 @@ fn add_peer(sum: &mut PeerSummary, part: &PeerSummary) {
         sum.asks = true;
         sum.addresses.clone_from(&part.addresses);
     }
+
     let answered = [sum.answered_ms, part.answered_ms].into_iter().flatten();
     sum.answered_ms = answered.min();
 }
@@ -171,8 +181,8 @@ fn add_peer(sum: &mut PeerSummary, part: &PeerSummary) {
 fn add_labelled(sum: &mut Vec<(String, u64)>, part: &[(String, u64)]) {
     for (label, count) in part {
         match sum.binary_search_by(|(known, _)| known.cmp(label)) {
-            Ok(at) => sum[at].1 += count,
-            Err(at) => sum.insert(at, (label.clone(), *count)),
+            Ok(index) => sum[index].1 += count,
+            Err(index) => sum.insert(index, (label.clone(), *count)),
         }
     }
 }

@@ -272,7 +272,7 @@ pub struct PeerServer {
     pub state: String,
     /// The cluster's outgoing legs to it.
     pub calls: u32,
-    /// Whether the operator keeps new calls from it.
+    /// Whether the operator has drained it, so that it gets no new calls.
     pub draining: bool,
     /// Whether its calls are also redialled elsewhere.
     pub moving: bool,
@@ -613,7 +613,8 @@ pub struct DetailedStatus {
     /// The subscriptions that endpoints have at a PBX through callring.
     #[serde(default)]
     pub subscriptions: u64,
-    /// The users that a running server of their PBX does not know, up to 100 for each shard.
+    /// The users that a running server of their PBX has no registration for, up to 100 for each
+    /// shard.
     #[serde(default)]
     pub missing_registrations: Vec<MissingRegistration>,
     /// Whether the totals may be wrong, because members are missing or records are changing owners.

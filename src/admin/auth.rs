@@ -33,42 +33,51 @@ pub(super) async fn guard(
     next: Next,
 ) -> Response {
     let mut response = match authorize(&access, &request) {
-        Ok(by) => run_audited(by, remote, request, next).await,
+        Ok(client) => run_audited(client, remote, request, next).await,
         Err(failure) => {
-            let (status, path) = (failure.0.as_u16(), Escaped(request.uri().path()));
-            tracing::warn!(%remote, status, %path, why = failure.1, "admin request refused");
+            let HttpError(status, reason) = &failure;
+            let status = status.as_u16();
+            let path = Escaped(request.uri().path());
+            tracing::warn!(%remote, status, %path, why = reason, "admin request refused");
             failure.into_response()
         }
     };
+
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     if response.status() == StatusCode::UNAUTHORIZED {
         let bearer = HeaderValue::from_static("Bearer");
         response.headers_mut().insert(WWW_AUTHENTICATE, bearer);
     }
+
     response
 }
 
-async fn run_audited(by: &str, remote: SocketAddr, request: Request, next: Next) -> Response {
+/// Runs a request, and writes it to the audit log if it may change something.
+async fn run_audited(client: &str, remote: SocketAddr, request: Request, next: Next) -> Response {
     if is_read_only(request.method()) {
         return run_with_timeout(request, next).await;
     }
+
     let path = request.uri().path().to_owned();
     let response = run_with_timeout(request, next).await;
     if response.extensions().get::<SkipAudit>().is_some() {
         return response;
     }
+
     let status = response.status().as_u16();
     let outcome = match response.extensions().get::<ErrorReason>() {
         Some(ErrorReason(text)) => text.as_str(),
         None => "done",
     };
-    let (path, outcome) = (Escaped(&path), Escaped(outcome));
+    let path = Escaped(&path);
+    let outcome = Escaped(outcome);
     tracing::info!(
         target: "callring::audit",
-        %remote, by, %path, status, %outcome,
+        %remote, by = client, %path, status, %outcome,
         "admin change request"
     );
+
     response
 }
 
@@ -82,32 +91,42 @@ fn authorize<'a>(access: &'a Access, request: &Request) -> Result<&'a str, HttpE
     if is_read_only(request.method()) && super::web_ui::is_asset(request.uri().path()) {
         return Ok(ANONYMOUS);
     }
+
     let headers = request.headers();
     check_origin(access, headers)?;
-    let by = authenticate(access, request)?;
-    let is_json = |kind: String| kind.split(';').next().map(str::trim) == Some("application/json");
-    let marked = headers.contains_key("x-callring")
+    let client = authenticate(access, request)?;
+
+    let is_json = |content_type: String| {
+        content_type.split(';').next().map(str::trim) == Some("application/json")
+    };
+    let needs_preflight = headers.contains_key("x-callring")
         || single_header(headers, &CONTENT_TYPE).is_some_and(is_json);
-    if !is_read_only(request.method()) && !marked {
-        let text = "this request needs Content-Type: application/json or an X-Callring header";
-        return Err(forbidden(text));
+    if !is_read_only(request.method()) && !needs_preflight {
+        return Err(forbidden(
+            "this request needs Content-Type: application/json or an X-Callring header",
+        ));
     }
-    Ok(by)
+
+    Ok(client)
 }
 
+/// Checks the client's token if it needs one, and returns the client's name for the audit log.
 pub(super) fn authenticate<'a>(
     access: &'a Access,
     request: &Request,
 ) -> Result<&'a str, HttpError> {
     // Probes carry no credentials, and reveal only one bit.
-    let open = matches!(request.uri().path(), "/healthz" | "/readyz");
+    let is_probe =
+        matches!(request.uri().path(), "/healthz" | "/readyz") && is_read_only(request.method());
     let local = request.extensions().get::<LocalClient>();
     let is_trusted = matches!(local, Some(LocalClient::Trusted));
-    if access.tokens.is_empty() || is_trusted || open && is_read_only(request.method()) {
+    if access.tokens.is_empty() || is_trusted || is_probe {
         return Ok(ANONYMOUS);
     }
+
     let token = bearer(request.headers()).and_then(|presented| access.tokens.find(presented));
     let token = token.ok_or_else(|| token_required(local))?;
+
     if token.read_only && !is_read_only(request.method()) {
         return Err(forbidden("this token is read-only"));
     }
@@ -115,6 +134,7 @@ pub(super) fn authenticate<'a>(
         let text = "a read-only token cannot fetch SIP messages, which contain credentials";
         return Err(forbidden(text));
     }
+
     Ok(&token.name)
 }
 
@@ -130,6 +150,7 @@ fn token_required(local: Option<&LocalClient>) -> HttpError {
              the kernel's tcp_diag"
         ),
     };
+
     let text = format!(
         "missing or invalid token, and {reason}, or send a token (--token-file FILE, or \
          Authorization: Bearer TOKEN)"

@@ -101,48 +101,47 @@ impl Client {
     /// # Errors
     /// If the URL is invalid, or the credentials do not suit it.
     pub fn with(url: &str, credentials: &Credentials) -> Result<Self, ClientError> {
-        let bad = || ClientError::Url(url.escape_debug().to_string());
-        let parsed: Uri = url.parse().map_err(|_| bad())?;
-        let (secure, port) = match parsed.scheme_str() {
+        let invalid_url = || ClientError::Url(url.escape_debug().to_string());
+        let parsed: Uri = url.parse().map_err(|_| invalid_url())?;
+        let (is_https, default_port) = match parsed.scheme_str() {
             Some("http") => (false, 80),
             Some("https") => (true, 443),
-            _ => return Err(bad()),
+            _ => return Err(invalid_url()),
         };
-        let bare = matches!(parsed.path(), "/" | "") && parsed.query().is_none();
-        let authority = parsed.authority().filter(|_| bare).ok_or_else(bad)?;
-        let wrong = |text: String| ClientError::Credentials(text);
+        if !matches!(parsed.path(), "/" | "") || parsed.query().is_some() {
+            return Err(invalid_url());
+        }
+        let authority = parsed.authority().ok_or_else(invalid_url)?;
+
         let authorization = match &credentials.token {
             None => None,
-            Some(_) if !secure && !is_loopback(authority.host()) => {
+            Some(_) if !is_https && !is_loopback(authority.host()) => {
                 let text = "the token would be sent unencrypted; use https:// for a remote node";
-                return Err(wrong(text.to_owned()));
+                return Err(ClientError::Credentials(text.to_owned()));
             }
-            Some(token) => {
-                let value = HeaderValue::try_from(format!("Bearer {token}"));
-                let mut value =
-                    value.map_err(|_| wrong("the token contains invalid characters".to_owned()))?;
-                value.set_sensitive(true);
-                Some(value)
-            }
+            Some(token) => Some(authorization_header(token)?),
         };
+
         let tls = match &credentials.ca_pem {
-            _ if !secure => None,
+            _ if !is_https => None,
             None => {
                 let text = "https:// needs the CA of the node's certificate: --ca ca.pem";
-                return Err(wrong(text.to_owned()));
+                return Err(ClientError::Credentials(text.to_owned()));
             }
             Some(ca_pem) => {
-                let config = client_tls_config(ca_pem)
-                    .map_err(|reason| wrong(format!("invalid CA file: {reason}")))?;
-                let name = host_of(authority.as_str()).to_owned();
-                let name = ServerName::try_from(name).map_err(|_| bad())?;
-                Some((TlsConnector::from(Arc::new(config)), name))
+                let config = client_tls_config(ca_pem).map_err(|reason| {
+                    ClientError::Credentials(format!("invalid CA file: {reason}"))
+                })?;
+                let host = host_of(authority.as_str()).to_owned();
+                let server_name = ServerName::try_from(host).map_err(|_| invalid_url())?;
+                Some((TlsConnector::from(Arc::new(config)), server_name))
             }
         };
+
         Ok(Self {
             authority: match authority.port() {
                 Some(_) => authority.to_string(),
-                None => format!("{authority}:{port}"),
+                None => format!("{authority}:{default_port}"),
             },
             tls,
             authorization,
@@ -227,8 +226,10 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<Bytes, ClientError> {
-        let response = self.send(method, path, body).await;
-        let (status, body) = response.map_err(|reason| self.no_response(reason))?;
+        let (status, body) = self
+            .send(method, path, body)
+            .await
+            .map_err(|reason| self.no_response(reason))?;
         if status.is_success() {
             return Ok(body);
         }
@@ -241,16 +242,19 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<(StatusCode, Bytes), String> {
-        let mut request = http::request(&self.authority, (method, path), body)?;
+        let mut request = http::request(&self.authority, method, path, body)?;
         if let Some(value) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, value.clone());
         }
-        let failed = |error: std::io::Error| error.to_string();
-        let stream = TcpStream::connect(&self.authority).await.map_err(failed)?;
+
+        let describe = |error: std::io::Error| error.to_string();
+        let stream = TcpStream::connect(&self.authority)
+            .await
+            .map_err(describe)?;
         match &self.tls {
             None => http::send(Box::new(stream), request, RESPONSE_BYTES_MAX).await,
             Some((tls, name)) => {
-                let stream = tls.connect(name.clone(), stream).await.map_err(failed)?;
+                let stream = tls.connect(name.clone(), stream).await.map_err(describe)?;
                 http::send(Box::new(stream), request, RESPONSE_BYTES_MAX).await
             }
         }
@@ -272,6 +276,14 @@ impl Client {
     }
 }
 
+fn authorization_header(token: &str) -> Result<HeaderValue, ClientError> {
+    let mut value = HeaderValue::try_from(format!("Bearer {token}")).map_err(|_| {
+        ClientError::Credentials("the token contains invalid characters".to_owned())
+    })?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
 /// Whether `host` is this machine, so that traffic to it never crosses a network.
 fn is_loopback(host: &str) -> bool {
     let host = host_of(host);
@@ -280,9 +292,10 @@ fn is_loopback(host: &str) -> bool {
 
 fn status_error(status: StatusCode, body: &[u8]) -> ClientError {
     let text = match serde_json::from_slice::<ErrorResponse>(body) {
-        Ok(refusal) => refusal.error,
+        Ok(response) => response.error,
         Err(_) => format!("the node responded with {status}"),
     };
+
     ClientError::Refused {
         status: status.as_u16(),
         text,
@@ -292,14 +305,15 @@ fn status_error(status: StatusCode, body: &[u8]) -> ClientError {
 /// Percent-encodes a path segment or query value, leaving only unreserved characters.
 #[must_use]
 pub(crate) fn escape(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut escaped, byte| {
+    let mut escaped = String::new();
+    for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             escaped.push(char::from(byte));
         } else {
             escaped.push_str(&format!("%{byte:02X}"));
         }
-        escaped
-    })
+    }
+    escaped
 }
 
 impl Client {

@@ -9,7 +9,7 @@ use super::api::{Call, DetailedPeer, Peer, PeerState, State, StreamRow};
 
 pub(super) fn peer_row(peer: PeerSummary) -> Peer {
     let (up, down): (Vec<_>, Vec<_>) = peer.addresses.into_iter().partition(|(_, up)| *up);
-    let names = |addresses: Vec<(String, bool)>| addresses.into_iter().map(|(name, _)| name);
+
     Peer {
         name: peer.name,
         state: match (up.is_empty(), down.is_empty()) {
@@ -22,36 +22,38 @@ pub(super) fn peer_row(peer: PeerSummary) -> Peer {
         max_calls: peer.max_calls,
         max_cps: peer.max_cps,
         answered_ms: peer.answered_ms,
-        up: names(up).collect(),
-        down: names(down).collect(),
+        up: up.into_iter().map(|(address, _)| address).collect(),
+        down: down.into_iter().map(|(address, _)| address).collect(),
     }
 }
 
 /// Returns whether the registration that this duty maintains is valid.
 pub(super) fn is_registered(duty: &DutySummary) -> bool {
-    duty.left_s.is_some_and(|left| left > 0)
+    duty.left_s.is_some_and(|left_s| left_s > 0)
 }
 
 /// Adds the state of its registration to each peer.
 pub(super) fn with_registrations(peers: Vec<Peer>, duties: &[DutySummary]) -> Vec<DetailedPeer> {
     let mut states = BTreeMap::new();
-    for duty in duties.iter().filter(|one| one.kind == DutyKind::Register) {
+    for duty in duties.iter().filter(|duty| duty.kind == DutyKind::Register) {
         let state = match duty.state {
             _ if is_registered(duty) => "registered",
             DutyState::Failed => "failed",
             _ => "registering",
         };
+
         // Two members run the duty while it moves.
         let known = states.entry(&duty.name).or_insert(state);
         if is_registered(duty) {
             *known = state;
         }
     }
-    let add = |peer: Peer| DetailedPeer {
+
+    let with_registration = |peer: Peer| DetailedPeer {
         registration: states.get(&peer.name).map(|state| (*state).to_owned()),
         peer,
     };
-    peers.into_iter().map(add).collect()
+    peers.into_iter().map(with_registration).collect()
 }
 
 pub(super) fn call_row(view: &View, call: &CallSummary, streams: Option<Vec<StreamRow>>) -> Call {

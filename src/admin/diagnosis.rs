@@ -78,44 +78,31 @@ pub(super) struct Observations<'a> {
     pub(crate) out_of_memory: bool,
     /// Messages sent without a replica, over all members.
     pub(crate) degraded: u64,
-    /// The status of media servers, as seen from this member. `apps` is that of remote
-    /// applications.
+    /// The status of the media engines, as seen from this member.
     pub(crate) engines: &'a [EngineReport],
+    /// The status of the remote applications, as seen from this member.
     pub(crate) apps: &'a [AppStats],
 }
 
 /// Returns the findings, worst first.
 pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
     let mut report = Report::default();
-    if observed.unresponsive_shards > 0 {
-        let (count, me) = (observed.unresponsive_shards, observed.me);
-        report.critical(
-            "shard_unresponsive",
-            me,
-            format!(
-                "unresponsive shards (worker threads) on {me}: {count}; their calls are stalled. \
-             Run `systemctl restart callring` on {me}; other members take over its calls"
-            ),
-        );
-    }
-    if observed.out_of_memory {
-        let text = "rejects new calls because it has reached its memory limit; `callring sources` \
-                    shows the busiest sources. Raise [limits] `memory_mb`, or add a node";
-        report.critical(
-            "memory_full",
-            observed.me,
-            format!("{} {text}", observed.me),
-        );
-    }
+    check_resources(observed, &mut report);
     nodes::check_nodes(observed, &mut report);
     trunks::check_trunks(observed, &mut report);
-    check_external_services(observed, &mut report);
+    check_media_engines(observed, &mut report);
+    check_cdr_sinks(observed, &mut report);
+    check_applications(observed, &mut report);
     services::check_services(observed, &mut report);
+
     if observed.clustered {
+        check_duplicate_names(observed.duplicate_names, &mut report);
         check_members(observed, &mut report);
+        check_minority(observed, &mut report);
         check_responsiveness(observed, &mut report);
         check_packet_loss(observed, &mut report);
-        check_stores_and_keys(observed, &mut report);
+        check_stores(observed, &mut report);
+        check_keys(observed, &mut report);
         check_revoked(observed, &mut report);
         check_draining(observed, &mut report);
         check_intake(observed, &mut report);
@@ -128,50 +115,91 @@ pub(super) fn diagnose(observed: &Observations<'_>) -> Vec<Finding> {
             "standalone: calls are not replicated and end with this node".into(),
         );
     }
+
     report.finish()
 }
 
 /// Returns the verdict and the advice of findings that are ordered worst first.
 pub(super) fn summarize(findings: Vec<Finding>) -> (Verdict, Vec<String>) {
     let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
-    (
-        verdict,
-        findings.into_iter().map(|one| one.advice).collect(),
-    )
+    let advice = findings.into_iter().map(|finding| finding.advice).collect();
+    (verdict, advice)
 }
 
-fn check_external_services(observed: &Observations<'_>, report: &mut Report) {
-    let (me, engines) = (observed.me, observed.engines);
-    let verdict = match engines.iter().any(|one| one.up) {
+/// Reports the unresponsive shards and the exhausted memory of this node.
+fn check_resources(observed: &Observations<'_>, report: &mut Report) {
+    let me = observed.me;
+    if observed.unresponsive_shards > 0 {
+        let count = observed.unresponsive_shards;
+        report.critical(
+            "shard_unresponsive",
+            me,
+            format!(
+                "unresponsive shards (worker threads) on {me}: {count}; their calls are stalled. \
+                 Run `systemctl restart callring` on {me}; other members take over its calls"
+            ),
+        );
+    }
+
+    if observed.out_of_memory {
+        report.critical(
+            "memory_full",
+            me,
+            format!(
+                "{me} rejects new calls because it has reached its memory limit; `callring \
+                 sources` shows the busiest sources. Raise [limits] `memory_mb`, or add a node"
+            ),
+        );
+    }
+}
+
+fn check_media_engines(observed: &Observations<'_>, report: &mut Report) {
+    let me = observed.me;
+    let engines = observed.engines;
+    let verdict = match engines.iter().any(|engine| engine.up) {
         true => Verdict::Degraded,
         false => Verdict::Critical,
     };
-    for EngineReport { engine, .. } in engines.iter().filter(|one| !one.up) {
-        let text = "check that rtpengine is running; `callring media` shows which members can \
-                    reach it";
-        let text = format!("media engine {engine} does not respond to {me}: {text}");
+    for EngineReport { engine, .. } in engines.iter().filter(|engine| !engine.up) {
+        let text = format!(
+            "media engine {engine} does not respond to {me}: check that rtpengine is running; \
+             `callring media` shows which members can reach it"
+        );
         report.add(verdict, "engine_down", engine, text);
     }
-    let live = || engines.iter().filter(|one| one.up);
-    let has_capacity = live().any(|one| one.capacity == Capacity::Available);
-    for one in live() {
-        let (verdict, advice) = match (has_capacity, one.capacity) {
+
+    let live = || engines.iter().filter(|engine| engine.up);
+    let has_capacity = live().any(|engine| engine.capacity == Capacity::Available);
+    for EngineReport {
+        engine, capacity, ..
+    } in live()
+    {
+        let (verdict, effect) = match (has_capacity, capacity) {
             (false, _) => (Verdict::Critical, "new calls with media get 503"),
             (true, Capacity::Full) => (Verdict::Degraded, "new calls go to other engines"),
             (true, _) => continue,
         };
-        let text = format!("media engine {} is full: {advice}", one.engine);
-        report.add(verdict, "engine_full", &one.engine, text);
+        let text = format!("media engine {engine} is full: {effect}");
+        report.add(verdict, "engine_full", engine, text);
     }
+}
+
+fn check_cdr_sinks(observed: &Observations<'_>, report: &mut Report) {
     for (member, problem) in observed.cdrs {
         report.degraded("cdr_sink_failing", member, format!("{member}: {problem}"));
     }
-    for AppStats { app, .. } in observed.apps.iter().filter(|one| one.urls_down > 0) {
-        let text = "see `journalctl -u callring` on that node";
+}
+
+fn check_applications(observed: &Observations<'_>, report: &mut Report) {
+    let me = observed.me;
+    for AppStats { app, .. } in observed.apps.iter().filter(|app| app.urls_down > 0) {
         report.degraded(
             "application_failing",
             app,
-            format!("requests from {me} to a URL of application {app} are failing: {text}"),
+            format!(
+                "requests from {me} to a URL of application {app} are failing: see `journalctl -u \
+                 callring` on that node"
+            ),
         );
     }
 }
@@ -180,27 +208,31 @@ fn check_external_services(observed: &Observations<'_>, report: &mut Report) {
 /// network partition.
 fn check_duplicate_names(duplicates: &[DuplicateNodeName], report: &mut Report) {
     for DuplicateNodeName { name, addresses } in duplicates {
-        let at: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let at = at.join(" and ");
+        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let addresses = addresses.join(" and ");
         report.critical(
             "duplicate_name",
             name,
             format!(
-                "two nodes run under the name {name} (seen at {at}) and disconnect each other: \
-             stop one, or give it a unique name and a matching certificate (`callring pki \
-             issue`)"
+                "two nodes run under the name {name} (seen at {addresses}) and disconnect each \
+                 other: stop one, or give it a unique name and a matching certificate (`callring \
+                 pki issue`)"
             ),
         );
     }
 }
 
+/// Reports the members that are down or suspect.
 fn check_members(observed: &Observations<'_>, report: &mut Report) {
-    check_duplicate_names(observed.duplicate_names, report);
     let in_state = |state| -> Vec<&str> {
-        let all = observed.members.iter();
-        let members = all.filter(|member| member.state == state);
-        members.map(|member| member.name.as_str()).collect()
+        observed
+            .members
+            .iter()
+            .filter(|member| member.state == state)
+            .map(|member| member.name.as_str())
+            .collect()
     };
+
     let mut down = in_state(State::Down);
     down.extend(observed.down_elsewhere.iter().map(String::as_str));
     if !down.is_empty() {
@@ -218,6 +250,7 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+
     let suspect = in_state(State::Suspect);
     if !suspect.is_empty() {
         let names = suspect.join(", ");
@@ -230,8 +263,12 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+}
+
+/// Reports that this node cannot reach a majority of the members.
+fn check_minority(observed: &Observations<'_>, report: &mut Report) {
+    let me = observed.me;
     if observed.is_cut_off && observed.members.len() == 1 {
-        let me = observed.me;
         report.critical(
             "minority",
             me,
@@ -242,7 +279,6 @@ fn check_members(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     } else if observed.in_minority || observed.is_cut_off {
-        let me = observed.me;
         let effect = match observed.is_cut_off {
             true => "it is not ready and serves no SIP, and the others may be serving its calls",
             false => {
@@ -274,6 +310,7 @@ fn check_responsiveness(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+
     if !observed.silent.is_empty() {
         let names = observed.silent.join(", ");
         let me = observed.me;
@@ -291,18 +328,22 @@ fn check_responsiveness(observed: &Observations<'_>, report: &mut Report) {
 /// Reports the links with heavy packet loss in one finding, the worst first.
 fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
     const LINKS_NAMED_MAX: usize = 6;
+
     let mut links = Vec::from_iter(observed.lossy_links);
     if links.is_empty() {
         return;
     }
+
     links.dyn_sort_by_key(|(_, link)| std::cmp::Reverse(link.ppm));
-    let named = links.iter().take(LINKS_NAMED_MAX);
-    let named =
-        named.map(|(from, link)| format!("{from} to {} ({}%)", link.member, link.ppm / 10_000));
+    let named = links
+        .iter()
+        .take(LINKS_NAMED_MAX)
+        .map(|(from, link)| format!("{from} to {} ({}%)", link.member, link.ppm / 10_000));
     let mut named = Vec::from_iter(named).join(", ");
     if links.len() > LINKS_NAMED_MAX {
         named = format!("{named} and {} more", links.len() - LINKS_NAMED_MAX);
     }
+
     report.degraded(
         "packet_loss",
         "",
@@ -313,7 +354,7 @@ fn check_packet_loss(observed: &Observations<'_>, report: &mut Report) {
     );
 }
 
-fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
+fn check_stores(observed: &Observations<'_>, report: &mut Report) {
     let is_holder = |member: &&Member| is_live(member) && member.role == "member";
     let holders = observed.members.iter().filter(is_holder).count();
     let (verdict, effect) = match observed.stores.len() >= observed.copies.min(holders) {
@@ -327,6 +368,7 @@ fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
         let text = format!("the store of {name} is failing, so {effect}: {reason}");
         report.add(verdict, "store_failing", name, text);
     }
+
     if observed.store_pending > 0 {
         let records = pluralize(observed.store_pending, "record is", "records are");
         let text = format!(
@@ -335,14 +377,19 @@ fn check_stores_and_keys(observed: &Observations<'_>, report: &mut Report) {
         );
         report.ok("store_recovering", "", text);
     }
+}
+
+fn check_keys(observed: &Observations<'_>, report: &mut Report) {
     for (name, reason) in observed.keys {
         report.critical("keys_rejected", name, format!("{name}: {reason}"));
     }
+
     for (issuer, waits_for) in observed.rotations {
-        report.ok("key_rotation", issuer, format!(
+        let text = format!(
             "a key rotation is in progress, and waits for {waits_for}; `callring pki rotate` on \
              {issuer} follows it"
-        ));
+        );
+        report.ok("key_rotation", issuer, text);
     }
 }
 
@@ -360,15 +407,17 @@ fn check_revoked(observed: &Observations<'_>, report: &mut Report) {
 }
 
 fn check_draining(observed: &Observations<'_>, report: &mut Report) {
-    let draining = |member: &&Member| is_live(member) && member.draining;
     let is_owner = |member: &&Member| is_live(member) && member.role == "member";
     let mut owners = observed.members.iter().filter(is_owner).peekable();
     if owners.peek().is_some() && owners.all(|member| member.draining) {
-        let text = "every member is draining, so no new call is accepted; run `callring undrain` on one of them";
+        let text = "every member is draining, so no new call is accepted; run `callring undrain` \
+                    on one of them";
         report.critical("all_draining", "", text.into());
     }
-    for member in observed.members.iter().filter(draining) {
-        let (name, calls) = (&member.name, member.calls_owned);
+
+    let is_draining = |member: &&Member| is_live(member) && member.draining;
+    for member in observed.members.iter().filter(is_draining) {
+        let name = &member.name;
         let hosted = observed
             .streams
             .iter()
@@ -379,15 +428,16 @@ fn check_draining(observed: &Observations<'_>, report: &mut Report) {
                 pluralize(*count, "audio stream", "audio streams")
             )
         });
-        let left = calls.map_or_else(String::new, |calls| {
+        let remaining = member.calls_owned.map_or_else(String::new, |calls| {
             format!(" ({}{streams} left)", pluralize(calls, "call", "calls"))
         });
+
         report.ok(
             "draining",
             name,
             format!(
-                "{name}: draining{left}, handing its calls over to other members; to cancel, run \
-             `callring undrain` there"
+                "{name}: draining{remaining}, handing its calls over to other members; to cancel, \
+                 run `callring undrain` there"
             ),
         );
     }
@@ -395,7 +445,7 @@ fn check_draining(observed: &Observations<'_>, report: &mut Report) {
 
 /// Reports the members that accept less than their share of new calls for a while.
 fn check_intake(observed: &Observations<'_>, report: &mut Report) {
-    for member in observed.members.iter().filter(|one| is_live(one)) {
+    for member in observed.members.iter().filter(|member| is_live(member)) {
         let name = &member.name;
         match member.intake {
             Some(BACK_OFF_PERCENT) => report.degraded(
@@ -442,6 +492,7 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+
     if observed.under_replicated > 0 {
         let calls = pluralize(observed.under_replicated, "call has", "calls have");
         report.degraded(
@@ -453,6 +504,7 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+
     if observed.uncovered > 0 {
         let calls = pluralize(observed.uncovered, "call has", "calls have");
         report.degraded(
@@ -464,6 +516,7 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+
     if observed.degraded > 0 {
         let messages = pluralize(observed.degraded, "message", "messages");
         report.ok(
@@ -475,10 +528,11 @@ fn check_replication(observed: &Observations<'_>, report: &mut Report) {
 }
 
 fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
-    let live = Vec::from_iter(observed.members.iter().filter(|one| is_live(one)));
+    let live = Vec::from_iter(observed.members.iter().filter(|member| is_live(member)));
     let Some(me) = live.iter().find(|member| member.name == observed.me) else {
         return;
     };
+
     // A member whose metadata has not arrived yet has an empty version.
     let known = || live.iter().filter(|member| !member.version.is_empty());
     let names = |differs: &dyn Fn(&Member) -> bool| -> String {
@@ -488,6 +542,7 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
             .collect();
         names.join(", ")
     };
+
     let other_config = names(&|member| {
         member.config_hash != me.config_hash && !observed.equal_settings.contains(&member.name)
     });
@@ -502,8 +557,10 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+
     if !observed.other_users.is_empty() {
-        let (others, me) = (observed.other_users.join(", "), observed.me);
+        let others = observed.other_users.join(", ");
+        let me = observed.me;
         report.degraded(
             "users_differ",
             "",
@@ -514,6 +571,7 @@ fn check_consistency(observed: &Observations<'_>, report: &mut Report) {
             ),
         );
     }
+
     let other_version = names(&|member| member.version != me.version);
     if !other_version.is_empty() {
         report.ok(
@@ -532,9 +590,9 @@ fn is_live(member: &Member) -> bool {
 }
 
 /// Formats a count with its singular or plural noun.
-pub(crate) fn pluralize(count: impl TryInto<u64>, one: &str, many: &str) -> String {
+pub(crate) fn pluralize(count: impl TryInto<u64>, singular: &str, plural: &str) -> String {
     let count = count.try_into().unwrap_or(u64::MAX);
-    format!("{count} {}", if count == 1 { one } else { many })
+    format!("{count} {}", if count == 1 { singular } else { plural })
 }
 
 #[cfg(test)]

@@ -27,14 +27,22 @@ pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<DutiesResp
     let replies = handler.fan_out.summaries().await;
     let mut duties = Vec::new();
     for (node, report) in &replies.by_node {
-        let (member, own) = (replies.view.name(*node), report.summary.duties.iter());
-        duties.extend(own.map(|duty| duty_row(&member, duty)));
+        let member = replies.view.name(*node);
+        duties.extend(
+            report
+                .summary
+                .duties
+                .iter()
+                .map(|duty| duty_row(&member, duty)),
+        );
     }
+
+    // A row without an owner is dropped if another row has the same name.
     duties.sort_by_cached_key(|duty| (duty.name.clone(), duty.owner.is_none()));
     duties.dedup_by(|next, first| next.name == first.name && next.owner.is_none());
-    let unreachable = replies.0.unreachable;
+
     Json(DutiesResponse {
         duties,
-        unreachable,
+        unreachable: replies.into_unreachable(),
     })
 }

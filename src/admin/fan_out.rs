@@ -93,6 +93,16 @@ impl MemberQuery {
                 | Self::Sources(_)
         )
     }
+
+    /// Returns how long to wait for another member's reply.
+    fn time_limit(&self) -> Duration {
+        match self {
+            Self::Calls(filter) if filter.reads_calls() => SEARCH_TIMEOUT,
+            Self::Users(_) | Self::Reload => SEARCH_TIMEOUT,
+            Self::Capture(_) => CAPTURE_TIMEOUT,
+            _ => MEMBER_TIMEOUT,
+        }
+    }
 }
 
 /// The reply to a [`MemberQuery`].
@@ -151,17 +161,24 @@ pub(super) struct FanOut {
     virtual_ips: Arc<[IpAddr]>,
 }
 
+/// Returns the addresses of the SIP listeners that have the cluster's scope.
 fn virtual_ips(settings: &[Setting]) -> impl Iterator<Item = IpAddr> {
     let listeners =
-        settings.chunk_by(|one, next| (&one.table, one.item) == (&next.table, next.item));
+        settings.chunk_by(|setting, next| setting.table == next.table && setting.item == next.item);
     listeners.filter_map(|listener| {
-        let value = |key| listener.iter().find(|one| one.key == key)?.value.as_str();
-        value("scope").filter(|scope| *scope == "cluster")?;
-        let address = value("listen")?
-            .split('/')
-            .nth(2)?
-            .parse::<SocketAddr>()
-            .ok()?;
+        let value = |key| {
+            listener
+                .iter()
+                .find(|setting| setting.key == key)?
+                .value
+                .as_str()
+        };
+        if value("scope")? != "cluster" {
+            return None;
+        }
+
+        // The address follows the `//` of the listener's URL.
+        let address: SocketAddr = value("listen")?.split('/').nth(2)?.parse().ok()?;
         Some(address.ip()).filter(|ip| !ip.is_unspecified())
     })
 }
@@ -191,6 +208,7 @@ impl FanOut {
                 MemberReply::Error(format!("this member cannot parse the query: {error}"))
             }
         };
+
         match serde_json::to_vec(&reply) {
             Ok(bytes) => bytes.into(),
             Err(error) => {
@@ -215,17 +233,24 @@ impl FanOut {
 
     /// Returns the sum over this node's shards.
     pub(super) async fn local_summary(&self) -> NodeSummary {
-        let summaries = self.ask(
-            ControlRequest::Summary,
-            content_of!(ControlResponse::Summary),
-        );
-        let summaries = Vec::from_iter(summaries.await);
+        let summaries: Vec<_> = self
+            .ask(
+                ControlRequest::Summary,
+                content_of!(ControlResponse::Summary),
+            )
+            .await
+            .collect();
+
         let links = self.node_api.fabric_stats().links.into_iter();
         let store = self.node_api.node().and_then(Node::store_health);
         let view = self.node_api.view();
-        let down = (view.members().iter()).filter(|one| one.state == MemberState::Down);
-        let streams = self.node_api.node().map(Node::stream_stats);
+        let down = view
+            .members()
+            .iter()
+            .filter(|member| member.state == MemberState::Down);
+        let stream_stats = self.node_api.node().map(Node::stream_stats);
         let reloads = locked(&self.reloads);
+
         NodeSummary {
             sent_bytes: links.map(|link| (link.name, link.sent_bytes)).collect(),
             link_losses: self
@@ -235,29 +260,36 @@ impl FanOut {
                 .unwrap_or_default(),
             has_equal_settings: false,
             has_yielded: false,
-            down: down.map(|one| one.name.to_string()).collect(),
+            down: down.map(|member| member.name.to_string()).collect(),
             shards_mute: self.shards.saturating_sub(summaries.len()),
             summary: total(summaries.iter().map(|summary| &**summary)),
             store_problem: store.and_then(Health::problem),
             has_store: store.is_some(),
             store_pending: store.map_or(0, Health::pending),
-            streams: self.streams.as_ref().map_or(0, |all| all.host.count()),
+            streams: self
+                .streams
+                .as_ref()
+                .map_or(0, |streams| streams.host.count()),
             keys_problem: self.keyring.get().and_then(|keyring| keyring.problem()),
-            rotation_waits_for: self.keyring.get().and_then(|one| one.rotation_waits_for()),
+            rotation_waits_for: self
+                .keyring
+                .get()
+                .and_then(|keyring| keyring.rotation_waits_for()),
             failing_services: self.service_errors().failing(),
             failed_reload: reloads.failed.map(str::to_owned),
             restart_pending: reloads.restart_pending.clone(),
             passwords: reloads.passwords.clone(),
             virtual_ips: self.virtual_ips.to_vec(),
-            sip_certificates: streams.unwrap_or_default().certificates,
+            sip_certificates: stream_stats.unwrap_or_default().certificates,
             cluster_certificates: self
                 .keyring
                 .get()
                 .map(|keyring| keyring.expiries())
                 .unwrap_or_default(),
             sip_addresses: self.node_api.node().map(|node| {
-                let bound = node.sip_addrs().iter().map(|(address, _)| address.ip());
-                bound
+                node.sip_addrs()
+                    .iter()
+                    .map(|(address, _)| address.ip())
                     .map(|ip| (ip, ip.is_unspecified() || !is_unassigned(ip)))
                     .collect()
             }),
@@ -350,21 +382,20 @@ impl FanOut {
         if lists.len() < self.shards {
             return MemberReply::Error(SHARD_TIMED_OUT.into());
         }
+
         reply(lists.into_iter().flatten().collect())
     }
 
     async fn local_call(&self, key: CallId) -> MemberReply {
-        let details = self.ask(
-            ControlRequest::Call(key),
-            content_of!(ControlResponse::Call),
-        );
-        let timed_out = || MemberReply::Error(SHARD_TIMED_OUT.into());
-        details
-            .await
-            .next()
-            .map_or_else(timed_out, MemberReply::Call)
+        let request = ControlRequest::Call(key);
+        let mut details = self.ask(request, content_of!(ControlResponse::Call)).await;
+        match details.next() {
+            Some(detail) => MemberReply::Call(detail),
+            None => MemberReply::Error(SHARD_TIMED_OUT.into()),
+        }
     }
 
+    /// Returns how long ago a record of this node last moved to another owner.
     async fn last_yield(&self) -> MemberReply {
         let request = ControlRequest::Coverage(Vec::new());
         let shards = self
@@ -375,21 +406,22 @@ impl FanOut {
     }
 
     fn local_flows(&self, filter: &FlowFilter) -> Vec<Flow> {
-        let all = self.node_api.node().map(Node::connections);
-        filter.select(all.unwrap_or_default())
+        let connections = self.node_api.node().map(Node::connections);
+        filter.select(connections.unwrap_or_default())
     }
 
     pub(super) fn local_streams(&self) -> Vec<(CallId, StreamRow)> {
         self.streams
             .iter()
-            .flat_map(|all| all.host.rows())
+            .flat_map(|streams| streams.host.rows())
             .collect()
     }
 
     /// Returns the audio streams of all members, by call.
     pub(super) async fn streams(&self) -> BTreeMap<CallId, Vec<StreamRow>> {
         let mut by_call = BTreeMap::<_, Vec<_>>::new();
-        let has_media = |all: &Streams| all.apps.apps().any(|app| app.config.settings.media);
+        let has_media =
+            |streams: &Streams| streams.apps.apps().any(|app| app.config.settings.media);
         if self.streams.as_deref().is_some_and(has_media) {
             let replies = self.query_all(MemberQuery::Streams).await;
             let replies = replies.select(content_of!(MemberReply::Streams));
@@ -402,17 +434,20 @@ impl FanOut {
 
     /// Merges the drain flags of `remote`, and returns this node's report on each media server.
     pub(super) fn merge_media_reports(&self, remote: &[EngineReport]) -> Vec<EngineReport> {
-        let engines = self.media.get().inspect(|engines| engines.learn(remote));
-        engines.map(Engines::report).unwrap_or_default()
+        let Some(engines) = self.media.get() else {
+            return Vec::new();
+        };
+
+        engines.learn(remote);
+        engines.report()
     }
 
     /// Runs a query against this node's tracer.
     fn with_tracer(&self, run: impl FnOnce(&Tracer) -> MemberReply) -> MemberReply {
-        let tracer = self.tracer.get();
-        tracer.map_or_else(
-            || MemberReply::Error("tracing is not available on this node".into()),
-            |one| run(one),
-        )
+        match self.tracer.get() {
+            Some(tracer) => run(tracer),
+            None => MemberReply::Error("tracing is not available on this node".into()),
+        }
     }
 
     /// Returns this node's next batch of captured events.
@@ -420,10 +455,12 @@ impl FanOut {
         let Some(node) = self.node_api.node() else {
             return MemberReply::Error("capture is not available on this node".into());
         };
+
         let settings = || locked(&self.settings).clone();
-        let busy = || MemberReply::Error(capture::admin::BUSY.into());
-        let batch = self.capture.poll((node, settings), poll).await;
-        batch.map_or_else(busy, MemberReply::Batch)
+        match self.capture.poll((node, settings), poll).await {
+            Some(batch) => MemberReply::Batch(batch),
+            None => MemberReply::Error(capture::admin::BUSY.into()),
+        }
     }
 
     async fn register(&self, peer: &str) -> MemberReply {
@@ -447,6 +484,7 @@ impl FanOut {
         let began = tokio::time::Instant::now();
         let replies = self.query_all(MemberQuery::Summary).await;
         let mut summaries = replies.select(content_of!(MemberReply::Summary));
+
         for node in summaries.by_node.values_mut() {
             let is_recent = |ago_ms| u128::from(ago_ms) <= began.elapsed().as_millis();
             node.has_yielded = node.summary.yielded_ms.is_some_and(is_recent);
@@ -462,18 +500,23 @@ impl FanOut {
         let Some(own) = view.node(view.me.node).map(|me| &me.meta) else {
             return;
         };
+
         let mut others = Vec::from_iter(view.live());
-        others.retain(|one| {
-            one.meta.version != own.version && one.meta.config_hash != own.config_hash
+        others.retain(|member| {
+            member.meta.version != own.version && member.meta.config_hash != own.config_hash
         });
+
         if others.is_empty() {
             return;
         }
+
         let replies = self.query_all(MemberQuery::Settings).await;
         let settings = replies.select(content_of!(MemberReply::Settings));
-        for node in others.iter().map(|one| one.id.node) {
-            let both = settings.own().zip(settings.by_node.get(&node));
-            if let Some(((ours, theirs), summary)) = both.zip(summaries.by_node.get_mut(&node)) {
+        for node in others.iter().map(|member| member.id.node) {
+            if let Some(ours) = settings.own()
+                && let Some(theirs) = settings.by_node.get(&node)
+                && let Some(summary) = summaries.by_node.get_mut(&node)
+            {
                 let members = [("ours", &**ours), ("theirs", &**theirs)];
                 summary.has_equal_settings = crate::config::differing_settings(&members).is_empty();
             }
@@ -502,24 +545,25 @@ impl FanOut {
         query: MemberQuery,
         failed: &[String],
     ) -> Replies<MemberReply> {
-        let (is_listing, mut unreachable) = (query.is_listing(), Vec::new());
+        let is_listing = query.is_listing();
         let view = self.node_api.view();
         let me = view.me.node;
-        let mut pending = JoinSet::new();
-        let time_limit = match &query {
-            MemberQuery::Calls(filter) if filter.reads_calls() => SEARCH_TIMEOUT,
-            MemberQuery::Users(_) | MemberQuery::Reload => SEARCH_TIMEOUT,
-            MemberQuery::Capture(_) => CAPTURE_TIMEOUT,
-            _ => MEMBER_TIMEOUT,
-        };
+        let time_limit = query.time_limit();
+
         let request = serde_json::to_vec(&query).map_or_else(|_| Bytes::new(), Bytes::from);
+
+        let mut unreachable = Vec::new();
+        let mut pending = JoinSet::new();
         for member in view.live().filter(|member| member.id.node != me) {
-            let (node, name) = (member.id.node, member.name.to_string());
+            let node = member.id.node;
+            let name = member.name.to_string();
             if failed.contains(&name) {
                 unreachable.push(name);
                 continue;
             }
-            let (node_api, request) = (self.node_api.clone(), request.clone());
+
+            let node_api = self.node_api.clone();
+            let request = request.clone();
             pending.spawn(async move {
                 let reply = query_member(&*node_api, node, request, time_limit).await;
                 (node, name, reply)
@@ -530,7 +574,9 @@ impl FanOut {
         if is_listing && matches!(own, MemberReply::Error(_)) {
             unreachable.push(view.name(me).to_string());
         }
+
         let mut by_node = BTreeMap::from([(me, own)]);
+
         while let Some(joined) = pending.join_next().await {
             match joined {
                 Ok((node, _, Ok(reply))) => {
@@ -549,6 +595,7 @@ impl FanOut {
         if is_listing && let Some(node) = self.node_api.node() {
             coverage::add_separated(node, &view, &mut unreachable).await;
         }
+
         unreachable.dyn_sort();
         Replies {
             view,
@@ -566,6 +613,7 @@ async fn query_member(
 ) -> Result<MemberReply, String> {
     let result = tokio::time::timeout(time_limit, node_api.ask_member(node, request)).await;
     let bytes = result.map_err(|_| "the query timed out".to_owned())??;
+
     match serde_json::from_slice(&bytes) {
         Ok(MemberReply::Error(error)) => Err(error),
         Ok(reply) => Ok(reply),
@@ -583,7 +631,7 @@ mod compat {
 
     #[test]
     fn admin_requests_round_trip() {
-        for release in RELEASES.into_iter().filter(|one| has_samples(one)) {
+        for release in RELEASES.into_iter().filter(|release| has_samples(release)) {
             let name = format!("{release}/members/admin-requests.jsonl");
             assert_round_trip::<MemberQuery>(&name, &read(&name));
         }
@@ -591,7 +639,7 @@ mod compat {
 
     #[test]
     fn admin_responses_round_trip() {
-        for release in RELEASES.into_iter().filter(|one| has_samples(one)) {
+        for release in RELEASES.into_iter().filter(|release| has_samples(release)) {
             let name = format!("{release}/members/admin-responses.jsonl");
             assert_round_trip::<MemberReply>(&name, &read(&name));
         }

@@ -66,8 +66,9 @@ impl MediaCluster for AdminHandler {
     }
 
     async fn exchange_all(&self) -> Replies<Vec<EngineReport>> {
-        let replies = self.fan_out.query_all(MemberQuery::Media(self.merge(&[])));
-        replies.await.select(content_of!(MemberReply::Media))
+        let query = MemberQuery::Media(self.merge(&[]));
+        let replies = self.fan_out.query_all(query).await;
+        replies.select(content_of!(MemberReply::Media))
     }
 
     async fn exchange(&self, member: NodeId, time_limit: Duration) -> Option<Vec<EngineReport>> {
@@ -84,8 +85,12 @@ impl CaptureCluster for AdminHandler {
         if let Some(MemberReply::Error(reason)) = replies.own() {
             return Err(reason.clone());
         }
-        let all = replies.by_node.into_values();
-        Ok(all.filter_map(content_of!(MemberReply::Batch)).collect())
+
+        Ok(replies
+            .by_node
+            .into_values()
+            .filter_map(content_of!(MemberReply::Batch))
+            .collect())
     }
 }
 
@@ -96,8 +101,11 @@ impl TraceCluster for AdminHandler {
     }
 
     async fn active_calls(&self, filter: CallFilter) -> BTreeMap<CallId, u64> {
-        let calls = self.calls(filter).await.calls.into_iter();
-        BTreeMap::from_iter(calls.filter_map(|call| Some((call.key.parse().ok()?, call.age_s))))
+        let calls = self.calls(filter).await.calls;
+        calls
+            .into_iter()
+            .filter_map(|call| Some((call.key.parse().ok()?, call.age_s)))
+            .collect()
     }
 
     async fn find(&self, filter: TraceFilter) -> Replies<Vec<(u64, u64)>> {
@@ -114,8 +122,9 @@ impl TraceCluster for AdminHandler {
     }
 
     async fn call_errors(&self, positions: Vec<u64>) -> Replies<Vec<(u64, CallError)>> {
-        let replies = self.fan_out.query_all(MemberQuery::CallErrors(positions));
-        replies.await.select(content_of!(MemberReply::CallErrors))
+        let query = MemberQuery::CallErrors(positions);
+        let replies = self.fan_out.query_all(query).await;
+        replies.select(content_of!(MemberReply::CallErrors))
     }
 
     async fn failures(&self, limit: usize) -> Replies<Vec<Failure>> {
@@ -142,11 +151,13 @@ impl IssuerCluster for AdminHandler {
     }
 
     async fn install(&self, member: NodeId, bundle: CredentialBundle) -> Result<(), String> {
-        let (fan_out, query) = (&self.fan_out, MemberQuery::Keys(Box::new(bundle)));
+        let fan_out = &self.fan_out;
+        let query = MemberQuery::Keys(Box::new(bundle));
         let reply = match member == fan_out.node_api.view().me.node {
             true => fan_out.query_local(query).await,
             false => fan_out.query_one(member, &query, ISSUER_TIMEOUT).await?,
         };
+
         match reply {
             MemberReply::Error(reason) => Err(reason),
             _ => Ok(()),
@@ -170,6 +181,7 @@ impl IssuerCluster for AdminHandler {
             ..CallFilter::default()
         };
         let mut found = self.calls(filter).await;
+
         let is_complete = self.unresponsive_shards().await == 0 && found.unreachable.is_empty();
         (found.calls.pop().map(|call| call.key), is_complete)
     }

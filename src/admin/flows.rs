@@ -20,32 +20,39 @@ pub(super) struct FlowFilter {
 impl FlowFilter {
     /// Filters one member's connections, newest first. Returns up to `limit + 1`, so that the
     /// caller can detect truncation.
-    pub(super) fn select(&self, mut all: Vec<ConnectionInfo>) -> Vec<Flow> {
-        all.dyn_sort_by_key(|one| one.age);
-        let lines = all.iter().map(flow_row).filter(|flow| self.matches(flow));
-        lines.take(self.limit.saturating_add(1)).collect()
+    pub(super) fn select(&self, mut connections: Vec<ConnectionInfo>) -> Vec<Flow> {
+        connections.dyn_sort_by_key(|connection| connection.age);
+        connections
+            .iter()
+            .map(flow_row)
+            .filter(|flow| self.matches(flow))
+            .take(self.limit.saturating_add(1))
+            .collect()
     }
 
     fn matches(&self, flow: &Flow) -> bool {
-        self.of.as_ref().is_none_or(|of| {
-            let ends = [&flow.remote, &flow.local];
-            let mut all = ends.into_iter().chain(&flow.names);
-            all.any(|text| text.contains(of.as_str()))
-        })
+        let Some(substring) = &self.of else {
+            return true;
+        };
+
+        [&flow.remote, &flow.local]
+            .into_iter()
+            .chain(&flow.names)
+            .any(|text| text.contains(substring.as_str()))
     }
 }
 
-fn flow_row(one: &ConnectionInfo) -> Flow {
-    let connection = one.flow.connection.as_ref();
+fn flow_row(info: &ConnectionInfo) -> Flow {
+    let connection = info.flow.connection.as_ref();
     Flow {
         member: String::new(), // filled in by the querying member
-        transport: one.flow.transport().uri_name().to_owned(),
-        remote: one.flow.remote.to_string(),
-        local: one.flow.advertise.to_string(),
-        names: connection.map_or_else(Vec::new, |one| one.proven.tls_names.clone()),
-        known: one.known,
-        ours: one.flow.is_ours(),
-        age_s: one.age.as_secs(),
+        transport: info.flow.transport().uri_name().to_owned(),
+        remote: info.flow.remote.to_string(),
+        local: info.flow.advertise.to_string(),
+        names: connection.map_or_else(Vec::new, |connection| connection.proven.tls_names.clone()),
+        known: info.known,
+        ours: info.flow.is_ours(),
+        age_s: info.age.as_secs(),
     }
 }
 

@@ -82,18 +82,24 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
         "build_info",
         "The callring version and commit, as labels; always 1.",
     );
-    let (version, commit) = (metrics.version.split_once('+')).unwrap_or((&metrics.version, ""));
+    let (version, commit) = metrics
+        .version
+        .split_once('+')
+        .unwrap_or((&metrics.version, ""));
     text.sample(&[("version", version), ("commit", commit)], 1);
+
     let help = "Time since the node started.";
     text.single("uptime_seconds", help, metrics.uptime_s);
     let help = "Shards (worker threads) that did not respond to this scrape.";
     text.single("shards_unresponsive", help, metrics.unresponsive_shards);
     let help = "1 while this node is draining: it hands calls over and accepts no new ones.";
     text.single("draining", help, u8::from(metrics.draining));
+
     let help = "1 while the store (disk or Redis) is failing.";
     text.single("store_failing", help, u8::from(metrics.store_failing));
     let help = "Log lines dropped because stderr was not read fast enough.";
     text.single("log_lines_dropped_total", help, metrics.log_lines_dropped);
+
     render_health(&mut text, metrics);
     render_calls(&mut text, &metrics.summary);
     render_summary(&mut text, &metrics.summary);
@@ -102,6 +108,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
     render_members(&mut text, metrics);
     render_runtime(&mut text, metrics);
     render_streams(&mut text, &metrics.streams, &metrics.summary.flows);
+
     let help = "Failed webhook requests, prompts, uploads, exports and tasks, by service.";
     text.labelled(
         "service_errors_total",
@@ -110,6 +117,7 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
         &metrics.service_errors,
     );
     remote::metrics::render(&mut text, &metrics.apps);
+
     for (name, former) in FORMER_NAMES {
         text.alias(name, former);
     }
@@ -119,23 +127,29 @@ pub(crate) fn render(metrics: &MetricsSnapshot) -> String {
 fn render_health(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     let help = "The verdict of `callring status` on this node: 0 ok, 1 degraded, 2 critical.";
     let worst = metrics.problems.first();
-    text.single("verdict", help, worst.map_or(0, |one| one.verdict as u8));
+    text.single(
+        "verdict",
+        help,
+        worst.map_or(0, |finding| finding.verdict as u8),
+    );
+
     let help = "1 for each problem that `callring status` on this node reports.";
     text.metric("problem", help);
-    let labels = metrics.problems.iter().map(|one| {
-        let severity = match one.verdict {
+    let labels = metrics.problems.iter().map(|finding| {
+        let severity = match finding.verdict {
             Verdict::Ok => "info",
             verdict => verdict.as_str(),
         };
         [
-            ("problem", one.problem),
-            ("subject", &*one.subject),
+            ("problem", finding.problem),
+            ("subject", &*finding.subject),
             ("severity", severity),
         ]
     });
     for labels in BTreeSet::from_iter(labels) {
         text.sample(&labels, 1);
     }
+
     text.metric(
         "virtual_ip_held",
         "1 if this node's host has the virtual IP.",
@@ -143,6 +157,7 @@ fn render_health(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     for (address, is_held) in &metrics.virtual_ips {
         text.sample(&[("address", &address.to_string())], u8::from(*is_held));
     }
+
     let help =
         "Time until this node's or the CA's certificate expires; negative once it has expired.";
     let expiries = &metrics.cluster_certificates;
@@ -159,10 +174,12 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     text.single("calls_in_setup", help, summary.in_setup);
     let help = "Answered calls without an up-to-date replica on another live member.";
     text.single("calls_uncovered", help, summary.uncovered);
+
     let help = "Outgoing messages and tasks that are waiting for replication.";
     text.single("outputs_held", help, summary.held);
     let help = "Active SIP transactions.";
     text.single("transactions", help, summary.transactions);
+
     let help = "Outgoing messages and tasks released without a replica.";
     text.single("degraded_total", help, summary.degraded_total);
     let help = "Calls and registrations taken over from a failed owner.";
@@ -173,18 +190,22 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
     text.single("claims_refused_total", help, summary.claims_refused_total);
     let help = "Takeovers triggered by the failure of the owner, not by a message.";
     text.single("adopted_total", help, summary.adopted_total);
+
     let help = "Handovers offered to a successor.";
     text.single("handovers_offered_total", help, summary.invited_total);
     let help = "Handovers completed.";
     text.single("handed_over_total", help, summary.handed_over_total);
+
     let help = "Completed changes of a replica set.";
     text.single("repaired_total", help, summary.repaired_total);
     let help = "Missing replicas found by anti-entropy checks.";
     text.single("gaps_total", help, summary.gaps_total);
+
     let help = "SIP messages and signals forwarded to the owner of their call.";
     text.single("relayed_total", help, summary.relayed_total);
     let help = "Times this node gave up a call because it had a newer owner.";
     text.single("fenced_total", help, summary.fenced_total);
+
     let help = "Cluster frames that could not be decoded.";
     text.single("frames_bad_total", help, summary.frames_bad_total);
     let help = "Outgoing messages and tasks released by the replication gate.";
@@ -194,25 +215,34 @@ fn render_calls(text: &mut MetricsWriter, summary: &Summary) {
 fn render_summary(text: &mut MetricsWriter, summary: &Summary) {
     let help = "Time that outgoing messages and tasks waited for replication.";
     text.histogram("gate_hold_seconds", help, &summary.gate_hold, micros);
+
     let help =
         "Time from the first message for a failed owner's call to the first message sent for it.";
     text.histogram("takeover_seconds", help, &summary.takeover, micros);
+
     let help = "Records per batch sent to a replica.";
-    let (sizes, plain) = (&summary.batch_records, |count: u64| count.to_string());
-    text.histogram("replication_batch_records", help, sizes, plain);
+    text.histogram(
+        "replication_batch_records",
+        help,
+        &summary.batch_records,
+        |count| count.to_string(),
+    );
+
     let help = "SIP messages by direction and method or status.";
     text.metric("sip_messages_total", help);
     for (direction, counts) in [("in", &summary.sip_in), ("out", &summary.sip_out)] {
-        for (what, count) in counts {
-            let is_code = what.starts_with(|first: char| first.is_ascii_digit());
+        for (method_or_code, count) in counts {
+            let is_code = method_or_code.starts_with(|first: char| first.is_ascii_digit());
             let label = if is_code { "code" } else { "method" };
-            text.sample(&[("direction", direction), (label, what)], count);
+            text.sample(&[("direction", direction), (label, method_or_code)], count);
         }
     }
+
     let help = "SIP messages rejected or dropped, by reason.";
     text.labelled("sip_rejected_total", help, "reason", &summary.sip_rejected);
     let help = "Digest authentication challenges and checks, by result.";
     text.labelled("auth_total", help, "result", &summary.auth);
+
     cdr::metrics::render(text, &summary.outcomes);
     registrar::metrics::render(text, summary);
     render_duties(text, summary);
@@ -224,6 +254,7 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
     for peer in &summary.peers {
         text.sample(&[("peer", &peer.name)], peer.calls);
     }
+
     let help = "1 if any address of the peer responds to OPTIONS pings.";
     text.metric("peer_up", help);
     for peer in &summary.peers {
@@ -232,19 +263,25 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
             text.sample(&[("peer", &peer.name)], u8::from(up));
         }
     }
+
     let help = "Addresses of the peer that do not respond to OPTIONS pings.";
     text.metric("peer_addresses_down", help);
-    for peer in summary.peers.iter().filter(|one| !one.addresses.is_empty()) {
+    for peer in summary
+        .peers
+        .iter()
+        .filter(|peer| !peer.addresses.is_empty())
+    {
         let down = peer.addresses.iter().filter(|(_, up)| !up);
         text.sample(&[("peer", &peer.name)], down.count());
     }
+
     let help = "1 if callring is registered with the peer, on the node that sends the REGISTER.";
     text.metric("peer_registered", help);
-    for duty in summary
+    let registrations = summary
         .duties
         .iter()
-        .filter(|one| one.kind == DutyKind::Register)
-    {
+        .filter(|duty| duty.kind == DutyKind::Register);
+    for duty in registrations {
         text.sample(&[("peer", &duty.name)], u8::from(is_registered(duty)));
     }
 }
@@ -253,10 +290,12 @@ fn render_peers(text: &mut MetricsWriter, summary: &Summary) {
 fn render_setup(text: &mut MetricsWriter, summary: &Summary) {
     let help = "INVITE reservations held to detect duplicates during call setup.";
     text.single("invite_reservations", help, summary.births);
+
     let help = "Initial requests forwarded to the member chosen to serve them.";
     text.single("submitted_total", help, summary.submitted_total);
     let help = "Initial requests forwarded again because the chosen member stopped responding.";
     text.single("resubmitted_total", help, summary.resubmitted_total);
+
     let help = "Calls rejected because their owner failed before replicating them.";
     text.single("setups_lost_total", help, summary.births_ended_total);
 }
@@ -267,18 +306,22 @@ fn render_members(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     for (state, count) in &metrics.members {
         text.sample(&[("state", state.as_str())], count);
     }
+
     let help = "Shards that can reach only half of the cluster or less.";
     text.single("shards_in_minority", help, metrics.summary.in_minority);
+
     let help = "1 for each member whose replies to this node are overdue.";
     text.metric("member_silent", help);
     for member in &metrics.silent {
         text.sample(&[("member", member)], 1);
     }
+
     let help = "Round-trip time of the cluster link to each member.";
     text.metric("member_rtt_seconds", help);
     for (member, rtt) in &metrics.rtt_us {
         text.sample(&[("member", member)], micros(*rtt));
     }
+
     let help = "Share of the packets to each member that were lost in the last 20 s.";
     text.metric("member_loss_ratio", help);
     for link in &metrics.link_losses {
@@ -288,7 +331,8 @@ fn render_members(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
 }
 
 fn render_runtime(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
-    let (node, fabric) = (&metrics.node, &metrics.fabric);
+    let MetricsSnapshot { node, fabric, .. } = metrics;
+
     let datagrams = [("in", node.datagrams_in), ("out", node.datagrams_out)];
     let help = "SIP datagrams by direction.";
     text.labelled("udp_datagrams_total", help, "direction", &datagrams);
@@ -296,22 +340,26 @@ fn render_runtime(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     text.single("udp_unsent_total", help, node.datagrams_unsent);
     let help = "Receive errors on SIP UDP sockets.";
     text.single("udp_receive_errors_total", help, node.receive_errors);
+
     let help = "Inputs passed to another shard.";
     text.single("shard_forwarded_total", help, node.forwarded);
     let help = "Inputs dropped because a shard's queue was full.";
     text.single("shard_forwards_dropped_total", help, node.forwards_dropped);
+
     let help = "Cluster frames dropped because there was no link to the member.";
     text.single("frames_unrouted_total", help, node.frames_unrouted);
     let help = "Trace entries dropped because the trace queue was full.";
     text.single("traces_dropped_total", help, node.traces_dropped);
     let help = "Failed store operations; rises every second while the store is failing.";
     text.single("store_failures_total", help, node.store_failures);
+
     let help = "Cluster links established.";
     text.single("fabric_links_up_total", help, fabric.links_up);
     let help = "Cluster links closed.";
     text.single("fabric_links_down_total", help, fabric.links_down);
     let help = "Failed attempts to connect to a member.";
     text.single("fabric_dials_failed_total", help, fabric.dials_failed);
+
     let help = "Cluster handshakes rejected for a missing or untrusted certificate.";
     let refused = fabric.handshakes_refused;
     text.single("fabric_handshakes_refused_total", help, refused);
@@ -319,15 +367,18 @@ fn render_runtime(text: &mut MetricsWriter, metrics: &MetricsSnapshot) {
     text.single("fabric_queue_overflows_total", help, fabric.lane_overflows);
     let help = "Cluster links closed because of invalid framing.";
     text.single("fabric_framing_errors_total", help, fabric.garbage);
+
     text.single("tasks_total", "Durable task runs started.", node.tasks);
     let help = "Durable task runs that ended without a result.";
     text.single("tasks_failed_total", help, node.tasks_failed);
+
     let results = [
         ("answered", node.dns_answered),
         ("none", node.dns_none),
         ("failed", node.dns_failed),
     ];
     text.labelled("dns_total", "DNS queries, by result.", "result", &results);
+
     let help = "Cluster frames by direction and stream (lane: replication; short: other).";
     text.metric("fabric_frames_total", help);
     for (direction, stream, count) in [
@@ -345,6 +396,7 @@ fn render_duties(text: &mut MetricsWriter, summary: &Summary) {
     text.metric("duties_owned", "Cluster-wide tasks that this node runs.");
     let owned = summary.duties.iter().filter(|duty| duty.is_owned());
     text.sample(&[], owned.count());
+
     text.metric("duty_runs_total", "Finished runs of cluster-wide tasks.");
     for (labels, count) in &summary.duty_runs {
         let (kind, outcome) = labels.split_once(' ').unwrap_or_default();
@@ -355,21 +407,25 @@ fn render_duties(text: &mut MetricsWriter, summary: &Summary) {
 /// Renders the metrics of TCP, TLS and WebSocket connections, and of their certificates.
 fn render_streams(text: &mut MetricsWriter, streams: &StreamStats, flows: &FlowSummary) {
     render_legs(text, flows);
+
     let help = "Open TCP, TLS and WebSocket connections; proven: has registered or had a call.";
     text.metric("connections", help);
-    for one in &streams.connections {
-        let proven = if one.proven { "true" } else { "false" };
-        let labels = [("transport", one.transport), ("proven", proven)];
-        text.sample(&labels, one.count);
+    for counts in &streams.connections {
+        let proven = if counts.proven { "true" } else { "false" };
+        let labels = [("transport", counts.transport), ("proven", proven)];
+        text.sample(&labels, counts.count);
     }
+
     let help = "Connection attempts, by result.";
     text.labelled("handshakes_total", help, "result", &streams.handshakes);
     let help = "Duration of successful handshakes, excluding time in the queue.";
     text.histogram("handshake_seconds", help, &streams.handshake_us, micros);
+
     let help = "Connections closed, by reason.";
     text.labelled("flows_lost_total", help, "why", &streams.lost);
     let help = "Endpoints prompted to reconnect after the node with their connection failed.";
     text.single("reconnects_prompted_total", help, streams.woken);
+
     let help = "Time until a SIP certificate expires; negative once it has expired.";
     let expiries = &streams.certificates;
     text.labelled("certificate_expiry_seconds", help, "name", expiries);
@@ -383,6 +439,7 @@ fn render_legs(text: &mut MetricsWriter, flows: &FlowSummary) {
     text.labelled("flows_repaired_total", help, "how", &flows.repaired);
     let help = "Time from detecting a lost connection to resuming the leg.";
     text.histogram("flow_repair_seconds", help, &flows.repair, micros);
+
     let help = "Endpoints that hung up while their connection was down.";
     text.single(
         "disconnected_hangups_total",

@@ -36,6 +36,7 @@ pub use self::client::{Client, ClientError, Credentials};
 pub(crate) use self::reload::SharedReloadState;
 pub use self::server::serve;
 pub(crate) use self::server::serve_on;
+pub(crate) use self::service::no_such_call;
 pub use self::service::{AdminHandler, NodeInfo, Reload, ReloadOutcome};
 pub(crate) use self::starting::Starting;
 pub use crate::http::server::access::Access;

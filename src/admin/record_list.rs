@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use super::fan_out::{FanOut, MemberQuery, MemberReply};
 use crate::node::replies::Replies;
 
-/// Returns each member's entries, with duplicates. `query` takes the filter's `listing_owners`.
+/// Returns each member's entries, with duplicates. `query` builds the query, given the value of
+/// the filter's `listing_owners`.
 pub(super) async fn collect<T>(
     fan_out: &FanOut,
     query: impl Fn(Option<Vec<MemberId>>) -> MemberQuery,
@@ -23,6 +24,7 @@ pub(super) async fn collect<T>(
         .await
         .select(pick);
 
+    // A member is steady if it has neither restarted nor yielded a record since the first round.
     let yields = fan_out
         .query_except(MemberQuery::Yielded, &list.unreachable)
         .await;
@@ -47,6 +49,7 @@ pub(super) async fn collect<T>(
         .query_except(query(Some(owners)), &list.unreachable)
         .await
         .select(pick);
+
     for (node, entries) in second.by_node {
         list.by_node.entry(node).or_default().extend(entries);
     }

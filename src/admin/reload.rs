@@ -31,23 +31,32 @@ pub(crate) type SharedReloadState = Arc<Mutex<ReloadState>>;
 impl FanOut {
     /// See [`AdminHandler::reload`].
     pub(super) fn reload(&self) -> Result<Reloaded, String> {
-        let reload = locked(&self.reloads).reload.clone();
-        let outcome = reload.ok_or_else(|| "this node does not support reloading".to_owned())?();
+        let Some(reload) = locked(&self.reloads).reload.clone() else {
+            return Err("this node does not support reloading".to_owned());
+        };
+
+        let outcome = reload();
         locked(&self.reloads).failed = outcome.is_err().then_some("its configuration");
         let outcome = outcome?;
+
         locked(&self.reloads)
             .restart_pending
             .clone_from(&outcome.restart);
         if let Some(settings) = outcome.settings {
             *locked(&self.settings) = settings;
         }
+
         let view = self.node_api.view();
         let streams = self.node_api.node().map(Node::stream_stats);
-        let certificates = streams.unwrap_or_default().certificates.into_iter();
-        let to_row = |(name, expires_in_s)| Certificate { name, expires_in_s };
+        let certificates = streams
+            .unwrap_or_default()
+            .certificates
+            .into_iter()
+            .map(|(name, expires_in_s)| Certificate { name, expires_in_s })
+            .collect();
         Ok(Reloaded {
             name: view.name(view.me.node).to_string(),
-            certificates: certificates.map(to_row).collect(),
+            certificates,
             users: outcome.users,
             files: outcome.files,
             changed: outcome.changed,
@@ -75,6 +84,7 @@ pub(super) async fn this_node(
 pub(super) async fn all_members(handler: State<AdminHandler>) -> Json<ClusterReloaded> {
     let replies = handler.fan_out.query_all(MemberQuery::Reload).await;
     let replies = replies.select(content_of!(MemberReply::Reloaded));
+
     let mut response = ClusterReloaded {
         unreachable: replies.unreachable,
         ..ClusterReloaded::default()
@@ -82,13 +92,13 @@ pub(super) async fn all_members(handler: State<AdminHandler>) -> Json<ClusterRel
     for (node, result) in replies.by_node {
         match result {
             Ok(reloaded) => response.reloaded.push(reloaded),
-            Err(why) => drop(
-                response
-                    .failed
-                    .insert(replies.view.name(node).to_string(), why),
-            ),
+            Err(error) => {
+                let name = replies.view.name(node).to_string();
+                response.failed.insert(name, error);
+            }
         }
     }
+
     response
         .reloaded
         .dyn_sort_by(|one, other| one.name.cmp(&other.name));

@@ -33,65 +33,111 @@ pub(crate) struct StateAtRisk {
     pub(crate) store_failing: bool,
 }
 
-/// Returns whether stopping is safe, the reason, and notes on other consequences.
-pub(crate) fn assess(state: &StateAtRisk) -> (bool, String, Vec<String>) {
-    let lost = pluralize(state.uncovered, "call", "calls");
-    let users = pluralize(state.users_uncovered, "user", "users");
-    let shared = pluralize(state.shared_uncovered, "shared record", "shared records");
-    let is_stored = state.has_store && !state.store_failing;
-    let (safe, reason) = if state.unresponsive_shards > 0 {
-        let count = state.unresponsive_shards;
-        let why = format!("unresponsive shards: {count}; the state of their calls is unknown");
-        (false, why)
-    } else if state.uncovered == 0 && state.users_uncovered > 0 && state.can_replicate {
-        let why = format!("the registrations of {users} have no replica on another live member");
-        (false, why)
-    } else if state.uncovered == 0 && state.shared_uncovered > 0 && state.can_replicate {
-        let why = format!("{shared} would be lost: no other live member has a replica");
-        (false, why)
-    } else if state.uncovered == 0 {
-        (true, covered(state.owned.saturating_sub(state.in_setup)))
-    } else if !state.clustered {
-        let why = format!("this node is standalone: {lost} would end with it");
-        (false, why)
-    } else if state.is_cut_off {
-        let why = format!(
-            "this node is cut off, and cannot tell whether other members have taken over {lost}; \
-             check `callring status` on another node"
-        );
-        (false, why)
-    } else if state.others == 0 && state.has_store {
-        let why = match is_stored {
-            true => format!("this is the only live member: its store keeps {lost} until a restart"),
-            false => format!(
-                "this is the only live member, and its store is failing: {lost} may be lost"
-            ),
-        };
-        (false, why)
-    } else if state.others == 0 {
-        let why = format!("this is the only live member: {lost} would end with it");
-        (false, why)
-    } else {
-        let have = if state.uncovered == 1 { "has" } else { "have" };
-        let why = format!("{lost} {have} no up-to-date replica on another live member");
-        (false, why)
-    };
-    let dropped = pluralize(state.in_setup, "call", "calls");
-    let mut notes = match state.in_setup {
-        0 => Vec::new(),
-        _ => vec![format!("{dropped} in setup would be dropped")],
-    };
-    if state.users_uncovered > 0 && !state.can_replicate && !is_stored {
-        notes.push(format!(
-            "the endpoints of {users} would have to register again"
-        ));
-    }
-    if state.shared_uncovered > 0 && !state.can_replicate && !is_stored {
-        notes.push(format!("{shared} would be lost"));
-    }
-    (safe, reason, notes)
+/// The consequences of stopping a node.
+pub(crate) struct Assessment {
+    /// Whether stopping loses nothing that another member could hold.
+    pub(crate) safe: bool,
+    /// Why stopping is safe or not, in one line.
+    pub(crate) reason: String,
+    /// The other consequences.
+    pub(crate) notes: Vec<String>,
 }
 
+pub(crate) fn assess(state: &StateAtRisk) -> Assessment {
+    let risk = state.risk();
+    let answered = state.owned.saturating_sub(state.in_setup);
+    Assessment {
+        safe: risk.is_none(),
+        reason: risk.unwrap_or_else(|| covered(answered)),
+        notes: state.notes(),
+    }
+}
+
+impl StateAtRisk {
+    /// Returns the reason why stopping is not safe, or `None` if it is safe.
+    fn risk(&self) -> Option<String> {
+        if self.unresponsive_shards > 0 {
+            let count = self.unresponsive_shards;
+            return Some(format!(
+                "unresponsive shards: {count}; the state of their calls is unknown"
+            ));
+        }
+        if self.uncovered > 0 {
+            return Some(self.risk_to_calls());
+        }
+
+        if self.can_replicate && self.users_uncovered > 0 {
+            let users = self.uncovered_users();
+            return Some(format!(
+                "the registrations of {users} have no replica on another live member"
+            ));
+        }
+        if self.can_replicate && self.shared_uncovered > 0 {
+            let records = self.uncovered_records();
+            return Some(format!(
+                "{records} would be lost: no other live member has a replica"
+            ));
+        }
+        None
+    }
+
+    /// Describes what would happen to the answered calls that no other live member has.
+    fn risk_to_calls(&self) -> String {
+        let calls = pluralize(self.uncovered, "call", "calls");
+        if !self.clustered {
+            format!("this node is standalone: {calls} would end with it")
+        } else if self.is_cut_off {
+            format!(
+                "this node is cut off, and cannot tell whether other members have taken over \
+                 {calls}; check `callring status` on another node"
+            )
+        } else if self.others > 0 {
+            let have = if self.uncovered == 1 { "has" } else { "have" };
+            format!("{calls} {have} no up-to-date replica on another live member")
+        } else if !self.has_store {
+            format!("this is the only live member: {calls} would end with it")
+        } else if self.store_failing {
+            format!("this is the only live member, and its store is failing: {calls} may be lost")
+        } else {
+            format!("this is the only live member: its store keeps {calls} until a restart")
+        }
+    }
+
+    /// Lists the losses that do not make stopping unsafe.
+    fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if self.in_setup > 0 {
+            let calls = pluralize(self.in_setup, "call", "calls");
+            notes.push(format!("{calls} in setup would be dropped"));
+        }
+
+        let is_stored = self.has_store && !self.store_failing;
+        if self.can_replicate || is_stored {
+            return notes;
+        }
+
+        if self.users_uncovered > 0 {
+            let users = self.uncovered_users();
+            notes.push(format!(
+                "the endpoints of {users} would have to register again"
+            ));
+        }
+        if self.shared_uncovered > 0 {
+            notes.push(format!("{} would be lost", self.uncovered_records()));
+        }
+        notes
+    }
+
+    fn uncovered_users(&self) -> String {
+        pluralize(self.users_uncovered, "user", "users")
+    }
+
+    fn uncovered_records(&self) -> String {
+        pluralize(self.shared_uncovered, "shared record", "shared records")
+    }
+}
+
+/// Returns the reason why a node with this many answered calls is safe to stop.
 fn covered(answered: u64) -> String {
     match answered {
         0 => "it owns no answered call".into(),
@@ -110,14 +156,22 @@ mod tests {
     #[test]
     fn unreplicated_records_block_only_if_replicable() {
         for can_replicate in [false, true] {
-            let (safe, reason, notes) = assess(&StateAtRisk {
+            let Assessment {
+                safe,
+                reason,
+                notes,
+            } = assess(&StateAtRisk {
                 users_uncovered: 2,
                 can_replicate,
                 ..StateAtRisk::default()
             });
             assert_eq!(safe, !can_replicate);
             assert!(notes.first().unwrap_or(&reason).contains("of 2 users"));
-            let (safe, reason, notes) = assess(&StateAtRisk {
+            let Assessment {
+                safe,
+                reason,
+                notes,
+            } = assess(&StateAtRisk {
                 shared_uncovered: 2,
                 can_replicate,
                 ..StateAtRisk::default()
@@ -139,7 +193,11 @@ mod tests {
                 ..StateAtRisk::default()
             };
             change(&mut state);
-            let (found, reason, notes) = assess(&state);
+            let Assessment {
+                safe: found,
+                reason,
+                notes,
+            } = assess(&state);
             assert_eq!(found, safe, "{reason}");
             assert_starts_with(&reason, begins);
             assert_eq!(notes.len(), usize::from(state.in_setup > 0));

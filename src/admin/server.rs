@@ -29,7 +29,7 @@ use super::auth::guard;
 use super::convert::with_registrations;
 use super::fan_out::{MemberQuery, MemberReply, content_of};
 use super::flows::{FLOWS_MAX, FlowFilter};
-use super::service::{AdminHandler, CALLS_MAX};
+use super::service::{AdminHandler, CALLS_MAX, no_such_call};
 use super::{duties, metrics, reload, servers, sources, watch};
 use crate::http::server::access::Access;
 use crate::http::server::listen::{accept, has_member_at};
@@ -38,7 +38,7 @@ use crate::http::server::{
     HttpError, JsonResult, Params, PathParam, bad_request, conflict, not_found, parse_path_key,
     sse, with_fallbacks,
 };
-use crate::node::{Node, RevocationReport, RevokeError};
+use crate::node::{RevocationReport, RevokeError};
 use crate::util::blocking;
 use crate::{capture, media, registrar, trace};
 
@@ -67,8 +67,10 @@ pub(crate) async fn serve_on(
     access: Access,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    let suffices = access.suffices(listener.local_addr()?);
-    suffices.map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
+    access
+        .suffices(listener.local_addr()?)
+        .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
+
     let tls_source = access.clone();
     let node_api = handler.fan_out.node_api.clone();
     let app = router(handler.clone(), Arc::new(access));
@@ -77,10 +79,13 @@ pub(crate) async fn serve_on(
             () = stop => {}
             () = watch::run(&handler) => {}
         }
-        handler.watchers.close_all(); // or shutdown would wait for their event streams
+        // Shutdown would otherwise wait for the watchers' event streams.
+        handler.watchers.close_all();
     };
+
     accept(
-        ("admin", listener),
+        "admin",
+        listener,
         app,
         &|ip| has_member_at(&node_api.view(), ip),
         &|| tls_source.tls(),
@@ -128,6 +133,7 @@ pub(super) fn router(handler: AdminHandler, access: Arc<Access>) -> Router {
         .route("/v1/calls/{key}", get(call))
         .route("/v1/calls/{key}/hangup", post(hangup))
         .route("/v1/calls/{key}/signal", post(signal));
+
     with_fallbacks(router)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn_with_state(access, guard))
@@ -152,19 +158,22 @@ async fn readyz(handler: Handler) -> Response {
         let text = "cut off from most members\n";
         return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
     }
+
     healthz(handler).await
 }
 
 async fn metrics_text(handler: Handler) -> Response {
-    let text = metrics::render(&handler.metrics().await);
-    let text = text + &media::metrics::render(&handler.fan_out.merge_media_reports(&[]));
+    let mut text = metrics::render(&handler.metrics().await);
+    text += &media::metrics::render(&handler.fan_out.merge_media_reports(&[]));
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()
 }
 
 async fn watch(handler: Handler) -> Result<Response, HttpError> {
-    let text = "too many clients are watching this node";
-    let stream = handler.watchers.subscribe().map(sse::response);
-    stream.ok_or_else(|| HttpError(StatusCode::TOO_MANY_REQUESTS, text.into()))
+    let Some(snapshots) = handler.watchers.subscribe() else {
+        let text = "too many clients are watching this node";
+        return Err(HttpError(StatusCode::TOO_MANY_REQUESTS, text.into()));
+    };
+    Ok(sse::response(snapshots))
 }
 
 async fn status(handler: Handler) -> Response {
@@ -174,11 +183,13 @@ async fn status(handler: Handler) -> Response {
         status: DetailedStatus,
         unreachable: Vec<String>,
     }
+
     let replies = handler.fan_out.summaries().await;
     let StatusResponse {
         status,
         unreachable,
     } = handler.status_of(&replies);
+
     let total = replies.total();
     let status = DetailedStatus {
         status,
@@ -188,6 +199,7 @@ async fn status(handler: Handler) -> Response {
         missing_registrations: total.missing_registrations,
         incomplete: !replies.is_complete(),
     };
+
     Json(Body {
         status,
         unreachable,
@@ -206,13 +218,13 @@ async fn peers(handler: Handler) -> Response {
         incomplete: bool,
         unreachable: Vec<String>,
     }
+
     let replies = handler.fan_out.summaries().await;
     let peers = with_registrations(replies.peers(), &replies.total().duties);
-    let (incomplete, unreachable) = (!replies.is_complete(), replies.0.unreachable);
     Json(Body {
         peers,
-        incomplete,
-        unreachable,
+        incomplete: !replies.is_complete(),
+        unreachable: replies.into_unreachable(),
     })
     .into_response()
 }
@@ -237,18 +249,25 @@ async fn set_draining<const DRAINS: bool>(
     params.forbid("move", "it belongs to /v1/peers/drain")?;
     params.forbid("engine", "it belongs to the routes below /v1/media")?;
     params.forbid("hang_up", "it belongs to /v1/leave")?;
+
     Ok(Json(handler.set_draining(DRAINS).await))
 }
 
 async fn leave(handler: Handler, mut params: Params) -> JsonResult<Draining> {
     let hang_up = params.take("hang_up");
     params.finish()?;
+
     let node = handler.fan_out.node_api.node();
     match hang_up.as_deref() {
-        Some("true") => node.into_iter().for_each(Node::hang_up_at_stop),
+        Some("true") => {
+            if let Some(node) = node {
+                node.hang_up_at_stop();
+            }
+        }
         Some("false") | None => {}
         Some(_) => return Err(bad_request("hang_up must be true or false")),
     }
+
     Ok(Json(handler.leave().await))
 }
 
@@ -257,17 +276,28 @@ async fn leave(handler: Handler, mut params: Params) -> JsonResult<Draining> {
 async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersResponse> {
     let name = params.require("name", "the name of a member")?;
     params.finish()?;
-    let (view, shown) = (handler.fan_out.node_api.view(), Escaped(&name));
+
+    let view = handler.fan_out.node_api.view();
+    let shown = Escaped(&name);
     let member = view.node(NodeId::of(&name));
-    let is_known = member.is_some() || view.is_absentee(NodeId::of(&name));
-    if !is_known && !(handler.fan_out.summaries().await.down_elsewhere()).contains(&name) {
+    let is_known = member.is_some()
+        || view.is_absentee(NodeId::of(&name))
+        || handler
+            .fan_out
+            .summaries()
+            .await
+            .down_elsewhere()
+            .contains(&name);
+    if !is_known {
         let text = format!("there is no member {shown}; `callring members` lists them");
         return Err(not_found(text));
     }
+
     if member.is_some_and(|member| member.state.is_live()) {
         let advice = "stop it with `callring leave`, or wait until it is declared down";
         return Err(conflict(format!("{shown} is not down; {advice}")));
     }
+
     let replies = handler.fan_out.query_all(MemberQuery::Forget(name)).await;
     let mut members = handler.members().await;
     members.unreachable = replies.unreachable;
@@ -277,6 +307,7 @@ async fn forget(handler: Handler, mut params: Params) -> JsonResult<MembersRespo
 async fn revoke(handler: Handler, mut params: Params) -> JsonResult<RevocationReport> {
     let line = params.require("line", "a line of the file `revoked`")?;
     params.finish()?;
+
     let node = handler.fan_out.node_api.node();
     let node = node.ok_or_else(|| conflict(RevokeError::Standalone))?;
     node.revoke(&line).await.map(Json).map_err(conflict)
@@ -285,15 +316,19 @@ async fn revoke(handler: Handler, mut params: Params) -> JsonResult<RevocationRe
 async fn test_route(handler: Handler, mut params: Params) -> JsonResult<DryRun> {
     let mut call = TestCall::default();
     call.uri = params.require("uri", "a Request-URI or a number")?;
-    [call.from, call.to, call.peer, call.user] =
-        ["from", "to", "peer", "user"].map(|name| params.take(name));
-    let source = params.take("source").map(|address| address.parse());
-    call.source = source
+    call.from = params.take("from");
+    call.to = params.take("to");
+    call.peer = params.take("peer");
+    call.user = params.take("user");
+    call.source = params
+        .take("source")
+        .map(|address| address.parse())
         .transpose()
         .map_err(|_| bad_request("source must be an IP address"))?;
     let headers = params.take("headers").unwrap_or_default();
     call.headers = headers.lines().map(str::to_owned).collect();
     params.finish()?;
+
     let tester = handler.route_tester.clone();
     let tester = tester.ok_or_else(|| conflict("this node's own application routes its calls"))?;
     let report = blocking(move || tester(&call)).await;
@@ -308,12 +343,15 @@ async fn ring(handler: Handler, mut params: Params) -> JsonResult<RingResponse> 
 
 async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse> {
     let limit = params.limit(CALLS_MAX)?;
-    let state = params.take("state").map(Value::String);
-    let state = state.map(serde_json::from_value).transpose();
-    let expected = "state must be early, answered, confirmed, legless or ending";
+    let state = params
+        .take("state")
+        .map(|state| serde_json::from_value(Value::String(state)))
+        .transpose()
+        .map_err(|_| bad_request("state must be early, answered, confirmed, legless or ending"))?;
+
     let filter = CallFilter {
         limit,
-        state: state.map_err(|_| bad_request(expected))?,
+        state,
         owner: params.take("owner").map(|name| NodeId::of(&name)),
         from: params.take("from"),
         to: params.take("to"),
@@ -323,6 +361,7 @@ async fn calls(handler: Handler, mut params: Params) -> JsonResult<CallsResponse
         older_s: None,
         listing_owners: None,
     };
+
     params.finish()?;
     Ok(Json(handler.calls(filter).await))
 }
@@ -333,7 +372,7 @@ async fn call(handler: Handler, key: PathParam) -> JsonResult<CallResponse> {
         Ok(call) => Ok(Json(call)),
         Err(unreachable) => {
             handler.check_coverage(&unreachable).await?;
-            Err(not_found(super::service::no_such_call(key, &unreachable)))
+            Err(not_found(no_such_call(key, &unreachable)))
         }
     }
 }
@@ -348,10 +387,12 @@ async fn signal(
     body: Result<Bytes, BytesRejection>,
 ) -> JsonResult<Value> {
     let body = body.map_err(|error| HttpError(error.status(), error.body_text()))?;
+
     // Parse fully: a syntax-only check would accept numbers that no application can parse.
     if let Err(error) = serde_json::from_slice::<Value>(&body) {
         return Err(bad_request(format!("the body is not valid JSON: {error}")));
     }
+
     let key = parse_path_key(key)?;
     handler.signal(key, body).await.map_err(conflict)?;
     Ok(Json(json!({ "key": key.to_string() })))
@@ -359,11 +400,14 @@ async fn signal(
 
 /// Lists the open connections of all members.
 async fn flows(handler: Handler, mut params: Params) -> JsonResult<FlowsResponse> {
-    let (limit, of) = (params.limit(FLOWS_MAX)?, params.take("of"));
+    let limit = params.limit(FLOWS_MAX)?;
+    let of = params.take("of");
     params.finish()?;
+
     let query = MemberQuery::Flows(FlowFilter { of, limit });
     let replies = handler.fan_out.query_all(query).await;
     let replies = replies.select(content_of!(MemberReply::Flows));
+
     let mut flows = Vec::new();
     for (node, found) in replies.by_node {
         let member = replies.view.name(node).to_string();
@@ -372,9 +416,11 @@ async fn flows(handler: Handler, mut params: Params) -> JsonResult<FlowsResponse
             ..flow
         }));
     }
+
     flows.dyn_sort_by_key(|flow| flow.age_s);
     let more = flows.len() > limit;
     flows.truncate(limit);
+
     Ok(Json(FlowsResponse {
         flows,
         more,

@@ -16,40 +16,58 @@ use crate::http::server::{JsonResult, Params, bad_request, not_found};
 
 /// `GET /v1/peers/servers`
 pub(super) async fn list(State(handler): State<AdminHandler>) -> Json<PeerServersResponse> {
-    let (response, node) = (
-        handler.fan_out.summaries().await,
-        handler.fan_out.node_api.node(),
-    );
-    let reports = node.map(|node| node.runtime.peer_reports.of_cluster());
-    let (reports, total, mut servers) = (reports.unwrap_or_default(), response.total(), Vec::new());
-    let pinged = total.peers.iter().map(|one| (&*one.name, &one.addresses));
-    let pinged = BTreeMap::from_iter(pinged);
+    let summaries = handler.fan_out.summaries().await;
+    let total = summaries.total();
+    let reports = handler
+        .fan_out
+        .node_api
+        .node()
+        .map(|node| node.runtime.peer_reports.of_cluster())
+        .unwrap_or_default();
+    let pinged: BTreeMap<_, _> = total
+        .peers
+        .iter()
+        .map(|peer| (&*peer.name, &*peer.addresses))
+        .collect();
     let drains = BTreeMap::from_iter(DrainSetting::all(&reports));
+
+    let mut servers = Vec::new();
     for (peer, address) in total.servers {
-        let mut pinged = pinged.get(&*peer).copied().into_iter().flatten();
-        // A pinged address may begin with its transport.
-        let state =
-            match pinged.find(|(text, _)| text.rsplit('/').next() == Some(&address.to_string())) {
-                Some((_, true)) => "up",
-                Some((_, false)) => "down",
-                None => "unmonitored",
-            };
-        let mode = drains.get(&address).map(|one| one.mode).unwrap_or_default();
+        let state = server_state(pinged.get(&*peer).copied().unwrap_or_default(), address);
+        let mode = drains
+            .get(&address)
+            .map(|drain| drain.mode)
+            .unwrap_or_default();
         servers.push(PeerServer {
             peer,
             address,
             state: state.to_owned(),
             calls: reports
                 .get(&calls_report(address))
-                .map_or(0, |one| one.calls),
+                .map_or(0, |report| report.calls),
             draining: mode != DrainMode::Off,
             moving: mode == DrainMode::Move,
         });
     }
+
     Json(PeerServersResponse {
         servers,
-        unreachable: response.0.unreachable,
+        unreachable: summaries.into_unreachable(),
     })
+}
+
+/// Returns the state of a server, given each pinged address of its peer and whether that is up.
+fn server_state(pinged: &[(String, bool)], address: SocketAddr) -> &'static str {
+    let address = address.to_string();
+    // A pinged address may begin with its transport.
+    match pinged
+        .iter()
+        .find(|(text, _)| text.rsplit('/').next() == Some(&address))
+    {
+        Some((_, true)) => "up",
+        Some((_, false)) => "down",
+        None => "unmonitored",
+    }
 }
 
 /// `POST /v1/peers/drain` and `POST /v1/peers/undrain`
@@ -69,25 +87,27 @@ pub(super) async fn drain<const DRAINS: bool>(
         }
     };
     params.finish()?;
-    let is_meant =
-        |one: &SocketAddr| text.parse() == Ok(*one) || text.parse::<IpAddr>() == Ok(one.ip());
-    let servers = list(handler.clone()).await.0.servers;
-    let found: Vec<_> = servers
-        .iter()
-        .map(|one| one.address)
-        .filter(is_meant)
-        .collect();
-    let Some(node) = handler
-        .fan_out
-        .node_api
-        .node()
-        .filter(|_| !found.is_empty())
-    else {
-        return Err(not_found(format!(
-            "no peer has the address {text:?}; `callring peers servers` lists the addresses"
-        )));
+
+    let is_selected = |address: &SocketAddr| {
+        text.parse() == Ok(*address) || text.parse::<IpAddr>() == Ok(address.ip())
     };
-    for address in found {
+    let Json(response) = list(handler.clone()).await;
+    let selected: Vec<_> = response
+        .servers
+        .iter()
+        .map(|server| server.address)
+        .filter(is_selected)
+        .collect();
+    let node = match handler.fan_out.node_api.node() {
+        Some(node) if !selected.is_empty() => node,
+        _ => {
+            return Err(not_found(format!(
+                "no peer has the address {text:?}; `callring peers servers` lists the addresses"
+            )));
+        }
+    };
+
+    for address in selected {
         node.runtime.peer_reports.set_drain(address, mode);
     }
     Ok(list(handler).await)
@@ -100,11 +120,13 @@ pub(super) async fn register(
 ) -> JsonResult<Value> {
     let name = params.require("name", "the name of a peer that has `register`")?;
     params.finish()?;
+
     let replies = handler
         .fan_out
         .query_all(MemberQuery::Register(name.clone()))
         .await;
     let replies = replies.select(content_of!(MemberReply::Registering));
+
     let Some((node, _)) = replies.by_node.iter().find(|(_, has_begun)| **has_begun) else {
         let missing = match &replies.unreachable[..] {
             [] => String::new(),
@@ -115,6 +137,7 @@ pub(super) async fn register(
              registrations{missing}"
         )));
     };
+
     Ok(Json(
         json!({"peer": name, "member": replies.view.name(*node)}),
     ))

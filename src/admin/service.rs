@@ -28,7 +28,7 @@ use super::fan_out::{FanOut, MemberQuery, MemberReply, content_of};
 use super::metrics::MetricsSnapshot;
 use super::node_api::NodeApi;
 use super::record_list;
-use super::safe_to_stop::{self, StateAtRisk};
+use super::safe_to_stop::{self, Assessment, StateAtRisk};
 use super::summaries::Summaries;
 use super::watchers::Watchers;
 use crate::config_reader::Setting;
@@ -96,13 +96,20 @@ pub struct AdminHandler {
     pub(super) fan_out: FanOut,
     info: Arc<NodeInfo>,
     started: Instant,
-    /// The time of the last health check, and the number of unresponsive shards that it found.
-    health: Arc<Mutex<Option<(time::Instant, usize)>>>,
+    /// The result of the last health check.
+    health: Arc<Mutex<Option<HealthCheck>>>,
     pub(super) watchers: Arc<Watchers>,
     pub(super) route_tester: Option<RouteTester>,
 }
 
-pub(super) fn no_such_call(key: CallId, unreachable: &[String]) -> String {
+#[derive(Clone, Copy)]
+struct HealthCheck {
+    checked_at: time::Instant,
+    unresponsive_shards: usize,
+}
+
+/// Returns the error text for a call that none of the responding members has.
+pub(crate) fn no_such_call(key: CallId, unreachable: &[String]) -> String {
     let missing = match unreachable {
         [] => String::new(),
         names => format!("; no response from: {}", names.join(", ")),
@@ -147,14 +154,19 @@ impl AdminHandler {
             {
                 return response;
             }
+
             let fan_out = fan_out.clone();
             Box::pin(async move { fan_out.reply(&request).await })
         }));
     }
 
     fn app_stats(&self) -> Vec<AppStats> {
-        let apps = self.fan_out.streams.iter().flat_map(|all| all.apps.apps());
-        apps.map(|app| app.stats()).collect()
+        self.fan_out
+            .streams
+            .iter()
+            .flat_map(|streams| streams.apps.apps())
+            .map(|app| app.stats())
+            .collect()
     }
 
     /// Returns the handler with reloading enabled.
@@ -186,8 +198,10 @@ impl AdminHandler {
     /// Records the result of an automatic reload, which does not read the configuration file.
     pub(crate) fn on_files_reloaded(&self, has_failed: bool) {
         const FILES: &str = "its certificates, secrets or users";
+
+        // A failed reload of the configuration file stays reported.
         let failed = &mut locked(&self.fan_out.reloads).failed;
-        if failed.is_none_or(|what| what == FILES) {
+        if failed.is_none_or(|subject| subject == FILES) {
             *failed = has_failed.then_some(FILES);
         }
     }
@@ -221,9 +235,11 @@ impl AdminHandler {
 
     /// Returns the cluster's problems, worst first. `sum` is the total of `replies`.
     fn problems(&self, replies: &Summaries, members: &[Member], sum: &Summary) -> Vec<Finding> {
-        let (view, node) = (&*replies.view, self.fan_out.node_api.node());
+        let view = &*replies.view;
+        let node = self.fan_out.node_api.node();
         let own = replies.own().cloned().unwrap_or_default();
         let silent = names(view, own.summary.silent.iter().map(|member| member.node));
+
         diagnose(&Observations {
             me: &view.name(view.me.node),
             engines: &self.fan_out.merge_media_reports(&[]),
@@ -239,7 +255,11 @@ impl AdminHandler {
             lossy_links: &replies.lossy_links(),
             other_users: &names(view, replies.with_other_users(own.summary.users_hash)),
             stores: &replies.problems(|node| node.store_problem.as_ref()),
-            store_pending: replies.by_node.values().map(|one| one.store_pending).sum(),
+            store_pending: replies
+                .by_node
+                .values()
+                .map(|node| node.store_pending)
+                .sum(),
             streams: &replies.streams(),
             keys: &replies.problems(|node| node.keys_problem.as_ref()),
             nodes: &replies.named(),
@@ -260,11 +280,18 @@ impl AdminHandler {
     }
 
     pub(super) fn status_of(&self, replies: &Summaries) -> StatusResponse {
-        let (view, members, sum) = (&*replies.view, self.members_of(replies), replies.total());
+        let view = &*replies.view;
+        let members = self.members_of(replies);
+        let sum = replies.total();
         let (verdict, advice) = summarize(self.problems(replies, &members, &sum));
         let name = view.name(view.me.node).to_string();
-        let states = members.iter().map(|member| member.state);
-        let in_state = |wanted: &[State]| states.clone().filter(|one| wanted.contains(one)).count();
+        let in_state = |states: &[State]| {
+            members
+                .iter()
+                .filter(|member| states.contains(&member.state))
+                .count()
+        };
+
         StatusResponse {
             status: Status {
                 name,
@@ -309,8 +336,12 @@ impl AdminHandler {
     pub async fn settings(&self) -> SettingsResponse {
         let replies = self.fan_out.query_all(MemberQuery::Settings).await;
         let replies = replies.select(content_of!(MemberReply::Settings));
-        let (view, by_node) = (replies.view, replies.by_node.into_iter());
-        let members = by_node.map(|(node, settings)| (view.name(node).to_string(), settings));
+
+        let view = replies.view;
+        let members = replies
+            .by_node
+            .into_iter()
+            .map(|(node, settings)| (view.name(node).to_string(), settings));
         SettingsResponse {
             asked: view.name(view.me.node).to_string(),
             members: members.collect(),
@@ -323,7 +354,7 @@ impl AdminHandler {
         let replies = self.fan_out.summaries().await;
         PeersResponse {
             peers: replies.peers(),
-            unreachable: replies.0.unreachable,
+            unreachable: replies.into_unreachable(),
         }
     }
 
@@ -337,17 +368,25 @@ impl AdminHandler {
                 ..filter.clone()
             })
         };
+
         let replies = record_list::collect(&self.fan_out, query, content_of!(MemberReply::Calls));
         let (replies, mut streams) = tokio::join!(replies, self.fan_out.streams());
 
-        let (view, lists) = (replies.view, replies.by_node);
-        let more = lists.values().any(|calls| calls.len() >= limit);
-        let found = lists.into_values().flatten();
-        let found = found.filter(|call| filter.takes(call));
+        let view = replies.view;
+
+        let is_any_list_full = replies.by_node.values().any(|calls| calls.len() >= limit);
+        let found = replies
+            .by_node
+            .into_values()
+            .flatten()
+            .filter(|call| filter.takes(call));
         let mut calls = newest(found, |call| (call.key, (call.epoch, call.version)));
+
         calls.dyn_sort_by_key(|call| (call.age_s, call.key));
-        let more = more && calls.len() >= limit || calls.len() > limit;
+
+        let more = calls.len() > limit || (calls.len() == limit && is_any_list_full);
         calls.truncate(limit);
+
         CallsResponse {
             calls: calls
                 .iter()
@@ -381,15 +420,20 @@ impl AdminHandler {
     ) -> Result<CallResponse, Vec<String>> {
         let replies = self.fan_out.query_except(MemberQuery::Call(key), failed);
         let (replies, mut streams) = tokio::join!(replies, self.fan_out.streams());
-        let details = replies.select(content_of!(MemberReply::Call));
-        let details = details.select(|detail| detail);
-        let (view, unreachable) = (details.view, details.unreachable);
+        // Members that have no record of the call are left out.
+        let details = replies
+            .select(content_of!(MemberReply::Call))
+            .select(|detail| detail);
+        let view = details.view;
+        let unreachable = details.unreachable;
+
         let mut found = Vec::from_iter(details.by_node);
         found.dyn_sort_by_key(|(_, detail)| {
             let summary = &detail.summary;
             (summary.epoch, detail.owned, summary.version)
         });
         found.reverse();
+
         let copies = found
             .iter()
             .map(|(node, detail)| CallCopy {
@@ -399,16 +443,26 @@ impl AdminHandler {
                 version: detail.summary.version,
             })
             .collect();
+
         let Some((_, best)) = found.into_iter().next() else {
             return Err(unreachable);
         };
+
         let mut timers = best.timers;
-        timers.dyn_sort_by_key(|(_, left)| *left);
-        let timers = timers.into_iter();
-        let tasks = best.tasks.into_iter();
+        timers.dyn_sort_by_key(|(_, left_ms)| *left_ms);
+        let timers = timers
+            .into_iter()
+            .map(|(id, left_ms)| Timer { id, left_ms })
+            .collect();
+        let tasks = best
+            .tasks
+            .into_iter()
+            .map(|(number, name)| Task { number, name })
+            .collect();
+
         Ok(CallResponse {
-            timers: timers.map(|(id, left_ms)| Timer { id, left_ms }).collect(),
-            tasks: tasks.map(|(number, name)| Task { number, name }).collect(),
+            timers,
+            tasks,
             call: call_row(&view, &best.summary, streams.remove(&key)),
             degraded: best.summary.degraded,
             user: best.user,
@@ -426,17 +480,23 @@ impl AdminHandler {
     pub fn ring(&self, key: Option<CallId>) -> RingResponse {
         let view = self.fan_out.node_api.view();
         let copies = self.info.copies;
-        let mut first: BTreeMap<NodeId, u64> = BTreeMap::new();
+
+        // Counts the sampled positions at which each member comes first.
+        let mut hits_by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
         for sample in 0..RING_SAMPLES {
             let position = sample * (u64::MAX / RING_SAMPLES);
             if let Some(member) = view.holders(position, 1).first() {
-                *first.entry(member.node).or_default() += 1;
+                *hits_by_node.entry(member.node).or_default() += 1;
             }
         }
+
         let mut shares: Vec<Share> = view
             .live()
             .map(|member| {
-                let hits = first.get(&member.id.node).copied().unwrap_or_default();
+                let hits = hits_by_node
+                    .get(&member.id.node)
+                    .copied()
+                    .unwrap_or_default();
                 let hits = u32::try_from(hits).unwrap_or(u32::MAX);
                 let samples = u32::try_from(RING_SAMPLES).unwrap_or(u32::MAX);
                 Share {
@@ -448,6 +508,7 @@ impl AdminHandler {
             })
             .collect();
         shares.dyn_sort_by(|one, other| one.name.cmp(&other.name));
+
         RingResponse {
             view_epoch: view.epoch,
             shares,
@@ -512,10 +573,15 @@ impl AdminHandler {
     pub async fn safe_to_stop(&self) -> SafeToStop {
         let view = self.fan_out.node_api.view();
         let own = self.fan_out.local_summary().await;
-        let (safe, reason, mut notes) = safe_to_stop::assess(&StateAtRisk {
+
+        let Assessment {
+            safe,
+            reason,
+            mut notes,
+        } = safe_to_stop::assess(&StateAtRisk {
             clustered: !self.info.cluster.is_empty(),
             is_cut_off: self.is_cut_off(),
-            others: view.live().filter(|one| one.id != view.me).count(),
+            others: view.live().filter(|member| member.id != view.me).count(),
             unresponsive_shards: own.shards_mute,
             owned: own.summary.calls_owned,
             in_setup: own.summary.in_setup,
@@ -526,11 +592,13 @@ impl AdminHandler {
             has_store: own.has_store,
             store_failing: own.store_problem.is_some(),
         });
+
         if let streams @ 1.. = self.fan_out.local_streams().len() {
             notes.push(format!(
                 "audio streams that would lose their connection to a bot: {streams}"
             ));
         }
+
         SafeToStop {
             name: view.name(view.me.node).to_string(),
             safe,
@@ -543,16 +611,22 @@ impl AdminHandler {
     pub(crate) async fn metrics(&self) -> MetricsSnapshot {
         let replies = self.fan_out.summaries().await;
         let problems = self.problems(&replies, &self.members_of(&replies), &replies.total());
-        let (view, own) = (&replies.view, *replies.own().cloned().unwrap_or_default());
+        let view = &replies.view;
+        let own = *replies.own().cloned().unwrap_or_default();
+
         let node = self.fan_out.node_api.node();
         let fabric = self.fan_out.node_api.fabric_stats();
+
         let states = [State::Alive, State::Suspect, State::Down, State::Left];
         let count = |state| {
-            let members = view.members().iter().map(|member| state_of(member.state));
-            let count = members.filter(|known| *known == state).count();
+            let count = view
+                .members()
+                .iter()
+                .filter(|member| state_of(member.state) == state)
+                .count();
             u64::try_from(count).unwrap_or(u64::MAX)
         };
-        let links = fabric.links.into_iter();
+
         MetricsSnapshot {
             version: self.info.version.clone(),
             uptime_s: self.started.elapsed().as_secs(),
@@ -563,7 +637,11 @@ impl AdminHandler {
             virtual_ips: own.virtual_ips(),
             cluster_certificates: own.cluster_certificates,
             silent: names(view, own.summary.silent.iter().map(|member| member.node)),
-            rtt_us: links.map(|link| (link.name, link.rtt_us)).collect(),
+            rtt_us: fabric
+                .links
+                .into_iter()
+                .map(|link| (link.name, link.rtt_us))
+                .collect(),
             link_losses: own.link_losses,
             fabric: fabric.totals,
             node: node.map(Node::node_stats).unwrap_or_default(),
@@ -579,14 +657,18 @@ impl AdminHandler {
     /// Returns the number of unresponsive shards, cached for up to a second.
     pub(crate) async fn unresponsive_shards(&self) -> usize {
         let mut last = self.health.lock().await;
-        match *last {
-            Some((at, count)) if at.elapsed() < HEALTH_TTL => count,
-            _ => {
-                let count = self.fan_out.local_summary().await.shards_mute;
-                *last = Some((time::Instant::now(), count));
-                count
-            }
+        if let Some(check) = *last
+            && check.checked_at.elapsed() < HEALTH_TTL
+        {
+            return check.unresponsive_shards;
         }
+
+        let unresponsive_shards = self.fan_out.local_summary().await.shards_mute;
+        *last = Some(HealthCheck {
+            checked_at: time::Instant::now(),
+            unresponsive_shards,
+        });
+        unresponsive_shards
     }
 
     /// Whether this node serves no SIP, because it is cut off from most members.
@@ -604,16 +686,24 @@ impl AdminHandler {
     pub(super) fn members_of(&self, replies: &Summaries) -> Vec<Member> {
         let links = self.fan_out.node_api.fabric_stats().links;
         let clustered = !self.info.cluster.is_empty();
+
         let mut members: Vec<Member> = replies
             .view
             .members()
             .iter()
             .map(|member| {
-                let summary = replies.by_node.get(&member.id.node).map(|one| &one.summary);
+                let summary = replies
+                    .by_node
+                    .get(&member.id.node)
+                    .map(|node| &node.summary);
                 // A link outlives its member by some seconds.
-                let gone = matches!(member.state, MemberState::Down | MemberState::Left);
-                let mut links = links.iter().filter(|_| !gone);
-                let link = links.find(|link| link.member == member.id);
+                let link = match member.state {
+                    MemberState::Down | MemberState::Left => None,
+                    MemberState::Alive | MemberState::Suspect => {
+                        links.iter().find(|link| link.member == member.id)
+                    }
+                };
+
                 Member {
                     name: member.name.to_string(),
                     state: state_of(member.state),
@@ -638,10 +728,11 @@ impl AdminHandler {
                     sip_in: summary.map(|summary| sum_matching(&summary.sip_in, |_| true)),
                     sip_out: summary.map(|summary| sum_matching(&summary.sip_out, |_| true)),
                     invites: summary
-                        .map(|summary| sum_matching(&summary.sip_in, |by| by == "INVITE")),
+                        .map(|summary| sum_matching(&summary.sip_in, |method| method == "INVITE")),
                 }
             })
             .collect();
+
         members.dyn_sort_by(|one, other| one.name.cmp(&other.name));
         members
     }
@@ -649,10 +740,14 @@ impl AdminHandler {
 
 /// Sums the counts whose label satisfies the predicate.
 fn sum_matching(counts: &[(String, u64)], predicate: impl Fn(&str) -> bool) -> u64 {
-    let matching = counts.iter().filter(|(label, _)| predicate(label));
-    matching.map(|(_, count)| count).sum()
+    counts
+        .iter()
+        .filter(|(label, _)| predicate(label))
+        .map(|(_, count)| count)
+        .sum()
 }
 
+/// Returns the names of the nodes, sorted and without duplicates.
 fn names(view: &View, nodes: impl Iterator<Item = NodeId>) -> Vec<String> {
     let mut names: Vec<String> = nodes.map(|node| view.name(node).to_string()).collect();
     names.dyn_sort();

@@ -19,40 +19,46 @@ use crate::http::server::{HttpError, JsonResult, Params, bad_request};
 /// The maximum number of rows in one list.
 const SOURCES_MAX: usize = 2_000;
 
+/// Merges the shards' counts and bans. Banned sources come first, then the busiest.
 fn source_rows(shards: impl Iterator<Item = SourcesSummary>) -> Vec<Source> {
-    let mut all: BTreeMap<Net, Source> = BTreeMap::new();
+    let mut by_network: BTreeMap<Net, Source> = BTreeMap::new();
     let mut bans = BTreeMap::new();
     for shard in shards {
-        for one in shard.sources {
-            let row = all.entry(one.source).or_default();
-            row.peer = row.peer.take().or(one.peer);
-            row.rate += u64::from(one.rate);
-            row.refused_rate += u64::from(one.refused_rate);
-            row.messages = row.messages.saturating_add(one.messages);
-            row.refused = row.refused.saturating_add(one.refused);
-            row.calls += u64::from(one.calls);
+        for traffic in shard.sources {
+            let row = by_network.entry(traffic.source).or_default();
+            row.peer = row.peer.take().or(traffic.peer);
+            row.rate += u64::from(traffic.rate);
+            row.refused_rate += u64::from(traffic.refused_rate);
+            row.messages = row.messages.saturating_add(traffic.messages);
+            row.refused = row.refused.saturating_add(traffic.refused);
+            row.calls += u64::from(traffic.calls);
         }
         bans.extend(shard.bans.into_iter().map(|ban| (ban.net, ban)));
     }
+
     for ban in bans.into_values() {
-        all.entry(ban.net).or_default();
-        for (_, row) in all.iter_mut().filter(|(net, _)| ban.net.contains(**net)) {
+        by_network.entry(ban.net).or_default();
+        for (_, row) in by_network
+            .iter_mut()
+            .filter(|(net, _)| ban.net.contains(**net))
+        {
             row.banned_s = row.banned_s.max(Some(ban.left_ms.div_ceil(1_000)));
-            let by = if ban.word == BanStatus::Flood {
+            let banned_by = if ban.word == BanStatus::Flood {
                 "flood"
             } else {
                 "operator"
             };
-            row.banned_by = Some(by.to_owned());
+            row.banned_by = Some(banned_by.to_owned());
         }
     }
-    let named = all.into_iter().map(|(net, row)| Source {
+
+    let named = by_network.into_iter().map(|(net, row)| Source {
         source: net.to_string(),
         ..row
     });
     let mut rows: Vec<Source> = named.collect();
-    rows.dyn_sort_by_key(|one| {
-        Reverse((one.banned_s.is_some(), one.rate, one.calls, one.messages))
+    rows.dyn_sort_by_key(|row| {
+        Reverse((row.banned_s.is_some(), row.rate, row.calls, row.messages))
     });
     rows
 }
@@ -63,10 +69,12 @@ pub(super) async fn list(
 ) -> JsonResult<SourcesResponse> {
     let limit = params.limit(SOURCES_MAX)?;
     params.finish()?;
+
     let query = MemberQuery::Sources(limit + 1);
     let replies = handler.fan_out.query_all(query).await;
     let replies = replies.select(content_of!(MemberReply::Sources));
     let mut sources = source_rows(replies.by_node.into_values().flatten());
+
     let more = sources.len() > limit;
     sources.truncate(limit);
     Ok(Json(SourcesResponse {
@@ -78,9 +86,13 @@ pub(super) async fn list(
 
 pub(super) async fn ban(handler: State<AdminHandler>, mut params: Params) -> JsonResult<Value> {
     let max = Quotas::BAN_MAX.as_secs();
-    let seconds = params.require("seconds", "the duration of the ban")?;
-    let seconds = seconds.parse().ok();
-    match seconds.filter(|seconds: &u32| (1..=max).contains(&u64::from(*seconds))) {
+    let text = params.require("seconds", "the duration of the ban")?;
+    let seconds = text
+        .parse::<u32>()
+        .ok()
+        .filter(|seconds| (1..=max).contains(&u64::from(*seconds)));
+
+    match seconds {
         Some(seconds) => ban_for(&handler, params, seconds).await,
         None => Err(bad_request(format!(
             "seconds must be a number from 1 to {max}"
@@ -92,10 +104,12 @@ pub(super) async fn unban(handler: State<AdminHandler>, params: Params) -> JsonR
     ban_for(&handler, params, 0).await
 }
 
+/// Bans the source in `params` for `seconds`, or lifts its ban if that is 0.
 async fn ban_for(handler: &AdminHandler, mut params: Params, seconds: u32) -> JsonResult<Value> {
     let source = params.require("source", "an IP address or network")?;
     let net: Net = source.parse().map_err(bad_request)?;
     params.finish()?;
+
     let request = ControlRequest::Ban { net, seconds };
     let pick = content_of!(ControlResponse::Banned);
     let (status, text) = match handler.fan_out.ask(request, pick).await.next() {

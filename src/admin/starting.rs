@@ -42,14 +42,18 @@ impl Starting {
     ) -> io::Result<Self> {
         let listener = listener.try_clone()?;
         let (started, mut receiver) = watch::channel(None);
-        let (waiting, tls_source) = (receiver.clone(), access.clone());
-        let rules = Arc::new(access.clone());
-        let app = Router::new().fallback(move |request| respond(waiting, store, rules, request));
+        let waiting = receiver.clone();
+        let tls_source = access.clone();
+        let shared_access = Arc::new(access.clone());
+        let app =
+            Router::new().fallback(move |request| respond(waiting, store, shared_access, request));
+
         spawn(async move {
             // Also completes when the sender is dropped.
             let stop = Box::pin(async move { drop(receiver.changed().await) });
             accept(
-                ("admin", listener),
+                "admin",
+                listener,
                 app,
                 &|_| false,
                 &|| tls_source.tls(),
@@ -57,6 +61,7 @@ impl Starting {
             )
             .await;
         });
+
         let access = access.clone();
         Ok(Self { started, access })
     }
@@ -80,6 +85,7 @@ async fn respond(
         "/readyz" => return (unavailable, "starting\n").into_response(),
         _ => {}
     }
+
     let app = timeout(WAIT, async {
         started.wait_for(Option::is_some).await.ok()?.clone()
     });
@@ -87,12 +93,15 @@ async fn respond(
         let Ok(response) = TowerToHyperService::new(app).call(request).await;
         return response;
     }
+
     // Only a local client that could also read the status gets the details.
     let remote = request.extensions().get::<ClientAddr>();
-    let is_local = remote.is_some_and(|remote| remote.0.ip().to_canonical().is_loopback());
-    let reason = store
-        .filter(|_| is_local && authenticate(&access, &request).is_ok())
-        .and_then(|health| health.problem());
+    let is_local =
+        remote.is_some_and(|ClientAddr(address)| address.ip().to_canonical().is_loopback());
+    let reason = match store {
+        Some(health) if is_local && authenticate(&access, &request).is_ok() => health.problem(),
+        _ => None,
+    };
     let reason = reason
         .map(|reason| format!(": {reason}"))
         .unwrap_or_default();

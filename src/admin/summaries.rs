@@ -82,8 +82,10 @@ pub(super) struct NodeSummary {
 impl NodeSummary {
     /// Returns each of its virtual IPs, and whether its host has it.
     pub(super) fn virtual_ips(&self) -> BTreeMap<IpAddr, bool> {
-        let addresses = self.sip_addresses.iter().flatten().copied();
-        addresses
+        self.sip_addresses
+            .iter()
+            .flatten()
+            .copied()
             .filter(|(ip, _)| self.virtual_ips.contains(ip))
             .collect()
     }
@@ -101,6 +103,11 @@ impl std::ops::Deref for Summaries {
 }
 
 impl Summaries {
+    /// Returns the names of the members that did not reply.
+    pub(super) fn into_unreachable(self) -> Vec<String> {
+        self.0.unreachable
+    }
+
     /// The sum over all members.
     pub(super) fn total(&self) -> Summary {
         total(self.by_node.values().map(|node| &node.summary))
@@ -134,10 +141,10 @@ impl Summaries {
     /// The members that cannot deliver CDRs, by name, and the state of each failing sink.
     pub(super) fn cdr_problems(&self) -> Vec<(String, String)> {
         let mut problems = Vec::new();
-        for (node, one) in &self.by_node {
-            let sinks = one.summary.outcomes.cdr_sinks.iter();
+        for (id, node) in &self.by_node {
+            let sinks = node.summary.outcomes.cdr_sinks.iter();
             let texts = sinks.filter_map(crate::cdr::problem);
-            problems.extend(texts.map(|text| (self.view.name(*node).to_string(), text)));
+            problems.extend(texts.map(|text| (self.view.name(*id).to_string(), text)));
         }
         problems
     }
@@ -145,9 +152,9 @@ impl Summaries {
     /// Returns the links with heavy packet loss, each with the name of its sending member.
     pub(super) fn lossy_links(&self) -> Vec<(String, LinkLoss)> {
         let mut links = Vec::new();
-        for (node, one) in &self.by_node {
-            let heavy = one.link_losses.iter().filter(|link| link.is_heavy);
-            links.extend(heavy.map(|link| (self.view.name(*node).to_string(), link.clone())));
+        for (id, node) in &self.by_node {
+            let heavy = node.link_losses.iter().filter(|link| link.is_heavy);
+            links.extend(heavy.map(|link| (self.view.name(*id).to_string(), link.clone())));
         }
         links
     }
@@ -155,67 +162,80 @@ impl Summaries {
     /// Returns the members that are down in another member's view and missing from this node's.
     /// A node that starts learns only of the live ones.
     pub(super) fn down_elsewhere(&self) -> Vec<String> {
-        let down = self.by_node.values().flat_map(|one| &one.down);
+        let down = self.by_node.values().flat_map(|node| &node.down);
         let unknown = down.filter(|name| self.view.node(NodeId::of(name)).is_none());
         Vec::from_iter(BTreeSet::from_iter(unknown.cloned()))
     }
 
     /// Returns the members whose shared settings are known to equal this node's, despite the hash.
     pub(super) fn with_equal_settings(&self) -> impl Iterator<Item = NodeId> {
-        let all = self.by_node.iter();
-        all.filter_map(|(node, one)| one.has_equal_settings.then_some(*node))
+        self.by_node
+            .iter()
+            .filter(|(_, node)| node.has_equal_settings)
+            .map(|(id, _)| *id)
     }
 
     /// Returns the number of audio streams that each member hosts.
     pub(super) fn streams(&self) -> Vec<(String, usize)> {
-        let nodes = self.by_node.iter();
-        nodes
-            .map(|(node, one)| (self.view.name(*node).to_string(), one.streams))
+        self.by_node
+            .iter()
+            .map(|(id, node)| (self.view.name(*id).to_string(), node.streams))
             .collect()
     }
 
     /// Returns each member's name and summary, sorted by name.
     pub(super) fn named(&self) -> Vec<(String, &NodeSummary)> {
-        let all = self.by_node.iter();
-        let mut all =
-            Vec::from_iter(all.map(|(node, one)| (self.view.name(*node).to_string(), &**one)));
-        all.dyn_sort_by(|one, other| one.0.cmp(&other.0));
-        all
+        let mut nodes: Vec<_> = self
+            .by_node
+            .iter()
+            .map(|(id, node)| (self.view.name(*id).to_string(), &**node))
+            .collect();
+        nodes.dyn_sort_by(|(one, _), (other, _)| one.cmp(other));
+        nodes
     }
 
     /// Returns the names of the members whose hosts have each virtual IP.
     pub(super) fn virtual_ips(&self) -> BTreeMap<String, Vec<String>> {
-        let mut all = BTreeMap::<_, Vec<_>>::new();
+        let mut holders_by_address = BTreeMap::<_, Vec<_>>::new();
         for (name, node) in self.named() {
             for (address, is_held) in node.virtual_ips() {
-                all.entry(address.to_string())
-                    .or_default()
-                    .extend(is_held.then(|| name.clone()));
+                // An address that no host has is listed too.
+                let holders = holders_by_address.entry(address.to_string()).or_default();
+                if is_held {
+                    holders.push(name.clone());
+                }
             }
         }
-        all
+        holders_by_address
     }
 
     /// The failing services of each member, by name.
     pub(super) fn failing_services(&self) -> Vec<(String, Vec<FailingService>)> {
-        let all = self.named().into_iter();
-        all.map(|(name, one)| (name, one.failing_services.clone()))
+        self.named()
+            .into_iter()
+            .map(|(name, node)| (name, node.failing_services.clone()))
             .collect()
     }
 
     /// The members that report a problem, by name, and their problems.
     pub(super) fn problems(
         &self,
-        of: fn(&NodeSummary) -> Option<&String>,
+        problem_of: fn(&NodeSummary) -> Option<&String>,
     ) -> Vec<(String, String)> {
-        let all = self.named().into_iter();
-        all.filter_map(|(name, one)| Some((name, of(one)?.clone())))
+        self.named()
+            .into_iter()
+            .filter_map(|(name, node)| Some((name, problem_of(node)?.clone())))
             .collect()
     }
 
     /// Returns the members whose users or passwords differ from those with the hash `own`.
     pub(super) fn with_other_users(&self, own: Option<u64>) -> impl Iterator<Item = NodeId> {
-        let all = self.by_node.iter();
-        all.filter_map(move |(node, one)| (one.summary.users_hash? != own?).then_some(*node))
+        self.by_node
+            .iter()
+            .filter(move |(_, node)| match (own, node.summary.users_hash) {
+                (Some(own), Some(other)) => own != other,
+                _ => false,
+            })
+            .map(|(id, _)| *id)
     }
 }

@@ -28,6 +28,7 @@ struct Change {
 /// an incident.
 #[derive(Default)]
 struct Timeline {
+    /// The incarnation and state of each member in the last recorded view.
     known: BTreeMap<String, (u32, &'static str)>,
     changes: VecDeque<Change>,
 }
@@ -35,25 +36,27 @@ struct Timeline {
 impl Timeline {
     fn record(&mut self, view: &View) {
         let before = std::mem::take(&mut self.known);
-        for one in view.members() {
-            let state = match one.state {
-                MemberState::Alive if one.meta.draining => "draining",
+        for member in view.members() {
+            let state = match member.state {
+                MemberState::Alive if member.meta.draining => "draining",
                 state => super::convert::state_of(state).as_str(),
             };
-            let (member, incarnation) = (one.name.to_string(), one.id.incarnation.number);
-            self.known.insert(member.clone(), (incarnation, state));
-            let state = match before.get(&member) {
+            let name = member.name.to_string();
+            let incarnation = member.id.incarnation.number;
+            self.known.insert(name.clone(), (incarnation, state));
+
+            let state = match before.get(&name) {
                 Some(known) if *known == (incarnation, state) => continue,
-                Some((other, _)) if *other != incarnation && state == "alive" => "back",
+                Some((previous, _)) if *previous != incarnation && state == "alive" => "back",
                 _ => state,
             };
-            let at_ms = unix_ms();
             self.changes.push_front(Change {
-                at_ms,
-                member,
+                at_ms: unix_ms(),
+                member: name,
                 state,
             });
         }
+
         self.changes.truncate(CHANGES_MAX);
     }
 }
@@ -68,31 +71,34 @@ pub(super) async fn run(handler: &AdminHandler) {
     loop {
         let view = handler.fan_out.node_api.view();
         timeline.record(&view);
+
         if !handler.watchers.active().is_empty() {
             let snapshot = snapshot(handler, &timeline).await;
-            for (watcher, _) in &*handler.watchers.active() {
-                // a slow client skips a snapshot
-                let _ = watcher.try_send(snapshot.clone());
+            for watcher in &*handler.watchers.active() {
+                // A slow client skips a snapshot.
+                let _ = watcher.snapshots.try_send(snapshot.clone());
             }
         }
+
         sleep(INTERVAL).await;
     }
 }
 
 async fn snapshot(handler: &AdminHandler, timeline: &Timeline) -> Bytes {
     let at_ms = unix_ms();
-
     let (replies, media) = tokio::join!(handler.fan_out.summaries(), media::admin::list(handler));
+
     let mut counts = BTreeMap::new();
-    for (node, own) in &replies.by_node {
+    for (node, report) in &replies.by_node {
         let count = json!({
-            "sent_bytes": own.sent_bytes,
-            "takeovers": own.summary.takeovers_total,
-            "handed_over": own.summary.handed_over_total,
-            "gate_hold_us": own.summary.gate_hold,
+            "sent_bytes": report.sent_bytes,
+            "takeovers": report.summary.takeovers_total,
+            "handed_over": report.summary.handed_over_total,
+            "gate_hold_us": report.summary.gate_hold,
         });
         counts.insert(replies.view.name(*node), count);
     }
+
     let snapshot = json!({
         "at_ms": at_ms,
         "members": handler.members_of(&replies),

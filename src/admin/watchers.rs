@@ -13,23 +13,38 @@ use crate::util::locked;
 const STREAM_LIFETIME: Duration = Duration::from_secs(50);
 const WATCHERS_MAX: usize = 32;
 
-/// The open streams, and the deadline of each.
+/// One open stream.
+pub(super) struct Watcher {
+    pub(super) snapshots: mpsc::Sender<Bytes>,
+    deadline: Instant,
+}
+
+/// The open streams.
 #[derive(Default)]
-pub(super) struct Watchers(Mutex<Vec<(mpsc::Sender<Bytes>, Instant)>>);
+pub(super) struct Watchers(Mutex<Vec<Watcher>>);
 
 impl Watchers {
-    pub(super) fn active(&self) -> MutexGuard<'_, Vec<(mpsc::Sender<Bytes>, Instant)>> {
-        let mut all = locked(&self.0);
-        all.retain(|(one, until)| !one.is_closed() && Instant::now() < *until);
-        all
+    /// Drops the streams that are closed or past their deadline, and returns the others.
+    pub(super) fn active(&self) -> MutexGuard<'_, Vec<Watcher>> {
+        let mut watchers = locked(&self.0);
+        watchers
+            .retain(|watcher| !watcher.snapshots.is_closed() && Instant::now() < watcher.deadline);
+        watchers
     }
 
     /// Opens a stream, or returns `None` if there are too many.
     pub(super) fn subscribe(&self) -> Option<mpsc::Receiver<Bytes>> {
-        let mut all = Some(self.active()).filter(|all| all.len() < WATCHERS_MAX)?;
-        let (sender, snapshots) = mpsc::channel(1);
-        all.push((sender, Instant::now() + STREAM_LIFETIME));
-        Some(snapshots)
+        let mut watchers = self.active();
+        if watchers.len() >= WATCHERS_MAX {
+            return None;
+        }
+
+        let (sender, receiver) = mpsc::channel(1);
+        watchers.push(Watcher {
+            snapshots: sender,
+            deadline: Instant::now() + STREAM_LIFETIME,
+        });
+        Some(receiver)
     }
 
     pub(super) fn close_all(&self) {

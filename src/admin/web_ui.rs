@@ -30,12 +30,12 @@ const REASONS: &str = "/reasons.json";
 
 /// The Content-Security-Policy. Callers control much of the displayed text, so text must never
 /// become markup.
-pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
-                      img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-                      require-trusted-types-for 'script'";
+pub(crate) const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 pub(super) fn is_asset(path: &str) -> bool {
-    path == REASONS || FILES.iter().any(|[own, ..]| *own == path)
+    path == REASONS || FILES.iter().any(|[file_path, ..]| *file_path == path)
 }
 
 /// Returns the meaning of each reason code.
@@ -57,13 +57,13 @@ pub(crate) fn serve_files<S: Clone + Send + Sync + 'static>(
     policy: &str,
 ) -> Router<S> {
     let mut router = Router::new();
-    for &[path, kind, text] in files {
-        let kind = [(CONTENT_TYPE, format!("text/{kind}; charset=utf-8"))];
-        let rules = [
+    for &[path, subtype, text] in files {
+        let content_type = [(CONTENT_TYPE, format!("text/{subtype}; charset=utf-8"))];
+        let policies = [
             (CONTENT_SECURITY_POLICY, policy.to_owned()),
             (CACHE_CONTROL, "no-cache".to_owned()),
         ];
-        router = router.route(path, get((kind, rules, text)));
+        router = router.route(path, get((content_type, policies, text)));
     }
     router
 }

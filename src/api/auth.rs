@@ -39,6 +39,7 @@ struct Parameters {
     app: Option<String>,
 }
 
+/// Middleware that authenticates a request and adds its [`ApiClient`], or rejects it.
 pub(super) async fn guard(
     State(access): State<watch::Receiver<Access>>,
     Extension(ClientAddr(remote)): Extension<ClientAddr>,
@@ -48,6 +49,7 @@ pub(super) async fn guard(
 ) -> Response {
     let Query(Parameters { token, app }) = Query::try_from_uri(request.uri()).unwrap_or_default();
     let admitted = authenticate(&access.borrow(), &request, token);
+
     match admitted {
         Ok(token) => {
             permit.set_authenticated();
@@ -60,24 +62,27 @@ pub(super) async fn guard(
             run_with_timeout(request, next).await
         }
         Err(failure) => {
-            tracing::warn!(%remote, why = failure.1, "API request refused");
+            let HttpError(_, reason) = &failure;
+            tracing::warn!(%remote, why = reason, "API request refused");
             let headers = [(WWW_AUTHENTICATE, "Bearer"), (CONNECTION, "close")];
             (headers, failure).into_response()
         }
     }
 }
 
+/// Returns the request's token, or `None` if no tokens are configured.
 fn authenticate(
     access: &Access,
     request: &Request,
-    in_query: Option<String>,
+    query_token: Option<String>,
 ) -> Result<Option<Token>, HttpError> {
     if access.tokens.is_empty() {
         return check_origin(access, request.headers()).map(|()| None);
     }
+
     // Tokens contain no spaces, so a space here is an unescaped plus.
-    let in_query = in_query.unwrap_or_default().replace(' ', "+");
-    let presented = bearer(request.headers()).unwrap_or(in_query.as_bytes());
+    let query_token = query_token.unwrap_or_default().replace(' ', "+");
+    let presented = bearer(request.headers()).unwrap_or(query_token.as_bytes());
     let token = access.tokens.find(presented).ok_or_else(no_token)?;
     Ok(Some(token.clone()))
 }
@@ -89,7 +94,9 @@ impl ApiClient {
     }
 
     pub(super) fn has(&self, right: Right) -> bool {
-        (self.token.as_ref()).is_none_or(|token| token.rights.contains(&right))
+        self.token
+            .as_ref()
+            .is_none_or(|token| token.rights.contains(&right))
     }
 
     /// Returns the applications that the request may address: the one that it names, or else its
@@ -100,18 +107,22 @@ impl ApiClient {
         named: Option<&str>,
         right: Right,
     ) -> Result<Vec<Arc<RemoteApp>>, HttpError> {
-        let mut named = named.or(self.app.as_deref());
-        if let Some(Token { app, rights, .. }) = &self.token
-            && (*named.get_or_insert(app) != app || !rights.contains(&right))
-        {
-            let (remote, by) = (self.remote, self.name());
+        let token_app = self.token.as_ref().map(|token| token.app.as_str());
+        let named = named.or(self.app.as_deref()).or(token_app);
+
+        let is_other_app = token_app.is_some() && named != token_app;
+        if is_other_app || !self.has(right) {
             let reason = format!(
                 "this token lacks the right `{}` for that application",
                 right.as_str()
             );
-            tracing::warn!(%remote, by, why = reason, "API request refused");
+            tracing::warn!(
+                remote = %self.remote, by = self.name(), why = reason,
+                "API request refused"
+            );
             return Err(forbidden(reason));
         }
+
         Ok(match named {
             Some(name) => apps.app(name).into_iter().cloned().collect(),
             None => apps.apps().cloned().collect(),
@@ -136,9 +147,10 @@ impl ApiClient {
     pub(super) async fn revoked(mut self, right: Right) {
         let token = self.token.as_ref();
         let is_revoked =
-            |access: &Access| token.is_some_and(|one| !access.tokens.still_grants(one, right));
+            |access: &Access| token.is_some_and(|token| !access.tokens.still_grants(token, right));
         if self.access.wait_for(is_revoked).await.is_err() {
-            std::future::pending::<()>().await; // no more reloads can happen
+            // No more reloads can happen.
+            std::future::pending::<()>().await;
         }
     }
 }

@@ -23,8 +23,9 @@ pub(super) async fn calls_of(api: &Api, app: &str) -> Result<CallsResponse, Stri
         ..CallFilter::default()
     };
     let mut found = api.calls.calls(filter).await;
-    let coverage = coverage::check(&api.node, &found.unreachable).await;
-    coverage.map_err(|error| error.to_string())?;
+    coverage::check(&api.node, &found.unreachable)
+        .await
+        .map_err(|error| error.to_string())?;
 
     found.calls.retain(|call| call.app == app);
     Ok(found)
@@ -39,7 +40,12 @@ pub(super) async fn get(
         Ok(found) => found,
         Err(reason) => return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason)),
     };
-    let calls = found.calls.into_iter().rev();
-    let calls = Vec::from_iter(calls.map(|call| CallStatus::new(call, None)));
+
+    let calls: Vec<_> = found
+        .calls
+        .into_iter()
+        .rev()
+        .map(|call| CallStatus::new(call, None))
+        .collect();
     Ok(Json(json!({"calls": calls, "more": found.more})).into_response())
 }

@@ -15,7 +15,7 @@ use super::Api;
 use super::auth::ApiClient;
 use super::calls::retry_later;
 use crate::admin::api::Call;
-use crate::admin::{AdminHandler, NodeInfo};
+use crate::admin::{AdminHandler, NodeInfo, no_such_call};
 use crate::http::server::tokens::Right;
 use crate::http::server::{HttpError, PathParam, not_found, parse_path_key};
 use crate::node::{Node, coverage};
@@ -49,7 +49,7 @@ impl CallStatus {
 
 /// Returns a handler that only looks up calls, for which it needs only the number of shards.
 pub(super) fn call_finder(node: &Node) -> AdminHandler {
-    let unused = NodeInfo {
+    let info = NodeInfo {
         cluster: String::new(),
         copies: 0,
         shards: coverage::shard_count(node),
@@ -57,7 +57,7 @@ pub(super) fn call_finder(node: &Node) -> AdminHandler {
         stop_timeout: Duration::ZERO,
         settings: Vec::new(),
     };
-    AdminHandler::with_node_api(Arc::new(node.clone()), unused)
+    AdminHandler::with_node_api(Arc::new(node.clone()), info)
 }
 
 pub(super) async fn get(
@@ -67,19 +67,25 @@ pub(super) async fn get(
 ) -> Result<Response, HttpError> {
     let apps = client.apps(&api.apps, None, Right::Read)?;
     let key = parse_path_key(key)?;
+
     let is_allowed = |name: &str| apps.iter().any(|app| app.config.settings.name == name);
-    let found = match api.calls.call(key).await {
+    let found = match api.calls.find_call(key, &[]).await {
         Ok(found) if is_allowed(&found.call.app) => found,
         // A member that did not respond may have the call.
-        Err(reason) if reason.contains("no response from") => {
+        Err(unreachable) if !unreachable.is_empty() => {
+            let reason = no_such_call(key, &unreachable);
             return Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, reason));
         }
         _ => return Err(not_found("the application has no call with this key")),
     };
+
     let mut snapshot = serde_json::from_str::<CallSnapshot>(&found.app_state).ok();
     // A dashboard's token does not see the state in the event stream either.
-    if let Some(snapshot) = snapshot.as_mut().filter(|_| !client.has(Right::Work)) {
+    if let Some(snapshot) = &mut snapshot
+        && !client.has(Right::Work)
+    {
         snapshot.state = None;
     }
+
     Ok(Json(CallStatus::new(found.call, snapshot)).into_response())
 }

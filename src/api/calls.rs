@@ -30,14 +30,16 @@ pub(super) const SIGNAL_BYTES_MAX: usize = 4 * 1024;
 
 pub(super) type Body = Result<Bytes, BytesRejection>;
 
+/// Rejects outgoing calls through an exposed API, unless the application restricts their targets.
 pub(super) fn check_dial_to(api: &Api, app: &RemoteApp) -> Result<(), HttpError> {
-    let (app, dial_to) = (app.config.settings.name, &app.config.settings.dial_to);
-    match api.is_exposed && dial_to.is_empty() {
-        true => Err(forbidden(format!(
-            "[app.{app}] needs `dial_to`: without it, a stolen token could call any number"
-        ))),
-        false => Ok(()),
+    let settings = &app.config.settings;
+    if api.is_exposed && settings.dial_to.is_empty() {
+        return Err(forbidden(format!(
+            "[app.{}] needs `dial_to`: without it, a stolen token could call any number",
+            settings.name
+        )));
     }
+    Ok(())
 }
 
 pub(super) async fn originate(
@@ -50,19 +52,24 @@ pub(super) async fn originate(
     struct OriginateBody {
         app: Option<String>,
     }
+
     let (OriginateBody { app }, payload) = parse_body(body)?;
     let app = client.app(&api.apps, app.as_deref(), Right::Call)?;
     check_dial_to(&api, &app)?;
+
     let app = app.config.settings.name;
     let id = idempotency_key(&headers)?;
     match api.node.originate_once(app, &id, payload).await {
-        Ok((key, new)) => {
-            let (remote, by) = (client.remote, client.name());
-            tracing::info!(target: "callring::audit", %remote, by, app, ?key, new, "call placed");
+        Ok((key, is_new)) => {
+            tracing::info!(
+                target: "callring::audit",
+                remote = %client.remote, by = client.name(), app, ?key, new = is_new,
+                "call placed"
+            );
             Ok(accepted(key))
         }
         Err(OriginateError::Order(reason)) => Err(bad_request(reason)),
-        Err(why) => Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, why)),
+        Err(error) => Ok(retry_later(StatusCode::SERVICE_UNAVAILABLE, error)),
     }
 }
 
@@ -74,12 +81,16 @@ pub(super) async fn signal(
     body: Body,
 ) -> Result<Response, HttpError> {
     const FORBIDDEN: SignalError = SignalError::Refused(SignalRejection::Forbidden);
+
     let apps = client.apps(&api.apps, None, Right::Signal)?;
-    let (key, (body, _)) = (parse_path_key(key)?, parse_body::<Value>(body)?);
+    let key = parse_path_key(key)?;
+    let (body, _) = parse_body::<Value>(body)?;
     if body.to_string().len() > SIGNAL_BYTES_MAX {
         let reason = format!("a signal must not exceed {SIGNAL_BYTES_MAX} bytes");
         return Err(HttpError(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
+
+    // A signal that changes a TwiML call can make it dial, so it needs that right too.
     let is_twiml = apps.iter().any(|app| app.twiml.is_some());
     if is_twiml && Update::of_signal(&body).is_some_and(|update| update.changes_call()) {
         client.apps(&api.apps, None, Right::Call)?;
@@ -90,21 +101,22 @@ pub(super) async fn signal(
         signal_id: idempotency_key(&headers)?,
         body,
     };
-    let mut reason = SignalError::NoCall;
+    let mut error = SignalError::NoCall;
     // There are several candidates only without tokens. The call rejects all but its own
     // application.
     for app in apps {
         envelope.app = app.config.settings.name.to_owned();
-        reason = match api.node.signal(key, json!(envelope).to_string()).await {
+        error = match api.node.signal(key, json!(envelope).to_string()).await {
             Ok(()) => return Ok(accepted(key)),
-            Err(reason) => reason,
+            Err(error) => error,
         };
-        if reason != FORBIDDEN {
+        if error != FORBIDDEN {
             break;
         }
     }
-    let text = reason.to_string();
-    match reason {
+
+    let text = error.to_string();
+    match error {
         SignalError::NoCall | SignalError::Ended => Err(not_found(text)),
         FORBIDDEN => Err(forbidden(text)),
         SignalError::Refused(SignalRejection::Full) => {
@@ -114,6 +126,7 @@ pub(super) async fn signal(
     }
 }
 
+/// Parses a JSON body, and returns the value together with the bytes.
 pub(super) fn parse_body<T: DeserializeOwned>(body: Body) -> Result<(T, Bytes), HttpError> {
     let body = body.map_err(|error| HttpError(error.status(), error.body_text()))?;
     match serde_json::from_slice(&body) {
@@ -130,6 +143,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<String, HttpError> 
             .map_err(|reason| HttpError(StatusCode::SERVICE_UNAVAILABLE, reason.to_string()))?;
         return Ok(format!("{:032x}", u128::from_be_bytes(random)));
     };
+
     match given.to_str() {
         Ok(key) if (1..=KEY_BYTES_MAX).contains(&key.len()) => Ok(key.to_owned()),
         _ => Err(bad_request(format!(

@@ -16,14 +16,8 @@ use crate::media::stream::conference::control::{self, Control, RoomQuery};
 type Client = Extension<ApiClient>;
 
 fn app_of(api: &Api, client: &ApiClient, right: Right) -> Result<Option<String>, HttpError> {
-    Ok(Some(
-        client
-            .app(&api.apps, None, right)?
-            .config
-            .settings
-            .name
-            .to_owned(),
-    ))
+    let app = client.app(&api.apps, None, right)?;
+    Ok(Some(app.config.settings.name.to_owned()))
 }
 
 fn name_of(name: PathParam) -> Result<String, HttpError> {
@@ -31,6 +25,7 @@ fn name_of(name: PathParam) -> Result<String, HttpError> {
     Ok(name)
 }
 
+/// Adds Retry-After to a 503.
 fn with_retry(result: Result<Response, HttpError>) -> Result<Response, HttpError> {
     match result {
         Err(HttpError(status @ StatusCode::SERVICE_UNAVAILABLE, reason)) => {
@@ -45,7 +40,8 @@ pub(super) async fn list(
     Extension(client): Client,
 ) -> Result<Response, HttpError> {
     let app = app_of(&api, &client, Right::Read)?;
-    Ok(Json(control::list(&api.streams, &RoomQuery::new(app, None)).await).into_response())
+    let rooms = control::list(&api.streams, &RoomQuery::new(app, None)).await;
+    Ok(Json(rooms).into_response())
 }
 
 pub(super) async fn get(
@@ -53,12 +49,10 @@ pub(super) async fn get(
     Extension(client): Client,
     name: PathParam,
 ) -> Result<Response, HttpError> {
-    let found = control::find(
-        &api.streams,
-        app_of(&api, &client, Right::Read)?,
-        &name_of(name)?,
-    )
-    .await;
+    let app = app_of(&api, &client, Right::Read)?;
+    let name = name_of(name)?;
+
+    let found = control::find(&api.streams, app, &name).await;
     with_retry(found.map(|parts| Json(control::merge(parts)).into_response()))
 }
 
@@ -68,13 +62,11 @@ pub(super) async fn control(
     name: PathParam,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let (app, name) = (app_of(&api, &client, Right::Signal)?, name_of(name)?);
+    let app = app_of(&api, &client, Right::Signal)?;
+    let name = name_of(name)?;
     let (control, _) = parse_body::<Control>(body)?;
+
     let accepted = (StatusCode::ACCEPTED, Json(json!({"conference": name})));
-    with_retry(
-        control
-            .apply(&api.streams, app, name)
-            .await
-            .map(|()| accepted.into_response()),
-    )
+    let result = control.apply(&api.streams, app, name).await;
+    with_retry(result.map(|()| accepted.into_response()))
 }

@@ -36,6 +36,7 @@ struct Api {
     node: Node,
     apps: Arc<RemoteApps>,
     streams: Arc<Streams>,
+    /// Finds and lists the calls of the whole cluster.
     calls: AdminHandler,
     /// Whether the listener is reachable from other machines.
     is_exposed: bool,
@@ -67,8 +68,9 @@ async fn serve(
     streams: Arc<Streams>,
     access: watch::Receiver<Access>,
 ) {
-    let is_exposed = !listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
-    let add = |router: Router<Api>, (_, path, handler)| router.route(path, handler);
+    let is_exposed = !listener
+        .local_addr()
+        .is_ok_and(|address| address.ip().is_loopback());
     let api = Api {
         node: node.clone(),
         apps: streams.apps.clone(),
@@ -76,14 +78,21 @@ async fn serve(
         calls: call_status::call_finder(&node),
         is_exposed,
     };
-    let router = with_fallbacks(routes().into_iter().fold(Router::new(), add))
+
+    let mut router = Router::new();
+    for (_, path, handler) in routes() {
+        router = router.route(path, handler);
+    }
+    let router = with_fallbacks(router)
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn_with_state(access.clone(), auth::guard))
         .with_state(api.clone())
         .merge(twilio::router(api, access.clone()));
+
     let tls = move || access.borrow().tls();
     accept(
-        ("API", listener.into()),
+        "API",
+        listener.into(),
         router,
         &|ip| has_member_at(&node.view(), ip),
         &tls,

@@ -22,7 +22,8 @@ pub(crate) struct Remotes {
     listener: Option<TcpListener>,
 }
 
-/// Twilio's API accepts TLS 1.2, and the runtimes of some of its applications have nothing later.
+/// Allows TLS 1.2 if there is a TwiML application. Twilio's API accepts that version, and the
+/// runtimes of some of its applications have nothing later.
 fn for_apps(access: Access, apps: &RemoteApps) -> Access {
     match apps.apps().any(|app| app.twiml.is_some()) {
         true => access.with_tls12(),
@@ -43,6 +44,7 @@ impl Remotes {
             let failed = |error| format!("cannot listen on {listen} (api): {error}");
             listener = Some(TcpListener::bind(listen).await.map_err(failed)?);
         }
+
         let apps = RemoteApps::of_node(configs, tasks)?;
         Ok(Self {
             access: watch::Sender::new(for_apps(access()?, &apps)),
@@ -55,7 +57,9 @@ impl Remotes {
     /// the process exits, because calls need their workers during the handover.
     pub(crate) fn serve(&mut self, node: &Node, streams: &Arc<Streams>) -> Option<String> {
         spawn(self.apps.clone().serve(node.clone()));
-        let (listener, access) = (self.listener.take()?, self.access.subscribe());
+
+        let listener = self.listener.take()?;
+        let access = self.access.subscribe();
         let scheme = access.borrow().scheme();
         let address = listener.local_addr();
         spawn(super::serve(

@@ -37,11 +37,15 @@ pub(super) async fn worker(
         let reason = format!("[app.{name}] has a `url`, so it does not use workers");
         return Err(conflict(reason));
     }
-    let response = create_response_with_body(&request, Body::empty);
-    let mut response = response.map_err(bad_request)?;
-    let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL).iter();
-    let mut offered = offered.flat_map(|list| list.to_str().unwrap_or_default().split(','));
-    if !offered.any(|one| one.trim() == PROTOCOL) {
+
+    let mut response = create_response_with_body(&request, Body::empty).map_err(bad_request)?;
+    let offers_protocol = request
+        .headers()
+        .get_all(SEC_WEBSOCKET_PROTOCOL)
+        .iter()
+        .flat_map(|list| list.to_str().unwrap_or_default().split(','))
+        .any(|protocol| protocol.trim() == PROTOCOL);
+    if !offers_protocol {
         return Err(bad_request(format!(
             "the WebSocket subprotocol {PROTOCOL} is required"
         )));
@@ -49,18 +53,21 @@ pub(super) async fn worker(
     response
         .headers_mut()
         .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(PROTOCOL));
+
     let worker = WorkerConnection::join(api.apps, app).ok_or_else(|| too_many("workers"))?;
     spawn(async move {
         let Ok(stream) = hyper::upgrade::on(request).await else {
             return;
         };
-        let (remote, by) = (client.remote, client.name());
-        tracing::info!(app = name, %remote, by, "worker connected");
+
+        let remote = client.remote;
+        tracing::info!(app = name, %remote, by = client.name(), "worker connected");
         let reason = worker
             .serve(TokioIo::new(stream), client.revoked(Right::Work))
             .await;
         tracing::info!(app = name, %remote, why = reason, "worker disconnected");
     });
+
     Ok(response)
 }
 
@@ -70,6 +77,7 @@ pub(super) async fn events(
 ) -> Result<Response, HttpError> {
     let app = client.app(&api.apps, None, Right::Read)?;
     let (sender, events) = api.apps.watch(&app).ok_or_else(|| too_many("watchers"))?;
+
     spawn(async move {
         let keepalives = async {
             while sender.send(Bytes::from_static(b":\n\n")).await.is_ok() {
@@ -81,10 +89,11 @@ pub(super) async fn events(
             () = client.revoked(Right::Read) => {}
         }
     });
+
     Ok(sse::response(events))
 }
 
-fn too_many(what: &str) -> HttpError {
-    let reason = format!("this node has reached its limit of {what} for that application");
+fn too_many(clients: &str) -> HttpError {
+    let reason = format!("this node has reached its limit of {clients} for that application");
     HttpError(StatusCode::TOO_MANY_REQUESTS, reason)
 }

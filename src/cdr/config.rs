@@ -40,7 +40,7 @@ pub(crate) struct RawCdr {
 
 impl RawCdr {
     pub(crate) fn read(mut cdr: Section<'_, '_>) -> Self {
-        let is_set = |given: &Sourced<String>| !given.value.is_empty();
+        let is_set = |setting: &Sourced<String>| !setting.value.is_empty();
         let raw = Self {
             file: cdr.string("file").filter(is_set),
             url: cdr.string("url").filter(is_set),
@@ -50,12 +50,15 @@ impl RawCdr {
     }
 
     pub(crate) fn validate(&self, check: &mut Validator) -> CdrConfig {
-        let url = self.url.as_ref().and_then(|given| {
-            let url = given.value.parse::<Url>();
-            url.map_err(|reason| check.error(given, reason)).ok()
+        let url = self.url.as_ref().and_then(|setting| {
+            let url = setting.value.parse::<Url>();
+            url.map_err(|reason| check.error(setting, reason)).ok()
         });
         CdrConfig {
-            file: self.file.as_ref().map(|given| PathBuf::from(&given.value)),
+            file: self
+                .file
+                .as_ref()
+                .map(|setting| PathBuf::from(&setting.value)),
             url,
         }
     }

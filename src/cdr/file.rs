@@ -48,11 +48,11 @@ pub(super) fn check(path: &Path) -> Result<(), String> {
 }
 
 fn describe(path: &Path, error: &io::Error) -> String {
-    let why = match error.kind() {
+    let reason = match error.kind() {
         io::ErrorKind::NotFound => "its directory does not exist".to_owned(),
         _ => error.to_string(),
     };
-    format!("{}: cannot write the CDR file: {why}", path.display())
+    format!("{}: cannot write the CDR file: {reason}", path.display())
 }
 
 fn directory(path: &Path) -> &Path {
@@ -66,6 +66,7 @@ fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
     if !metadata.is_file() {
         return file.write_all(lines); // a pipe or a terminal, such as /dev/stdout
     }
+
     let length = metadata.len();
     if length == 0 {
         // The new file's directory entry must be durable too. Not every file system can do that.
@@ -73,12 +74,16 @@ fn try_append(path: &Path, lines: &[u8]) -> io::Result<()> {
     } else if !ends_with_newline(path, length) {
         file.write_all(b"\n")?; // a crash has left half a line
     }
+
     file.write_all(lines)
         .and_then(|()| file.sync_data())
         .inspect_err(|_| {
             // The whole batch is retried, so a part of it must not stay. A rotation may have
             // shortened the file meanwhile.
-            if file.metadata().is_ok_and(|now| now.len() > length) {
+            if file
+                .metadata()
+                .is_ok_and(|metadata| metadata.len() > length)
+            {
                 let _ = file.set_len(length);
             }
         })

@@ -53,68 +53,87 @@ impl CdrWriter {
         if let Some(path) = &config.file {
             file::create(path)?;
         }
-        let (current, config) = (self.config.clone(), config.clone());
+
+        let current = self.config.clone();
+        let config = config.clone();
         Ok(move || *locked(&current) = config)
     }
 
     /// Adds the task function of each sink.
     pub(crate) fn add_tasks(&self, tasks: Tasks) -> Tasks {
-        let (file, url, client) = (self.clone(), self.clone(), tasks.http_client());
-        let (errors, path) = (tasks.errors().clone(), self.config.clone());
+        let config = self.config.clone();
+        let file_writer = self.clone();
+        let url_writer = self.clone();
+        let client = tasks.http_client();
+        let errors = tasks.errors().clone();
+
         tasks
             .with_service(CdrSink::File.function(), move |_| {
-                let path = locked(&path).file.clone()?;
+                let path = locked(&config).file.clone()?;
                 Some(Service::new(ServiceKind::Cdr, &path.display()))
             })
             .with_service(CdrSink::Url.function(), |_| None)
             .with(CdrSink::File.function(), move |run| {
-                file.clone().write(run, SystemTime::now())
+                file_writer.clone().write(run, SystemTime::now())
             })
             .with(CdrSink::Url.function(), move |run| {
-                let sink = (client.clone(), errors.clone());
-                url.clone().post(sink, run, SystemTime::now())
+                url_writer
+                    .clone()
+                    .post(client.clone(), errors.clone(), run, SystemTime::now())
             })
     }
 
+    /// Appends the task's CDRs to the file, and returns the serialised receipt.
     async fn write(self, run: TaskRun, now: SystemTime) -> Result<Vec<u8>, String> {
         let path = locked(&self.config).file.clone();
         let path = path.ok_or("[cdr] `file` is not set")?;
+
         let mut lines = Vec::new();
-        for (_, json) in render(&run, now)? {
-            lines.extend(json);
+        for cdr in render(&run, now)? {
+            lines.extend(cdr.json);
             lines.push(b'\n');
         }
+
         let guard = self.file_lock.lock_owned().await;
         let written = spawn_blocking(move || {
             let _guard = guard;
             file::append(&path, &lines)
         });
         written.await.map_err(|error| error.to_string())??;
+
         serde_json::to_vec(&CdrReceipt::default()).map_err(|error| error.to_string())
     }
 
+    /// Posts the task's CDRs concurrently, and returns the serialised receipt, which lists those
+    /// that have failed.
     async fn post(
         self,
-        (client, errors): (Client, ServiceErrors),
+        client: Client,
+        errors: ServiceErrors,
         run: TaskRun,
         now: SystemTime,
     ) -> Result<Vec<u8>, String> {
         let url = locked(&self.config).url.clone();
         let url = url.ok_or("[cdr] `url` is not set")?;
+
+        let service = Service::new(ServiceKind::Cdr, &url);
+        let began = Instant::now();
         let mut requests = JoinSet::new();
-        let (service, began) = (Service::new(ServiceKind::Cdr, &url), Instant::now());
-        for (index, (call, json)) in render(&run, now)?.into_iter().enumerate() {
-            let (client, url) = (client.clone(), url.clone());
+        for (index, RenderedCdr { call, json }) in render(&run, now)?.into_iter().enumerate() {
+            let client = client.clone();
+            let url = url.clone();
             requests.spawn_boxed(async move { (index, call, post_one(&client, &url, json).await) });
         }
+
         let mut receipt = CdrReceipt::default();
         while let Some(joined) = requests.join_next().await {
-            if let (index, call, Err(why)) = joined.map_err(|error| error.to_string())? {
-                errors.report(&service, call, &why);
+            if let (index, call, Err(reason)) = joined.map_err(|error| error.to_string())? {
+                errors.report(&service, call, &reason);
                 receipt.failed.push(index);
-                receipt.error.get_or_insert(why);
+                receipt.error.get_or_insert(reason);
             }
         }
+
         errors.succeeded(&service, began);
         serde_json::to_vec(&receipt).map_err(|error| error.to_string())
     }
@@ -122,7 +141,8 @@ impl CdrWriter {
 
 /// Describes a failing sink for `callring status`.
 pub(crate) fn problem(state: &CdrSinkSummary) -> Option<String> {
-    let (sink, pending, error) = (&state.sink, state.pending, state.error.as_ref()?);
+    let CdrSinkSummary { sink, pending, .. } = state;
+    let error = state.error.as_ref()?;
     let dropped = match state.dropped_total {
         0 => String::new(),
         count => format!(", and {count} were written to the log instead"),
@@ -132,18 +152,24 @@ pub(crate) fn problem(state: &CdrSinkSummary) -> Option<String> {
     ))
 }
 
-/// A CDR's call and its JSON.
-type RenderedCdr = (Option<CallId>, Vec<u8>);
+struct RenderedCdr {
+    /// The CDR's call, to which a failed delivery is attributed.
+    call: Option<CallId>,
+    json: Vec<u8>,
+}
 
 /// Renders the CDRs of a task that started at `now`.
 fn render(run: &TaskRun, now: SystemTime) -> Result<Vec<RenderedCdr>, String> {
-    let cdrs = serde_json::from_slice::<Vec<RevisedCdr>>(&run.task.payload);
-    let json = |revised: &RevisedCdr| {
-        let json = serde_json::to_vec(&record::CdrRecord::new(revised, now))?;
-        Ok((revised.aged.cdr.id.parse().ok(), json))
+    let render_cdr = |revised: &RevisedCdr| {
+        Ok(RenderedCdr {
+            call: revised.aged.cdr.id.parse().ok(),
+            json: serde_json::to_vec(&record::CdrRecord::new(revised, now))?,
+        })
     };
-    let all = cdrs.and_then(|cdrs| cdrs.iter().map(json).collect());
-    all.map_err(|error| error.to_string())
+
+    serde_json::from_slice::<Vec<RevisedCdr>>(&run.task.payload)
+        .and_then(|cdrs| cdrs.iter().map(render_cdr).collect())
+        .map_err(|error| error.to_string())
 }
 
 async fn post_one(client: &Client, url: &Url, json: Vec<u8>) -> Result<(), String> {
@@ -154,10 +180,11 @@ async fn post_one(client: &Client, url: &Url, json: Vec<u8>) -> Result<(), Strin
         json.into(),
         RESPONSE_BYTES_MAX,
     );
-    let response = timeout(POST_TIMEOUT, sent).await;
-    let limit_s = POST_TIMEOUT.as_secs();
-    let response = response.map_err(|_| format!("{url}: no response in {limit_s} s"))?;
-    let response = response.map_err(|error| format!("{url}: {error}"))?;
+    let response = timeout(POST_TIMEOUT, sent)
+        .await
+        .map_err(|_| format!("{url}: no response in {} s", POST_TIMEOUT.as_secs()))?
+        .map_err(|error| format!("{url}: {error}"))?;
+
     if response.status().is_success() {
         return Ok(());
     }

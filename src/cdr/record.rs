@@ -75,7 +75,7 @@ fn timestamp(at: SystemTime) -> String {
     )
 }
 
-fn known(text: &str) -> Option<&str> {
+fn non_empty(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
@@ -86,28 +86,31 @@ impl<'a> CdrRecord<'a> {
         let cdr = &aged.cdr;
         let start = now.checked_sub(Duration::from_millis(aged.age_ms));
         let after = |ms: u32| timestamp(start.unwrap_or(now) + Duration::from_millis(ms.into()));
-        let (incoming, outgoing) = (cdr.incoming.as_ref(), cdr.outgoing.as_ref());
+        let incoming = cdr.incoming.as_ref();
+        let outgoing = cdr.outgoing.as_ref();
         let answered_ms = cdr.answered_ms.unwrap_or(cdr.ended_ms);
         let billable_ms = cdr.ended_ms.saturating_sub(answered_ms);
+
         let lost_legs = cdr.lost_legs.iter().map(|leg| LostLeg {
             out_uri: leg.uri.as_deref(),
             out_call_id: &leg.call_id,
             destination: leg.address,
         });
-        let transfers = revised.transfers.iter().map(|one| {
-            let leg = one.leg.as_ref();
+        let transfers = revised.transfers.iter().map(|transfer| {
+            let leg = transfer.leg.as_ref();
             Transfer {
-                kind: one.kind,
-                by: &one.by,
-                to: &one.to,
-                status: one.status,
-                time: after(one.at_ms),
+                kind: transfer.kind,
+                by: &transfer.by,
+                to: &transfer.to,
+                status: transfer.status,
+                time: after(transfer.at_ms),
                 out_uri: leg.and_then(|leg| leg.uri.as_deref()),
-                out_call_id: leg.and_then(|leg| known(&leg.call_id)),
+                out_call_id: leg.and_then(|leg| non_empty(&leg.call_id)),
                 destination: leg.and_then(|leg| leg.address),
                 destination_peer: leg.and_then(|leg| leg.peer.as_deref()),
             }
         });
+
         Self {
             id: &cdr.id,
             start_time: after(0),
@@ -118,18 +121,18 @@ impl<'a> CdrRecord<'a> {
             status: cdr.status,
             reason: cdr.outcome.reason,
             ended_by: cdr.outcome.ended_by,
-            from: incoming.and_then(|leg| known(&leg.from)),
-            to: incoming.and_then(|leg| known(&leg.to)),
+            from: incoming.and_then(|leg| non_empty(&leg.from)),
+            to: incoming.and_then(|leg| non_empty(&leg.to)),
             request_uri: incoming.and_then(|leg| leg.uri.as_deref()),
-            call_id: incoming.and_then(|leg| known(&leg.call_id)),
+            call_id: incoming.and_then(|leg| non_empty(&leg.call_id)),
             source: incoming.and_then(|leg| leg.address),
             source_peer: incoming.and_then(|leg| leg.peer.as_deref()),
             user: cdr.user.as_deref(),
             route: cdr.route.as_deref(),
-            out_from: outgoing.and_then(|leg| known(&leg.from)),
-            out_to: outgoing.and_then(|leg| known(&leg.to)),
+            out_from: outgoing.and_then(|leg| non_empty(&leg.from)),
+            out_to: outgoing.and_then(|leg| non_empty(&leg.to)),
             out_uri: outgoing.and_then(|leg| leg.uri.as_deref()),
-            out_call_id: outgoing.and_then(|leg| known(&leg.call_id)),
+            out_call_id: outgoing.and_then(|leg| non_empty(&leg.call_id)),
             destination: outgoing.and_then(|leg| leg.address),
             destination_peer: outgoing.and_then(|leg| leg.peer.as_deref()),
             app: &cdr.app,

@@ -21,19 +21,22 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
     if observed.unreachable.is_empty() {
         check_addresses(observed.nodes, report);
     }
+
     for (name, node) in observed.nodes {
-        if let Some(what) = &node.failed_reload {
+        if let Some(files) = &node.failed_reload {
             let text = format!(
-                "{name} could not reload {what}, and may fail to restart; run `callring reload` \
+                "{name} could not reload {files}, and may fail to restart; run `callring reload` \
                  there to see the error"
             );
             report.degraded("reload_failed", name, text);
         }
+
         if !node.restart_pending.is_empty() {
             let settings = node.restart_pending.join(", ");
             let text = format!("{name}: a restart is needed to apply the changes of {settings}");
             report.ok("restart_pending", name, text);
         }
+
         check_certificates(name, node, report);
     }
     check_passwords(observed.nodes, report);
@@ -41,23 +44,28 @@ pub(super) fn check_nodes(observed: &Observations<'_>, report: &mut Report) {
 
 /// Reports the addresses that members listen on and that no member's host has.
 fn check_addresses(nodes: &[(String, &NodeSummary)], report: &mut Report) {
-    let mut all = BTreeMap::<IpAddr, bool>::new();
+    let mut assigned_by_address = BTreeMap::<IpAddr, bool>::new();
     for (_, node) in nodes {
         let Some(addresses) = &node.sip_addresses else {
             return; // An earlier release does not report them.
         };
         for (address, is_assigned) in addresses {
-            *all.entry(*address).or_default() |= is_assigned;
+            *assigned_by_address.entry(*address).or_default() |= is_assigned;
         }
     }
-    let is_reachable = all
+
+    let is_reachable = assigned_by_address
         .iter()
         .any(|(address, is_assigned)| *is_assigned && !address.is_loopback());
     let (verdict, effect) = match is_reachable {
         true => (Verdict::Degraded, "nothing arrives there"),
         false => (Verdict::Critical, "no call can arrive"),
     };
-    for (address, _) in all.iter().filter(|(_, is_assigned)| !**is_assigned) {
+
+    for (address, _) in assigned_by_address
+        .iter()
+        .filter(|(_, is_assigned)| !**is_assigned)
+    {
         let text = format!(
             "no member's host has the SIP address {address}, so {effect}; check keepalived, or \
              whatever assigns it"
@@ -75,11 +83,11 @@ fn describe_expiry(left_s: i64) -> String {
 }
 
 fn check_certificates(name: &str, node: &NodeSummary, report: &mut Report) {
-    for (file, left_s) in node
+    let expiring = node
         .sip_certificates
         .iter()
-        .filter(|one| one.1 < SIP_NOTICE_S)
-    {
+        .filter(|(_, left_s)| *left_s < SIP_NOTICE_S);
+    for (file, left_s) in expiring {
         let verdict = if *left_s > 0 {
             Verdict::Ok
         } else {
@@ -89,14 +97,16 @@ fn check_certificates(name: &str, node: &NodeSummary, report: &mut Report) {
         let text = format!("{name}: the SIP certificate {file} {expiry}; replace its files");
         report.add(verdict, "sip_certificate_expires", name, text);
     }
-    for (whose, left_s) in &node.cluster_certificates {
+
+    for (owner, left_s) in &node.cluster_certificates {
         let verdict = match *left_s {
             ..=0 => Verdict::Critical,
             1..CLUSTER_DEGRADED_S => Verdict::Degraded,
             CLUSTER_DEGRADED_S..CLUSTER_NOTICE_S => Verdict::Ok,
             _ => continue,
         };
-        let (whose, remedy) = match &**whose {
+
+        let (certificate, remedy) = match &**owner {
             "ca" => (
                 "the CA's certificate",
                 "replace the CA as docs/joining.md describes",
@@ -106,15 +116,19 @@ fn check_certificates(name: &str, node: &NodeSummary, report: &mut Report) {
                 "install a new one from `callring pki issue`, and restart it",
             ),
         };
+
         let expiry = describe_expiry(*left_s);
         let text = format!(
-            "{name}: {whose} {expiry}, after which it can neither start nor reconnect; {remedy}"
+            "{name}: {certificate} {expiry}, after which it can neither start nor reconnect; \
+             {remedy}"
         );
         report.add(verdict, "cluster_certificate_expires", name, text);
     }
 }
 
+/// Reports the peers whose password is not the same on all nodes.
 fn check_passwords(nodes: &[(String, &NodeSummary)], report: &mut Report) {
+    // For each peer, the names of the nodes are grouped by the hash of their password.
     let mut by_peer = BTreeMap::<&str, BTreeMap<u64, BTreeSet<&str>>>::new();
     for (name, node) in nodes {
         for (peer, hash) in &node.passwords {
@@ -126,6 +140,7 @@ fn check_passwords(nodes: &[(String, &NodeSummary)], report: &mut Report) {
                 .insert(name);
         }
     }
+
     for (peer, groups) in by_peer.into_iter().filter(|(_, groups)| groups.len() > 1) {
         let mut groups = Vec::from_iter(
             groups
@@ -133,6 +148,7 @@ fn check_passwords(nodes: &[(String, &NodeSummary)], report: &mut Report) {
                 .map(|names| format!("({})", Vec::from_iter(names).join(", "))),
         );
         groups.dyn_sort();
+
         let text = format!(
             "the password of trunk {peer} differs between {}, so its calls depend on the node; \
              install the same `password_file` on all nodes, then run `callring reload --all`",
@@ -163,7 +179,7 @@ mod tests {
         check_nodes(&observed, &mut report);
         let found = report.finish().into_iter();
         found
-            .map(|one| (one.verdict, one.problem, one.subject))
+            .map(|finding| (finding.verdict, finding.problem, finding.subject))
             .collect()
     }
 
@@ -179,7 +195,7 @@ mod tests {
 
     #[test]
     fn expiry_gets_more_severe() {
-        let verdict = |found: Vec<(Verdict, _, _)>| found.first().map(|one| one.0);
+        let verdict = |found: Vec<(Verdict, _, _)>| found.first().map(|(verdict, ..)| *verdict);
         let ok = Some(Verdict::Ok);
         for (days, sip, cluster) in [
             (30, None, None),

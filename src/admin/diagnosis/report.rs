@@ -56,14 +56,20 @@ impl Report {
     /// Returns the findings, worst first. Those of equal severity stay in the order of the checks.
     pub(super) fn finish(mut self) -> Vec<Finding> {
         self.0.dyn_sort_by_key(|finding| Reverse(finding.verdict));
+
         let mut counts = BTreeMap::<_, usize>::new();
         self.0.retain(|finding| {
             let count = counts.entry(finding.problem).or_default();
             *count += 1;
             *count <= LISTED_MAX
         });
+
         for (problem, count) in counts.into_iter().filter(|(_, count)| *count > LISTED_MAX) {
-            if let Some(last) = self.0.iter_mut().rfind(|one| one.problem == problem) {
+            if let Some(last) = self
+                .0
+                .iter_mut()
+                .rfind(|finding| finding.problem == problem)
+            {
                 last.advice += &format!(" (and {} more like this)", count - LISTED_MAX);
             }
         }

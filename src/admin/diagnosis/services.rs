@@ -20,17 +20,20 @@ fn verdict(service: &FailingService) -> Verdict {
 
 pub(super) fn check_services(observed: &Observations<'_>, report: &mut Report) {
     // A CDR sink has its own finding, with the length of its queue.
-    let is_listed = |one: &&FailingService| one.service != ServiceKind::Cdr.name();
+    let is_listed = |service: &&FailingService| service.service != ServiceKind::Cdr.name();
+
     for (member, services) in observed.services {
         let mut services = Vec::from_iter(services.iter().filter(is_listed));
-        services.dyn_sort_by_key(|one| std::cmp::Reverse(verdict(one)));
+        services.dyn_sort_by_key(|service| std::cmp::Reverse(verdict(service)));
+
         for service in services.iter().take(LISTED_MAX) {
             let errors = pluralize(service.errors, "error", "errors");
-            let (text, ago_s) = (&service.text, service.ago_s);
+            let FailingService { text, ago_s, .. } = service;
             let text = format!("{member}: {text} ({errors}, the last {ago_s} s ago)");
             let subject = format!("{} on {member}", service.service);
             report.add(verdict(service), "service_failing", &subject, text);
         }
+
         if let Some(more @ 1..) = services.len().checked_sub(LISTED_MAX) {
             let more = pluralize(more, "more service has", "more services have");
             report.ok(
@@ -60,7 +63,9 @@ mod tests {
         let mut report = Report::default();
         check_services(&observed, &mut report);
         let found = report.finish().into_iter();
-        found.map(|one| (one.verdict, one.advice)).collect()
+        found
+            .map(|finding| (finding.verdict, finding.advice))
+            .collect()
     }
 
     #[test]

@@ -14,25 +14,39 @@ use crate::admin::api::{Peer, PeerState};
 const FIRST_RESPONSE_S: u64 = 2;
 
 pub(super) fn check_trunks(observed: &Observations<'_>, report: &mut Report) {
-    let pings = observed.duties.iter();
-    let failed =
-        pings.filter(|one| (one.kind, one.state) == (DutyKind::Options, DutyState::Failed));
-    let errors =
-        BTreeMap::from_iter(failed.filter_map(|one| Some((&one.name, one.error.as_ref()?))));
+    check_reachability(observed, report);
+    check_registrations(observed, report);
+}
+
+fn check_reachability(observed: &Observations<'_>, report: &mut Report) {
+    let ping_errors: BTreeMap<_, _> = observed
+        .duties
+        .iter()
+        .filter(|duty| duty.kind == DutyKind::Options && duty.state == DutyState::Failed)
+        .filter_map(|duty| Some((&duty.name, duty.error.as_ref()?)))
+        .collect();
+
     for peer in observed.peers {
-        if let Some((problem, text)) = reachability(peer, errors.get(&peer.name).copied()) {
+        if let Some((problem, text)) = reachability(peer, ping_errors.get(&peer.name).copied()) {
             report.degraded(problem, &peer.name, format!("trunk {} {text}", peer.name));
         }
     }
+}
+
+fn check_registrations(observed: &Observations<'_>, report: &mut Report) {
     // Two members may run a duty for a moment, and each trunk is reported once.
-    let registrations = observed.duties.iter();
-    let registrations = registrations.filter(|duty| duty.kind == DutyKind::Register);
-    let failures = registrations.filter_map(|duty| Some((&duty.name, registration_failure(duty)?)));
-    for (name, reason) in BTreeMap::from_iter(failures) {
+    let failures: BTreeMap<_, _> = observed
+        .duties
+        .iter()
+        .filter(|duty| duty.kind == DutyKind::Register)
+        .filter_map(|duty| Some((&duty.name, registration_failure(duty)?)))
+        .collect();
+
+    for (name, reason) in failures {
         let is_denied = ["401", "403", "404", "407"]
             .iter()
-            .any(|one| reason.starts_with(one));
-        let suspects = match is_denied {
+            .any(|status| reason.starts_with(status));
+        let likely_causes = match is_denied {
             true => "its `register`, `login` and `password_file`",
             false => "its `register` and the network",
         };
@@ -41,7 +55,7 @@ pub(super) fn check_trunks(observed: &Observations<'_>, report: &mut Report) {
             name,
             format!(
                 "trunk {name} is not registered, so it may deliver no calls: {reason}. Check \
-             {suspects}; `callring peers register` tries again now"
+             {likely_causes}; `callring peers register` tries again now"
             ),
         );
     }

@@ -144,9 +144,13 @@ async fn calls_are_merged() {
     assert!(two.more);
     assert_eq!(listed(two), [pair("call-2", "a"), pair("call-3", "b")]);
 
-    let one = handler.call(key(1)).await.unwrap();
-    assert_eq!((&*one.call.owner, one.call.epoch), ("b", 2));
-    let holders: Vec<&str> = one.copies.iter().map(|copy| copy.member.as_str()).collect();
+    let detail = handler.call(key(1)).await.unwrap();
+    assert_eq!((&*detail.call.owner, detail.call.epoch), ("b", 2));
+    let holders: Vec<&str> = detail
+        .copies
+        .iter()
+        .map(|copy| copy.member.as_str())
+        .collect();
     assert_eq!(holders, ["b", "a"]);
     let error = handler.call(key(5)).await.unwrap_err();
     assert!(error.ends_with("; no response from: c"), "{error}");
@@ -343,7 +347,7 @@ async fn each_user_is_listed_once() {
     };
     let response = listed(9).await;
     let users = response.registrations.iter();
-    let users: Vec<(&str, &str)> = users.map(|one| (&*one.aor, &*one.owner)).collect();
+    let users: Vec<(&str, &str)> = users.map(|user| (&*user.aor, &*user.owner)).collect();
     let alice = ("sip:alice@example.com", "b");
     assert_eq!(users, [alice, ("sip:zoe@example.com", "a")]);
     let binding = &response.registrations[0].contacts[0];

@@ -116,8 +116,8 @@ fn slots_are_limited_per_source() {
             .borrow_mut()
             .acquire(address.parse::<IpAddr>().unwrap(), false)
     };
-    let one: Vec<_> = (0..100).map_while(|_| take("192.0.2.1")).collect();
-    assert_eq!(one.len(), 16);
+    let ipv4_permits: Vec<_> = (0..100).map_while(|_| take("192.0.2.1")).collect();
+    assert_eq!(ipv4_permits.len(), 16);
     let host = |n: u32| take(&format!("2001:db8::{n:x}"));
     let six: Vec<_> = (0..100).map_while(host).collect();
     assert_eq!(six.len(), 16, "a /64 is one machine");
@@ -129,7 +129,7 @@ fn slots_are_limited_per_source() {
     assert!(take("::1").is_some() && take("127.0.0.1").is_some());
     let member = slots.borrow_mut().acquire([198, 51, 100, 2].into(), true);
     assert!(member.is_some());
-    drop(one);
+    drop(ipv4_permits);
     assert!(take("198.51.100.1").is_some());
 }
 

@@ -27,7 +27,11 @@ fn post_paths() -> Vec<&'static str> {
     let routes = sources
         .iter()
         .flat_map(|text| text.split(".route(\"").skip(1));
-    let posts = routes.filter(|rest| rest.lines().next().is_some_and(|one| one.contains("post(")));
+    let posts = routes.filter(|rest| {
+        rest.lines()
+            .next()
+            .is_some_and(|line| line.contains("post("))
+    });
     let paths = Vec::from_iter(posts.filter_map(|rest| rest.split('"').next()));
     assert!(paths.len() >= 19, "{paths:?}");
     paths

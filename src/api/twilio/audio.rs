@@ -50,33 +50,38 @@ pub(super) async fn serve(
     let audio = archive.audio(sid, format).await?.ok_or_else(missing)?;
 
     // A stored file never changes, but another member may have served the other format.
-    let (length, etag) = (audio.length, format!("\"{:x}\"", audio.length));
+    let length = audio.length;
+    let etag = format!("\"{length:x}\"");
     let header = |name| request.headers.get(name)?.to_str().ok();
-    let is_same = header(IF_RANGE).is_none_or(|known| known == etag);
-    let range = header(RANGE).filter(|_| is_same && request.method == Method::GET);
-    let (status, range, described) = match range.and_then(|range| parse_range(range, length)) {
+    let is_same_file = header(IF_RANGE).is_none_or(|known| known == etag);
+    let requested = match header(RANGE) {
+        Some(range) if is_same_file && request.method == Method::GET => parse_range(range, length),
+        _ => None,
+    };
+    let (status, range, served_range) = match requested {
         None => (StatusCode::OK, 0..length, None),
         Some(range) if range.is_empty() => {
             (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into()))
         }
         Some(range) => {
-            let described = format!("{}-{}", range.start, range.end - 1);
-            (StatusCode::PARTIAL_CONTENT, range, Some(described))
+            let bounds = format!("{}-{}", range.start, range.end - 1);
+            (StatusCode::PARTIAL_CONTENT, range, Some(bounds))
         }
     };
 
-    let kind = match audio.format {
+    let content_type = match audio.format {
         Format::Wav => "audio/x-wav",
         Format::Mp3 => "audio/mpeg",
     };
     let fields = [
-        (CONTENT_TYPE, kind.to_owned()),
+        (CONTENT_TYPE, content_type.to_owned()),
         (CONTENT_LENGTH, (range.end - range.start).to_string()),
         (ACCEPT_RANGES, "bytes".to_owned()),
         (ETAG, etag),
     ];
-    let described =
-        described.map(|part: String| [(CONTENT_RANGE, format!("bytes {part}/{length}"))]);
+    let content_range =
+        served_range.map(|bounds: String| [(CONTENT_RANGE, format!("bytes {bounds}/{length}"))]);
+
     let body = match request.method {
         Method::HEAD => Body::empty(),
         _ => {
@@ -87,7 +92,7 @@ pub(super) async fn serve(
             }))
         }
     };
-    Ok((status, fields, described, body).into_response())
+    Ok((status, fields, content_range, body).into_response())
 }
 
 #[cfg(test)]

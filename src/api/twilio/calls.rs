@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep};
 
 use super::dates::{self, DateFilter};
 use super::pages::Selection;
-use super::{Account, Failure, Outcome, optional};
+use super::{Account, Failure, INVALID_PARAMETER, Outcome, optional};
 use crate::api::call_list::calls_of;
 use crate::api::calls::{SIGNAL_BYTES_MAX, check_dial_to, idempotency_key};
 use crate::remote::twiml::archive::{Kind, Listing};
 use crate::util::{locked, wall};
 
+/// The parameters that filter the list, each with the field that it compares.
 const FILTERS: [(&str, &str); 4] = [
     ("To", "to"),
     ("From", "from"),
@@ -29,11 +30,12 @@ const FILTERS: [(&str, &str); 4] = [
     ("ParentCallSid", "parent_call_sid"),
 ];
 const RUNNING: [&str; 3] = ["queued", "ringing", "in-progress"];
-/// By how many seconds a call's answer and its end can follow its creation, for a filter by them.
+/// The most seconds from a call's creation to its answer that a filter by `StartTime` allows for.
 const RINGING_MAX: u64 = 3_600;
+/// The same from its creation to its end, for a filter by `EndTime`.
 pub(super) const DURATION_MAX: u64 = 2 * 86_400;
 const CONCURRENT_QUERIES: usize = 16;
-/// For how long the response to an update waits until the call has applied that.
+/// For how long the response to an update waits until the call has applied it.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -49,20 +51,17 @@ pub(super) struct Snapshot {
 /// The leg that a `CallSid` names.
 pub(super) struct Found {
     pub(super) resource: Value,
-    /// Its call and its name, unless it has ended.
+    /// The state of its call and the leg's name, unless the leg has ended.
     pub(super) leg: Option<(CallState, String)>,
 }
 
+/// Returns the Unix time in milliseconds.
 pub(super) fn now() -> u64 {
     wall().as_millis() as u64
 }
 
 fn not_in_progress() -> Failure {
-    (
-        21_220,
-        "Call is not in-progress. Cannot redirect.".to_owned(),
-    )
-        .into()
+    Failure::invalid(21_220, "Call is not in-progress. Cannot redirect.")
 }
 
 impl Account<'_> {
@@ -84,8 +83,11 @@ impl Account<'_> {
         let call: Value = serde_json::from_str(&found.app_state).unwrap_or_default();
         // A call that has ended stays for a while without its legs and its state.
         let has_ended = call["legs"] == json!({}) && call["state"] == json!({});
-        let state = call.get("state").filter(|_| !has_ended);
-        Ok(state.map(|state| Snapshot {
+        if has_ended {
+            return Ok(None);
+        }
+
+        Ok(call.get("state").map(|state| Snapshot {
             state: CallState::new(&self.settings().account_sid, key, state),
             is_settled: call["queued"] == 0 && call["pending"]["event"] != "signal",
             is_uploading: call["uploading"] == true,
@@ -101,17 +103,20 @@ impl Account<'_> {
 
     /// Returns the keys of the application's calls.
     pub(super) async fn call_keys(&self) -> Result<Vec<String>, Failure> {
-        let found = calls_of(self.api, self.app.config.settings.name).await?;
+        let found = calls_of(self.api, self.app.config.settings.name)
+            .await
+            .map_err(Failure::unavailable)?;
         *locked(&self.unreachable) = found.unreachable;
         Ok(found.calls.into_iter().map(|call| call.key).collect())
     }
 
-    /// Returns the call of a leg, and the leg's number. Its SID does not tell that, so the lowest
-    /// are tried first.
+    /// Returns the call of a leg, and the leg's number. The SID does not contain the number, so
+    /// each is tried, lowest first.
     pub(super) async fn call_of(&self, sid: &str) -> Result<Option<(Snapshot, u16)>, Failure> {
         if !is_sid(sid, "CA") {
             return Ok(None);
         }
+
         for number in 0..=LEGS_MAX {
             if let Some(call) = self.snapshot(&call_sid(&sid[2..], number)[2..]).await? {
                 return Ok(Some((call, number)));
@@ -128,12 +133,20 @@ impl Account<'_> {
 
         // Release 0.1.1 gives a call its leg only when the first document has arrived.
         let calls = state.calls();
-        let first = || {
-            let own = json!({"sid": sid, "status": "ringing", "direction": "inbound", "date_created": date(now())});
-            complete_resource(&self.settings().account_sid, own)
+        let needs_placeholder = calls.is_empty() && number == 0;
+        let resource = match needs_placeholder {
+            true => {
+                let fields = json!({
+                    "sid": sid,
+                    "status": "ringing",
+                    "direction": "inbound",
+                    "date_created": date(now()),
+                });
+                Some(complete_resource(&self.settings().account_sid, fields))
+            }
+            false => calls.into_iter().find(|call| call["sid"] == sid),
         };
-        let first = (calls.is_empty() && number == 0).then(first);
-        let resource = calls.into_iter().find(|call| call["sid"] == sid).or(first);
+
         Ok(resource.map(|resource| Found {
             leg: resource["end_time"]
                 .is_null()
@@ -144,7 +157,7 @@ impl Account<'_> {
 
     /// Finds a leg in the cluster or in the storage. It waits for neither if the other has it.
     pub(super) async fn find_call(&self, sid: &str) -> Result<Found, Failure> {
-        let Some(archive) = self.archive().filter(|_| is_sid(sid, "CA")) else {
+        let Some(archive) = self.archive_for(sid, "CA") else {
             return self
                 .find_running(sid)
                 .await?
@@ -159,6 +172,7 @@ impl Account<'_> {
                 archive.resource(sid).await
             } => return Ok(Found { resource, leg: None }),
         };
+
         if let Ok(Some(found)) = running {
             return Ok(found);
         }
@@ -174,10 +188,9 @@ impl Account<'_> {
     /// Places a call. Returns its first state.
     pub(super) async fn originate(&self, mut order: Value) -> Result<CallState, Failure> {
         check_dial_to(self.api, self.app)?;
-        let (app, id) = (
-            self.app.config.settings.name,
-            idempotency_key(self.headers)?,
-        );
+        let app = self.app.config.settings.name;
+        let id = idempotency_key(self.headers)?;
+
         let placed = self
             .api
             .node
@@ -185,8 +198,8 @@ impl Account<'_> {
             .await;
         let (key, is_new) = match placed {
             Ok((key, is_new)) => (key.to_string(), is_new),
-            Err(OriginateError::Order(reason)) => return Err((21_215, reason).into()),
-            Err(reason) => return Err(reason.to_string().into()),
+            Err(OriginateError::Order(reason)) => return Err(Failure::invalid(21_215, reason)),
+            Err(error) => return Err(Failure::unavailable(error.to_string())),
         };
 
         let first = CallState::new(&self.settings().account_sid, &key, &order["state"].take());
@@ -197,9 +210,9 @@ impl Account<'_> {
     }
 
     pub(super) async fn create_call(&self) -> Outcome {
-        let state = self
-            .originate(new_call(self.settings(), &self.form, now())?)
-            .await?;
+        let order = new_call(self.settings(), &self.form, now())?;
+        let state = self.originate(order).await?;
+
         let sid = call_sid(state.key(), 0);
         let resource = state.calls().into_iter().find(|call| call["sid"] == sid);
         Ok(self.created(resource.unwrap_or_default()))
@@ -209,6 +222,7 @@ impl Account<'_> {
         dates::reject_others(&self.form, &["StartTime", "EndTime"])?;
         let start = DateFilter::read(&self.form, "StartTime")?;
         let end = DateFilter::read(&self.form, "EndTime")?;
+
         let selects = |call: &Value| {
             let started = Some(&call["start_time"]).filter(|date| !date.is_null());
             self.selects(call, &FILTERS)
@@ -240,6 +254,7 @@ impl Account<'_> {
                 }
             }
         };
+
         let running = states
             .iter()
             .flat_map(CallState::calls)
@@ -258,7 +273,7 @@ impl Account<'_> {
         let body = update.to_signal();
         if body.to_string().len() > SIGNAL_BYTES_MAX {
             let reason = "the parameters exceed 4 KiB; use Url in place of Twiml";
-            return Err((20_001, reason.to_owned()).into());
+            return Err(Failure::invalid(INVALID_PARAMETER, reason));
         }
 
         let signal = RemoteSignal {
@@ -266,6 +281,7 @@ impl Account<'_> {
             signal_id: idempotency_key(self.headers)?,
             body,
         };
+
         let key = key.parse().map_err(|_| self.not_found())?;
         match self.api.node.signal(key, json!(signal).to_string()).await {
             Ok(()) => Ok(true),
@@ -274,7 +290,7 @@ impl Account<'_> {
                 | SignalError::Ended
                 | SignalError::Refused(SignalRejection::Forbidden),
             ) => Ok(false),
-            Err(reason) => Err(reason.to_string().into()),
+            Err(error) => Err(Failure::unavailable(error.to_string())),
         }
     }
 
@@ -300,6 +316,7 @@ impl Account<'_> {
         is_answered: bool,
     ) -> Result<bool, Failure> {
         check_update(&self.form)?;
+
         let mut update = Update {
             leg: leg.to_owned(),
             form: self.form.clone(),
@@ -309,13 +326,13 @@ impl Account<'_> {
             update.interrupts = state.callees(leg);
             update.interrupts.push(leg.to_owned());
         }
+
         self.signal(state.key(), &update).await
     }
 
     /// Deletes a call that has ended. Its recordings stay.
     pub(super) async fn delete_call(&self, sid: &str) -> Outcome {
-        let archive = self.archive().filter(|_| is_sid(sid, "CA"));
-        if let Some(archive) = archive
+        if let Some(archive) = self.archive_for(sid, "CA")
             && let Some(stored) = archive.resource(sid).await?
         {
             archive.delete(&stored).await?;
@@ -324,7 +341,7 @@ impl Account<'_> {
 
         self.find_call(sid).await?;
         let reason = "a call can be deleted only once it has ended and is stored";
-        Err((20_009, reason.to_owned()).into())
+        Err(Failure::invalid(20_009, reason))
     }
 
     pub(super) async fn update_call(&self, sid: &str) -> Outcome {

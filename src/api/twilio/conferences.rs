@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::calls::DURATION_MAX;
 use super::dates::{self, DateFilter};
 use super::pages::Selection;
-use super::{Account, Failure, Outcome, optional};
+use super::{Account, Failure, INVALID_PARAMETER, Outcome, optional};
 use crate::http::server::HttpError;
 use crate::media::stream::conference::control::{self, Conference, RoomQuery};
 use crate::remote::twiml::announcements;
@@ -40,37 +40,38 @@ impl Account<'_> {
         }
     }
 
-    /// Returns the parts of all rooms, or with their participants those with this name.
+    /// Returns the parts of all rooms or, given a name, that room's parts with their participants.
     pub(super) async fn rooms(&self, name: Option<&str>) -> Result<Vec<Conference>, Failure> {
         let mut rooms = control::list_complete(&self.api.streams, &self.query(name)).await?;
         rooms.dyn_sort_by(|left, right| (&left.name, &left.id).cmp(&(&right.name, &right.id)));
         Ok(rooms)
     }
 
-    /// Returns the name that the application has given. Only its participants have a long one.
+    /// Returns the name that the application has given to a room. If the room's own name is a
+    /// shortened form of it, only the calls of its participants have the full name.
     pub(super) async fn friendly_name(&self, room: &Conference) -> Result<String, Failure> {
-        if is_shortened(&room.name) {
-            let parts = self.rooms(Some(&room.name)).await?;
-            for seat in parts.into_iter().flat_map(|part| part.participants) {
-                let call = self.snapshot(&seat.call).await?;
-                let state = call.as_ref().map(|call| &call.state);
-                if let Some(name) =
-                    state.and_then(|state| state.friendly_name(&seat.leg, &room.name))
-                {
-                    return Ok(name.to_owned());
-                }
+        if !is_shortened(&room.name) {
+            return Ok(room.name.clone());
+        }
+
+        let parts = self.rooms(Some(&room.name)).await?;
+        for participant in parts.into_iter().flat_map(|part| part.participants) {
+            if let Some(call) = self.snapshot(&participant.call).await?
+                && let Some(name) = call.state.friendly_name(&participant.leg, &room.name)
+            {
+                return Ok(name.to_owned());
             }
         }
         Ok(room.name.clone())
     }
 
     async fn describe(&self, room: &Conference) -> Result<Value, Failure> {
-        let own = json!({
+        let fields = json!({
             "sid": conference_sid(&room.name, &room.id),
             "friendly_name": self.friendly_name(room).await?,
             "status": if room.size > 0 { "in-progress" } else { "init" },
         });
-        Ok(complete_resource(&self.settings().account_sid, own))
+        Ok(complete_resource(&self.settings().account_sid, fields))
     }
 
     /// Returns the name of the running conference with this SID. Only a list that lacks it must be
@@ -86,22 +87,23 @@ impl Account<'_> {
     }
 
     /// Finds the conference that a path names by its SID or its name, with its participants.
-    pub(super) async fn find_room(&self, given: &str) -> Result<Conference, Failure> {
-        let is_by_sid = is_sid(given, "CF");
-        let mut name = room_name(given);
-        if is_by_sid {
-            name = self.name_of(given).await?;
-        }
+    pub(super) async fn find_room(&self, sid_or_name: &str) -> Result<Conference, Failure> {
+        let is_by_sid = is_sid(sid_or_name, "CF");
+        let name = match is_by_sid {
+            true => self.name_of(sid_or_name).await?,
+            false => room_name(sid_or_name),
+        };
 
         let room = control::merge(self.rooms(Some(&name)).await?);
-        let room = room.filter(|room| !is_by_sid || has_sid(room, given));
+        let room = room.filter(|room| !is_by_sid || has_sid(room, sid_or_name));
         room.ok_or_else(|| self.not_found())
     }
 
     /// Returns the resource of a conference that has ended.
     pub(super) async fn find_ended(&self, sid: &str) -> Result<Value, Failure> {
-        let archive = self.archive().filter(|_| is_sid(sid, "CF"));
-        let archive = archive.ok_or_else(|| self.not_found())?;
+        let archive = self
+            .archive_for(sid, "CF")
+            .ok_or_else(|| self.not_found())?;
         for pause in STORING_PAUSES_MS {
             sleep(Duration::from_millis(pause)).await;
             if let Some(stored) = archive.resource(sid).await? {
@@ -114,9 +116,9 @@ impl Account<'_> {
     /// Stores how a conference ends if nobody answers, because no call would report that. It is not
     /// listed, and its real end replaces it.
     pub(super) fn store_unanswered(&self, name: &str, id: &str) {
-        let own =
+        let fields =
             json!({"sid": conference_sid(name, id), "friendly_name": name, "status": "completed"});
-        let resource = complete_resource(&self.settings().account_sid, own);
+        let resource = complete_resource(&self.settings().account_sid, fields);
         if let Some(archive) = self.twiml.storage.clone() {
             spawn(async move { archive.put_unlisted(&resource).await });
         }
@@ -135,22 +137,29 @@ impl Account<'_> {
         };
 
         let mut rooms = self.rooms(None).await?;
+        // A room with several parts is listed once, with their total size.
         rooms.dedup_by(|later, first| {
             let is_same = later.name == first.name;
-            first.size += if is_same { later.size } else { 0 };
+            if is_same {
+                first.size += later.size;
+            }
             is_same
         });
         if let Some(wanted) = self.form.get("FriendlyName").map(room_name) {
             rooms.retain(|room| room.name == wanted);
         }
+
         let mut running = Vec::new();
         for room in &rooms {
-            running.extend(Some(self.describe(room).await?).filter(selects));
+            let resource = self.describe(room).await?;
+            if selects(&resource) {
+                running.push(resource);
+            }
         }
 
         // A program that asks only for a name expects the conference that is running.
         let has_date = self.form.0.iter().any(|(name, _)| name.starts_with("Date"));
-        let has_ended = self
+        let includes_ended = self
             .form
             .get("Status")
             .map_or(has_date, |status| status == "completed");
@@ -161,19 +170,20 @@ impl Account<'_> {
             latest: created.latest().min(updated.latest()),
             selects: &selects,
         };
-        let stored = match has_ended {
+
+        let stored = match includes_ended {
             true => self.stored(Kind::Conference, &selection).await?,
             false => Listing::default(),
         };
         self.respond_merged("conferences", running, stored)
     }
 
-    pub(super) async fn conference(&self, method: &str, given: &str) -> Outcome {
+    pub(super) async fn conference(&self, method: &str, sid_or_name: &str) -> Outcome {
         let ends = self.form.choice("Status", &["completed"])?.is_some();
         let announcement = self.form.target("AnnounceUrl", "AnnounceMethod")?;
-        let Some(room) = optional(self.find_room(given).await)? else {
+        let Some(room) = optional(self.find_room(sid_or_name).await)? else {
             return match method == "GET" || ends {
-                true => Ok(self.respond(self.find_ended(given).await?)),
+                true => Ok(self.respond(self.find_ended(sid_or_name).await?)),
                 false => Err(self.not_found()),
             };
         };
@@ -187,11 +197,10 @@ impl Account<'_> {
             }
             Some(target) => self.announce(room, target).await?,
             None => {
-                return Err((
-                    20_001,
-                    "expected Status=completed or AnnounceUrl".to_owned(),
-                )
-                    .into());
+                return Err(Failure::invalid(
+                    INVALID_PARAMETER,
+                    "expected Status=completed or AnnounceUrl",
+                ));
             }
         }
         Ok(self.respond(resource))
@@ -204,21 +213,23 @@ impl Account<'_> {
             ("FriendlyName", self.friendly_name(&room).await?),
         ];
         let params = params.map(|(name, value)| (name.to_owned(), value)).into();
-        let (app, streams) = (self.app.clone(), self.api.streams.clone());
+        let app = self.app.clone();
+        let streams = self.api.streams.clone();
 
         let playing = spawn(async move {
             let played = match announcements::prompts(&app, target, params).await {
-                Ok(prompts) => {
-                    control::queue_prompts(&streams, (room.app, room.name), prompts).await
-                }
+                Ok(prompts) => control::queue_prompts(&streams, room.app, room.name, prompts).await,
                 Err(reason) => Err(HttpError(
                     StatusCode::BAD_REQUEST,
                     format!("AnnounceUrl: {reason}"),
                 )),
             };
+            if let Err(HttpError(_, reason)) = &played {
+                tracing::warn!(why = reason, "an announcement has failed");
+            }
             played
-                .inspect_err(|HttpError(_, why)| tracing::warn!(why, "an announcement has failed"))
         });
+
         match timeout(ANNOUNCEMENT_WAIT, playing).await {
             Ok(Ok(played)) => Ok(played?),
             _ => Ok(()),

@@ -7,6 +7,8 @@ use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::INVALID_PARAMETER;
+
 const DAY: u64 = 86_400;
 
 /// The Unix times that a request allows for one field.
@@ -31,9 +33,10 @@ impl DateFilter {
             let Some(operator) = parameter.strip_prefix(name) else {
                 continue;
             };
+
             let invalid = || {
                 (
-                    20_001,
+                    INVALID_PARAMETER,
                     format!("{parameter} must be YYYY-MM-DD or a time in ISO 8601"),
                 )
             };
@@ -62,13 +65,15 @@ impl DateFilter {
     /// Returns whether a resource's date passes. One that is null passes only without a filter.
     pub(super) fn allows(&self, date: &Value) -> bool {
         let time = date.as_str().and_then(parse_date);
-        (self.0.as_ref()).is_none_or(|range| time.is_some_and(|time| range.contains(&time)))
+        self.0
+            .as_ref()
+            .is_none_or(|range| time.is_some_and(|time| range.contains(&time)))
     }
 }
 
 fn unsupported(parameter: &str) -> Invalid {
     (
-        20_001,
+        INVALID_PARAMETER,
         format!("this list cannot be filtered by {parameter:.64}"),
     )
 }
@@ -77,11 +82,11 @@ fn unsupported(parameter: &str) -> Invalid {
 pub(super) fn reject_others(form: &Form, known: &[&str]) -> Result<(), Invalid> {
     let is_date = |name: &str| name.contains("Date") || name.contains("Time");
     let is_known = |name: &str| known.iter().any(|known| name.starts_with(known));
-    match form
+    let unknown = form
         .0
         .iter()
-        .find(|(name, _)| is_date(name) && !is_known(name))
-    {
+        .find(|(name, _)| is_date(name) && !is_known(name));
+    match unknown {
         Some((name, _)) => Err(unsupported(name)),
         None => Ok(()),
     }

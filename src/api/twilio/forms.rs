@@ -15,7 +15,8 @@ use crate::http::server::{HttpError, bad_request};
 
 /// Decodes `multipart/form-data`, which earlier versions of Twilio's SDK for Node send.
 async fn multipart(body: Bytes, boundary: String) -> multer::Result<Form> {
-    let (mut parts, mut form) = (Multipart::new(chunks::of(body), boundary), Form::default());
+    let mut parts = Multipart::new(chunks::of(body), boundary);
+    let mut form = Form::default();
     while let Some(field) = parts.next_field().await? {
         let name = field.name().unwrap_or_default().to_owned();
         let value = field.bytes().await?;
@@ -26,18 +27,20 @@ async fn multipart(body: Bytes, boundary: String) -> multer::Result<Form> {
 }
 
 pub(super) async fn read(head: &Parts, body: Body) -> Result<Form, Failure> {
-    let too_large = "the request is larger than 32 KiB".to_owned();
-    let body = to_bytes(body, BODY_BYTES_MAX).await;
-    let body = body.map_err(|_| HttpError(StatusCode::PAYLOAD_TOO_LARGE, too_large))?;
+    let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|_| {
+        let reason = "the request is larger than 32 KiB".to_owned();
+        HttpError(StatusCode::PAYLOAD_TOO_LARGE, reason)
+    })?;
 
-    let kind = head
+    let content_type = head
         .headers
         .get(CONTENT_TYPE)
-        .and_then(|kind| kind.to_str().ok());
-    let mut form = match multer::parse_boundary(kind.unwrap_or_default()) {
+        .and_then(|content_type| content_type.to_str().ok());
+    let mut form = match multer::parse_boundary(content_type.unwrap_or_default()) {
         Ok(boundary) if !body.is_empty() => multipart(body, boundary).await.map_err(bad_request)?,
         _ => Form::parse(&body),
     };
+
     let query = head.uri.query().unwrap_or_default();
     form.0.extend(Form::parse(query.as_bytes()).0);
     Ok(form)

@@ -23,7 +23,7 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use axum::{Extension, Json, Router};
-use callring_twiml::{API_VERSION, Form, Invalid, Settings};
+use callring_twiml::{API_VERSION, Form, Invalid, Settings, is_sid};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -39,18 +39,49 @@ use crate::remote::RemoteApp;
 use crate::remote::twiml::archive::Archive;
 use crate::remote::twiml::{StorageError, Twiml};
 
-/// An HTTP status, Twilio's error code and a message.
-struct Failure(StatusCode, u32, String);
+/// Twilio's error code for an invalid parameter.
+const INVALID_PARAMETER: u32 = 20_001;
+
+/// An error response in Twilio's format.
+struct Failure {
+    status: StatusCode,
+    /// Twilio's error code.
+    code: u32,
+    message: String,
+}
 
 type Outcome = Result<Response, Failure>;
 
+impl Failure {
+    /// Returns a 400 with this error code.
+    fn invalid(code: u32, message: impl Into<String>) -> Self {
+        Self {
+            status: StatusCode::BAD_REQUEST,
+            code,
+            message: message.into(),
+        }
+    }
+
+    /// Returns a 503, for a failure of the cluster or the storage.
+    fn unavailable(message: impl Into<String>) -> Self {
+        HttpError(StatusCode::SERVICE_UNAVAILABLE, message.into()).into()
+    }
+}
+
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
-        let Self(status, code, message) = self;
-        let more_info = format!("https://www.twilio.com/docs/errors/{code}");
-        let body = Json(
-            json!({"code": code, "message": message, "more_info": more_info, "status": status.as_u16()}),
-        );
+        let Self {
+            status,
+            code,
+            message,
+        } = self;
+        let body = Json(json!({
+            "code": code,
+            "message": message,
+            "more_info": format!("https://www.twilio.com/docs/errors/{code}"),
+            "status": status.as_u16(),
+        }));
+
         let challenge = (status == StatusCode::UNAUTHORIZED).then_some([
             (WWW_AUTHENTICATE, r#"Basic realm="callring""#),
             (CONNECTION, "close"),
@@ -61,27 +92,25 @@ impl IntoResponse for Failure {
 
 impl From<HttpError> for Failure {
     fn from(HttpError(status, message): HttpError) -> Self {
-        Self(status, 20_000 + u32::from(status.as_u16()), message)
+        Self {
+            status,
+            code: 20_000 + u32::from(status.as_u16()),
+            message,
+        }
     }
 }
 
 impl From<Invalid> for Failure {
-    fn from((code, message): Invalid) -> Self {
-        Self(StatusCode::BAD_REQUEST, code, message)
-    }
-}
-
-/// The cluster has failed.
-impl From<String> for Failure {
-    fn from(message: String) -> Self {
-        HttpError(StatusCode::SERVICE_UNAVAILABLE, message).into()
+    fn from(invalid: Invalid) -> Self {
+        let (code, message) = invalid;
+        Self::invalid(code, message)
     }
 }
 
 impl From<StorageError> for Failure {
     fn from(error: StorageError) -> Self {
         tracing::warn!(%error, "a REST request has failed");
-        Self::from("the storage is unavailable; the node's log has the reason".to_owned())
+        Self::unavailable("the storage is unavailable; the node's log has the reason")
     }
 }
 
@@ -106,7 +135,10 @@ fn not_found(uri: &Uri) -> Failure {
 /// Turns a 404 into `None`.
 fn optional<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
     match result {
-        Err(Failure(StatusCode::NOT_FOUND, ..)) => Ok(None),
+        Err(Failure {
+            status: StatusCode::NOT_FOUND,
+            ..
+        }) => Ok(None),
         result => result.map(Some),
     }
 }
@@ -118,6 +150,14 @@ impl Account<'_> {
 
     fn archive(&self) -> Option<&Archive> {
         self.twiml.storage.as_deref()
+    }
+
+    /// Returns the storage, if there is one and `sid` is a valid SID with this prefix.
+    fn archive_for(&self, sid: &str, prefix: &str) -> Option<&Archive> {
+        match is_sid(sid, prefix) {
+            true => self.archive(),
+            false => None,
+        }
     }
 
     fn not_found(&self) -> Failure {
@@ -139,10 +179,11 @@ impl Account<'_> {
                 } else {
                     "from"
                 };
-                let own = resource[side]
+                let own_number = resource[side]
                     .as_str()
                     .and_then(|number| settings.own_number(number));
-                resource["phone_number_sid"] = json!(own.map(|own| own.sid(&settings.account_sid)));
+                resource["phone_number_sid"] =
+                    json!(own_number.map(|number| number.sid(&settings.account_sid)));
             }
             _ => {}
         }
@@ -240,7 +281,11 @@ fn refuse(remote: SocketAddr, headers: &HeaderMap, right: &str) -> Failure {
             "API request refused: wrong account SID or password, or a token without the right"
         );
     }
-    Failure(StatusCode::UNAUTHORIZED, 20_003, "Authenticate".to_owned())
+    Failure {
+        status: StatusCode::UNAUTHORIZED,
+        code: 20_003,
+        message: "Authenticate".to_owned(),
+    }
 }
 
 /// Returns the right that a request needs, unless its form needs more.
@@ -253,8 +298,21 @@ fn right_for(method: &Method, path: &[&str]) -> Right {
     }
 }
 
+/// Returns the file name in a path that selects the audio of a recording, and not its resource.
+fn audio_file<'a>(path: &str, segments: &[&'a str]) -> Option<&'a str> {
+    if path.ends_with(".json") {
+        return None;
+    }
+
+    match *segments {
+        ["Recordings", name] => Some(name),
+        ["Calls" | "Conferences", _, "Recordings", name] if name.contains('.') => Some(name),
+        _ => None,
+    }
+}
+
 /// A request for a path of one application, before its authentication.
-struct Visit<'a> {
+struct AppRequest<'a> {
     api: &'a Api,
     access: &'a watch::Receiver<Access>,
     app: &'a Arc<RemoteApp>,
@@ -263,10 +321,11 @@ struct Visit<'a> {
     permit: Arc<ConnectionPermit>,
 }
 
-impl Visit<'_> {
+impl AppRequest<'_> {
     /// Accepts the application's secret, or one of its API tokens with this right, as the password.
     fn authorise(&self, headers: &HeaderMap, right: Right) -> Result<(), Failure> {
-        let (access, password) = (self.access.borrow(), password(headers));
+        let access = self.access.borrow();
+        let password = password(headers);
         let token = access.tokens.find(&password);
         let has_right = token.is_some_and(|token| {
             token.app == self.app.config.settings.name && token.rights.contains(&right)
@@ -284,9 +343,14 @@ impl Visit<'_> {
 
     fn audit(&self, method: &Method, uri: &Uri) {
         if method != Method::GET {
-            let (remote, app) = (self.remote, self.app.config.settings.name);
-            let (method, path) = (method.as_str(), uri.path());
-            tracing::info!(target: "callring::audit", %remote, app, method, path, "REST request");
+            tracing::info!(
+                target: "callring::audit",
+                remote = %self.remote,
+                app = self.app.config.settings.name,
+                method = method.as_str(),
+                path = uri.path(),
+                "REST request"
+            );
         }
     }
 
@@ -295,12 +359,7 @@ impl Visit<'_> {
         let (head, body) = request.into_parts();
         let segments = Vec::from_iter(path.trim_end_matches(".json").split('/'));
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
-        if let ["Recordings", name] | ["Calls" | "Conferences", _, "Recordings", name] =
-            segments[..]
-            && is_read
-            && !path.ends_with(".json")
-            && (segments.len() == 2 || name.contains('.'))
-        {
+        if is_read && let Some(name) = audio_file(path, &segments) {
             return audio::serve(self.twiml, name, &head, self.permit.clone()).await;
         }
 
@@ -317,6 +376,7 @@ impl Visit<'_> {
 
         self.authorise(&head.headers, right_for(&head.method, &segments))?;
         self.permit.set_authenticated();
+
         let respond = async {
             let form = forms::read(&head, body).await?;
             // The form of a participant goes to its call.
@@ -337,13 +397,20 @@ impl Visit<'_> {
             };
             Box::pin(account.route(head.method.as_str(), &segments)).await
         };
-        let late = |_| HttpError(StatusCode::REQUEST_TIMEOUT, "the request timed out".into());
-        timeout(REQUEST_TIMEOUT, respond).await.map_err(late)?
+
+        let timed_out = |_| HttpError(StatusCode::REQUEST_TIMEOUT, "the request timed out".into());
+        timeout(REQUEST_TIMEOUT, respond).await.map_err(timed_out)?
     }
 }
 
+#[derive(Clone)]
+struct RouterState {
+    api: Api,
+    access: watch::Receiver<Access>,
+}
+
 async fn handle(
-    State((api, access)): State<(Api, watch::Receiver<Access>)>,
+    State(RouterState { api, access }): State<RouterState>,
     Extension(ClientAddr(remote)): Extension<ClientAddr>,
     Extension(permit): Extension<Arc<ConnectionPermit>>,
     path: PathParam,
@@ -353,20 +420,18 @@ async fn handle(
     let (account_sid, rest) = path
         .split_once('/')
         .unwrap_or((path.trim_end_matches(".json"), ""));
+
     let found = api.apps.apps().find_map(|app| {
         let twiml = app.twiml.as_ref()?;
         (twiml.config.settings.account_sid == account_sid).then_some((app, twiml))
     });
     let (app, twiml) = found.ok_or_else(|| {
-        refuse(
-            remote,
-            request.headers(),
-            right_for(request.method(), &[]).as_str(),
-        )
+        let right = right_for(request.method(), &[]);
+        refuse(remote, request.headers(), right.as_str())
     })?;
 
     let origin = cors::allowed_origin(&twiml.config.cors_origins, request.headers());
-    let visit = Visit {
+    let app_request = AppRequest {
         api: &api,
         access: &access,
         app,
@@ -376,12 +441,12 @@ async fn handle(
     };
     let response = match request.method() {
         &Method::OPTIONS => cors::preflight(origin.is_some(), request.headers()),
-        _ => visit.serve(rest, request).await,
+        _ => app_request.serve(rest, request).await,
     };
     Ok(cors::allow(response.into_response(), origin))
 }
 
 pub(super) fn router(api: Api, access: watch::Receiver<Access>) -> Router {
     let routes = Router::new().route(&format!("/{API_VERSION}/Accounts/{{*path}}"), any(handle));
-    routes.with_state((api, access))
+    routes.with_state(RouterState { api, access })
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Account, Outcome, dates};
+use super::{Account, Failure, INVALID_PARAMETER, Outcome, dates};
 
 /// The parameters of an update that have a setting, each with its field and that setting.
 const SETTINGS: [[&str; 3]; 7] = [
@@ -30,20 +30,25 @@ const SETTINGS: [[&str; 3]; 7] = [
 impl Account<'_> {
     fn numbers(&self) -> impl Iterator<Item = Value> {
         let settings = self.settings();
-        (settings.numbers.iter()).map(|number| number.resource(&settings.account_sid))
+        settings
+            .numbers
+            .iter()
+            .map(|number| number.resource(&settings.account_sid))
     }
 
     pub(super) fn list_numbers(&self) -> Outcome {
         dates::reject_others(&self.form, &[])?;
+
         // As at Twilio, a part of the number suffices.
         let part = self.form.get("PhoneNumber").unwrap_or_default();
         let part = part.replace([' ', '-', '.', '(', ')'], "");
         let selects = |number: &Value| {
             number["phone_number"]
                 .as_str()
-                .is_some_and(|own| own.contains(&part))
+                .is_some_and(|digits| digits.contains(&part))
                 && self.selects(number, &[("FriendlyName", "friendly_name")])
         };
+
         self.respond_page(
             "incoming_phone_numbers",
             self.numbers().filter(selects).collect(),
@@ -55,7 +60,15 @@ impl Account<'_> {
         let number = self.numbers().find(|number| number["sid"] == sid);
         let number = number.ok_or_else(|| self.not_found())?;
 
-        for (name, value) in self.form.0.iter().filter(|_| method == "POST") {
+        if method == "POST" {
+            self.check_unchanged(&number)?;
+        }
+        Ok(self.respond(number))
+    }
+
+    /// Rejects an update that has a parameter which differs from the number's settings.
+    fn check_unchanged(&self, number: &Value) -> Result<(), Failure> {
+        for (name, value) in &self.form.0 {
             let reason = match SETTINGS.iter().find(|[parameter, ..]| parameter == name) {
                 Some([_, field, _]) if number[field].as_str().unwrap_or_default() == value => {
                     continue;
@@ -65,8 +78,9 @@ impl Account<'_> {
                 }
                 None => "callring's numbers do not have it".to_owned(),
             };
-            return Err((20_001, format!("{name:.64} cannot be updated: {reason}")).into());
+            let message = format!("{name:.64} cannot be updated: {reason}");
+            return Err(Failure::invalid(INVALID_PARAMETER, message));
         }
-        Ok(self.respond(number))
+        Ok(())
     }
 }

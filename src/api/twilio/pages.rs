@@ -6,7 +6,7 @@ use axum::response::IntoResponse as _;
 use callring_proto::base::sort::DynSort as _;
 use serde_json::{Value, json};
 
-use super::{Account, Failure, Outcome};
+use super::{Account, Failure, INVALID_PARAMETER, Outcome};
 use crate::remote::twiml::archive::{Kind, Listing, Position, Query};
 
 const PAGE_SIZE: usize = 50;
@@ -15,11 +15,11 @@ const PAGE_SIZE_MAX: usize = 1_000;
 const SKIPPED_MAX: usize = 20_000;
 const TOKEN_PREFIX: &str = "PA";
 
-/// The page that a request wants.
+/// The requested page.
 pub(super) struct Page {
     number: usize,
     size: usize,
-    /// The last place of the page before.
+    /// The position of the last resource on the previous page.
     after: Option<Position>,
 }
 
@@ -31,21 +31,24 @@ pub(super) struct Selection<'a> {
 }
 
 impl Page {
+    /// Returns the number of resources to skip, which is 0 if a token gives the page's start.
     fn skipped(&self) -> usize {
-        self.after.as_ref().map_or(self.number * self.size, |_| 0)
+        match self.after {
+            Some(_) => 0,
+            None => self.number * self.size,
+        }
     }
 }
 
 impl Account<'_> {
     /// Returns whether a resource has the values of these parameters in these fields.
     pub(super) fn selects(&self, resource: &Value, filters: &[(&str, &str)]) -> bool {
-        let matches = |(name, field): &(&str, &str)| {
+        filters.iter().all(|(name, field)| {
             self.form.get(name).is_none_or(|wanted| {
                 let number = self.settings().number(wanted);
                 resource[field] == wanted || number.is_some_and(|number| resource[field] == number)
             })
-        };
-        filters.iter().all(matches)
+        })
     }
 
     fn page(&self) -> Result<Page, Failure> {
@@ -54,30 +57,25 @@ impl Account<'_> {
                 .get(name)
                 .and_then(|text| text.parse::<u32>().ok())
         };
-        let parse = |token: &str| token.strip_prefix(TOKEN_PREFIX).and_then(Position::parse);
-        let invalid = || {
-            (
-                20_001,
-                "PageToken is not that of a `next_page_uri`".to_owned(),
-            )
+        let parse_token = |token: &str| {
+            token
+                .strip_prefix(TOKEN_PREFIX)
+                .and_then(Position::parse)
+                .ok_or_else(|| {
+                    let reason = "PageToken is not that of a `next_page_uri`";
+                    Failure::invalid(INVALID_PARAMETER, reason)
+                })
         };
-        let after = self
-            .form
-            .get("PageToken")
-            .map(|token| parse(token).ok_or_else(invalid));
 
         let page = Page {
             number: number("Page").unwrap_or(0) as usize,
             size: number("PageSize")
                 .map_or(PAGE_SIZE, |size| (size as usize).clamp(1, PAGE_SIZE_MAX)),
-            after: after.transpose()?,
+            after: self.form.get("PageToken").map(parse_token).transpose()?,
         };
         if page.skipped() > SKIPPED_MAX {
-            return Err((
-                20_001,
-                "such a Page needs the PageToken of `next_page_uri`".to_owned(),
-            )
-                .into());
+            let reason = "such a Page needs the PageToken of `next_page_uri`";
+            return Err(Failure::invalid(INVALID_PARAMETER, reason));
         }
         Ok(page)
     }
@@ -88,12 +86,13 @@ impl Account<'_> {
         kind: Kind,
         selection: &Selection<'_>,
     ) -> Result<Listing, Failure> {
-        let (Some(archive), page) = (self.archive(), self.page()?) else {
+        let page = self.page()?;
+        let Some(archive) = self.archive() else {
             return Ok(Listing::default());
         };
         if !archive.await_index().await {
             let reason = "the storage is unavailable, or its index is still being built";
-            return Err(reason.to_owned().into());
+            return Err(Failure::unavailable(reason));
         }
 
         let start = Position::before(selection.latest);
@@ -114,7 +113,7 @@ impl Account<'_> {
     }
 
     /// Responds with the requested page of the resources that are `running` and those in `stored`.
-    /// The former must have been read first, so that one that ends meanwhile is among either.
+    /// The running ones must have been read first, so that one that ends meanwhile is not missed.
     pub(super) fn respond_merged(
         &self,
         name: &str,
@@ -122,8 +121,12 @@ impl Account<'_> {
         stored: Listing,
     ) -> Outcome {
         let page = self.page()?;
-        let all = stored.resources.into_iter().chain(running);
-        let mut all = Vec::from_iter(all.map(|resource| (Position::of(&resource), resource)));
+        let mut all: Vec<_> = stored
+            .resources
+            .into_iter()
+            .chain(running)
+            .map(|resource| (Position::of(&resource), resource))
+            .collect();
         all.retain(|(position, _)| {
             page.after.as_ref().is_none_or(|after| position > after)
                 && stored.until.as_ref().is_none_or(|until| position <= until)
@@ -136,17 +139,31 @@ impl Account<'_> {
             true => Some(all[end - 1].0.clone()),
             false => stored.until,
         };
-        let resources = all.into_iter().take(end).skip(page.skipped());
-        let resources = Vec::from_iter(resources.map(|(_, resource)| self.present(resource)));
+        let resources: Vec<_> = all
+            .into_iter()
+            .take(end)
+            .skip(page.skipped())
+            .map(|(_, resource)| self.present(resource))
+            .collect();
 
-        let query = self.uri.query().unwrap_or_default().split('&');
-        let kept = query.filter(|pair| !pair.is_empty() && !pair.starts_with("Page"));
-        let kept = String::from_iter(kept.flat_map(|pair| [pair, "&"]));
+        // The links keep every parameter of the request except those that select the page.
+        let filters: String = self
+            .uri
+            .query()
+            .unwrap_or_default()
+            .split('&')
+            .filter(|pair| !pair.is_empty() && !pair.starts_with("Page"))
+            .flat_map(|pair| [pair, "&"])
+            .collect();
         let uri = |number: usize, after: Option<Position>| {
-            let token = after.map(|after| format!("&PageToken={TOKEN_PREFIX}{after}"));
-            let (path, size, token) = (self.uri.path(), page.size, token.unwrap_or_default());
-            format!("{path}?{kept}PageSize={size}&Page={number}{token}")
+            let path = self.uri.path();
+            let size = page.size;
+            let token = after
+                .map(|after| format!("&PageToken={TOKEN_PREFIX}{after}"))
+                .unwrap_or_default();
+            format!("{path}?{filters}PageSize={size}&Page={number}{token}")
         };
+
         let start = page.number * page.size;
         let body = json!({
             "page": page.number,

@@ -20,8 +20,8 @@ const FLAGS: [(&str, &str); 4] = [
     ("Coaching", "coaching"),
     ("EndConferenceOnExit", "end_conference_on_exit"),
 ];
-/// For how long a new participant may take to get its place in the room.
-const SEATING_TIME: Duration = Duration::from_secs(5);
+/// For how long a new participant may take to join the room.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Participant<'a> {
     state: &'a CallState,
@@ -34,11 +34,11 @@ fn participants<'a>(
     room: &'a Conference,
     calls: &'a [CallState],
 ) -> impl Iterator<Item = Participant<'a>> {
-    room.participants.iter().filter_map(|seat| {
-        let state = calls.iter().find(|state| state.key() == seat.call)?;
+    room.participants.iter().filter_map(|listed| {
+        let state = calls.iter().find(|state| state.key() == listed.call)?;
         Some(Participant {
-            resource: state.participant(&seat.leg, &room.name, &room.id)?,
-            leg: &seat.leg,
+            resource: state.participant(&listed.leg, &room.name, &room.id)?,
+            leg: &listed.leg,
             state,
         })
     })
@@ -47,52 +47,59 @@ fn participants<'a>(
 impl Account<'_> {
     /// Returns the calls of a room's participants, or only the `wanted` one if that is a SID.
     async fn calls_in(&self, room: &Conference, wanted: &str) -> Result<Vec<CallState>, Failure> {
-        let seats = room.participants.iter().filter(|seat| {
-            !is_sid(wanted, "CA") || call_sid(&seat.call, leg_number(&seat.leg)) == wanted
-        });
-        let mut keys = Vec::from_iter(seats.map(|seat| seat.call.clone()));
+        let mut keys: Vec<_> = room
+            .participants
+            .iter()
+            .filter(|listed| {
+                !is_sid(wanted, "CA") || call_sid(&listed.call, leg_number(&listed.leg)) == wanted
+            })
+            .map(|listed| listed.call.clone())
+            .collect();
         keys.dedup();
         self.states(keys).await
     }
 
-    pub(super) async fn list_participants(&self, given: &str) -> Outcome {
+    pub(super) async fn list_participants(&self, sid_or_name: &str) -> Outcome {
         dates::reject_others(&self.form, &[])?;
-        let Some(room) = optional(self.find_room(given).await)? else {
-            self.find_ended(given).await?;
+        let Some(room) = optional(self.find_room(sid_or_name).await)? else {
+            self.find_ended(sid_or_name).await?;
             return self.respond_page("participants", Vec::new());
         };
 
         let selects = |resource: &Value| {
-            let matches = |(name, field)| {
+            FLAGS.into_iter().all(|(name, field)| {
                 self.form
                     .flag(name)
                     .is_none_or(|wanted| resource[field] == wanted)
-            };
-            FLAGS.into_iter().all(matches)
+            })
         };
         let calls = self.calls_in(&room, "").await?;
         let all = participants(&room, &calls).map(|participant| participant.resource);
         self.respond_page("participants", all.filter(selects).collect())
     }
 
-    /// Returns the ID of the room with this name once the new call with this key has its place in
-    /// it, or has ended.
-    async fn await_seat(&self, name: &str, key: &str) -> Option<String> {
-        let (deadline, mut id) = (Instant::now() + SEATING_TIME, None);
+    /// Returns the ID of the room with this name once the new call with this key has joined it, or
+    /// has ended.
+    async fn await_join(&self, name: &str, key: &str) -> Option<String> {
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let mut id = None;
         while Instant::now() < deadline {
             if let Ok(room) = self.find_room(name).await {
                 id = Some(room.id);
-                if room.participants.iter().any(|seat| seat.call == key) {
+                if room.participants.iter().any(|listed| listed.call == key) {
                     break;
                 }
             }
-            let calls = self
-                .snapshot(key)
-                .await
-                .ok()
-                .flatten()
-                .map(|call| call.state.calls());
-            if calls.is_none_or(|calls| calls.iter().all(|call| !call["end_time"].is_null())) {
+
+            let Ok(Some(call)) = self.snapshot(key).await else {
+                break;
+            };
+            let have_all_ended = call
+                .state
+                .calls()
+                .iter()
+                .all(|leg| !leg["end_time"].is_null());
+            if have_all_ended {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -102,44 +109,56 @@ impl Account<'_> {
 
     /// Rejects a `Label` that is in use. A request with an `Idempotency-Key` may be a repetition.
     async fn check_label(&self, room: &Conference) -> Result<(), Failure> {
-        let label = self.form.get("Label");
-        let Some(label) = label.filter(|_| !self.headers.contains_key("idempotency-key")) else {
+        let Some(label) = self.form.get("Label") else {
             return Ok(());
         };
+        if self.headers.contains_key("idempotency-key") {
+            return Ok(());
+        }
 
         let calls = self.calls_in(room, "").await?;
         match participants(room, &calls).any(|other| other.resource["label"] == label) {
-            true => Err((16_025, "another participant has this Label".to_owned()).into()),
+            true => Err(Failure::invalid(
+                16_025,
+                "another participant has this Label",
+            )),
             false => Ok(()),
         }
     }
 
-    pub(super) async fn add_participant(&self, given: &str) -> Outcome {
-        let room = optional(self.find_room(given).await)?;
+    pub(super) async fn add_participant(&self, sid_or_name: &str) -> Outcome {
+        let room = optional(self.find_room(sid_or_name).await)?;
         let name = match &room {
             Some(room) => self.friendly_name(room).await?,
-            None if is_sid(given, "CF") => return Err(self.not_found()),
-            None => given.to_owned(),
+            None if is_sid(sid_or_name, "CF") => return Err(self.not_found()),
+            None => sid_or_name.to_owned(),
         };
         if let Some(room) = &room {
             self.check_label(room).await?;
         }
+
         let order = new_participant(self.settings(), &name, &self.form, now())?;
         let state = self.originate(order).await?;
 
         // A call that has failed at once leaves the SID of a conference that never began.
-        let id = self.await_seat(&name, state.key()).await;
+        let id = self.await_join(&name, state.key()).await;
         let id = id.unwrap_or_else(|| format!("{:016x}", now() << ID_RANDOM_BITS));
         if room.is_none() {
             self.store_unanswered(&name, &id);
         }
+
         let resource = state.participant(&leg_name(0), &name, &id);
         Ok(self.created(resource.ok_or_else(|| self.not_found())?))
     }
 
     /// Handles a request for the participant with this `CallSid` or label.
-    pub(super) async fn participant(&self, method: &str, given: &str, wanted: &str) -> Outcome {
-        let room = self.find_room(given).await?;
+    pub(super) async fn participant(
+        &self,
+        method: &str,
+        sid_or_name: &str,
+        wanted: &str,
+    ) -> Outcome {
+        let room = self.find_room(sid_or_name).await?;
         let calls = self.calls_in(&room, wanted).await?;
         let found = participants(&room, &calls).find(|Participant { resource, .. }| {
             resource["call_sid"] == wanted || resource["label"] == wanted
@@ -157,25 +176,26 @@ impl Account<'_> {
                 leg: Some(leg.to_owned()),
                 prompts: None,
             };
-            let (app, name) = (Some(room.app.clone()), room.name.clone());
-            control.apply(&self.api.streams, app, name).await?;
+            control
+                .apply(&self.api.streams, Some(room.app.clone()), room.name.clone())
+                .await?;
             self.settled(state.key()).await;
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
 
         if method == "POST" {
-            if !self
-                .update(state, leg, resource["status"] == "connected")
-                .await?
-            {
+            let is_answered = resource["status"] == "connected";
+            if !self.update(state, leg, is_answered).await? {
                 return Err(self.not_found());
             }
+
             for (name, field) in FLAGS {
                 resource[field] = self
                     .form
                     .flag(name)
                     .map_or(resource[field].take(), Value::from);
             }
+
             let settled = self.settled(state.key()).await;
             let applied = settled.and_then(|state| state.participant(leg, &room.name, &room.id));
             resource = applied.unwrap_or(resource);

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::calls::now;
 use super::dates::{self, DateFilter};
 use super::pages::Selection;
-use super::{Account, Failure, Outcome, optional};
+use super::{Account, Failure, INVALID_PARAMETER, Outcome, optional};
 use crate::api::calls::idempotency_key;
 use crate::http::server::HttpError;
 use crate::media::stream::conference::control::{self, Conference};
@@ -29,17 +29,22 @@ const UPLOAD_PAUSES_MS: [u64; 6] = [0, 100, 300, 600, 1_000, 2_000];
 /// The seconds after a conference's end in which its recording is expected.
 const ROOM_UPLOAD_S: u64 = 4;
 
+/// The recordings of a call or a conference.
+struct Recordings {
+    resources: Vec<Value>,
+    /// False if another recording may have ended that is not stored yet.
+    is_complete: bool,
+}
+
 fn not_eligible() -> Failure {
-    (
-        21_220,
-        "Requested resource is not eligible for recording".to_owned(),
-    )
-        .into()
+    Failure::invalid(21_220, "Requested resource is not eligible for recording")
 }
 
 /// Returns the recording with this SID among those that are running, oldest first.
 fn select(running: Vec<Value>, sid: &str) -> Option<Value> {
-    (running.into_iter()).rfind(|recording| sid == CURRENT || recording["sid"] == sid)
+    running
+        .into_iter()
+        .rfind(|recording| sid == CURRENT || recording["sid"] == sid)
 }
 
 impl Account<'_> {
@@ -49,7 +54,8 @@ impl Account<'_> {
         let account_sid = &self.settings().account_sid;
         let owner = conference_sid(&room.name, &room.id);
         let created = complete_resource(account_sid, json!({"sid": owner}))["date_created"].take();
-        let own = json!({
+
+        let fields = json!({
             "sid": room_recording_sid(&hasher, &room.name, &room.id, room.recordings_stopped),
             "conference_sid": owner,
             "status": if room.recording_paused { "paused" } else { "in-progress" },
@@ -59,7 +65,8 @@ impl Account<'_> {
             "start_time": created,
             "date_created": created,
         });
-        room.recorded.then(|| complete_resource(account_sid, own))
+        room.recorded
+            .then(|| complete_resource(account_sid, fields))
     }
 
     /// Returns the recordings of a call or a conference that are running or paused, oldest first.
@@ -68,6 +75,7 @@ impl Account<'_> {
             let leg = self.find_running(owner).await?.and_then(|found| found.leg);
             return Ok(leg.map_or(Vec::new(), |(state, leg)| state.recordings(&leg)));
         }
+
         match optional(self.find_room(owner).await)? {
             Some(room) => Ok(Vec::from_iter(self.room_recording(&room).await)),
             None => Ok(Vec::new()),
@@ -84,44 +92,54 @@ impl Account<'_> {
             }
         }
 
-        let rooms = self.rooms(None).await?.into_iter();
+        let rooms = self.rooms(None).await?;
         Ok(rooms
+            .into_iter()
             .map(|room| conference_sid(&room.name, &room.id))
             .find(is_owner))
     }
 
-    /// Returns the recordings of a call or a conference, and false if another may have ended that
-    /// is not stored yet.
-    async fn recordings_of(&self, owner: &str) -> Result<(Vec<Value>, bool), Failure> {
+    /// Returns the running and the stored recordings of a call or a conference.
+    async fn recordings_of(&self, owner: &str) -> Result<Recordings, Failure> {
         let Some(archive) = self.archive() else {
-            return Ok((Vec::new(), true));
+            return Ok(Recordings {
+                resources: Vec::new(),
+                is_complete: true,
+            });
         };
 
-        let (mut all, mut expected) = (Vec::new(), 0);
+        let mut resources = Vec::new();
+        // The number of stored recordings from which the list is complete.
+        let mut expected = 0;
         if is_sid(owner, "CA") {
             if let Some((call, leg)) = self.call_of(owner).await? {
-                all = call.state.recordings(&leg_name(leg));
+                resources = call.state.recordings(&leg_name(leg));
                 expected = if call.is_uploading { usize::MAX } else { 0 };
             }
         } else if let Some(room) = optional(self.find_room(owner).await)? {
-            all.extend(self.room_recording(&room).await);
+            resources.extend(self.room_recording(&room).await);
             expected = room.recordings_stopped as usize;
         } else if let Some(ended) = optional(self.find_ended(owner).await)? {
             let ended_at = ended["date_updated"].as_str().and_then(parse_date);
-            expected = usize::from(ended_at.is_some_and(|at| now() / 1_000 <= at + ROOM_UPLOAD_S));
+            let has_just_ended = ended_at.is_some_and(|at| now() / 1_000 <= at + ROOM_UPLOAD_S);
+            expected = usize::from(has_just_ended);
         }
 
         let stored = archive.recordings_of(owner).await?;
         let is_complete = stored.len() >= expected;
-        all.retain(|running| stored.iter().all(|other| other["sid"] != running["sid"]));
-        all.extend(stored);
-        Ok((all, is_complete))
+        resources.retain(|running| stored.iter().all(|other| other["sid"] != running["sid"]));
+        resources.extend(stored);
+        Ok(Recordings {
+            resources,
+            is_complete,
+        })
     }
 
     pub(super) async fn list_recordings(&self, owner: Option<&str>) -> Outcome {
         dates::reject_others(&self.form, &["DateCreated"])?;
         let created = DateFilter::read(&self.form, "DateCreated")?;
         let selects = |recording: &Value| created.allows(&recording["date_created"]);
+
         let Some(owner) = owner else {
             let selection = Selection {
                 earliest: created.earliest(),
@@ -132,29 +150,32 @@ impl Account<'_> {
             return self.respond_merged("recordings", Vec::new(), stored);
         };
 
-        let mut all = Vec::new();
+        let mut resources = Vec::new();
         for pause in UPLOAD_PAUSES_MS {
             sleep(Duration::from_millis(pause)).await;
-            let is_complete;
-            (all, is_complete) = self.recordings_of(owner).await?;
-            if is_complete {
+            let recordings = self.recordings_of(owner).await?;
+            resources = recordings.resources;
+            if recordings.is_complete {
                 break;
             }
         }
-        all.retain(selects);
-        self.respond_page("recordings", all)
+
+        resources.retain(selects);
+        self.respond_page("recordings", resources)
     }
 
     /// Fetches or deletes a recording. `owner` is the call or the conference in its path.
     pub(super) async fn recording(&self, method: &str, owner: Option<&str>, sid: &str) -> Outcome {
         let is_own =
             |owner: &str| !is_sid(owner, "CA") || sid.starts_with(&recording_prefix(owner));
-        let is_valid =
-            is_sid(sid, "RE") && owner.is_none_or(is_own) || sid == CURRENT && owner.is_some();
-        let archive = self
-            .archive()
-            .filter(|_| is_valid)
-            .ok_or_else(|| self.not_found())?;
+        let is_valid = match sid {
+            CURRENT => owner.is_some(),
+            _ => is_sid(sid, "RE") && owner.is_none_or(is_own),
+        };
+        if !is_valid {
+            return Err(self.not_found());
+        }
+        let archive = self.archive().ok_or_else(|| self.not_found())?;
 
         // A stored recording needs no query of the cluster, and a running one no storage.
         let stored = match owner {
@@ -166,6 +187,7 @@ impl Account<'_> {
             (Some(owner), _) => Some(owner.to_owned()),
             (None, _) => self.owner_of(sid).await?,
         };
+
         if let Some(owner) = owner
             && let Some(running) = select(self.running_recordings(&owner).await?, sid)
         {
@@ -183,8 +205,10 @@ impl Account<'_> {
                 .await_recording(sid)
                 .await?
                 .map(|resource| self.respond(resource)),
-            _ => (archive.delete_recording(sid).await?)
-                .then(|| StatusCode::NO_CONTENT.into_response()),
+            _ => {
+                let is_deleted = archive.delete_recording(sid).await?;
+                is_deleted.then(|| StatusCode::NO_CONTENT.into_response())
+            }
         };
         response.ok_or_else(|| self.not_found())
     }
@@ -202,28 +226,30 @@ impl Account<'_> {
 
     pub(super) async fn start_recording(&self, call: &str) -> Outcome {
         let found = self.find_call(call).await?;
-        let leg = found
-            .leg
-            .filter(|_| found.resource["status"] == "in-progress");
-        let (state, leg) = leg.ok_or_else(not_eligible)?;
+        if found.resource["status"] != "in-progress" {
+            return Err(not_eligible());
+        }
+        let (state, leg) = found.leg.ok_or_else(not_eligible)?;
 
         // A request that is repeated with its Idempotency-Key gets the same SID.
         let secret = format!("{call} {}", idempotency_key(self.headers)?);
-        let sid = recording_sid(call, self.app.sid_hasher(&self.api.apps).await(&secret));
+        let hasher = self.app.sid_hasher(&self.api.apps).await;
+        let sid = recording_sid(call, hasher(&secret));
         let update = self.recording_update(&leg, &sid);
         let resource = new_recording(self.settings(), state.key(), &update, now())?;
         if !self.signal(state.key(), &update).await? {
             return Err(not_eligible());
         }
 
-        let settled = self.settled(state.key()).await;
-        match settled.map(|state| select(state.recordings(&leg), &sid)) {
-            Some(None) => Err((
-                20_001,
-                "the recording has not started; `callring why` has the reason".to_owned(),
-            )
-                .into()),
-            started => Ok(self.created(started.flatten().unwrap_or(resource))),
+        let Some(settled) = self.settled(state.key()).await else {
+            return Ok(self.created(resource));
+        };
+        match select(settled.recordings(&leg), &sid) {
+            Some(started) => Ok(self.created(started)),
+            None => {
+                let reason = "the recording has not started; `callring why` has the reason";
+                Err(Failure::invalid(INVALID_PARAMETER, reason))
+            }
         }
     }
 
@@ -232,7 +258,8 @@ impl Account<'_> {
         let status = self
             .form
             .choice("Status", &["paused", "in-progress", "stopped"])?;
-        let status = status.ok_or((20_001, "Status is required".to_owned()))?;
+        let status =
+            status.ok_or_else(|| Failure::invalid(INVALID_PARAMETER, "Status is required"))?;
         self.form.choice("PauseBehavior", &["silence", "skip"])?;
 
         let mut resource = match is_sid(owner, "CA") {
@@ -257,11 +284,11 @@ impl Account<'_> {
 
     async fn update_room_recording(
         &self,
-        given: &str,
+        sid_or_name: &str,
         sid: &str,
         status: &str,
     ) -> Result<Value, Failure> {
-        let room = self.find_room(given).await?;
+        let room = self.find_room(sid_or_name).await?;
         let running = Vec::from_iter(self.room_recording(&room).await);
         let resource = select(running, sid).ok_or_else(not_eligible)?;
         if self.form.get("PauseBehavior") == Some("skip") {
@@ -276,8 +303,9 @@ impl Account<'_> {
             "stopped" => RecordingChange::Stop,
             _ => RecordingChange::Resume,
         };
-        let names = (room.app.clone(), room.name.clone());
-        control::change_recording(&self.api.streams, names, &[room], change).await?;
+        let app = room.app.clone();
+        let name = room.name.clone();
+        control::change_recording(&self.api.streams, app, name, &[room], change).await?;
         Ok(resource)
     }
 }

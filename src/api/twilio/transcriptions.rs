@@ -1,8 +1,8 @@
-//! The resource `Transcriptions`. The storage has one from its callback on.
+//! The resource `Transcriptions`. A transcription is stored by the time of its callback.
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
-use callring_twiml::{is_sid, transcription_sid};
+use callring_twiml::transcription_sid;
 use serde_json::Value;
 
 use super::pages::Selection;
@@ -11,7 +11,7 @@ use crate::remote::twiml::archive::Kind;
 
 impl Account<'_> {
     async fn find_transcription(&self, sid: &str) -> Result<Option<Value>, Failure> {
-        match self.archive().filter(|_| is_sid(sid, "TR")) {
+        match self.archive_for(sid, "TR") {
             Some(archive) => Ok(archive.resource(sid).await?),
             None => Ok(None),
         }
@@ -46,13 +46,15 @@ impl Account<'_> {
         let sid = name.trim_end_matches(".txt");
         let found = self.find_transcription(sid).await?;
         let is_own = |found: &Value| recording.is_none_or(|sid| found["recording_sid"] == sid);
-        let found = found.filter(is_own).zip(self.archive());
-        let (resource, archive) = found.ok_or_else(|| self.not_found())?;
+        let (Some(resource), Some(archive)) = (found.filter(is_own), self.archive()) else {
+            return Err(self.not_found());
+        };
 
         if method == "DELETE" {
             archive.delete(&resource).await?;
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
+
         Ok(match resource["transcription_text"].as_str() {
             Some(text) if sid != name => text.to_owned().into_response(),
             _ => self.respond(resource),

@@ -38,16 +38,24 @@ pub(super) fn lacks(twiml: &Twiml, path: &[&str]) -> bool {
 /// Returns whether a header field passes. `cors_origins` alone decides what a page may read.
 fn passes(name: &HeaderName) -> bool {
     let name = name.as_str();
-    !name.starts_with("access-control-") && NOT_PASSED.split_whitespace().all(|own| own != name)
+    !name.starts_with("access-control-")
+        && NOT_PASSED
+            .split_whitespace()
+            .all(|excluded| excluded != name)
 }
 
 /// Sends a request to the server at `origin` once, and returns its response.
 pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: Body) -> Outcome {
-    let mut vias = head.headers.get_all(VIA).iter();
-    if vias.any(|via| via.to_str().is_ok_and(|via| via.contains(OWN_VIA))) {
+    let is_loop = head
+        .headers
+        .get_all(VIA)
+        .iter()
+        .any(|via| via.to_str().is_ok_and(|via| via.contains(OWN_VIA)));
+    if is_loop {
         let message = "`upstream_url` leads to callring itself; check the node's hosts file";
         return Err(HttpError(StatusCode::LOOP_DETECTED, message.to_owned()).into());
     }
+
     // The server would resolve such a path to a resource that callring has.
     let path = head.uri.path().to_ascii_lowercase().replace("%2e", ".");
     if path.contains("/.") || path.contains("//") {
@@ -68,17 +76,24 @@ pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: B
     let incomplete = "the request is incomplete, or larger than 1 MiB".to_owned();
     let body = body.ok_or(HttpError(StatusCode::PAYLOAD_TOO_LARGE, incomplete))?;
 
-    let fields = head.headers.iter().filter(|(name, _)| passes(name));
-    let fields = fields.filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)));
-    let mut fields = Vec::from_iter(fields.chain([(VIA.as_str(), OWN_VIA)]));
-    fields.extend((body.is_empty() && head.method == "POST").then_some(("content-length", "0")));
+    let mut fields: Vec<_> = head
+        .headers
+        .iter()
+        .filter(|(name, _)| passes(name))
+        .filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
+        .collect();
+    fields.push((VIA.as_str(), OWN_VIA));
+    if body.is_empty() && head.method == "POST" {
+        fields.push(("content-length", "0"));
+    }
     let content = Content::new(&fields, body);
 
-    let (service, began) = (
-        Service::new(ServiceKind::Application, &origin),
-        Instant::now(),
-    );
-    let sent = (app.outlet.client).stream(head.method.clone(), &url, content, None);
+    let service = Service::new(ServiceKind::Application, &origin);
+    let began = Instant::now();
+    let sent = app
+        .outlet
+        .client
+        .stream(head.method.clone(), &url, content, None);
     let (status, reason) = match timeout(TIMEOUT, sent).await {
         Ok(Ok(response)) => {
             app.errors().succeeded(&service, began);
@@ -97,6 +112,7 @@ pub(super) async fn forward(app: &RemoteApp, origin: &str, head: &Parts, body: B
             "the outcome is unknown: no response within 30 s".to_owned(),
         ),
     };
+
     app.errors().report(&service, None, &reason);
     Err(HttpError(status, format!("`upstream_url`: {reason}")).into())
 }

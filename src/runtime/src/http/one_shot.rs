@@ -12,10 +12,10 @@ use crate::util::Stream;
 /// Builds a JSON request for `path` at `authority`.
 pub fn request(
     authority: &str,
-    method_and_path: (Method, &str),
+    method: Method,
+    path: &str,
     body: Bytes,
 ) -> Result<Request<Full<Bytes>>, String> {
-    let (method, path) = method_and_path;
     Request::builder()
         .method(method)
         .uri(path)

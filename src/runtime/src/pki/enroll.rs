@@ -102,7 +102,8 @@ pub(super) async fn serve(
     let is_member = |ip| has_member_at(&view(), ip);
     let never = Box::pin(std::future::pending());
     accept(
-        ("issuer's", listener.into()),
+        "issuer's",
+        listener.into(),
         app,
         &is_member,
         &current,
@@ -203,7 +204,7 @@ async fn request_bundle(
         )
     })?;
 
-    let request = http::request(at, (Method::POST, PATH), body.into())?;
+    let request = http::request(at, Method::POST, PATH, body.into())?;
     let (status, body) = http::send(Box::new(stream), request, BUNDLE_BYTES_MAX).await?;
     serde_json::from_slice(&body).map_err(|_| match serde_json::from_slice(&body) {
         Ok(ErrorResponse { error }) => format!("the issuer at {at} rejected the request: {error}"),

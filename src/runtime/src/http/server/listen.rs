@@ -57,15 +57,15 @@ struct Accepted {
     tls: Option<TlsAcceptor>,
 }
 
-/// Serves `app` on the listener, which is given with its name for the log.
+/// Serves `app` on the listener until `stop` completes. `name` identifies the listener in the log.
 pub async fn accept(
-    named_listener: (&'static str, Listeners),
+    name: &'static str,
+    listener: Listeners,
     app: Router,
     is_member: &(dyn Fn(IpAddr) -> bool + Sync),
     tls: &(dyn Fn() -> Option<Arc<ServerConfig>> + Sync),
     mut stop: Pin<Box<dyn Future<Output = ()> + Send + '_>>,
 ) {
-    let (name, listener) = named_listener;
     let mut slots = ConnectionSlots::default();
     let (ending, ended) = watch::channel(());
     let mut connections = JoinSet::new();

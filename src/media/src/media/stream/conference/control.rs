@@ -393,14 +393,14 @@ impl Control {
             _ => find(streams, app.clone(), &name).await?,
         };
         let app = rooms.first().map(|room| room.app.clone()).or(app);
-        let room = (app.unwrap_or_default(), name);
+        let app = app.unwrap_or_default();
 
         if let Some((action, call)) = action.zip(self.call) {
             let call = call
                 .parse()
                 .map_err(|error| bad_request(format!("call: {error}")))?;
             let participant = ParticipantSignal {
-                media_room: room,
+                media_room: (app, name),
                 leg: self.leg,
                 action,
             };
@@ -408,10 +408,10 @@ impl Control {
         }
 
         if let Some(prompts) = self.prompts {
-            return play(streams, room, &prompts).await;
+            return play(streams, app, name, &prompts).await;
         }
         if let Some(change) = change {
-            return change_recording(streams, room, &rooms, change).await;
+            return change_recording(streams, app, name, &rooms, change).await;
         }
 
         for part in &rooms {
@@ -433,20 +433,23 @@ fn recording_change(action: &str) -> Option<RecordingChange> {
     serde_json::from_value(json!(action.strip_suffix("_recording")?)).ok()
 }
 
-/// Changes a room's recording at the hosts of its `parts`.
+/// Changes the recording of the room `name` of the application `app`, at the hosts of its `parts`.
 pub async fn change_recording(
     streams: &Arc<Streams>,
-    room: (String, String),
+    app: String,
+    name: String,
     parts: &[Conference],
     change: RecordingChange,
 ) -> Result<(), HttpError> {
-    let (app, _) = &room;
-    let app = streams.apps.app(app);
-    if change == RecordingChange::Start && app.is_some_and(|app| !app.config.settings.recordings) {
+    let forbids_recordings = streams
+        .apps
+        .app(&app)
+        .is_some_and(|app| !app.config.settings.recordings);
+    if change == RecordingChange::Start && forbids_recordings {
         return Err(conflict("recording requires `recordings` in [app.NAME]"));
     }
 
-    let replies = ask_all(streams, RoomRequest::Record(room, change)).await;
+    let replies = ask_all(streams, RoomRequest::Record((app, name), change)).await;
     let hosts = Vec::from_iter(parts.iter().map(|part| &*part.member));
     recording_outcome(change, &hosts, replies)
 }
@@ -514,7 +517,8 @@ async fn signal(
 
 async fn play(
     streams: &Arc<Streams>,
-    room: (String, String),
+    app: String,
+    name: String,
     prompts: &Value,
 ) -> Result<(), HttpError> {
     let command = json!([{"conference": {"name": "room", "play": prompts}}]);
@@ -526,16 +530,17 @@ async fn play(
         .as_array()
         .map_or(std::slice::from_ref(prompts), Vec::as_slice);
     let prompts = list.iter().filter_map(Value::as_str).map(str::to_owned);
-    queue_prompts(streams, room, prompts.collect()).await
+    queue_prompts(streams, app, name, prompts.collect()).await
 }
 
-/// Plays valid prompts to a `room`, which is named by its application and its own name.
+/// Plays valid prompts to the room `name` of the application `app`.
 pub async fn queue_prompts(
     streams: &Arc<Streams>,
-    room: (String, String),
+    app: String,
+    name: String,
     prompts: Vec<String>,
 ) -> Result<(), HttpError> {
-    let replies = ask_all(streams, RoomRequest::Play(room, prompts)).await;
+    let replies = ask_all(streams, RoomRequest::Play((app, name), prompts)).await;
     let is_queued = replies
         .iter()
         .any(|(_, reply)| matches!(reply, Some(HostReply::Room(RoomReply::Done(true)))));
