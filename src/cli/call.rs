@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use callring::admin::api::CallResponse;
+use callring::admin::api::{CallResponse, StreamRow};
 use callring::config::Env;
 use callring::proto::base::ids::CallId;
 
@@ -22,6 +22,7 @@ pub(super) fn run(args: &CallArgs, env: &Env) -> Outcome {
     let path = format!("/v1/calls/{}", args.key);
     let response: CallResponse = args.query.get(env, &path)?;
     output::unreachable(&response.unreachable);
+
     if args.query.json {
         return output::json(&response);
     }
@@ -48,6 +49,7 @@ fn render(response: &CallResponse) -> String {
         ("outputs held", response.held.to_string()),
         ("replica size", format!("{} bytes", response.record_bytes)),
     ];
+
     let mut text = format!("{}\n", call.key);
     for (name, value) in lines {
         text.push_str(&entry(name, &value));
@@ -55,24 +57,34 @@ fn render(response: &CallResponse) -> String {
     if let Some(user) = &response.user {
         text.push_str(&entry("user", user));
     }
+
     for stream in &call.streams {
-        let kind = stream.listen.map_or("two-way", |_| "listen-only");
-        let (leg, state, member, url) = (&stream.leg, &stream.state, &stream.member, &stream.url);
-        text.push_str(&entry(
-            "stream",
-            &format!("{leg}: {kind}, {state} at {member} {url}"),
-        ));
+        let kind = match stream.listen {
+            Some(_) => "listen-only",
+            None => "two-way",
+        };
+        let StreamRow {
+            leg,
+            state,
+            member,
+            url,
+            ..
+        } = stream;
+        let description = format!("{leg}: {kind}, {state} at {member} {url}");
+        text.push_str(&entry("stream", &description));
     }
     for dialog in &response.dialogs {
         text.push_str(&entry("leg", dialog));
     }
+
     for timer in &response.timers {
-        let left = Duration::from_millis(timer.left_ms).as_secs_f64();
-        text.push_str(&entry("timer", &format!("{} in {left:.1} s", timer.id)));
+        let left_s = Duration::from_millis(timer.left_ms).as_secs_f64();
+        text.push_str(&entry("timer", &format!("{} in {left_s:.1} s", timer.id)));
     }
     for task in &response.tasks {
         text.push_str(&entry("task", &format!("{} {}", task.number, task.name)));
     }
+
     let mut copies = Table::new(["MEMBER", "ROLE", "EPOCH", "VERSION"], &[2, 3]);
     for copy in &response.copies {
         let role = if copy.owned { "owner" } else { "replica" };

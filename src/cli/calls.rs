@@ -55,6 +55,7 @@ pub(super) fn run(args: &CallsArgs, env: &Env) -> Outcome {
             ("call_id", args.call_id.as_deref()),
             ("app_version", args.app_version.as_deref()),
         ];
+
         let response: CallsResponse = query.search(env, &Client::path("/v1/calls", &parameters))?;
         let page = Page::of(query, &response.calls[..], render, &response.unreachable)?;
         Ok(page.note_truncation(&limit, response.more))
@@ -69,6 +70,7 @@ pub(super) fn render(calls: &[Call]) -> String {
     let headings = [
         "KEY", "STATE", "OWNER", "REPLICAS", "EPOCH", "AGE", "PROTO", "FROM", "TO", "VERSION",
     ];
+    // VERSION and STREAM are shown only if a call has a value for them.
     let unversioned = calls.iter().all(|call| call.app_version.is_none());
     let columns = headings.len() - usize::from(unversioned);
     let has_streams = calls.iter().any(|call| !call.streams.is_empty());
@@ -76,6 +78,7 @@ pub(super) fn render(calls: &[Call]) -> String {
         .into_iter()
         .take(columns)
         .chain(has_streams.then_some("STREAM"));
+
     let mut table = Table::new(headings, &[4, 5]).truncatable(&[2, 3]);
     for call in calls {
         let cells = [
@@ -90,10 +93,11 @@ pub(super) fn render(calls: &[Call]) -> String {
             cut(party(&call.to), PARTY_WIDTH),
             call.app_version.clone().unwrap_or_default(),
         ];
+
         let streams = call
             .streams
             .iter()
-            .map(|one| format!("{} at {}", one.state, one.member));
+            .map(|stream| format!("{} at {}", stream.state, stream.member));
         let streams = has_streams.then(|| Vec::from_iter(streams).join(", "));
         table.row(cells.into_iter().take(columns).chain(streams));
     }

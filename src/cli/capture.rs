@@ -58,37 +58,34 @@ pub(super) fn capture(args: &CaptureArgs, env: &Env) -> Outcome {
     let client = args.query.client(env)?;
     let mut key = [0; 16];
     getrandom::fill(&mut key).map_err(|error| format!("cannot get random numbers: {error}"))?;
+
     let write_error = |error| format!("{}: cannot be written: {error}", args.file.display());
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create_new(true).mode(0o600);
-    let mut file = options.open(&args.file).map_err(write_error)?;
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&args.file)
+        .map_err(write_error)?;
+
     let max_bytes = usize::from(args.max_mb) << 20;
     let mut collector = Collector::new(now_us(), max_bytes, args.number.clone());
     if let Err(failure) = on_runtime(collect(&client, args, &mut collector)).flatten() {
-        let _ = std::fs::remove_file(&args.file); // it is empty
+        // Nothing has been written to the file.
+        let _ = std::fs::remove_file(&args.file);
         return Err(failure);
     }
+
     let capture = collector.finish(key);
     let text = capture.write();
     file.write_all(text.as_bytes()).map_err(write_error)?;
+
     let summary = CaptureSummary::of(&capture, text.len());
-    if summary.lost > 0 {
-        let lost = summary.lost;
-        output::remark(&format!(
-            "{lost} messages are missing: they arrived faster than they could be fetched"
-        ));
-    }
-    if summary.messages == 0 {
-        output::remark("no SIP message was captured: none arrived, or none matched --number");
-    }
-    for name in &summary.silent {
-        output::remark(&format!(
-            "{name} exited or stopped responding; if it was killed, its last messages are missing"
-        ));
-    }
+    summary.print_warnings();
+
     if args.query.json {
         return output::json(&summary);
     }
+
     let members: Vec<&str> = summary.members.iter().map(String::as_str).collect();
     output::result(&format!(
         "{}: {} messages from {} in {:.1} s, {} KiB\n\
@@ -108,24 +105,36 @@ async fn collect(client: &Client, args: &CaptureArgs, collector: &mut Collector)
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     let mut hangup = listen(SignalKind::hangup())?;
-    fetch(client, collector, false).await?;
+
+    fetch(client, collector, PollKind::Continuing).await?;
     let seconds = args.seconds;
     output::remark(&format!("capturing for {seconds} s; press Ctrl-C to stop"));
+
     let until = Instant::now() + Duration::from_secs(seconds.into());
-    let (mut more, mut stopping, mut left) = (false, false, FINAL_POLLS_MAX);
+    let mut has_more = false;
+    let mut stopping = false;
+    let mut final_polls_left = FINAL_POLLS_MAX;
     loop {
         tokio::select! {
             biased;
             _ = interrupt.recv() => stopping = true,
             _ = terminate.recv() => stopping = true,
             _ = hangup.recv() => stopping = true,
-            () = tokio::time::sleep(if more { Duration::ZERO } else { POLL_INTERVAL }) => {}
+            () = tokio::time::sleep(if has_more { Duration::ZERO } else { POLL_INTERVAL }) => {}
         }
+
         stopping |= Instant::now() >= until;
-        left -= u32::from(stopping);
-        let last = collector.is_full() || (stopping && (!more || left == 0));
-        match fetch(client, collector, last).await {
-            Ok(pending) if !last => more = pending,
+        if stopping {
+            final_polls_left -= 1;
+        }
+        let is_finished = stopping && (!has_more || final_polls_left == 0);
+        let kind = match collector.is_full() || is_finished {
+            true => PollKind::Last,
+            false => PollKind::Continuing,
+        };
+
+        match fetch(client, collector, kind).await {
+            Ok(pending) if kind == PollKind::Continuing => has_more = pending,
             Ok(_) => break,
             Err(Failure(error)) => {
                 output::remark(&format!("capture stopped: {error}"));
@@ -133,18 +142,32 @@ async fn collect(client: &Client, args: &CaptureArgs, collector: &mut Collector)
             }
         }
     }
+
     if collector.is_full() {
         output::remark("capture stopped at the size limit; see --max-mb and --number");
     }
     Ok(())
 }
 
+/// Whether a poll ends the capture on the members.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PollKind {
+    Continuing,
+    Last,
+}
+
 /// Polls the members once. Returns true if any of them has more data.
-async fn fetch(client: &Client, collector: &mut Collector, last: bool) -> Result<bool, Failure> {
-    let (poll, sent_us) = (output::to_json(&collector.poll(last))?, now_us());
+async fn fetch(
+    client: &Client,
+    collector: &mut Collector,
+    kind: PollKind,
+) -> Result<bool, Failure> {
+    let poll = output::to_json(&collector.poll(kind == PollKind::Last))?;
+    let sent_us = now_us();
     let request = client.post_async::<Vec<Batch>>("/v1/capture", poll.into());
     let response = tokio::time::timeout(QUERY_TIMEOUT * 2, request).await;
     let batches = response.map_err(|_| "no response from the queried node".to_owned())??;
+
     let more = batches.iter().any(|batch| batch.more);
     collector.take(batches, (sent_us, now_us()));
     Ok(more)
@@ -157,15 +180,39 @@ impl CaptureSummary {
             bytes,
             ..Self::default()
         };
+
         for line in &capture.lines {
             match line.what {
-                CaptureEventKind::Member(_) => drop(summary.members.insert(line.member.clone())),
-                CaptureEventKind::Silent => drop(summary.silent.insert(line.member.clone())),
+                CaptureEventKind::Member(_) => {
+                    summary.members.insert(line.member.clone());
+                }
+                CaptureEventKind::Silent => {
+                    summary.silent.insert(line.member.clone());
+                }
                 CaptureEventKind::Sip { .. } => summary.messages += 1,
                 CaptureEventKind::Lost(count) => summary.lost += count,
                 _ => {}
             }
         }
         summary
+    }
+
+    /// Prints a note for each reason why the file may lack messages.
+    fn print_warnings(&self) {
+        if self.lost > 0 {
+            let lost = self.lost;
+            output::remark(&format!(
+                "{lost} messages are missing: they arrived faster than they could be fetched"
+            ));
+        }
+        if self.messages == 0 {
+            output::remark("no SIP message was captured: none arrived, or none matched --number");
+        }
+        for name in &self.silent {
+            output::remark(&format!(
+                "{name} exited or stopped responding; if it was killed, its last messages are \
+                 missing"
+            ));
+        }
     }
 }

@@ -22,6 +22,7 @@ pub(super) fn run(shell: CompletionShell) -> Outcome {
         CompletionShell::Zsh => Shell::Zsh,
         CompletionShell::Fish => Shell::Fish,
     };
+
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "callring", &mut script);
     output::result(&String::from_utf8_lossy(&script))

@@ -1,7 +1,7 @@
 //! `callring conferences`: lists conference rooms and their participants, and controls them.
 
 use callring::admin::Client;
-use callring::admin::api::{Conference, ConferencesResponse};
+use callring::admin::api::{Conference, ConferenceParticipant, ConferencesResponse};
 use callring::config::Env;
 use clap::ValueEnum as _;
 
@@ -62,39 +62,53 @@ impl Action {
     }
 }
 
-pub(super) fn run(args: &ConferencesArgs, env: &Env) -> Outcome {
-    let room = [("app", args.app.as_deref()), ("name", args.room.as_deref())];
-    if let Some(action) = args.action {
-        let value = action.to_possible_value().unwrap_or_default();
-        let name = value.get_name();
-        match (action.concerns_participant(), &args.call) {
-            (true, None) => return Err(format!("{name} needs the key of a call").into()),
-            (false, Some(_)) => return Err(format!("{name} takes no call key").into()),
-            _ => {}
-        }
-
-        let action = name.replace('-', "_");
-        let control = [
-            ("action", Some(&*action)),
-            ("call", args.call.as_deref()),
-            ("leg", args.leg.as_deref()),
-        ];
-        let path = Client::path("/v1/conferences/control", &[&room[..], &control].concat());
-        let _: serde_json::Value = args.watched.query.client(env)?.post(&path, "{}".into())?;
-        return Ok(());
+impl ConferencesArgs {
+    /// Returns the query parameters that select the rooms.
+    fn room_parameters(&self) -> [(&str, Option<&str>); 2] {
+        [("app", self.app.as_deref()), ("name", self.room.as_deref())]
     }
+}
+
+pub(super) fn run(args: &ConferencesArgs, env: &Env) -> Outcome {
+    match args.action {
+        Some(action) => control(args, action, env),
+        None => list(args, env),
+    }
+}
+
+fn control(args: &ConferencesArgs, action: Action, env: &Env) -> Outcome {
+    let value = action.to_possible_value().unwrap_or_default();
+    let name = value.get_name();
+    match (action.concerns_participant(), &args.call) {
+        (true, None) => return Err(format!("{name} needs the key of a call").into()),
+        (false, Some(_)) => return Err(format!("{name} takes no call key").into()),
+        _ => {}
+    }
+
+    let api_name = name.replace('-', "_");
+    let control = [
+        ("action", Some(&*api_name)),
+        ("call", args.call.as_deref()),
+        ("leg", args.leg.as_deref()),
+    ];
+    let parameters = [&args.room_parameters()[..], &control].concat();
+    let path = Client::path("/v1/conferences/control", &parameters);
+    let _: serde_json::Value = args.watched.query.client(env)?.post(&path, "{}".into())?;
+    Ok(())
+}
+
+fn list(args: &ConferencesArgs, env: &Env) -> Outcome {
+    let path = Client::path("/v1/conferences", &args.room_parameters());
     args.watched.show(env, |query| {
-        let response: ConferencesResponse =
-            query.get(env, &Client::path("/v1/conferences", &room))?;
-        if let Some(room) = args
-            .room
-            .as_ref()
-            .filter(|_| response.conferences.is_empty())
-            && response.unreachable.is_empty()
+        let response: ConferencesResponse = query.get(env, &path)?;
+        let is_missing = response.conferences.is_empty() && response.unreachable.is_empty();
+        if let Some(room) = &args.room
+            && is_missing
             && args.watched.watch.is_none()
         {
             return Err(format!("there is no room \"{room}\"").into());
         }
+
         let render = if args.room.is_some() {
             render_participants
         } else {
@@ -114,21 +128,20 @@ fn render_rooms(rooms: &[Conference]) -> String {
         ["ROOM", "APP", "STATE", "PARTICIPANTS", "AGE", "MEMBER"],
         &[3, 4],
     );
-    for one in rooms {
-        let state = match (one.started, one.recorded) {
+    for room in rooms {
+        let state = match (room.started, room.recorded) {
             (false, _) => "waiting",
             (true, false) => "started",
-            (true, true) if one.recording_paused => "recording paused",
+            (true, true) if room.recording_paused => "recording paused",
             (true, true) => "recording",
         };
-        let (size, age) = (one.size.to_string(), age(one.age_s));
         table.row([
-            one.name.clone(),
-            one.app.clone(),
+            room.name.clone(),
+            room.app.clone(),
             state.into(),
-            size,
-            age,
-            one.member.clone(),
+            room.size.to_string(),
+            age(room.age_s),
+            room.member.clone(),
         ]);
     }
     table.render()
@@ -136,28 +149,43 @@ fn render_rooms(rooms: &[Conference]) -> String {
 
 fn render_participants(rooms: &[Conference]) -> String {
     let mut table = Table::new(["KEY", "LEG", "APP", "STATE", "COACHES"], &[]);
-    for (room, one) in rooms
-        .iter()
-        .flat_map(|room| room.participants.iter().map(move |one| (room, one)))
-    {
-        let flags = [(one.muted, "muted"), (one.hold, "hold"), (one.bot, "bot")];
-        let state = Vec::from_iter(
-            flags
-                .into_iter()
-                .filter_map(|(is_set, name)| is_set.then_some(name)),
-        );
-        let coach = one
-            .coach
-            .iter()
-            .flat_map(|coach| ["call", "leg"].map(|key| coach[key].as_str()));
-        let coach = Vec::from_iter(coach.flatten()).join(" ");
-        table.row([
-            one.call.clone(),
-            one.leg.clone(),
-            room.app.clone(),
-            state.join(","),
-            coach,
-        ]);
+    for room in rooms {
+        for participant in &room.participants {
+            table.row([
+                participant.call.clone(),
+                participant.leg.clone(),
+                room.app.clone(),
+                state_cell(participant),
+                coach_cell(participant),
+            ]);
+        }
     }
     table.render()
+}
+
+fn state_cell(participant: &ConferenceParticipant) -> String {
+    let flags = [
+        (participant.muted, "muted"),
+        (participant.hold, "hold"),
+        (participant.bot, "bot"),
+    ];
+    let names: Vec<_> = flags
+        .into_iter()
+        .filter(|(is_set, _)| *is_set)
+        .map(|(_, name)| name)
+        .collect();
+    names.join(",")
+}
+
+/// Returns the call key and the leg of the participant that this one coaches.
+fn coach_cell(participant: &ConferenceParticipant) -> String {
+    let Some(coached) = &participant.coach else {
+        return String::new();
+    };
+
+    let parts: Vec<_> = ["call", "leg"]
+        .into_iter()
+        .filter_map(|key| coached[key].as_str())
+        .collect();
+    parts.join(" ")
 }

@@ -5,7 +5,7 @@ use callring::config::{Config, EXAMPLE, Env, Flags, Setting, first_of};
 use callring::service::{Settings, check_startup, read};
 use serde_json::Value;
 
-use super::{Failure, Outcome, Query, examples, output};
+use super::{Failure, Outcome, Query, examples, fail_with_all, output};
 
 /// `callring config`
 #[derive(Debug, clap::Subcommand)]
@@ -58,28 +58,24 @@ fn check(file: &str, syntax_only: bool, env: &Env) -> Outcome {
             problems.0.iter().map(ToString::to_string).collect(),
         ),
     };
-    let (warnings, errors) = (first_of(warnings), first_of(errors));
-    for warning in warnings {
+
+    for warning in first_of(warnings) {
         output::remark(&format!("{file}: warning: {warning}"));
     }
-    // Print all errors but the last, which becomes the command's error.
-    let Some((last, others)) = errors.split_last() else {
-        return output::result(&format!("{file}: ok"));
-    };
-    for error in others {
-        output::failure(error);
-    }
-    Err(Failure(last.clone()))
+    fail_with_all(&first_of(errors))?;
+    output::result(&format!("{file}: ok"))
 }
 
 fn show(args: &ShowArgs, env: &Env) -> Outcome {
     if !args.settings.are_given(env) {
         return show_running(&args.query, env);
     }
+
     let (config, settings) = args.settings.load_shown(env)?;
     if args.query.json {
         return output::json(&settings);
     }
+
     let fingerprint = format!("{:016x}", config.shared_hash());
     output::result(&format!(
         "{}\n# CONFIG in `callring members`: {}\n",
@@ -90,14 +86,18 @@ fn show(args: &ShowArgs, env: &Env) -> Outcome {
 
 /// Prints the effective settings of the queried node.
 fn show_running(query: &Query, env: &Env) -> Outcome {
-    let response: Result<SettingsResponse, Failure> = query.get(env, "/v1/config");
-    let mut response = response.map_err(|Failure(why)| {
-        Failure(format!("{why}; without a running node, use --config FILE"))
-    })?;
+    let mut response: SettingsResponse =
+        query.get(env, "/v1/config").map_err(|Failure(reason)| {
+            Failure(format!(
+                "{reason}; without a running node, use --config FILE"
+            ))
+        })?;
     let settings = response.members.remove(&response.asked).unwrap_or_default();
+
     if query.json {
         return output::json(&settings);
     }
+
     let node = &response.asked;
     output::result(&format!(
         "{}\n# effective settings of the running node {node}\n",
@@ -108,18 +108,20 @@ fn show_running(query: &Query, env: &Env) -> Outcome {
 /// Renders the settings as a valid configuration file, with the source of each in a comment.
 fn render(settings: &[Setting]) -> String {
     let mut text = String::new();
-    let mut table = None;
+    let mut current_table = None;
     for setting in settings {
-        let here = (&setting.table, setting.item);
-        if table.replace(here) != Some(here) {
+        let table = (&setting.table, setting.item);
+        if current_table != Some(table) {
+            current_table = Some(table);
             let blank = if text.is_empty() { "" } else { "\n" };
             let name = &setting.table;
-            let name = match setting.item {
+            let header = match setting.item {
                 Some(_) => format!("[[{name}]]"),
                 None => format!("[{name}]"),
             };
-            text.push_str(&format!("{blank}{name}\n"));
+            text.push_str(&format!("{blank}{header}\n"));
         }
+
         let line = match &setting.value {
             Value::Null => format!("# {}: none", setting.key),
             value => format!("{} = {}", setting.key, toml(value)),
@@ -137,8 +139,10 @@ fn toml(value: &Value) -> String {
             format!("[{}]", items.join(", "))
         }
         Value::Object(fields) => {
-            let field = |(key, value): (&String, &Value)| format!("{key} = {}", toml(value));
-            let fields: Vec<String> = fields.iter().map(field).collect();
+            let fields: Vec<String> = fields
+                .iter()
+                .map(|(key, value)| format!("{key} = {}", toml(value)))
+                .collect();
             format!("{{ {} }}", fields.join(", "))
         }
         // Strings, numbers and booleans look the same in JSON and TOML.

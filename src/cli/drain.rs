@@ -33,6 +33,7 @@ pub(super) fn drain(args: &DrainArgs, env: &Env) -> Outcome {
     let limit = Duration::from_secs(args.timeout);
     let mut progress = Progress::new();
     let mut state: Draining = client.post("/v1/drain", EMPTY_BODY)?;
+
     loop {
         if !state.draining {
             let name = state.name;
@@ -42,19 +43,23 @@ pub(super) fn drain(args: &DrainArgs, env: &Env) -> Outcome {
         if is_done(&state) {
             break;
         }
+
         if progress.since.elapsed() >= limit {
             if args.query.json {
                 output::json(&state)?;
             }
-            let (name, left) = (&state.name, left(&state));
             return Err(Failure(format!(
-                "{name}: {left} after {} s; it is still draining (cancel with `callring undrain`)",
+                "{}: {} after {} s; it is still draining (cancel with `callring undrain`)",
+                state.name,
+                describe_remaining(&state),
                 args.timeout
             )));
         }
+
         std::thread::sleep(POLL_INTERVAL);
         state = client.get("/v1/drain")?;
     }
+
     if args.query.json {
         return output::json(&state);
     }
@@ -87,9 +92,11 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
     } else {
         "/v1/leave"
     };
+
     let before: SafeToStop = client.get("/v1/safe-to-stop")?;
     let mut state: Draining = client.post(path, EMPTY_BODY)?;
     let limit = Duration::from_secs(state.stop_timeout_s) + EXIT_TIMEOUT;
+
     while let Some(next) = poll(&client)? {
         progress.report(&next);
         state = next;
@@ -102,9 +109,11 @@ pub(super) fn leave(LeaveArgs { hang_up, query }: &LeaveArgs, env: &Env) -> Outc
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+
     if state.calls_owned > 0 && !before.safe && !hang_up {
         output::remark(&format!("{}: {}", state.name, before.reason));
     }
+
     if query.json {
         return output::json(&state);
     }
@@ -125,7 +134,8 @@ fn is_done(state: &Draining) -> bool {
     owned == 0 && state.streams_left == 0 && state.connections_left == 0 && state.shards_mute == 0
 }
 
-fn left(state: &Draining) -> String {
+/// Describes what a draining node still has to hand over or close.
+fn describe_remaining(state: &Draining) -> String {
     let mut text = match state.calls_owned {
         1 => "1 call left".to_owned(),
         calls => format!("{calls} calls left"),
@@ -155,7 +165,14 @@ fn left(state: &Draining) -> String {
 /// Prints a drain's progress to stderr, once a second until it is complete.
 struct Progress {
     since: Instant,
-    last_report: Option<(Instant, u64)>,
+    last_report: Option<Report>,
+}
+
+/// The state of a drain when its progress was last printed.
+#[derive(Clone, Copy)]
+struct Report {
+    at: Instant,
+    calls_owned: u64,
 }
 
 impl Progress {
@@ -171,17 +188,23 @@ impl Progress {
         if is_done(state) {
             return;
         }
-        let mut line = format!("{}: {}", state.name, left(state));
-        if let Some((at, calls)) = self.last_report {
-            let span = now - at;
+
+        let mut line = format!("{}: {}", state.name, describe_remaining(state));
+        if let Some(previous) = self.last_report {
+            let span = now - previous.at;
             if span < REPORT_INTERVAL {
                 return;
             }
-            let handed = calls.saturating_sub(state.calls_owned);
+
+            let handed = previous.calls_owned.saturating_sub(state.calls_owned);
             let per_second = u128::from(handed) * 1_000 / span.as_millis().max(1);
             line.push_str(&format!(", {per_second} calls per second"));
         }
+
         output::remark(&line);
-        self.last_report = Some((now, state.calls_owned));
+        self.last_report = Some(Report {
+            at: now,
+            calls_owned: state.calls_owned,
+        });
     }
 }

@@ -89,9 +89,10 @@ enum Key {
 fn address(text: &str) -> Result<String, &'static str> {
     let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     let is_valid = matches!(port, Some(Ok(1..))) && !text.contains([' ', '/', '@']);
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or("HOST:PORT is expected")
+    if !is_valid {
+        return Err("HOST:PORT is expected");
+    }
+    Ok(text.to_owned())
 }
 
 pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
@@ -100,6 +101,7 @@ pub(super) fn init(InitArgs { cluster, name, dir }: &InitArgs) -> Outcome {
     pki::init(dir, cluster, now)?;
     pki::issue(dir, name, &[], now)?;
     tokens::open(dir)?;
+
     let dir = dir.display();
     output::result(&format!(
         "{dir}: created the CA and keys of cluster {cluster}, and a certificate for {name}\n\
@@ -116,6 +118,7 @@ fn issuer(dir: &Path) -> Result<(String, String), Failure> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+
     let dir = dir.display();
     Err(Failure(format!(
         "no node is running with {dir}; first start one here: `callring node --pki {dir} ...`"
@@ -123,21 +126,26 @@ fn issuer(dir: &Path) -> Result<(String, String), Failure> {
 }
 
 pub(super) fn token(args: &TokenArgs) -> Outcome {
-    let (dir, now) = (&args.dir, SystemTime::now());
+    let dir = &args.dir;
+    let now = SystemTime::now();
     match (args.action, &args.id) {
         (Some(Action::Revoke), Some(id)) => {
-            let id = id.parse().map_or_else(|_| id.clone(), |it: Token| it.id());
+            let id = id
+                .parse()
+                .map_or_else(|_| id.clone(), |token: Token| token.id());
             tokens::revoke(dir, &id)?;
             return output::result(&format!("token {id} is revoked"));
         }
         (Some(_), _) => return list(dir, now),
         (None, _) => {}
     }
+
     let (name, address) = issuer(dir)?;
     let issuer = (name, args.at.clone().unwrap_or(address));
     let lifetime = Duration::from_mins(args.minutes.into());
     let uses = Some(args.uses).filter(|uses| *uses > 0);
     let token = Token::make(dir, issuer, (uses, lifetime), now)?;
+
     output::remark(&format!(
         "token {} is valid for {}; keep it secret. On the new machine, run:\n  \
          CALLRING_TOKEN=TOKEN callring node --name NAME --sip udp://IP:5060",
@@ -150,14 +158,19 @@ pub(super) fn token(args: &TokenArgs) -> Outcome {
 fn list(dir: &Path, now: SystemTime) -> Outcome {
     tokens::open(dir)?;
     let mut table = Table::new(["ID", "EXPIRES", "USES-LEFT", "JOINED"], &[]);
-    let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    for one in tokens::list(dir, now) {
-        let left = |uses: u32| (uses as usize).saturating_sub(one.joined.len()).to_string();
+    let now_s = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+
+    for token in tokens::list(dir, now) {
+        let uses_left = |uses: u32| {
+            (uses as usize)
+                .saturating_sub(token.joined.len())
+                .to_string()
+        };
         table.row([
-            one.id.clone(),
-            format!("in {}", age(one.expires.saturating_sub(seconds))),
-            one.uses.map_or_else(|| "any".to_owned(), left),
-            one.joined.join(","),
+            token.id.clone(),
+            format!("in {}", age(token.expires.saturating_sub(now_s))),
+            token.uses.map_or_else(|| "any".to_owned(), uses_left),
+            token.joined.join(","),
         ]);
     }
     output::result(&table.render())
@@ -177,20 +190,24 @@ pub(super) fn rotate(RotateArgs { keys, dir }: &RotateArgs) -> Outcome {
         }
         (None, false) => {
             issuer(dir)?;
-            let all = has(Key::Cluster);
-            Rotation::ask(dir, [has(Key::Ca), has(Key::Locator) || all, all])?;
+            // The locator key is part of the cluster key.
+            let rotates_cluster = has(Key::Cluster);
+            let rotates_locator = has(Key::Locator) || rotates_cluster;
+            Rotation::ask(dir, [has(Key::Ca), rotates_locator, rotates_cluster])?;
         }
     }
+
     output::remark("the node with the CA runs the rotation; it continues if you stop this command");
     let mut last_line = String::new();
     while let Some(Rotation { stage, waits, .. }) = Rotation::read(dir) {
-        let what = match stage {
+        let progress = match stage {
             Stage::Asked => "0/3 requested",
             Stage::Known => "1/3 distributing the new keys",
             Stage::Used => "2/3 switching to the new keys",
             Stage::Alone => "3/3 removing the old keys",
         };
-        let line = format!("{what}: waiting for {waits}");
+
+        let line = format!("{progress}: waiting for {waits}");
         if line != last_line {
             output::remark(&line);
             last_line = line;

@@ -52,6 +52,7 @@ pub(super) fn run(args: &HangupArgs, env: &Env) -> Outcome {
         let path = format!("/v1/calls/{key}/hangup");
         return signal::post_to_call(&args.query, env, &path, "{}".to_owned(), "hangup requested");
     }
+
     let limit = calls::LIMIT_MAX.to_string();
     let parameters = [
         ("limit", Some(limit.as_str())),
@@ -63,6 +64,7 @@ pub(super) fn run(args: &HangupArgs, env: &Env) -> Outcome {
     let mut response: CallsResponse = args
         .query
         .search(env, &Client::path("/v1/calls", &parameters))?;
+
     output::unreachable(&response.unreachable);
     response
         .calls
@@ -76,12 +78,15 @@ pub(super) fn run(args: &HangupArgs, env: &Env) -> Outcome {
             "more than {count} match; run the command again for the rest"
         ));
     }
+
     if !args.yes && !confirm(&response.calls)? {
         return Err(Failure("nothing was hung up".into()));
     }
+
     let client = args.query.client(env)?;
     let keys = response.calls.into_iter().map(|call| call.key).collect();
-    let (accepted, failed) = on_runtime(hang_up_all(client, keys))?;
+    let Hangups { accepted, failed } = on_runtime(hang_up_all(client, keys))?;
+
     if args.query.json {
         output::json(&json!({ "told": accepted, "refused": failed }))?;
     } else {
@@ -90,10 +95,11 @@ pub(super) fn run(args: &HangupArgs, env: &Env) -> Outcome {
             format_count(accepted.len())
         ))?;
     }
+
     match failed.first() {
         None => Ok(()),
-        Some((key, why)) => Err(Failure(format!(
-            "hangup failed for {}, including {key}: {why}",
+        Some((key, reason)) => Err(Failure(format!(
+            "hangup failed for {}, including {key}: {reason}",
             format_count(failed.len())
         ))),
     }
@@ -108,23 +114,36 @@ fn confirm(calls: &[Call]) -> Result<bool, Failure> {
             "this would hang up {count}; add --yes to confirm"
         )));
     }
+
     output::remark(calls::render(&calls[..calls.len().min(SHOWN)]).trim_end());
     if calls.len() > SHOWN {
         output::remark(&format!("and {} more", calls.len() - SHOWN));
     }
+
     output::remark(&format!("Hang up {}? [y/N]", format_count(calls.len())));
     let mut line = String::new();
-    let read = stdin.lock().read_line(&mut line);
-    read.map_err(|error| Failure(format!("cannot read from stdin: {error}")))?;
+    stdin
+        .lock()
+        .read_line(&mut line)
+        .map_err(|error| Failure(format!("cannot read from stdin: {error}")))?;
     Ok(["y", "yes"].contains(&line.trim().to_lowercase().as_str()))
 }
 
-/// Requests a hangup for each key. Returns the keys that succeeded, and the others with their
-/// errors.
-async fn hang_up_all(client: Client, keys: Vec<String>) -> (Vec<String>, Vec<(String, String)>) {
-    let (mut accepted, mut failed) = (Vec::new(), Vec::new());
+/// The results of several hangup requests.
+#[derive(Default)]
+struct Hangups {
+    /// The keys of the calls that are ending or have ended.
+    accepted: Vec<String>,
+    /// The keys of the other calls, each with its error.
+    failed: Vec<(String, String)>,
+}
+
+/// Requests a hangup for each key, with limited concurrency.
+async fn hang_up_all(client: Client, keys: Vec<String>) -> Hangups {
+    let mut hangups = Hangups::default();
     let mut requests = JoinSet::new();
     let mut keys = keys.into_iter();
+
     loop {
         while requests.len() < CONCURRENCY
             && let Some(key) = keys.next()
@@ -136,15 +155,16 @@ async fn hang_up_all(client: Client, keys: Vec<String>) -> (Vec<String>, Vec<(St
                 (key, response.map(drop))
             });
         }
+
         match requests.join_next().await {
-            None => return (accepted, failed),
-            Some(Ok((key, Ok(())))) => accepted.push(key),
+            None => return hangups,
+            Some(Ok((key, Ok(())))) => hangups.accepted.push(key),
             // The call has already ended, which counts as success.
             Some(Ok((key, Err(error)))) if error.to_string().ends_with("has ended") => {
-                accepted.push(key);
+                hangups.accepted.push(key);
             }
-            Some(Ok((key, Err(error)))) => failed.push((key, error.to_string())),
-            Some(Err(error)) => failed.push((String::new(), error.to_string())),
+            Some(Ok((key, Err(error)))) => hangups.failed.push((key, error.to_string())),
+            Some(Err(error)) => hangups.failed.push((String::new(), error.to_string())),
         }
     }
 }

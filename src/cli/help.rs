@@ -27,15 +27,24 @@ const GROUPS: [(&str, &str); 6] = [
 /// Returns clap's help template with the grouped commands in place of its flat list.
 pub(super) fn template() -> String {
     let root = super::Command::augment_subcommands(clap::Command::new("callring"));
-    let width = root.get_subcommands().map(|command| names(command).len());
-    let width = width.max().unwrap_or_default();
+    let width = root
+        .get_subcommands()
+        .map(|command| names(command).len())
+        .max()
+        .unwrap_or_default();
+
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, commands) in GROUPS {
         text += &format!("\n{heading}:\n");
-        let commands = commands.split(' ');
-        for command in commands.filter_map(|name| root.find_subcommand(name)) {
-            let about = command.get_about().map(ToString::to_string);
-            let (names, about) = (names(command), about.unwrap_or_default());
+        for command in commands
+            .split(' ')
+            .filter_map(|name| root.find_subcommand(name))
+        {
+            let names = names(command);
+            let about = command
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             text += &format!("  {names:<width$}  {about}\n");
         }
     }
@@ -44,8 +53,10 @@ pub(super) fn template() -> String {
 
 /// The name of a command, followed by its aliases.
 fn names(command: &clap::Command) -> String {
-    let names = std::iter::once(command.get_name()).chain(command.get_visible_aliases());
-    names.collect::<Vec<_>>().join(", ")
+    std::iter::once(command.get_name())
+        .chain(command.get_visible_aliases())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 #[cfg(test)]

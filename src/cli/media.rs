@@ -37,6 +37,7 @@ pub(super) fn run(args: &MediaArgs, env: &Env) -> Outcome {
         let path = Client::path(path, &[("engine", args.engine.as_deref())]);
         let _: MediaEnginesResponse = args.watched.query.client(env)?.post(&path, "{}".into())?;
     }
+
     args.watched.show(env, |query| {
         let response: MediaEnginesResponse = query.get(env, "/v1/media")?;
         Page::of(query, &response.engines[..], render, &response.unreachable)
@@ -45,13 +46,12 @@ pub(super) fn run(args: &MediaArgs, env: &Env) -> Outcome {
 
 fn render(engines: &[MediaEngine]) -> String {
     let mut table = Table::new(["ENGINE", "STATE", "CALLS", "UNREACHABLE-FROM"], &[2]);
-    for one in engines {
-        let (calls, unreachable_from) = (one.calls.to_string(), one.unheard_by.join(","));
+    for engine in engines {
         table.row([
-            one.engine.clone(),
-            one.state.clone(),
-            calls,
-            unreachable_from,
+            engine.engine.clone(),
+            engine.state.clone(),
+            engine.calls.to_string(),
+            engine.unheard_by.join(","),
         ]);
     }
     table.render()

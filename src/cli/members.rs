@@ -40,19 +40,23 @@ pub(super) fn run(args: &MembersArgs, env: &Env) -> Outcome {
             )));
         }
     }
+
     args.watched.show(env, |query| fetch(query, env))
 }
 
 fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
     let response: MembersResponse = query.get(env, "/v1/members")?;
     let mut page = Page::of(query, &response.members[..], render, &response.unreachable)?;
+
     let outliers = config_outliers(&response.members);
     if !query.json && !outliers.is_empty() {
         // After an error, the page still reports that the configurations differ.
         let settings = query.get::<SettingsResponse>(env, "/v1/config").ok();
         let lines = settings.as_ref().map(differences);
-        if lines.as_deref() != Some("") || !is_upgrading(&response.members) {
-            page.text.extend([outliers].into_iter().chain(lines));
+        let are_settings_equal = lines.as_deref() == Some("");
+        if !(are_settings_equal && is_upgrading(&response.members)) {
+            page.text += &outliers;
+            page.text += &lines.unwrap_or_default();
         }
     }
     Ok(page)
@@ -60,9 +64,16 @@ fn fetch(query: &Query, env: &Env) -> Result<Page, Failure> {
 
 /// Returns whether the hashes differ only between releases, which compute them differently.
 fn is_upgrading(members: &[Member]) -> bool {
-    let mut hashes = BTreeMap::new();
-    let mut known = members.iter().filter(|one| is_known(one));
-    known.all(|one| *hashes.entry(&one.version).or_insert(&one.config_hash) == &one.config_hash)
+    let mut hash_by_version = BTreeMap::new();
+    for member in members.iter().filter(|member| is_known(member)) {
+        let first_hash = hash_by_version
+            .entry(&member.version)
+            .or_insert(&member.config_hash);
+        if **first_hash != member.config_hash {
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns whether the member is live, and its metadata has arrived.
@@ -73,13 +84,19 @@ fn is_known(member: &Member) -> bool {
 /// Returns a line for each shared setting that differs between members, with each value and the
 /// members that have it.
 fn differences(response: &SettingsResponse) -> String {
-    let members = response.members.iter();
-    let members = Vec::from_iter(members.map(|(name, settings)| (&**name, &**settings)));
+    let members: Vec<_> = response
+        .members
+        .iter()
+        .map(|(name, settings)| (&**name, &**settings))
+        .collect();
+
     let mut lines = String::new();
     for (key, values) in callring::config::differing_settings(&members) {
-        let values = values.iter();
-        let values = values.map(|(value, names)| format!("{value} on {}", names.join(", ")));
-        lines += &format!("  {key}: {}\n", Vec::from_iter(values).join("; "));
+        let values: Vec<_> = values
+            .iter()
+            .map(|(value, names)| format!("{value} on {}", names.join(", ")))
+            .collect();
+        lines += &format!("  {key}: {}\n", values.join("; "));
     }
     lines
 }
@@ -105,15 +122,13 @@ fn render(members: &[Member]) -> String {
             member.sip.join(","),
         ]);
     }
-    let labelled = members.iter().filter(|member| !member.labels.is_empty());
-    let labels = |one: &Member| {
-        format!(
-            "labels of {}: {}\n",
-            one.name,
-            escape_controls(&one.labels.join(" "))
-        )
-    };
-    table.render() + &labelled.map(labels).collect::<String>()
+
+    let mut text = table.render();
+    for member in members.iter().filter(|member| !member.labels.is_empty()) {
+        let labels = escape_controls(&member.labels.join(" "));
+        text += &format!("labels of {}: {labels}\n", member.name);
+    }
+    text
 }
 
 /// Returns the STATE cell: the membership state, plus any drain or reduced admission weight.
@@ -136,25 +151,22 @@ pub(super) fn number(value: Option<u64>) -> String {
 /// Returns a line naming the live members whose configuration differs from the most common one, or
 /// an empty string.
 fn config_outliers(members: &[Member]) -> String {
-    let known = |member: &&Member| is_known(member);
-    let with = |hash: &str| {
-        let same = members.iter().filter(known);
-        same.filter(|member| member.config_hash == hash).count()
-    };
-    let usual = members.iter().filter(known).max_by(|one, other| {
-        let counts = with(&one.config_hash).cmp(&with(&other.config_hash));
+    let known = || members.iter().filter(|member| is_known(member));
+    let count_with = |hash: &str| known().filter(|member| member.config_hash == hash).count();
+    let usual = known().max_by(|one, other| {
+        let counts = count_with(&one.config_hash).cmp(&count_with(&other.config_hash));
         // Break ties by the first name.
         counts.then(other.name.cmp(&one.name))
     });
     let Some(usual) = usual else {
         return String::new();
     };
-    let differ = members.iter().filter(known);
-    let differ: Vec<&str> = differ
+
+    let outliers: Vec<&str> = known()
         .filter(|member| member.config_hash != usual.config_hash)
         .map(|member| member.name.as_str())
         .collect();
-    match differ.as_slice() {
+    match outliers.as_slice() {
         [] => String::new(),
         names => format!(
             "configuration differs from that of {} on: {}\n",

@@ -37,8 +37,7 @@ mod trace;
 mod users;
 mod watch;
 
-use std::fmt::Display;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -242,10 +241,10 @@ impl Query {
     }
 
     fn credentials(&self, env: &Env) -> Result<Credentials, Failure> {
-        let ca = self.ca.clone();
-        let ca = ca.or_else(|| env.get("CALLRING_ADMIN_CA").map(PathBuf::from));
-        let read_error =
-            |path: &Path, reason: &dyn Display| Failure(format!("{}: {reason}", path.display()));
+        let ca = self
+            .ca
+            .clone()
+            .or_else(|| env.get("CALLRING_ADMIN_CA").map(PathBuf::from));
         let ca_pem = match &ca {
             Some(path) => Some(
                 text_file::read(path, PEM_MAX)
@@ -254,14 +253,17 @@ impl Query {
             ),
             None => None,
         };
+
         let token = match &self.token_file {
             Some(path) => {
                 let text = secrets::secret(path).map_err(|error| Failure(error.to_string()))?;
-                let tokens = Tokens::parse(&text).map_err(|reason| read_error(path, &reason))?;
+                let tokens = Tokens::parse(&text)
+                    .map_err(|reason| format!("{}: {reason}", path.display()))?;
                 tokens.first().map(str::to_owned)
             }
             None => env.get("CALLRING_ADMIN_TOKEN").map(str::to_owned),
         };
+
         Ok(Credentials { ca_pem, token })
     }
 
@@ -283,6 +285,18 @@ fn config_file(file: &str, env: &Env) -> Result<Config, Failure> {
     let text = service::read(file)?;
     let config = Config::load(Some((file, &text)), env, &Flags::default());
     config.map_err(|problems| Failure(problems.to_string()))
+}
+
+/// Prints all errors but the last, which becomes the command's error. Succeeds if there are none.
+fn fail_with_all(errors: &[String]) -> Outcome {
+    let Some((last, others)) = errors.split_last() else {
+        return Ok(());
+    };
+
+    for error in others {
+        output::failure(error);
+    }
+    Err(Failure(last.clone()))
 }
 
 /// Waits for `response`, and fails after `timeout` so that a hung node cannot block the command.
@@ -355,6 +369,7 @@ pub(crate) fn run(cli: Cli) -> ExitCode {
         Command::Store(command) => store::run(&command),
         Command::Config(command) => config::run(&command, &env),
     };
+
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failure(text)) => {

@@ -55,9 +55,9 @@ pub(crate) fn failure(text: &str) {
 
 /// Prints a note that names the members that did not respond, if there are any.
 pub(super) fn unreachable(names: &[String]) {
-    unreachable_notes(names)
-        .iter()
-        .for_each(|text| remark(text));
+    for note in unreachable_notes(names) {
+        remark(&note);
+    }
 }
 
 /// Returns the note that `unreachable` prints, or nothing if `names` is empty.

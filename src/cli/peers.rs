@@ -48,12 +48,14 @@ fn register(args: &PeersArgs, env: &Env) -> Outcome {
     if args.moves {
         return Err("--move applies only to `peers drain`".to_owned().into());
     }
-    let (query, name) = (&args.watched.query, args.address.as_deref());
-    let path = Client::path("/v1/peers/register", &[("name", name)]);
+
+    let query = &args.watched.query;
+    let path = Client::path("/v1/peers/register", &[("name", args.address.as_deref())]);
     let response: serde_json::Value = query.client(env)?.post(&path, "{}".into())?;
     if query.json {
         return output::json(&response);
     }
+
     let member = response["member"].as_str().unwrap_or_default();
     output::result(&format!(
         "{member} is registering; `callring peers` shows the result"
@@ -78,6 +80,7 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
         let client = args.watched.query.client(env)?;
         let _: PeerServersResponse = client.post(&Client::path(path, &params), "{}".into())?;
     }
+
     args.watched.show(env, |query| {
         if args.action.is_some() {
             let response: PeerServersResponse = query.get(env, "/v1/peers/servers")?;
@@ -86,23 +89,32 @@ pub(super) fn run(args: &PeersArgs, env: &Env) -> Outcome {
             page.remarks.extend(drain_remarks(servers));
             return Ok(page);
         }
+
         let response: PeersResponse = query.get(env, "/v1/peers")?;
         let page = Page::of(query, &response.peers[..], render, &response.unreachable)?;
         Ok(page.note_incomplete(response.incomplete))
     })
 }
 
+/// Returns the notes on drains that may have effects which the operator does not expect.
 fn drain_remarks(servers: &[PeerServer]) -> Vec<String> {
     let mut remarks = Vec::new();
-    for peer in servers.chunk_by(|one, next| one.peer == next.peer) {
-        if peer.iter().all(|one| one.draining || one.state == "down") {
+    for peer in servers.chunk_by(|server, next| server.peer == next.peer) {
+        if peer
+            .iter()
+            .all(|server| server.draining || server.state == "down")
+        {
             remarks.push(format!(
                 "all servers of {} are drained or down, so it gets no calls",
                 peer[0].peer
             ));
         }
     }
-    if servers.iter().any(|one| one.moving && one.calls > 0) {
+
+    if servers
+        .iter()
+        .any(|server| server.moving && server.calls > 0)
+    {
         remarks.push("only calls with on_lost = \"redial\" are moved".to_owned());
     }
     remarks
@@ -110,18 +122,18 @@ fn drain_remarks(servers: &[PeerServer]) -> Vec<String> {
 
 fn render_servers(servers: &[PeerServer]) -> String {
     let mut table = Table::new(["PEER", "ADDRESS", "STATE", "CALLS", "DRAIN"], &[3]);
-    for one in servers {
-        let drain = match (one.draining, one.calls, one.moving) {
+    for server in servers {
+        let drain = match (server.draining, server.calls, server.moving) {
             (false, ..) => "",
             (true, 0, _) => "drained",
             (true, _, true) => "moving",
             (true, _, false) => "draining",
         };
         table.row([
-            one.peer.clone(),
-            one.address.to_string(),
-            one.state.clone(),
-            one.calls.to_string(),
+            server.peer.clone(),
+            server.address.to_string(),
+            server.state.clone(),
+            server.calls.to_string(),
             drain.to_owned(),
         ]);
     }
@@ -132,11 +144,12 @@ fn render(peers: &[DetailedPeer]) -> String {
     let headings = "NAME STATE CALLS MAX-CALLS MAX-CPS LAST-REPLY DOWN REGISTRATION".split(' ');
     let mut table = Table::new(headings, &[2, 3, 4, 5]);
     let number = |value: Option<u32>| value.map_or_else(String::new, |value| value.to_string());
+
     for DetailedPeer {
         peer, registration, ..
     } in peers
     {
-        let answered = peer.answered_ms.map(|span| age(span / 1_000));
+        let answered = peer.answered_ms.map(|elapsed_ms| age(elapsed_ms / 1_000));
         table.row([
             peer.name.clone(),
             match peer.state {

@@ -81,6 +81,7 @@ fn revoke(dir: &Path, name: &str, query: &Query, env: &Env) -> Outcome {
     let client = query.client(env)?;
     let line = pki::revoke(dir, name, SystemTime::now())?;
     let file = dir.join(REVOKED).display().to_string();
+
     let path = Client::path("/v1/revoke", &[("line", Some(&line))]);
     let report: RevocationReport = client.post(&path, Bytes::from_static(b"{}")).map_err(
         |error| {
@@ -91,22 +92,25 @@ fn revoke(dir: &Path, name: &str, query: &Query, env: &Env) -> Outcome {
             )
         },
     )?;
+
     if query.json {
         return output::json(&report);
     }
+
     let mut lines = vec![format!("{file}: revoked all certificates of {name}")];
     if !dir.join(format!("{name}.pem.revoked")).exists() {
         lines.push(format!("{name}.pem was not found here; check the name"));
     }
-    for (what, names) in [
+    for (state, names) in [
         ("saved to disk on", report.kept),
         ("in memory only (copy that file there) on", report.not_kept),
         ("not yet delivered to", report.unreachable),
     ] {
         if !names.is_empty() {
-            lines.push(format!("{what}: {}", names.join(", ")));
+            lines.push(format!("{state}: {}", names.join(", ")));
         }
     }
+
     let dir = dir.display();
     lines.push(format!(
         "to issue a new certificate: callring pki issue --dir {dir} --name {name}"

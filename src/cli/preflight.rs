@@ -25,6 +25,7 @@ pub(super) fn run(args: &PreflightArgs, env: &Env) -> Outcome {
     } else {
         output::result(&render(&findings))?;
     }
+
     let failed = findings
         .iter()
         .filter(|finding| finding.level == Level::Fail);
@@ -36,9 +37,10 @@ pub(super) fn run(args: &PreflightArgs, env: &Env) -> Outcome {
 }
 
 fn render(findings: &[Finding]) -> String {
-    let line = |finding: &Finding| {
-        let (level, what, text) = (finding.level.as_str(), &finding.what, &finding.text);
-        format!("{level:<5} {what:<15} {text}\n")
-    };
-    findings.iter().map(line).collect()
+    let mut text = String::new();
+    for finding in findings {
+        let level = finding.level.as_str();
+        text += &format!("{level:<5} {:<15} {}\n", finding.what, finding.text);
+    }
+    text
 }

@@ -42,8 +42,9 @@ pub(super) struct UnregisterArgs {
 
 /// Strips a `sip:` or `sips:` scheme from an address-of-record.
 fn strip_scheme(aor: &str) -> &str {
-    let bare = aor.strip_prefix("sip:").or(aor.strip_prefix("sips:"));
-    bare.unwrap_or(aor)
+    aor.strip_prefix("sip:")
+        .or(aor.strip_prefix("sips:"))
+        .unwrap_or(aor)
 }
 
 pub(super) fn run(args: &RegistrationsArgs, env: &Env) -> Outcome {
@@ -54,6 +55,7 @@ pub(super) fn run(args: &RegistrationsArgs, env: &Env) -> Outcome {
             ("user", args.aor.as_deref().map(strip_scheme)),
             ("member", args.member.as_deref()),
         ];
+
         if args.subscriptions {
             let path = Client::path("/v1/subscriptions", &parameters);
             let response: SubscriptionsResponse = query.search(env, &path)?;
@@ -61,6 +63,7 @@ pub(super) fn run(args: &RegistrationsArgs, env: &Env) -> Outcome {
             let page = Page::of(query, rows, render_subscriptions, &response.unreachable)?;
             return Ok(page.note_truncation(&limit, response.more));
         }
+
         let path = Client::path("/v1/registrations", &parameters);
         let response: RegistrationsResponse = query.search(env, &path)?;
         let page = Page::of(
@@ -80,15 +83,17 @@ pub(super) fn unregister(args: &UnregisterArgs, env: &Env) -> Outcome {
             "{user} has no domain; expected user@domain, such as {user}@example.com"
         )));
     }
+
     let parameters = [("user", Some(user)), ("contact", args.contact.as_deref())];
     let path = Client::path("/v1/unregister", &parameters);
     let response: Value = args.query.client(env)?.post(&path, "{}".into())?;
     if args.query.json {
         return output::json(&response);
     }
-    let what = args.contact.as_deref().unwrap_or("all contacts");
+
+    let contacts = args.contact.as_deref().unwrap_or("all contacts");
     output::result(&format!(
-        "{user}: {what} unregistered; endpoints can register again"
+        "{user}: {contacts} unregistered; endpoints can register again"
     ))
 }
 
@@ -115,13 +120,13 @@ fn render(users: &[Registration]) -> String {
 
 fn render_subscriptions(subscriptions: &[Subscription]) -> String {
     let mut table = Table::new("USER WATCHES EVENT SERVER EXPIRES".split(' '), &[4]);
-    for one in subscriptions {
+    for subscription in subscriptions {
         table.row([
-            strip_scheme(&one.aor).to_owned(),
-            strip_scheme(&one.resource).to_owned(),
-            one.event.clone(),
-            one.server.clone(),
-            age(one.expires_s.into()),
+            strip_scheme(&subscription.aor).to_owned(),
+            strip_scheme(&subscription.resource).to_owned(),
+            subscription.event.clone(),
+            subscription.server.clone(),
+            age(subscription.expires_s.into()),
         ]);
     }
     table.render()

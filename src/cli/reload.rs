@@ -5,7 +5,7 @@ use bytes::Bytes;
 use callring::admin::api::{ClusterReloaded, Reloaded};
 use callring::config::Env;
 
-use super::{Failure, Outcome, Query, output};
+use super::{Outcome, Query, fail_with_all, output};
 
 const DAY_S: i64 = 24 * 60 * 60;
 
@@ -20,7 +20,8 @@ pub(super) struct ReloadArgs {
 }
 
 pub(super) fn run(args: &ReloadArgs, env: &Env) -> Outcome {
-    let (client, body) = (args.query.client(env)?, Bytes::from_static(b"{}"));
+    let client = args.query.client(env)?;
+    let body = Bytes::from_static(b"{}");
     if !args.all {
         let state: Reloaded = client.post("/v1/reload", body)?;
         return match args.query.json {
@@ -28,6 +29,7 @@ pub(super) fn run(args: &ReloadArgs, env: &Env) -> Outcome {
             false => output::result(&describe(&state)),
         };
     }
+
     let response: ClusterReloaded = client.post("/v1/members/reload", body)?;
     if args.query.json {
         output::json(&response)?;
@@ -36,40 +38,40 @@ pub(super) fn run(args: &ReloadArgs, env: &Env) -> Outcome {
             output::result(&describe(state))?;
         }
     }
-    let failed = response.failed.iter();
-    let failed = failed.map(|(name, why)| format!("{name} keeps its configuration: {why}"));
+
+    let failed = response
+        .failed
+        .iter()
+        .map(|(name, reason)| format!("{name} keeps its configuration: {reason}"));
     let unconfirmed = response.unreachable.iter().map(|name| {
         format!(
             "{name} did not confirm: unreachable, slow or not upgraded; run `callring reload` there"
         )
     });
-    let errors = Vec::from_iter(failed.chain(unconfirmed));
-    let Some((last, others)) = errors.split_last() else {
-        return Ok(());
-    };
-    for error in others {
-        output::failure(error);
-    }
-    Err(Failure(last.clone()))
+    fail_with_all(&Vec::from_iter(failed.chain(unconfirmed)))
 }
 
 fn describe(state: &Reloaded) -> String {
-    let lines = state.certificates.iter().map(|one| {
-        let days = one.expires_in_s / DAY_S;
-        format!("{}: expires in {days} days", one.name)
-    });
-    let users = state.users.iter();
-    let users = users.map(|count| format!("users with a password: {count}"));
-    let files = state.files.iter().map(|file| format!("{file}: reloaded"));
-    let changed = match &state.changed[..] {
+    let mut lines = vec![match &state.changed[..] {
         [] => format!("{}: no setting has changed", state.name),
-        all => format!("{}: changed {}", state.name, all.join(", ")),
-    };
-    let needs_restart = format!("restart required for: {}", state.restart.join(", "));
-    let first = [
-        Some(changed),
-        (!state.restart.is_empty()).then_some(needs_restart),
-    ];
-    let lines = first.into_iter().flatten().chain(lines);
-    Vec::from_iter(lines.chain(users).chain(files)).join("\n")
+        changed => format!("{}: changed {}", state.name, changed.join(", ")),
+    }];
+    if !state.restart.is_empty() {
+        lines.push(format!(
+            "restart required for: {}",
+            state.restart.join(", ")
+        ));
+    }
+
+    for certificate in &state.certificates {
+        let days = certificate.expires_in_s / DAY_S;
+        lines.push(format!("{}: expires in {days} days", certificate.name));
+    }
+    if let Some(count) = state.users {
+        lines.push(format!("users with a password: {count}"));
+    }
+    for file in &state.files {
+        lines.push(format!("{file}: reloaded"));
+    }
+    lines.join("\n")
 }

@@ -41,7 +41,9 @@ struct Row {
     transport: &'static str,
     address: SocketAddr,
     host: Option<String>,
-    why: String,
+    /// The DNS records that lead to the target.
+    #[serde(rename = "why")]
+    records: String,
 }
 
 impl From<&ResolvedTarget> for Row {
@@ -50,7 +52,7 @@ impl From<&ResolvedTarget> for Row {
             transport: found.target.transport.uri_name(),
             address: found.target.address,
             host: found.host.as_ref().map(ToString::to_string),
-            why: found.to_string(),
+            records: found.to_string(),
         }
     }
 }
@@ -69,53 +71,61 @@ pub(super) fn run(args: &ResolveArgs) -> Outcome {
         .uri
         .view()
         .map_err(|error| Failure(error.to_string()))?;
-    let found = super::on_runtime(dns::resolve_uri(&dns, &uri, &supported))?;
-    let found = found.map_err(|error| Failure(format!("cannot get random numbers: {error}")))?;
-    let targets = found.map_err(|why| Failure(explain(&why, &dns)))?;
+
+    let targets = super::on_runtime(dns::resolve_uri(&dns, &uri, &supported))?
+        .map_err(|error| Failure(format!("cannot get random numbers: {error}")))?
+        .map_err(|error| Failure(explain(&error, &dns)))?;
+
     let rows: Vec<Row> = targets.found().iter().map(Row::from).collect();
     if args.json {
         return output::json(&rows);
     }
+
     let mut table = Table::new(["TRANSPORT", "ADDRESS", "HOST", "RECORDS"], &[]).truncatable(&[3]);
     for row in rows {
         let host = row.host.unwrap_or_default();
-        table.row([row.transport.into(), row.address.to_string(), host, row.why]);
+        table.row([
+            row.transport.into(),
+            row.address.to_string(),
+            host,
+            row.records,
+        ]);
     }
     output::result(&table.render())
 }
 
 /// Explains why there is no target. Names the DNS servers if a query went unanswered.
-fn explain(why: &ResolveError, dns: &Dns) -> String {
-    let unanswered = match why {
+fn explain(error: &ResolveError, dns: &Dns) -> String {
+    let unanswered = match error {
         ResolveError::Nowhere { asked: queries, .. } => {
             queries.iter().any(|(_, answered)| !answered)
         }
         _ => false,
     };
     if !unanswered {
-        return why.to_string();
+        return error.to_string();
     }
+
     let servers: Vec<String> = dns.servers().iter().map(ToString::to_string).collect();
-    format!("{why}; DNS servers queried: {}", servers.join(", "))
+    format!("{error}; DNS servers queried: {}", servers.join(", "))
 }
 
 fn uri(text: &str) -> Result<UriBuf, String> {
-    let read = text.parse::<UriBuf>();
-    read.map_err(|error| format!("{error}; expected a URI such as sip:example.com"))
+    text.parse()
+        .map_err(|error| format!("{error}; expected a URI such as sip:example.com"))
 }
 
 fn transport(text: &str) -> Result<Transport, String> {
-    let all = [Transport::Udp, Transport::Tcp, Transport::Tls];
-    let known = all.iter().find(|one| one.uri_name() == text);
-    known
-        .copied()
+    [Transport::Udp, Transport::Tcp, Transport::Tls]
+        .into_iter()
+        .find(|transport| transport.uri_name() == text)
         .ok_or_else(|| "expected udp, tcp or tls".to_owned())
 }
 
 fn server(text: &str) -> Result<SocketAddr, String> {
-    let address = text
-        .parse::<IpAddr>()
-        .map(|address| SocketAddr::new(address, 53));
-    let address = address.or_else(|_| text.parse());
-    address.map_err(|_| "expected an IP address with an optional port (default 53)".to_owned())
+    if let Ok(ip) = text.parse::<IpAddr>() {
+        return Ok(SocketAddr::new(ip, 53));
+    }
+    text.parse()
+        .map_err(|_| "expected an IP address with an optional port (default 53)".to_owned())
 }

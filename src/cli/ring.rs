@@ -26,6 +26,7 @@ pub(super) fn run(args: &RingArgs, env: &Env) -> Outcome {
     if args.query.json {
         return output::json(&response);
     }
+
     let mut table = Table::new(["NAME", "ZONE", "WEIGHT", "SHARE"], &[2, 3]);
     for share in &response.shares {
         table.row([
@@ -35,6 +36,7 @@ pub(super) fn run(args: &RingArgs, env: &Env) -> Outcome {
             format!("{:.1}%", 100.0 * share.share),
         ]);
     }
+
     let mut text = table.render();
     if let Some(key) = &response.key {
         text.push_str(&format!("{}: {}\n", key.key, key.proposed.join(", ")));

@@ -56,6 +56,7 @@ pub(super) fn run(RouteCommand::Test(args): &RouteCommand, env: &Env) -> Outcome
         true => output::json(&report)?,
         false => output::result(&render(&report))?,
     }
+
     let Some(rejection) = report.rejection else {
         return Ok(());
     };
@@ -64,7 +65,8 @@ pub(super) fn run(RouteCommand::Test(args): &RouteCommand, env: &Env) -> Outcome
         401 | 403 => "; name the caller with --peer, --user or --source",
         _ => "",
     };
-    let (status, reason) = (rejection.status, escape_controls(&rejection.reason));
+    let status = rejection.status;
+    let reason = escape_controls(&rejection.reason);
     Err(Failure(format!("rejected with {status}: {reason}{remedy}")))
 }
 
@@ -73,10 +75,15 @@ fn test_file(args: &TestArgs, file: &str, env: &Env) -> Result<DryRun, Failure> 
     for warning in &config.warnings {
         output::remark(&format!("warning: {warning}"));
     }
+
     let mut call = TestCall::default();
-    (call.uri, call.headers) = (args.uri.clone(), args.header.clone());
-    (call.from, call.to) = (args.from.clone(), args.to.clone());
-    (call.peer, call.user, call.source) = (args.peer.clone(), args.user.clone(), args.source);
+    call.uri = args.uri.clone();
+    call.headers = args.header.clone();
+    call.from = args.from.clone();
+    call.to = args.to.clone();
+    call.peer = args.peer.clone();
+    call.user = args.user.clone();
+    call.source = args.source;
     Ok(config.test_route(&call)?)
 }
 
@@ -92,21 +99,26 @@ fn test_node(args: &TestArgs, env: &Env) -> Result<DryRun, Failure> {
         ("source", source.as_deref()),
         ("headers", headers.as_deref()),
     ];
+
     let path = Client::path("/v1/routes/test", &parameters);
     args.query.search(env, &path)
 }
 
 fn render(report: &DryRun) -> String {
     let mut lines = vec![("call to", report.uri.clone())];
-    lines.extend(report.peer.clone().map(|peer| ("from peer", peer)));
-    for one in &report.skipped {
-        lines.push((
-            "skipped",
-            format!("route {}: {}", label(&one.route), one.reason),
-        ));
+    if let Some(peer) = &report.peer {
+        lines.push(("from peer", peer.clone()));
+    }
+
+    for skipped in &report.skipped {
+        let text = format!("route {}: {}", label(&skipped.route), skipped.reason);
+        lines.push(("skipped", text));
     }
     let unlisted = report.skipped_count.saturating_sub(report.skipped.len());
-    lines.extend((unlisted > 0).then(|| ("skipped", format!("{unlisted} more"))));
+    if unlisted > 0 {
+        lines.push(("skipped", format!("{unlisted} more")));
+    }
+
     if let Some(app) = &report.app {
         lines.push((
             "route",
@@ -119,8 +131,11 @@ fn render(report: &DryRun) -> String {
         lines.push(("webhook", text.to_owned()));
     }
     lines.extend(report.targets.iter().flat_map(target_lines));
-    let line = |(key, value): &(&str, String)| format!("{key:<10} {}\n", escape_controls(value));
-    lines.iter().map(line).collect()
+
+    lines
+        .iter()
+        .map(|(key, value)| format!("{key:<10} {}\n", escape_controls(value)))
+        .collect()
 }
 
 fn label(route: &RouteLabel) -> String {
@@ -131,16 +146,21 @@ fn label(route: &RouteLabel) -> String {
 }
 
 fn target_lines(target: &DryRunTarget) -> Vec<(&'static str, String)> {
-    let mut first = target.uri.clone();
-    first.extend(target.peer.as_ref().map(|peer| format!(", peer {peer}")));
-    first.extend(target.weight.map(|weight| format!(", weight {weight}")));
-    let headers = target
-        .headers
-        .iter()
-        .map(|(name, value)| (name.as_str(), value));
-    let headers = [("From", &target.from), ("To", &target.to)]
-        .into_iter()
-        .chain(headers);
-    let headers = headers.map(|(name, value)| ("", format!("  {name}: {value}")));
-    [("target", first)].into_iter().chain(headers).collect()
+    let mut summary = target.uri.clone();
+    if let Some(peer) = &target.peer {
+        summary += &format!(", peer {peer}");
+    }
+    if let Some(weight) = target.weight {
+        summary += &format!(", weight {weight}");
+    }
+
+    let mut lines = vec![
+        ("target", summary),
+        ("", format!("  From: {}", target.from)),
+        ("", format!("  To: {}", target.to)),
+    ];
+    for (name, value) in &target.headers {
+        lines.push(("", format!("  {name}: {value}")));
+    }
+    lines
 }

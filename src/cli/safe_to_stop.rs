@@ -14,6 +14,7 @@ pub(super) fn run(query: &Query, env: &Env) -> Outcome {
     if query.json {
         output::json(&response)?;
     }
+
     let line = format!("{}: {}", response.name, response.reason);
     match response.safe {
         true if query.json => Ok(()),

@@ -22,6 +22,7 @@ pub(super) fn signal(args: &SignalArgs, env: &Env) -> Outcome {
     if let Err(error) = serde_json::from_slice::<Value>(args.body.as_bytes()) {
         return Err(Failure(format!("the signal is not valid JSON: {error}")));
     }
+
     let path = format!("/v1/calls/{}/signal", args.key);
     post_to_call(&args.query, env, &path, args.body.clone(), "signal sent")
 }
@@ -38,6 +39,7 @@ pub(super) fn post_to_call(
     if query.json {
         return output::json(&response);
     }
+
     let key = response
         .get("key")
         .and_then(Value::as_str)

@@ -36,19 +36,10 @@ enum Action {
 }
 
 pub(super) fn run(args: &SourcesArgs, env: &Env) -> Outcome {
-    let (source, seconds) = (("source", args.source.as_deref()), args.seconds.to_string());
+    let source = ("source", args.source.as_deref());
+    let seconds = args.seconds.to_string();
     let (path, state) = match args.action {
-        None => {
-            return args.watched.show(env, |query| {
-                let limit = args.limited.limit.to_string();
-                let response: SourcesResponse = query.get(
-                    env,
-                    &Client::path("/v1/sources", &[("limit", Some(&limit))]),
-                )?;
-                let page = Page::of(query, &response.sources[..], render, &response.unreachable)?;
-                Ok(page.note_truncation(&limit, response.more))
-            });
-        }
+        None => return list(args, env),
         Some(Action::Ban) => (
             Client::path("/v1/sources/ban", &[source, ("seconds", Some(&seconds))]),
             format!("banned for {}", age(args.seconds.into())),
@@ -58,32 +49,44 @@ pub(super) fn run(args: &SourcesArgs, env: &Env) -> Outcome {
             "no longer banned".into(),
         ),
     };
+
     let query = &args.watched.query;
     let response: Value = query.client(env)?.post(&path, "{}".into())?;
     if query.json {
         return output::json(&response);
     }
+
     output::result(&format!(
         "{} is {state}\n",
         response["source"].as_str().unwrap_or_default()
     ))
 }
 
+fn list(args: &SourcesArgs, env: &Env) -> Outcome {
+    args.watched.show(env, |query| {
+        let limit = args.limited.limit.to_string();
+        let path = Client::path("/v1/sources", &[("limit", Some(&limit))]);
+        let response: SourcesResponse = query.get(env, &path)?;
+        let page = Page::of(query, &response.sources[..], render, &response.unreachable)?;
+        Ok(page.note_truncation(&limit, response.more))
+    })
+}
+
 fn render(sources: &[Source]) -> String {
     let headings = "SOURCE PEER IN/S REJECTED/S IN REJECTED CALLS BANNED".split(' ');
     let mut table = Table::new(headings, &[2, 3, 4, 5, 6]);
-    for one in sources {
-        let ban = one.banned_s.zip(one.banned_by.as_ref());
+    for source in sources {
+        let ban = source.banned_s.zip(source.banned_by.as_ref());
         table.row([
-            one.source.clone(),
-            one.peer.clone().unwrap_or_default(),
-            one.rate.to_string(),
-            one.refused_rate.to_string(),
-            one.messages.to_string(),
-            one.refused.to_string(),
-            one.calls.to_string(),
-            ban.map_or_else(String::new, |(left, by)| {
-                format!("{} ({by})", age(left.into()))
+            source.source.clone(),
+            source.peer.clone().unwrap_or_default(),
+            source.rate.to_string(),
+            source.refused_rate.to_string(),
+            source.messages.to_string(),
+            source.refused.to_string(),
+            source.calls.to_string(),
+            ban.map_or_else(String::new, |(left_s, banned_by)| {
+                format!("{} ({banned_by})", age(left_s.into()))
             }),
         ]);
     }

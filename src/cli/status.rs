@@ -26,29 +26,28 @@ pub(super) fn run(args: &WatchArgs, env: &Env) -> Outcome {
 
 fn render(detailed: &DetailedStatus) -> String {
     let status = &detailed.status;
-    let of = match status.cluster.as_str() {
+    let cluster = match status.cluster.as_str() {
         "" => "none (standalone node)".to_owned(),
         cluster => format!("{cluster}, queried {}", status.name),
     };
     let members = format!("{} of {} alive", status.members_alive, status.members_total);
-    let virtual_ips = detailed
-        .virtual_ips
-        .iter()
-        .map(|(address, holders)| match &holders[..] {
-            [] => ("virtual IP", format!("{address} on no host")),
-            _ => ("virtual IP", format!("{address} on {}", holders.join(", "))),
-        });
-    let phones = [
-        ("registered users", detailed.registrations),
-        ("subscriptions", detailed.subscriptions),
-    ];
-    let phones = phones.into_iter().filter(|(_, count)| *count > 0);
-    let phones = phones.map(|(name, count)| (name, count.to_string()));
-    let head = [("cluster", of), ("members", members)]
-        .into_iter()
-        .chain(virtual_ips)
-        .chain(phones);
-    let lines = [
+    let mut lines = vec![("cluster", cluster), ("members", members)];
+
+    for (address, holders) in &detailed.virtual_ips {
+        let location = match &holders[..] {
+            [] => format!("{address} on no host"),
+            _ => format!("{address} on {}", holders.join(", ")),
+        };
+        lines.push(("virtual IP", location));
+    }
+    if detailed.registrations > 0 {
+        lines.push(("registered users", detailed.registrations.to_string()));
+    }
+    if detailed.subscriptions > 0 {
+        lines.push(("subscriptions", detailed.subscriptions.to_string()));
+    }
+
+    lines.extend([
         ("calls owned", status.calls_owned.to_string()),
         ("  in setup", status.in_setup.to_string()),
         ("  under-replicated", status.under_replicated.to_string()),
@@ -60,9 +59,10 @@ fn render(detailed: &DetailedStatus) -> String {
         ("  relayed messages", status.relayed.to_string()),
         ("  sent unreplicated", status.degraded.to_string()),
         ("  fenced", status.fenced.to_string()),
-    ];
+    ]);
+
     let mut text = String::new();
-    for (name, value) in head.chain(lines) {
+    for (name, value) in lines {
         text.push_str(format!("{name:<22} {value}").trim_end());
         text.push('\n');
     }
@@ -71,14 +71,14 @@ fn render(detailed: &DetailedStatus) -> String {
 }
 
 /// Renders one paragraph for each server that lacks users.
-fn render_missing(all: &[MissingRegistration]) -> String {
+fn render_missing(registrations: &[MissingRegistration]) -> String {
     let describe = |missing: &MissingRegistration| match missing.status {
         Some(status) => format!("{} ({status})", Escaped(&missing.user)),
         None => format!("{} (pending)", Escaped(&missing.user)),
     };
 
     let mut text = String::new();
-    for group in all.chunk_by(|left, right| left.server == right.server) {
+    for group in registrations.chunk_by(|left, right| left.server == right.server) {
         let users = Vec::from_iter(group.iter().map(describe)).join(", ");
         text += &paragraph("", &format!("unknown at {}: {users}", group[0].server));
         text.push('\n');

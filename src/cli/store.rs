@@ -92,6 +92,7 @@ fn read(path: &Path) -> Result<Report, Failure> {
     if path.exists() && !path.is_file() {
         return Err(Failure(format!("{file}: a regular file is expected")));
     }
+
     let bytes = std::fs::read(&path).map_err(|error| format!("{file}: {error}"))?;
     let disk = DiskContents::parse(&bytes).ok_or_else(|| {
         format!(
@@ -99,6 +100,7 @@ fn read(path: &Path) -> Result<Report, Failure> {
              damaged, or was written by a later release"
         )
     })?;
+
     let contents = Contents::parse(&disk.entries);
     let head = contents.head.unwrap_or_default();
     Ok(Report {
@@ -112,22 +114,23 @@ fn read(path: &Path) -> Result<Report, Failure> {
     })
 }
 
-fn render(report: &Report, with_records: bool) -> String {
-    let date = |seconds| {
-        let time = time::OffsetDateTime::from_unix_timestamp(i64::try_from(seconds).ok()?).ok()?;
-        let (hour, minute, second) = time.to_hms();
-        let age = UNIX_EPOCH
-            .elapsed()
-            .ok()?
-            .saturating_sub(Duration::from_secs(seconds));
-        Some(format!(
-            "{} {hour:02}:{minute:02}:{second:02} UTC, {} s ago",
-            time.date(),
-            age.as_secs()
-        ))
-    };
-    let written = report.current_at.and_then(date);
-    let (bytes, entries) = (report.damaged_bytes, report.undecodable_entries);
+/// Formats a Unix time with its age, or returns `None` if it is out of range.
+fn describe_time(seconds: u64) -> Option<String> {
+    let time = time::OffsetDateTime::from_unix_timestamp(i64::try_from(seconds).ok()?).ok()?;
+    let (hour, minute, second) = time.to_hms();
+    let age = UNIX_EPOCH
+        .elapsed()
+        .ok()?
+        .saturating_sub(Duration::from_secs(seconds));
+    Some(format!(
+        "{} {hour:02}:{minute:02}:{second:02} UTC, {} s ago",
+        time.date(),
+        age.as_secs()
+    ))
+}
+
+fn render_summary(report: &Report) -> String {
+    let written = report.current_at.and_then(describe_time);
     let mut lines = vec![
         (
             "file".to_owned(),
@@ -140,43 +143,56 @@ fn render(report: &Report, with_records: bool) -> String {
         ("members".to_owned(), report.members.to_string()),
         (
             "damage".to_owned(),
-            format!("{bytes} bytes, {entries} undecodable entries"),
+            format!(
+                "{} bytes, {} undecodable entries",
+                report.damaged_bytes, report.undecodable_entries
+            ),
         ),
     ];
+
     for kind in KINDS {
-        let count = report.records.iter().filter(|one| one.kind == kind).count();
+        let count = report
+            .records
+            .iter()
+            .filter(|record| record.kind == kind)
+            .count();
         lines.push((format!("{kind}s"), count.to_string()));
     }
-    let mut text: String = lines
+
+    lines
         .iter()
         .map(|(name, value)| format!("{name:<15} {value}\n"))
-        .collect();
-    if with_records {
-        let mut table = Table::new(["KEY", "KIND", "EPOCH", "VERSION", "BYTES"], &[2, 3, 4]);
-        for one in &report.records {
-            let numbers = [
-                one.epoch.to_string(),
-                one.version.to_string(),
-                one.bytes.to_string(),
-            ];
-            let [epoch, version, bytes] = numbers;
-            table.row([one.key.clone(), one.kind.to_owned(), epoch, version, bytes]);
-        }
-        text = format!("{text}\n{}", table.render());
-    }
-    text
+        .collect()
 }
 
-pub(super) fn run(
-    StoreCommand::Inspect {
+fn render_records(records: &[Record]) -> String {
+    let mut table = Table::new(["KEY", "KIND", "EPOCH", "VERSION", "BYTES"], &[2, 3, 4]);
+    for record in records {
+        table.row([
+            record.key.clone(),
+            record.kind.to_owned(),
+            record.epoch.to_string(),
+            record.version.to_string(),
+            record.bytes.to_string(),
+        ]);
+    }
+    table.render()
+}
+
+pub(super) fn run(command: &StoreCommand) -> Outcome {
+    let StoreCommand::Inspect {
         path,
         records,
         json,
-    }: &StoreCommand,
-) -> Outcome {
+    } = command;
     let report = read(path)?;
     if *json {
         return output::json(&report);
     }
-    output::result(render(&report, *records).trim_end())
+
+    let mut text = render_summary(&report);
+    if *records {
+        text = format!("{text}\n{}", render_records(&report.records));
+    }
+    output::result(text.trim_end())
 }

@@ -12,19 +12,19 @@ const GAP: &str = "  ";
 /// A table under construction.
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
-    right: &'static [usize],
+    right_aligned: &'static [usize],
     truncatable: &'static [usize],
 }
 
 impl Table {
-    /// Creates a table with `headings`. The columns in `right` (zero-based) are right-aligned.
+    /// Creates a table with `headings`. `right_aligned` lists columns by their zero-based index.
     pub(super) fn new<'a>(
         headings: impl IntoIterator<Item = &'a str>,
-        right: &'static [usize],
+        right_aligned: &'static [usize],
     ) -> Self {
         Self {
             rows: vec![headings.into_iter().map(str::to_owned).collect()],
-            right,
+            right_aligned,
             truncatable: &[],
         }
     }
@@ -50,13 +50,15 @@ impl Table {
     pub(super) fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or_default();
         let width = |column: usize| {
-            let cells = self.rows.iter().filter_map(|row| row.get(column));
-            cells
+            self.rows
+                .iter()
+                .filter_map(|row| row.get(column))
                 .map(|cell| cell.chars().count())
                 .max()
                 .unwrap_or_default()
         };
         let widths = self.fit((0..columns).map(width).collect());
+
         let mut text = String::new();
         for row in &self.rows {
             let mut line = String::new();
@@ -65,12 +67,13 @@ impl Table {
                     line.push_str(GAP);
                 }
                 let cell = cut(cell, *width);
-                if self.right.contains(&column) {
+                if self.right_aligned.contains(&column) {
                     line.push_str(&format!("{cell:>width$}"));
                 } else {
                     line.push_str(&format!("{cell:<width$}"));
                 }
             }
+
             text.push_str(line.trim_end());
             text.push('\n');
         }
@@ -80,11 +83,16 @@ impl Table {
     /// Narrows the widest truncatable column until a line fits, but never below its heading's
     /// width.
     fn fit(&self, mut widths: Vec<usize>) -> Vec<usize> {
-        let heading = |column: usize| self.rows[0].get(column).map_or(0, String::len);
-        while widths.iter().sum::<usize>() + GAP.len() * widths.len().saturating_sub(1) > WIDTH {
-            let truncatable = self.truncatable.iter().copied();
-            let candidates = truncatable.filter(|column| widths[*column] > heading(*column).max(1));
-            let Some(widest) = candidates.max_by_key(|column| widths[*column]) else {
+        let heading_width = |column: usize| self.rows[0].get(column).map_or(0, String::len);
+        let gaps = GAP.len() * widths.len().saturating_sub(1);
+        while widths.iter().sum::<usize>() + gaps > WIDTH {
+            let widest = self
+                .truncatable
+                .iter()
+                .copied()
+                .filter(|column| widths[*column] > heading_width(*column).max(1))
+                .max_by_key(|column| widths[*column]);
+            let Some(widest) = widest else {
                 break;
             };
             widths[widest] -= 1;
@@ -98,6 +106,7 @@ pub(super) fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
     }
+
     let kept: String = text.chars().take(width.saturating_sub(1)).collect();
     format!("{kept}\u{2026}")
 }
@@ -110,13 +119,15 @@ pub(super) fn entry(name: &str, value: &str) -> String {
 /// Formats `text` after `head`, wrapped with a hanging indent.
 pub(super) fn paragraph(head: &str, text: &str) -> String {
     let indent = head.chars().count();
-    let (mut lines, mut column) = (head.to_owned(), indent);
-    for (place, word) in escape_controls(text).split(' ').enumerate() {
+    let mut lines = head.to_owned();
+    let mut column = indent;
+
+    for (index, word) in escape_controls(text).split(' ').enumerate() {
         let length = word.chars().count();
-        if place > 0 && column + 1 + length > WIDTH {
+        if index > 0 && column + 1 + length > WIDTH {
             lines.push_str(&format!("\n{:indent$}", ""));
             column = indent;
-        } else if place > 0 {
+        } else if index > 0 {
             lines.push(' ');
             column += 1;
         }
@@ -139,7 +150,10 @@ pub(super) fn escape_controls(text: &str) -> String {
 
 /// Formats seconds as `59s`, `4m05s`, `3h07m` or `2d04h`.
 pub(super) fn age(seconds: u64) -> String {
-    let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3_600;
+    let days = seconds / 86_400;
+
     match seconds {
         0..60 => format!("{seconds}s"),
         60..3_600 => format!("{minutes}m{:02}s", seconds % 60),

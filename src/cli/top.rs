@@ -51,14 +51,16 @@ struct Rates {
 
 pub(super) fn run(args: &TopArgs, env: &Env) -> Outcome {
     let client = args.query.client(env)?;
-    let mut before: Option<(Instant, Vec<Member>)> = None;
+    let mut previous: Option<(Instant, Vec<Member>)> = None;
+
     repeat(args.every, args.count.unwrap_or(u64::MAX), || {
         let now = Instant::now();
         let (mut top, incomplete) = fetch(&client)?;
-        if let Some((at, members)) = &before {
+        if let Some((at, members)) = &previous {
             top.rates = rates(members, &top.members, now - *at);
         }
-        before = Some((now, top.members.clone()));
+        previous = Some((now, top.members.clone()));
+
         let page = Page::of(&args.query, &top, render, &top.unreachable)?;
         Ok(page.note_incomplete(incomplete))
     })
@@ -94,30 +96,32 @@ fn fetch(client: &Client) -> Result<(Top, bool), Failure> {
 fn rates(before: &[Member], now: &[Member], span: Duration) -> Vec<Rates> {
     let span = span.as_secs_f64().max(1e-3);
     let per_second = |old: Option<u64>, new: Option<u64>| {
-        let more = u32::try_from(new?.checked_sub(old?)?).unwrap_or(u32::MAX);
-        Some((f64::from(more) / span * 10.0).round() / 10.0)
+        let increase = u32::try_from(new?.checked_sub(old?)?).unwrap_or(u32::MAX);
+        Some((f64::from(increase) / span * 10.0).round() / 10.0)
     };
-    let rates = now.iter().filter_map(|new| {
-        let same = |old: &&Member| old.name == new.name && old.incarnation == new.incarnation;
-        let old = before.iter().find(same)?;
-        Some(Rates {
-            member: new.name.clone(),
-            sip_in: per_second(old.sip_in, new.sip_in)?,
-            sip_out: per_second(old.sip_out, new.sip_out)?,
-            invites: per_second(old.invites, new.invites)?,
+
+    now.iter()
+        .filter_map(|new| {
+            let same = |old: &&Member| old.name == new.name && old.incarnation == new.incarnation;
+            let old = before.iter().find(same)?;
+            Some(Rates {
+                member: new.name.clone(),
+                sip_in: per_second(old.sip_in, new.sip_in)?,
+                sip_out: per_second(old.sip_out, new.sip_out)?,
+                invites: per_second(old.invites, new.invites)?,
+            })
         })
-    });
-    rates.collect()
+        .collect()
 }
 
 fn render(top: &Top) -> String {
     let status = &top.status;
-    let of = match status.cluster.as_str() {
+    let cluster = match status.cluster.as_str() {
         "" => "standalone",
-        cluster => cluster,
+        name => name,
     };
     let mut text = format!(
-        "{of}, queried {}: {} of {} members alive; calls {}, in setup {}, taken over {}\n",
+        "{cluster}, queried {}: {} of {} members alive; calls {}, in setup {}, taken over {}\n",
         status.name,
         status.members_alive,
         status.members_total,
@@ -126,6 +130,7 @@ fn render(top: &Top) -> String {
         status.takeovers,
     );
     text.push_str(&status::verdict(status));
+
     let headings = [
         "MEMBER",
         "STATE",
@@ -138,9 +143,9 @@ fn render(top: &Top) -> String {
     ];
     let mut table = Table::new(headings, &[2, 3, 4, 5, 6, 7]).truncatable(&[0]);
     for member in &top.members {
-        let rate = |of: fn(&Rates) -> f64| {
+        let rate = |field: fn(&Rates) -> f64| {
             let rates = top.rates.iter().find(|rates| rates.member == member.name);
-            rates.map_or_else(String::new, |rates| format!("{:.1}", of(rates)))
+            rates.map_or_else(String::new, |rates| format!("{:.1}", field(rates)))
         };
         table.row([
             member.name.clone(),
@@ -153,6 +158,7 @@ fn render(top: &Top) -> String {
             member.rtt_us.map_or_else(String::new, micros),
         ]);
     }
+
     format!("{text}\n{}\n{}", table.render(), calls::render(&top.calls))
 }
 

@@ -25,9 +25,10 @@ use super::{Failure, Outcome, Query, output};
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Each poll overlaps the previous one by this many seconds, in case a member was slow.
 const OVERLAP_S: u64 = 5;
-/// The column widths of the caller's address and of a message's title.
-const ADDRESS: usize = 25;
-const TITLE: usize = 28;
+/// The width of the column with the caller's address.
+const ADDRESS_WIDTH: usize = 25;
+/// The width of the column with a message's title.
+const TITLE_WIDTH: usize = 28;
 
 /// Which calls are meant.
 #[derive(Debug, clap::Args)]
@@ -107,6 +108,7 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
     if args.query.json {
         return output::json(&calls);
     }
+
     let mut text = String::new();
     for call in &mut calls {
         let live = fetch_live_call(args, call, env);
@@ -115,13 +117,15 @@ pub(super) fn why(args: &WhyArgs, env: &Env) -> Outcome {
         if call.entries.is_empty() && call.errors.is_empty() && live.is_none() {
             continue;
         }
-        text += &head(call, live.as_ref());
+
+        text += &heading(call, live.as_ref());
         for (at_us, member, description) in timeline(call) {
             let description = escape_controls(&description);
             text += &format!("  {}  {member} {description}\n", clock(at_us));
         }
         text += &live.as_ref().map(render_live_call).unwrap_or_default();
     }
+
     if text.is_empty() {
         return Err(Failure(
             "no matching call or rejected request found. Each member keeps its last few thousand \
@@ -147,15 +151,17 @@ fn timeline(call: &TracedCall) -> Vec<(u64, &str, String)> {
         let description = sentence(entry).unwrap_or_default();
         lines.push((entry.at_us, &*entry.member, description));
     }
+
     lines.dyn_sort_by_key(|(at_us, ..)| *at_us);
     lines
 }
 
 fn key(text: &str) -> Result<CallId, String> {
-    let hint = |why| format!("{why}; to search by phone number, use --from or --to");
+    let hint = |error| format!("{error}; to search by phone number, use --from or --to");
     text.parse().map_err(hint)
 }
 
+/// Returns whether an entry only reports a replication step that has taken less than 100 ms.
 fn is_routine(entry: &Entry) -> bool {
     let EntryKind::Step(step) = &entry.what else {
         return false;
@@ -180,12 +186,17 @@ fn fetch_live_call(args: &WhyArgs, call: &TracedCall, env: &Env) -> Option<CallR
 
 fn render_live_call(response: &CallResponse) -> String {
     let call = &response.call;
-    let copies = response.copies.iter().filter(|copy| !copy.owned);
-    let copies = copies.map(|copy| format!("{} (version {})", copy.member, copy.version));
-    let copies = match copies.collect::<Vec<_>>().join(", ") {
-        none if none.is_empty() => "it has no replica".to_owned(),
-        some => format!("replicated to {some}"),
+    let replicas: Vec<_> = response
+        .copies
+        .iter()
+        .filter(|copy| !copy.owned)
+        .map(|copy| format!("{} (version {})", copy.member, copy.version))
+        .collect();
+    let copies = match replicas.is_empty() {
+        true => "it has no replica".to_owned(),
+        false => format!("replicated to {}", replicas.join(", ")),
     };
+
     format!(
         "  now           {} owns the call (epoch {}, version {}); it is {}, and {copies}.\n",
         call.owner,
@@ -195,28 +206,32 @@ fn render_live_call(response: &CallResponse) -> String {
     )
 }
 
-fn head(call: &TracedCall, live: Option<&CallResponse>) -> String {
-    let traced = call.entries.iter().find_map(Entry::parties);
-    let traced = traced.map(|(_, [from, to])| (from, to));
-    let parties = traced.or(live.map(|response| (&response.call.from, &response.call.to)));
-    let parties =
-        parties.map(|(from, to)| format!("  {} -> {}", escape_controls(from), escape_controls(to)));
-    let day = call.entries.first().map(|entry| day(entry.at_us));
-    let [parties, day] = [parties, day].map(Option::unwrap_or_default);
-    format!("{}{parties}{day}\n", call.key)
+/// Returns the line above a call's entries, with its key and, if known, its parties and date.
+fn heading(call: &TracedCall, live: Option<&CallResponse>) -> String {
+    let mut line = call.key.to_string();
+
+    let parties = call
+        .entries
+        .iter()
+        .find_map(Entry::parties)
+        .map(|(_, [from, to])| (from, to))
+        .or(live.map(|response| (&response.call.from, &response.call.to)));
+    if let Some((from, to)) = parties {
+        line += &format!("  {} -> {}", escape_controls(from), escape_controls(to));
+    }
+    if let Some(first) = call.entries.first() {
+        line += &format!("  {} UTC", date_time(first.at_us).date());
+    }
+    line + "\n"
 }
 
-fn moment(at_us: u64) -> OffsetDateTime {
+fn date_time(at_us: u64) -> OffsetDateTime {
     let at = OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_us) * 1_000);
     at.unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
-fn day(at_us: u64) -> String {
-    format!("  {} UTC", moment(at_us).date())
-}
-
 fn clock(at_us: u64) -> String {
-    let (hour, minute, second, milli) = moment(at_us).to_hms_milli();
+    let (hour, minute, second, milli) = date_time(at_us).to_hms_milli();
     format!("{hour:02}:{minute:02}:{second:02}.{milli:03}")
 }
 
@@ -248,8 +263,10 @@ impl Ladder<'_> {
                 text += &(serde_json::json!(entry).to_string() + "\n");
                 continue;
             }
-            if self.last.replace(entry.key.position) != Some(entry.key.position) {
-                text += &head(call, None);
+
+            if self.last != Some(entry.key.position) {
+                self.last = Some(entry.key.position);
+                text += &heading(call, None);
             }
             text += &self.line(entry);
         }
@@ -257,30 +274,35 @@ impl Ladder<'_> {
     }
 
     fn line(&mut self, entry: &Entry) -> String {
-        let (at, member) = (clock(entry.at_us), &entry.member);
-        let blank = ADDRESS + TITLE + 7;
+        let at = clock(entry.at_us);
+        let member = &entry.member;
+        let blank = ADDRESS_WIDTH + TITLE_WIDTH + 7;
         let EntryKind::Message(packet) = &entry.what else {
             let description = escape_controls(&sentence(entry).unwrap_or_default());
             return format!("  {at}  {:blank$} {member} {description}\n", "");
         };
-        let first = self.callers.entry(entry.key.position);
-        let is_caller = *first.or_insert_with(|| packet.call_id.clone()) == packet.call_id;
-        let title = format!(" {} ", cut(&escape_controls(&packet.title), TITLE));
+
+        let first_call_id = self
+            .callers
+            .entry(entry.key.position)
+            .or_insert_with(|| packet.call_id.clone());
+        let is_caller = *first_call_id == packet.call_id;
+        let title = format!(" {} ", cut(&escape_controls(&packet.title), TITLE_WIDTH));
         let arrow = match is_caller == packet.sent {
-            true => format!("<-{title:-^width$}--", width = TITLE + 2),
-            false => format!("--{title:-^width$}->", width = TITLE + 2),
+            true => format!("<-{title:-^width$}--", width = TITLE_WIDTH + 2),
+            false => format!("--{title:-^width$}->", width = TITLE_WIDTH + 2),
         };
+
         let remote = format!("{} {}", packet.transport, packet.remote);
         let mut line = match is_caller {
-            true => format!("  {at}  {remote:>ADDRESS$} {arrow} {member}\n"),
+            true => format!("  {at}  {remote:>ADDRESS_WIDTH$} {arrow} {member}\n"),
             false => format!("  {at}  {:blank$} {member} {arrow} {remote}\n", ""),
         };
+
         if self.args.full {
-            let text = String::from_utf8_lossy(&packet.sip);
-            line.extend(
-                text.lines()
-                    .map(|one| format!("      {}\n", escape_controls(one))),
-            );
+            for sip_line in String::from_utf8_lossy(&packet.sip).lines() {
+                line += &format!("      {}\n", escape_controls(sip_line));
+            }
         }
         line
     }
@@ -288,6 +310,16 @@ impl Ladder<'_> {
 
 fn write_error(path: &Path, error: &std::io::Error) -> Failure {
     Failure(format!("{}: cannot be written: {error}", path.display()))
+}
+
+fn create_pcap(path: &Path) -> Result<File, Failure> {
+    OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)
+        .map_err(|error| write_error(path, &error))
 }
 
 pub(super) fn trace(args: &TraceArgs, env: &Env) -> Outcome {
@@ -301,30 +333,30 @@ pub(super) fn trace(args: &TraceArgs, env: &Env) -> Outcome {
                 .into(),
         ));
     }
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let open = |path| {
-        options
-            .open(path)
-            .map_err(|error| write_error(path, &error))
+
+    let file = match args.pcap.as_deref() {
+        Some(path) => Some((create_pcap(path)?, path)),
+        None => None,
     };
-    let file = args.pcap.as_deref().map(open).transpose()?;
     let mut ladder = Ladder {
         args,
-        file: file.zip(args.pcap.as_deref()),
+        file,
         callers: HashMap::new(),
         last: None,
     };
+
     ladder.write(&pcap::head())?;
     for call in &calls {
         ladder.show(call)?;
     }
+
     if !args.follow {
         return Ok(());
     }
     follow(ladder, entries().map(Entry::identity).collect(), env)
 }
 
+/// Prints new entries until stdout is closed. `shown` has the identities of those already printed.
 fn follow(
     mut ladder: Ladder<'_>,
     mut shown: HashSet<(std::sync::Arc<str>, u32, u64)>,
@@ -335,17 +367,18 @@ fn follow(
     let lease = || client.post::<Vec<String>>(&args.path("/v1/trace/follow", None), "{}".into());
     output::unreachable(&lease()?);
     output::remark("tracing matching calls; press Ctrl-C to stop");
-    let (mut leased, mut polled) = (Instant::now(), Instant::now());
+
+    let mut leased = Instant::now();
+    let mut polled = Instant::now();
     loop {
         std::thread::sleep(POLL_INTERVAL);
         if leased.elapsed() > LEASE / 3 {
             leased = Instant::now();
             lease()?;
         }
-        let last_s = std::mem::replace(&mut polled, Instant::now())
-            .elapsed()
-            .as_secs()
-            + OVERLAP_S;
+
+        let previous_poll = std::mem::replace(&mut polled, Instant::now());
+        let last_s = previous_poll.elapsed().as_secs() + OVERLAP_S;
         let response: TraceResponse = client.get(&args.path("/v1/trace", Some(last_s)))?;
         for mut call in response.calls {
             call.entries.retain(|entry| shown.insert(entry.identity()));

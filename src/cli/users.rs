@@ -97,6 +97,15 @@ struct User {
     realm: String,
 }
 
+impl User {
+    fn new(name: &str, realm: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            realm: realm.to_ascii_lowercase(),
+        }
+    }
+}
+
 impl std::fmt::Display for User {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&escape_controls(&format!("{}@{}", self.name, self.realm)))
@@ -105,15 +114,18 @@ impl std::fmt::Display for User {
 
 /// Returns the user and algorithm of a `user:realm:HA1` line, and `None` for any other line.
 fn entry(line: &str) -> Option<(User, Algorithm)> {
-    let line = Some(line.trim()).filter(|line| !line.starts_with('#'))?;
+    let line = line.trim();
+    if line.starts_with('#') {
+        return None;
+    }
+
     let (name, rest) = line.split_once(':')?;
     let (realm, ha1) = rest.split_once(':')?;
-    let (name, realm) = (name.to_owned(), realm.to_ascii_lowercase());
     let algorithm = match ha1.len() {
         64 => Algorithm::Sha256,
         _ => Algorithm::Md5,
     };
-    Some((User { name, realm }, algorithm))
+    Some((User::new(name, realm), algorithm))
 }
 
 fn realms(text: &str) -> Vec<String> {
@@ -125,12 +137,22 @@ fn realms(text: &str) -> Vec<String> {
 fn replace_user(text: &str, user: &User, mut lines: String) -> String {
     let mut edited = String::with_capacity(text.len() + lines.len());
     for line in text.lines() {
-        match entry(line).is_some_and(|(one, _)| one == *user) {
-            true => edited += &std::mem::take(&mut lines),
-            false => edited.extend([line, "\n"]),
+        if entry(line).is_some_and(|(owner, _)| owner == *user) {
+            // The new lines replace the user's first line, and the others are dropped.
+            edited += &std::mem::take(&mut lines);
+        } else {
+            edited.extend([line, "\n"]);
         }
     }
     edited + &lines
+}
+
+/// Whether a command expects that its user is in the file already.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Expect {
+    /// The user must not exist, and the file need not.
+    NewUser,
+    ExistingUser,
 }
 
 /// The users file, and the registrar's domains if the configuration is known.
@@ -147,19 +169,27 @@ impl UsersFile {
                 domains: None,
             });
         }
+
         let file = location.config.as_deref().or(env.get("CALLRING_CONFIG"));
         let missing = "name the configuration with --config FILE, or the users file with --file";
         let file = file.ok_or_else(|| missing.to_owned())?;
         let users = config_file(file, env)?.app.users;
-        let found = users.and_then(|users| Some((users.path?, Some(users.domains))));
-        let unset = || format!("{file} has no users file; set users = \"FILE\" in [registrar]");
-        let (path, domains) = found.ok_or_else(unset)?;
-        Ok(Self { path, domains })
+        if let Some(users) = users
+            && let Some(path) = users.path
+        {
+            return Ok(Self {
+                path,
+                domains: Some(users.domains),
+            });
+        }
+        Err(Failure(format!(
+            "{file} has no users file; set users = \"FILE\" in [registrar]"
+        )))
     }
 
-    fn read(&self, may_be_missing: bool) -> Result<String, Failure> {
+    fn read(&self, expect: Expect) -> Result<String, Failure> {
         match text_file::read(&self.path, USERS_MAX) {
-            Err(error) if may_be_missing && error.is_not_found() => Ok(String::new()),
+            Err(error) if expect == Expect::NewUser && error.is_not_found() => Ok(String::new()),
             read => Ok(read.map_err(String::from)?),
         }
     }
@@ -167,10 +197,9 @@ impl UsersFile {
     /// Checks `text` as a node would, and returns the number of users.
     fn validate(&self, text: &str) -> Result<usize, String> {
         let domains = self.domains.clone().unwrap_or_else(|| realms(text));
-        let users = Users::read(text, &domains);
-        let users =
-            users.map_err(|bad| format!("{}:{}: {}", self.path.display(), bad.line, bad.fault));
-        Ok(users?.count())
+        let users = Users::read(text, &domains)
+            .map_err(|error| format!("{}:{}: {}", self.path.display(), error.line, error.fault))?;
+        Ok(users.count())
     }
 
     /// Parses `NAME[@DOMAIN]`. `text` is the content of the file.
@@ -178,16 +207,16 @@ impl UsersFile {
         let (name, realm) = match (given.rsplit_once('@'), &self.domains) {
             (Some((name, realm)), _) => (name, Some(realm.to_owned())),
             (None, Some(domains)) => (given, domains.first().cloned()),
-            (None, None) => (
-                given,
-                <[_; 1]>::try_from(realms(text)).ok().map(|[only]| only),
-            ),
+            (None, None) => match &realms(text)[..] {
+                [only] => (given, Some(only.clone())),
+                _ => (given, None),
+            },
         };
+
         let shown = name.escape_debug();
         let realm =
             realm.ok_or_else(|| format!("the domain is not known; write {shown}@DOMAIN"))?;
-        let (name, realm) = (name.to_owned(), realm.to_ascii_lowercase());
-        Ok(User { name, realm })
+        Ok(User::new(name, &realm))
     }
 
     /// Checks that a node would accept a line for `user`, and would read it as that user.
@@ -201,31 +230,42 @@ impl UsersFile {
                     .to_owned(),
             );
         }
+
         let uri = format!("sip:{realm}");
         if realm.contains(':') || !Uri::parse(&uri).is_ok_and(|uri| uri.host.as_str() == realm) {
             return Err("its domain is not valid, e.g. example.com".to_owned());
         }
+
         let domains = self.domains.clone().unwrap_or_else(|| vec![realm.clone()]);
         let line = format!("{name}:{realm}:{}", Hash::Md5.secret(name, realm, ""));
         Users::read(&line, &domains)
             .map(drop)
-            .map_err(|bad| bad.fault)
+            .map_err(|error| error.fault)
     }
 
-    /// Returns the user's algorithms. Fails unless the user exists exactly if `is_new` is false.
-    fn algorithms(&self, text: &str, user: &User, is_new: bool) -> Result<Vec<Algorithm>, String> {
-        let own = text
+    /// Returns the user's algorithms. Fails if the user's presence in `text` is not as expected.
+    fn algorithms(
+        &self,
+        text: &str,
+        user: &User,
+        expect: Expect,
+    ) -> Result<Vec<Algorithm>, String> {
+        let algorithms: Vec<Algorithm> = text
             .lines()
             .filter_map(entry)
-            .filter(|(one, _)| one == user);
-        let own: Vec<Algorithm> = own.map(|(_, algorithm)| algorithm).collect();
+            .filter(|(owner, _)| owner == user)
+            .map(|(_, algorithm)| algorithm)
+            .collect();
+
         let path = self.path.display();
-        match (is_new, own.is_empty()) {
-            (true, false) => Err(format!(
+        match expect {
+            Expect::NewUser if !algorithms.is_empty() => Err(format!(
                 "{user} is already in {path}; `callring users passwd` changes the password"
             )),
-            (false, true) => Err(format!("{user} is not in {path}")),
-            _ => Ok(own),
+            Expect::ExistingUser if algorithms.is_empty() => {
+                Err(format!("{user} is not in {path}"))
+            }
+            _ => Ok(algorithms),
         }
     }
 
@@ -234,23 +274,27 @@ impl UsersFile {
     fn edit(
         &self,
         user: &User,
-        is_new: bool,
+        expect: Expect,
         lines: impl FnOnce(Vec<Algorithm>) -> String,
     ) -> Result<usize, Failure> {
         let file = LockedFile::lock(&self.path)?;
-        let text = self.read(is_new)?;
-        let edited = replace_user(&text, user, lines(self.algorithms(&text, user, is_new)?));
+        let text = self.read(expect)?;
+        let algorithms = self.algorithms(&text, user, expect)?;
+        let edited = replace_user(&text, user, lines(algorithms));
+
         let count = self.validate(&edited).map_err(|in_edited| {
             // Line numbers must refer to the file as it is.
             let reason = self.validate(&text).err().unwrap_or(in_edited);
             format!("{reason}; nothing was changed")
         })?;
+
         if edited.len() as u64 > USERS_MAX {
             let limit = USERS_MAX >> 20;
             return Err(Failure(format!(
                 "the file would exceed its limit of {limit} MiB"
             )));
         }
+
         file.replace(&edited)?;
         Ok(count)
     }
@@ -258,49 +302,65 @@ impl UsersFile {
 
 pub(super) fn run(command: &UsersCommand, env: &Env) -> Outcome {
     match command {
-        UsersCommand::Add(args) => set_password(args, true, env),
-        UsersCommand::Passwd(args) => set_password(args, false, env),
+        UsersCommand::Add(args) => set_password(args, Expect::NewUser, env),
+        UsersCommand::Passwd(args) => set_password(args, Expect::ExistingUser, env),
         UsersCommand::Remove(args) => remove(args, env),
         UsersCommand::List { location, json } => list(&UsersFile::locate(location, env)?, *json),
     }
 }
 
-fn set_password(args: &PasswordArgs, is_new: bool, env: &Env) -> Outcome {
+fn set_password(args: &PasswordArgs, expect: Expect, env: &Env) -> Outcome {
     let file = UsersFile::locate(&args.user.location, env)?;
     // Mistakes are reported before the prompt, and the lock is taken only after it.
-    let text = file.read(is_new)?;
+    let text = file.read(expect)?;
     let user = file.user(&args.user.user, &text)?;
-    let checked = file.check_new(&user);
-    checked.map_err(|reason| format!("{user} cannot be a user: {reason}"))?;
-    file.algorithms(&text, &user, is_new)?;
+    file.check_new(&user)
+        .map_err(|reason| format!("{user} cannot be a user: {reason}"))?;
+    file.algorithms(&text, &user, expect)?;
+
     let password = password::read(args.password_file.as_deref(), &user.to_string())?;
-    file.edit(&user, is_new, |existing| {
-        let choices = [args.algorithm.clone(), existing, vec![Algorithm::Md5]];
-        let chosen = choices.into_iter().find(|all| !all.is_empty());
-        let User { name, realm } = &user;
-        let ha1 = |one: Algorithm| one.hash().secret(name, realm, &password);
-        let chosen = BTreeSet::from_iter(chosen.unwrap_or_default()).into_iter();
-        chosen
-            .map(|one| format!("{name}:{realm}:{}\n", ha1(one)))
-            .collect()
+    file.edit(&user, expect, |existing| {
+        let algorithms = if !args.algorithm.is_empty() {
+            args.algorithm.clone()
+        } else if !existing.is_empty() {
+            existing
+        } else {
+            vec![Algorithm::Md5]
+        };
+        password_lines(&user, &password, BTreeSet::from_iter(algorithms))
     })?;
+
     if file.domains.is_none() && !realms(&text).contains(&user.realm) {
         output::remark(&format!(
             "note: a node rejects the file unless {} is one of its `domains`",
             user.realm
         ));
     }
+
     let path = file.path.display();
-    output::result(&match is_new {
-        true => format!("added {user} to {path}"),
-        false => format!("changed the password of {user} in {path}"),
+    output::result(&match expect {
+        Expect::NewUser => format!("added {user} to {path}"),
+        Expect::ExistingUser => format!("changed the password of {user} in {path}"),
     })
+}
+
+/// Returns one `user:realm:HA1` line for each algorithm.
+fn password_lines(user: &User, password: &str, algorithms: BTreeSet<Algorithm>) -> String {
+    let User { name, realm } = user;
+    let mut lines = String::new();
+    for algorithm in algorithms {
+        let ha1 = algorithm.hash().secret(name, realm, password);
+        lines += &format!("{name}:{realm}:{ha1}\n");
+    }
+    lines
 }
 
 fn remove(args: &UserArgs, env: &Env) -> Outcome {
     let file = UsersFile::locate(&args.location, env)?;
-    let user = file.user(&args.user, &file.read(false)?)?;
-    if file.edit(&user, false, |_| String::new())? == 0 {
+    let user = file.user(&args.user, &file.read(Expect::ExistingUser)?)?;
+
+    let remaining = file.edit(&user, Expect::ExistingUser, |_| String::new())?;
+    if remaining == 0 {
         output::remark(&format!(
             "warning: no user is left, and a running node does not load an empty file; it accepts \
              {user} until another user is added or it is restarted"
@@ -310,8 +370,9 @@ fn remove(args: &UserArgs, env: &Env) -> Outcome {
 }
 
 fn list(file: &UsersFile, as_json: bool) -> Outcome {
-    let text = file.read(false)?;
+    let text = file.read(Expect::ExistingUser)?;
     file.validate(&text)?;
+
     let mut users: BTreeMap<User, BTreeSet<&str>> = BTreeMap::new();
     for (user, algorithm) in text.lines().filter_map(entry) {
         users
@@ -319,12 +380,14 @@ fn list(file: &UsersFile, as_json: bool) -> Outcome {
             .or_default()
             .insert(algorithm.hash().as_str());
     }
+
     if as_json {
         let rows = users.iter().map(|(user, algorithms)| {
             json!({ "name": user.name, "domain": user.realm, "algorithms": algorithms })
         });
         return output::json(&json!({ "users": rows.collect::<Vec<_>>() }));
     }
+
     let mut table = Table::new(["USER", "ALGORITHMS"], &[]);
     for (user, algorithms) in users {
         table.row([user.to_string(), Vec::from_iter(algorithms).join(", ")]);

@@ -111,10 +111,11 @@ pub(super) fn repeat(
     count: u64,
     mut fetch: impl FnMut() -> Result<Page, Failure>,
 ) -> Outcome {
-    let terminal = std::io::stdout().is_terminal();
+    let is_terminal = std::io::stdout().is_terminal();
     let mut page = fetch()?;
+
     for number in 1_u64.. {
-        let is_open = if terminal {
+        let is_open = if is_terminal {
             let clear = if number == 1 { "\x1b[2J" } else { "" };
             let (columns, rows) = size();
             output::draw(&format!("{clear}{}", frame(&page, columns, rows)))?
@@ -124,6 +125,7 @@ pub(super) fn repeat(
         if !is_open || number == count {
             break;
         }
+
         std::thread::sleep(every);
         page = fetch().unwrap_or_else(|Failure(text)| Page {
             text: String::new(),
@@ -145,8 +147,13 @@ fn print(page: &Page) -> Result<bool, Failure> {
 /// terminal's width, and the last row stays free for the cursor.
 fn frame(page: &Page, columns: usize, rows: usize) -> String {
     let max_lines = rows.saturating_sub(1).max(1);
-    let lines: Vec<&str> = page.remarks.iter().map(String::as_str).collect();
-    let lines: Vec<&str> = lines.into_iter().chain(page.text.lines()).collect();
+    let lines: Vec<&str> = page
+        .remarks
+        .iter()
+        .map(String::as_str)
+        .chain(page.text.lines())
+        .collect();
+
     let mut text = String::from("\x1b[H");
     let mut draw = |line: &str| {
         // Clear before writing: after a full-width line, the terminal would erase its last
@@ -155,6 +162,7 @@ fn frame(page: &Page, columns: usize, rows: usize) -> String {
         text.extend(line.chars().take(columns));
         text.push('\n');
     };
+
     if lines.len() <= max_lines {
         lines.iter().copied().for_each(&mut draw);
     } else {

@@ -32,6 +32,7 @@ impl LockedFile {
             .parent()
             .filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new("."));
+
         let failed = |error| format!("{}: cannot lock the directory: {error}", parent.display());
         let directory = File::open(parent).map_err(failed)?;
         match directory.try_lock() {
@@ -42,6 +43,7 @@ impl LockedFile {
                 directory.lock().map_err(failed)?;
             }
         }
+
         Ok(Self { path, directory })
     }
 
@@ -57,19 +59,21 @@ impl LockedFile {
                 "{shown}: cannot be replaced: {error}; nothing was changed"
             ));
         }
-        let synced = self.directory.sync_all();
-        synced.map_err(|error| format!("{shown}: was replaced, but may not be on disk: {error}"))
+
+        self.directory
+            .sync_all()
+            .map_err(|error| format!("{shown}: was replaced, but may not be on disk: {error}"))
     }
 
     fn write(&self, temporary: &Path, text: &str) -> io::Result<()> {
         // An edit that was killed may have left the file behind.
         let _ = fs::remove_file(temporary);
-        let mut options = OpenOptions::new();
-        let mut file = options
+        let mut file = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(temporary)?;
+
         // Opening it for writing keeps a read-only file from being replaced.
         match OpenOptions::new().write(true).open(&self.path) {
             Ok(old) => copy_access(&old, &file)?,
@@ -79,6 +83,7 @@ impl LockedFile {
             )),
             Err(error) => return Err(error),
         }
+
         file.write_all(text.as_bytes())?;
         file.sync_all()
     }
@@ -102,13 +107,16 @@ fn copy_access(old: &File, new: &File) -> io::Result<()> {
     if !metadata.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    let kept = fchown(new, Some(metadata.uid()), Some(metadata.gid()));
-    kept.map_err(|error| io::Error::other(format!("its owner cannot be kept: {error}")))?;
+
+    fchown(new, Some(metadata.uid()), Some(metadata.gid()))
+        .map_err(|error| io::Error::other(format!("its owner cannot be kept: {error}")))?;
+
     let mut acl = vec![0; XATTR_MAX];
     match fgetxattr(old, ACL, &mut acl[..]) {
         Ok(length) => fsetxattr(new, ACL, &acl[..length], XattrFlags::empty())?,
         // The new file may have inherited a list from the directory.
         Err(_) => drop(fremovexattr(new, ACL)),
     }
+
     new.set_permissions(metadata.permissions())
 }

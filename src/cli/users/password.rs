@@ -20,6 +20,7 @@ pub(super) fn read(file: Option<&Path>, user: &str) -> Result<String, String> {
         None if io::stdin().is_terminal() => prompt_twice(user)?,
         None => text_file::read_from("stdin", io::stdin(), SECRET_MAX)?,
     };
+
     match text.trim() {
         "" => Err("the password is empty".to_owned()),
         text if text.contains(char::is_control) => {
@@ -40,11 +41,13 @@ fn prompt_twice(user: &str) -> Result<String, String> {
     hidden.local_modes |= LocalModes::ICANON;
     // Ctrl-C ends the line instead of the process, which would leave the terminal without echo.
     hidden.special_codes[SpecialCodeIndex::VEOL] = normal.special_codes[SpecialCodeIndex::VINTR];
+
     let apply = |modes| tcsetattr(io::stdin(), OptionalActions::Flush, modes).map_err(Into::into);
     apply(&hidden).map_err(failed)?;
     let first = prompt(&format!("Password for {user}: "));
     let both = first.and_then(|first| Ok((first, prompt("Repeat the password: ")?)));
     apply(&normal).map_err(failed)?;
+
     match both.map_err(failed)? {
         (first, second) if first == second => Ok(first),
         _ => Err("the two passwords differ; nothing was changed".to_owned()),
@@ -56,6 +59,7 @@ fn prompt(text: &str) -> io::Result<String> {
     let mut line = vec![0; LINE_MAX];
     let length = io::stdin().read(&mut line);
     output::remark("");
+
     line.truncate(length?);
     if line.last() != Some(&b'\n') {
         return Err(io::Error::other("cancelled"));
