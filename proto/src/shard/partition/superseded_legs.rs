@@ -29,7 +29,7 @@ pub(crate) struct SupersededLegs {
     /// See [`crate::shard::call_state::Lingering::parted`].
     parted: Vec<u64>,
     /// The outgoing legs that were answered.
-    standing: Vec<Dialog>,
+    established: Vec<Dialog>,
     /// The ringing legs, each as its UA's provisional response.
     ringing: Vec<(Flow, Bytes)>,
 }
@@ -64,7 +64,7 @@ impl SupersededLegs {
         Some(Self {
             ballot: record.ballot,
             parted: ended,
-            standing: established,
+            established,
             ringing,
         })
     }
@@ -72,7 +72,7 @@ impl SupersededLegs {
     fn has(&self, dialog: &Dialog) -> bool {
         self.parted.contains(&dialog_hash(dialog))
             || self
-                .standing
+                .established
                 .iter()
                 .any(|own| own.call_id == dialog.call_id)
     }
@@ -121,7 +121,7 @@ impl SupersededLegs {
         };
         let lingering = call.and_then(|call| call.lingering.as_ref());
 
-        for dialog in self.standing.iter().take(LEGS_PER_CALL_MAX) {
+        for dialog in self.established.iter().take(LEGS_PER_CALL_MAX) {
             let has_ended =
                 lingering.is_some_and(|lingering| lingering.parted.contains(&dialog_hash(dialog)));
             let is_known = known.as_ref().is_some_and(|own| own.has(dialog));

@@ -357,21 +357,6 @@ impl<'t, 'a> Section<'t, 'a> {
         }
     }
 
-    /// Reads the `keys` of a subtable, each with `read`.
-    pub fn nested<T: Default, const N: usize>(
-        &mut self,
-        key: &'static str,
-        keys: [&'static str; N],
-        read: fn(&mut Self, &'static str) -> T,
-    ) -> [T; N] {
-        let Some(mut table) = self.table(key) else {
-            return keys.map(|_| T::default());
-        };
-        let values = keys.map(|key| read(&mut table, key));
-        table.finish();
-        values
-    }
-
     /// Reads an array of tables.
     pub fn tables(&mut self, key: &'static str) -> Vec<Section<'t, 'a>> {
         let Some((value, place)) = self.take(key) else {

@@ -47,7 +47,7 @@ impl Health {
         self.pending.fetch_sub(before, Ordering::SeqCst);
     }
 
-    /// The number of changes that wait to be written.
+    /// The number of loaded records that are neither restored nor dropped yet.
     pub fn pending(&self) -> usize {
         self.pending.load(Ordering::SeqCst)
     }
