@@ -123,7 +123,8 @@ pub(super) fn declines_subscription(message: &Message) -> bool {
 
 /// Whether a Refer-Sub value is `false`. Tokens are case-insensitive (RFC 3261 7.3.1).
 fn is_false(value: &str) -> bool {
-    value.trim().eq_ignore_ascii_case("false")
+    let token = value.split(';').next().unwrap_or_default();
+    token.trim().eq_ignore_ascii_case("false")
 }
 
 /// The REFER subscriptions of a dialog, in both directions.

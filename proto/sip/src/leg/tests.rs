@@ -304,8 +304,13 @@ fn notify_of_an_ended_subscription_is_not_retried() {
 }
 
 #[test]
-fn refer_sub_in_a_response_is_case_insensitive() {
-    for (value, is_subscribed) in [("true", true), ("false", false), ("FALSE", false)] {
+fn refer_sub_in_a_response_may_have_any_case_and_parameters() {
+    for (value, is_subscribed) in [
+        ("true", true),
+        ("false", false),
+        ("FALSE", false),
+        ("false ;x=1", false),
+    ] {
         let (mut leg, refer) = referring();
         let response = ResponseBuilder::new(&refer, 202).header("Refer-Sub", value);
         let response = Message::parse(response.build().unwrap()).unwrap();
