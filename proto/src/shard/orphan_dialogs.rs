@@ -13,16 +13,18 @@ use bytes::Bytes;
 use super::context::ShardContext;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
-use callring_base::limits::{ORPHAN_BYES_MAX, T1};
+use callring_base::limits::{ORPHAN_BYES_MAX, T1, T1_X64};
 use callring_base::time::Instant;
 use callring_sip::dialog::Dialog;
 use callring_sip::digest::{ChallengeOutcome, DigestClient};
 use callring_sip::header::HeaderName;
+use callring_sip::leg::server_key;
 use callring_sip::message::Message;
 use callring_sip::method::Method;
 use callring_sip::orphan_2xx::{ack_and_bye, bye_in, bye_with_credentials};
 use callring_sip::transaction::Action;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
+use callring_sip::transaction::key::TransactionKey;
 
 /// A repeated BYE is above the first one, and above the requests of any other owner of the call.
 const CSEQ_SKIPPED: u32 = 4_096;
@@ -121,6 +123,9 @@ pub(crate) struct OrphanDialogs {
     pending: Vec<OrphanBye>,
     /// Earliest first.
     rejections: VecDeque<Rejection>,
+    /// The re-INVITEs that got 491, each with the time until which it can be retransmitted.
+    /// Earliest first.
+    rejected: VecDeque<(TransactionKey, Instant)>,
     next: Option<Instant>,
 }
 
@@ -154,6 +159,12 @@ impl OrphanDialogs {
         flow: Flow,
         now: Instant,
     ) {
+        let has_expired = |(_, until): &mut (TransactionKey, Instant)| *until <= now;
+        while self.rejected.pop_front_if(has_expired).is_some() {}
+        if self.rejected.len() < ORPHAN_BYES_MAX {
+            self.rejected.push_back((server_key(&invite), now + T1_X64));
+        }
+
         let rejection = Rejection {
             at: now,
             invite,
@@ -164,10 +175,24 @@ impl OrphanDialogs {
         self.update_deadline();
     }
 
+    /// Returns whether `request` is a copy of a re-INVITE that got 491 here. The call must not
+    /// handle it, because a transaction has only one final response (RFC 3261 17.2.1).
+    pub(crate) fn has_rejected(&self, request: &Message, now: Instant) -> bool {
+        let is_idle = self.rejected.back().is_none_or(|(_, until)| *until <= now);
+        if is_idle || *request.method() != Method::Invite {
+            return false;
+        }
+
+        let key = server_key(request);
+        self.rejected
+            .iter()
+            .any(|(rejected, until)| *rejected == key && now < *until)
+    }
+
     fn send_rejection(&mut self, cx: &mut ShardContext, mut rejection: Rejection, now: Instant) {
         cx.sender().respond(&rejection.invite, &rejection.flow, 491);
         rejection.at = now + T1;
-        rejection.sent = rejection.sent + 1;
+        rejection.sent += 1;
         let has_room = self.rejections.len() < ORPHAN_BYES_MAX;
         if rejection.sent < REJECTION_COPIES && !rejection.flow.is_stream() && has_room {
             self.rejections.push_back(rejection);

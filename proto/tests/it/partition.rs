@@ -367,7 +367,7 @@ fn reinvite_of_the_discarded_state_gets_491() {
         }
         let extra = format!("To-tag: {}\n{extra}", site.world.tag_of("c"));
         let invite = request("INVITE", "c", 9, "hold", &extra).sdp(OFFER);
-        site.world.datagram(0, invite);
+        site.world.datagram(0, &invite);
         assert_eq!(site.run(400 * MS), response);
         if response == "100 INVITE" {
             assert_eq!(site.caller_sends(0, "INVITE", 10, OFFER), "500 INVITE");
@@ -375,6 +375,13 @@ fn reinvite_of_the_discarded_state_gets_491() {
         let sent = site.heal();
         assert_eq!(sent.matches("491 INVITE").count(), 4, "{response}: {sent}");
         assert_eq!(site.world.latest("491 INVITE").message.cseq_number(), 9);
+
+        // A copy of the re-INVITE was queued at a node, and reaches the selected state only now.
+        site.world.datagram(1, &invite);
+        let sent = site.run(400 * MS);
+        assert!(sent.contains("491 INVITE"), "{response}: {sent}");
+        let responses = sent.matches(" INVITE").count();
+        assert_eq!(responses, 1, "{response}: {sent}");
     }
 }
 

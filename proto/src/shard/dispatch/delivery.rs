@@ -168,6 +168,8 @@ impl Shard {
             self.deliver_response(key, &message, flow, now)
         } else if !flow.is_stream() && self.has_ended_unseen(key, &message) {
             return; // The UA retransmits, and the call's next owner will respond.
+        } else if self.orphans.has_rejected(&message, now) {
+            return self.cx.sender().respond(&message, flow, 491);
         } else if self.is_foreign_leg(key, &message, flow, now) {
             return self.cx.sender().respond_unavailable(&message, flow);
         } else if self.calls().on_request(key, message, flow, now) {
