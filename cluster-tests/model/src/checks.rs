@@ -1,5 +1,7 @@
 //! The checks of the invariants. They use the outputs sent to UAs, not the nodes' own views.
 
+use std::ops::Range;
+
 use super::invariant::Invariants;
 use super::model::Model;
 use super::state::{Ballot, Emitted, Log, Node, Role, State, StepKind};
@@ -34,16 +36,16 @@ impl Model {
         }
     }
 
-    /// Checks the CSeq numbers of the owner's requests from version `from` to `to`.
+    /// Checks the CSeq numbers of the owner's requests in this range of versions.
     pub(crate) fn check_cseq(
         &self,
         state: &mut State,
         owner: usize,
         ballot: Ballot,
-        (from, to): (u8, u8),
+        versions: Range<u8>,
     ) {
         let own = state.nodes[owner].own;
-        for at in from..to {
+        for at in versions {
             if !own.log.is(at, StepKind::Request) || !own.log.taken_at(at, ballot) {
                 continue;
             }
@@ -109,7 +111,11 @@ impl Model {
             version,
             log,
         };
-        match state.emitted.iter_mut().find(|one| one.ballot == ballot) {
+        match state
+            .emitted
+            .iter_mut()
+            .find(|emitted| emitted.ballot == ballot)
+        {
             Some(known) => *known = now,
             None => {
                 state.emitted.push(now);

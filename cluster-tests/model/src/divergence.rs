@@ -50,8 +50,14 @@ enum Phase {
     HungUp,
 }
 
-/// An epoch, the side of its owner, and a version.
-type Rank = (u8, usize, u8);
+/// The position of a state. The order of the fields is the order of comparison.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Rank {
+    epoch: u8,
+    /// The side of the epoch's owner.
+    side: usize,
+    version: u8,
+}
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Branch {
@@ -72,15 +78,21 @@ struct Branch {
 }
 
 impl Branch {
-    fn contains(&self, (epoch, side, version): Rank) -> bool {
-        let mut ballots = self.history.iter().chain([&self.rank]);
-        ballots.any(|one| (one.0, one.1) == (epoch, side) && one.2 >= version)
+    fn contains(&self, rank: Rank) -> bool {
+        self.history.iter().chain([&self.rank]).any(|known| {
+            (known.epoch, known.side) == (rank.epoch, rank.side) && known.version >= rank.version
+        })
     }
 
     fn claim(&mut self, side: usize) {
         self.history.push(self.rank);
-        self.rank = (self.rank.0 + 1, side, self.rank.2 + 1);
-        (self.cseq, self.lease) = (self.lease, self.lease + LEASE);
+        self.rank = Rank {
+            epoch: self.rank.epoch + 1,
+            side,
+            version: self.rank.version + 1,
+        };
+        self.cseq = self.lease;
+        self.lease += LEASE;
     }
 
     fn has_ended(&self) -> bool {
@@ -116,7 +128,8 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             }
         }
     }
-    let (mut seen, mut violated) = (HashSet::new(), Invariants::NONE);
+    let mut seen = HashSet::new();
+    let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
         if seen.insert(state.clone()) {
             violated.add(rules.heal(&state));
@@ -129,10 +142,15 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
 }
 
 fn first_state(majority: Option<usize>, reaches: [bool; 2], phase: Phase) -> State {
+    let rank = Rank {
+        epoch: 1,
+        side: 0,
+        version: 1,
+    };
     let branch = Branch {
-        rank: (1, 0, 1),
+        rank,
         history: Vec::new(),
-        served: (1, 0, 1),
+        served: rank,
         phase,
         is_unacked: false,
         holds_cancel: false,
@@ -155,7 +173,10 @@ fn first_state(majority: Option<usize>, reaches: [bool; 2], phase: Phase) -> Sta
 impl Rules {
     fn may_act(self, state: &State, side: usize) -> bool {
         let tie_break = state.reaches[side] || !self.contact;
-        state.majority.map_or(tie_break, |one| one == side) || !self.initiative
+        let has_majority = state
+            .majority
+            .map_or(tie_break, |majority| majority == side);
+        has_majority || !self.initiative
     }
 
     fn next(self, state: &State, side: usize) -> Vec<State> {
@@ -164,13 +185,15 @@ impl Rules {
         };
         let mut next = Vec::new();
         let mut add = |change: &dyn Fn(&mut State, &mut Branch)| {
-            let (mut state, mut branch) = (state.clone(), branch.clone());
+            let mut state = state.clone();
+            let mut branch = branch.clone();
             change(&mut state, &mut branch);
             state.actions += 1;
             state.branches[side] = state.branches[side].take().and(Some(branch));
             next.push(state);
         };
-        let (is_owner, may_act) = (branch.rank.1 == side, self.may_act(state, side));
+        let is_owner = branch.rank.side == side;
+        let may_act = self.may_act(state, side);
         if may_act {
             add(&|_, branch| branch.claim(side)); // An adoption, a handover or a rejoin.
         }
@@ -185,7 +208,8 @@ impl Rules {
             add(&|state, branch| match state.reaches[side] {
                 true => serve(state, branch, side, Phase::HungUp),
                 false => {
-                    (branch.phase, branch.rank.2) = (Phase::TimedOut, branch.rank.2 + 1);
+                    branch.phase = Phase::TimedOut;
+                    branch.rank.version += 1;
                     state.has_false_cdr = true;
                 }
             });
@@ -195,7 +219,8 @@ impl Rules {
             let respond = |state: &mut State, branch: &mut Branch, phase| {
                 let seen = state.phase;
                 serve(state, branch, side, phase);
-                (state.phase, branch.is_unacked) = (seen, phase == Phase::Answered);
+                state.phase = seen;
+                branch.is_unacked = phase == Phase::Answered;
             };
             add(&|state, branch| respond(state, branch, Phase::Rejected));
             match state.phase {
@@ -221,12 +246,15 @@ impl Rules {
         }
         if is_owner && (branch.phase, state.phase) == (Phase::Ringing, Phase::Rejected) {
             // A CANCEL has crossed the other side's rejection, and its outputs stay at the gate.
-            add(&|_, branch| (branch.phase, branch.holds_cancel) = (Phase::HungUp, true));
+            add(&|_, branch| {
+                branch.phase = Phase::HungUp;
+                branch.holds_cancel = true;
+            });
         }
         if is_owner && state.actions + 1 == ACTIONS {
             // A request arrives as the partition heals, and its outputs never leave the gate.
             add(&|_, branch| {
-                branch.rank.2 += ACTIONS * 2;
+                branch.rank.version += ACTIONS * 2;
                 if !self.committed {
                     branch.served = branch.rank;
                 }
@@ -241,10 +269,11 @@ impl Rules {
             !loser.contains(winner.served),
             !winner.contains(loser.served),
         ];
-        let merit = |one: &Branch| (self.progress.then_some(one.phase), one.served.2);
-        let has_rejected = |one: &Branch, other: &Branch| {
+        let merit =
+            |branch: &Branch| (self.progress.then_some(branch.phase), branch.served.version);
+        let has_rejected = |branch: &Branch, other: &Branch| {
             let is_doubtful = other.is_unacked || !self.acknowledged;
-            self.rejection && one.phase == Phase::Rejected && is_doubtful
+            self.rejection && branch.phase == Phase::Rejected && is_doubtful
         };
         let takes_loser = match served {
             _ if self.held_cancel && (winner.holds_cancel || loser.holds_cancel) => {
@@ -269,12 +298,14 @@ impl Rules {
 
     fn heal(self, state: &State) -> Invariants {
         let mut owners: Vec<_> = state.branches.iter().flatten().collect();
-        owners.sort_by_key(|one| one.rank);
+        owners.sort_by_key(|branch| branch.rank);
         // A report of an earlier ballot of the winner's side can reach the loser first. The loser
         // reconciles, and is then a claimant and no owner when it learns of the winner.
         let may_be_claiming = |loser: &Branch, winner: &Branch| {
-            let mut ballots = winner.history.iter();
-            ballots.any(|one| *one < loser.rank && !loser.contains(*one))
+            winner
+                .history
+                .iter()
+                .any(|rank| *rank < loser.rank && !loser.contains(*rank))
         };
         let kept = match owners[..] {
             [loser, winner] if may_be_claiming(loser, winner) && !self.own_report => winner.clone(),
@@ -307,10 +338,10 @@ impl Rules {
 
 /// Serves a request that moves the call to at least `phase`, after a takeover if one is needed.
 fn serve(state: &mut State, branch: &mut Branch, side: usize, phase: Phase) {
-    if branch.rank.1 != side {
+    if branch.rank.side != side {
         branch.claim(side);
     }
-    branch.rank.2 += 1;
+    branch.rank.version += 1;
     branch.served = branch.rank;
     branch.phase = branch.phase.max(phase);
     branch.cseq += 1;

@@ -117,22 +117,26 @@ fn orders(nodes: usize, length: usize) -> Vec<Vec<usize>> {
     }
     let shorter = orders(nodes, length - 1);
     let longer = |order: Vec<usize>| {
-        let free: Vec<usize> = (0..nodes).filter(|one| !order.contains(one)).collect();
+        let free: Vec<usize> = (0..nodes).filter(|node| !order.contains(node)).collect();
         free.into_iter()
-            .map(move |one| [order.clone(), vec![one]].concat())
+            .map(move |node| [order.clone(), vec![node]].concat())
     };
     shorter.into_iter().flat_map(longer).collect()
 }
 
 /// A state and its labelled successor states.
-struct Transitions(State, Vec<(String, State)>);
+struct Transitions {
+    before: State,
+    successors: Vec<(String, State)>,
+}
 
 impl Transitions {
-    fn push_with(&mut self, what: String, change: impl FnOnce(&mut State)) {
-        let mut state = self.0;
+    /// Adds the state that `change` leads to, unless it is the same state.
+    fn push_with(&mut self, label: String, change: impl FnOnce(&mut State)) {
+        let mut state = self.before;
         change(&mut state);
-        if state != self.0 {
-            self.1.push((what, state));
+        if state != self.before {
+            self.successors.push((label, state));
         }
     }
 }
@@ -173,17 +177,15 @@ impl Search<'_> {
                     .traces
                     .push(format!("stuck, holders {:?}: {state:?}", self.order));
             }
-            for (what, after) in next {
+            for (label, after) in next {
                 if !seen.insert(after) {
                     continue;
                 }
-                all.push((after, at, what));
+                all.push((after, at, label));
                 let ends = after.calls.map(|call| call.outcome);
-                let (both, nobody) = (
-                    ends == [CallOutcome::Answered; 2],
-                    ends == [CallOutcome::Yielded; 2] && !after.alone,
-                );
-                if (both && !found.answered_twice) || (nobody && !found.unanswered) {
+                let answered_twice = ends == [CallOutcome::Answered; 2];
+                let unanswered = ends == [CallOutcome::Yielded; 2] && !after.alone;
+                if (answered_twice && !found.answered_twice) || (unanswered && !found.unanswered) {
                     let mut trace = Vec::new();
                     let mut back = all.len() - 1;
                     while back != 0 {
@@ -191,14 +193,18 @@ impl Search<'_> {
                         back = all[back].1;
                     }
                     trace.reverse();
-                    let what = if both { "two answers" } else { "no answer" };
+                    let violation = if answered_twice {
+                        "two answers"
+                    } else {
+                        "no answer"
+                    };
                     let text = trace.join("; ");
                     found
                         .traces
-                        .push(format!("{what}, holders {:?}: {text}", self.order));
+                        .push(format!("{violation}, holders {:?}: {text}", self.order));
                 }
-                found.answered_twice |= both;
-                found.unanswered |= nobody;
+                found.answered_twice |= answered_twice;
+                found.unanswered |= unanswered;
             }
             at += 1;
         }
@@ -206,7 +212,10 @@ impl Search<'_> {
     }
 
     fn transitions(&self, before: &State) -> Vec<(String, State)> {
-        let mut found = Transitions(*before, Vec::new());
+        let mut found = Transitions {
+            before: *before,
+            successors: Vec::new(),
+        };
         for owner in 0..2 {
             if owner == STALLING_NODE && before.stalled {
                 continue;
@@ -230,10 +239,10 @@ impl Search<'_> {
         self.stall_transitions(before, &mut found);
         for owner in 0..2 {
             for node in 0..self.rules.nodes {
-                self.deliveries(before, (owner, node), &mut found);
+                self.deliveries(before, owner, node, &mut found);
             }
         }
-        found.1
+        found.successors
     }
 
     /// Adds the transitions of the stall: its start and end, restored links, and changes of
@@ -241,7 +250,8 @@ impl Search<'_> {
     fn stall_transitions(&self, before: &State, found: &mut Transitions) {
         if !before.has_stalled {
             found.push_with("0 stalls".into(), |state| {
-                (state.stalled, state.has_stalled) = (true, true);
+                state.stalled = true;
+                state.has_stalled = true;
             });
         }
         let others = ((1 << self.rules.nodes) - 1) & !1;
@@ -290,7 +300,7 @@ impl Search<'_> {
     }
 
     /// Adds the deliveries of the messages in flight between an owner and a node.
-    fn deliveries(&self, before: &State, (owner, node): (usize, usize), found: &mut Transitions) {
+    fn deliveries(&self, before: &State, owner: usize, node: usize, found: &mut Transitions) {
         if self.may_arrive(before, owner, node) {
             let requested = before.requests >> Self::request_bit(owner, node, false) & 3 != 0;
             if !requested && before.withdrawals >> (owner * 4 + node) & 1 == 1 {
@@ -391,29 +401,33 @@ impl Search<'_> {
         }
         let has_stalled = owner == STALLING_NODE && state.has_stalled;
         let defers = has_stalled && (self.rules.mute || self.rules.asks_only);
-        let others = || self.order.iter().copied().filter(|&one| one != owner);
-        let present = |one: usize| Self::is_present(state, owner, one) && !has(call.deferred, one);
+        let others = || self.order.iter().copied().filter(|&node| node != owner);
+        let present =
+            |node: usize| Self::is_present(state, owner, node) && !has(call.deferred, node);
         let in_grace = self.rules.grace && has_stalled && !state.alone;
-        let unsure = |one: usize| in_grace && has(state.unlinked, one);
+        let unsure = |node: usize| in_grace && has(state.unlinked, node);
         // Where the stalled node would arbitrate, its stored reservation may reject its own call
         // but never grant it.
         let rival = usize::from(state.reservation[owner]) == 2 - owner;
-        let arbiter = self.order.iter().copied();
-        let arbiter = { arbiter }.find(|&one| one == owner || present(one) || unsure(one));
+        let arbiter = self
+            .order
+            .iter()
+            .copied()
+            .find(|&node| node == owner || present(node) || unsure(node));
         if defers && rival && arbiter == Some(owner) {
             return self.conclude(state, owner, Decision::Rejected);
         }
-        let first = self.order.iter().copied().find(|&one| {
-            (one == owner && !defers) || (one != owner && (present(one) || unsure(one)))
+        let first = self.order.iter().copied().find(|&node| {
+            (node == owner && !defers) || (node != owner && (present(node) || unsure(node)))
         });
         match first {
-            Some(one) if one != owner => {
-                if !unsure(one) {
-                    Self::query(state, owner, one);
+            Some(node) if node != owner => {
+                if !unsure(node) {
+                    Self::query(state, owner, node);
                 }
             }
             Some(_) => {
-                let witness = others().find(|&one| present(one) || unsure(one));
+                let witness = others().find(|&node| present(node) || unsure(node));
                 if witness.is_some_and(unsure) {
                     return;
                 }
@@ -467,16 +481,16 @@ impl Search<'_> {
     }
 
     fn conclude(&self, state: &mut State, owner: usize, decision: Decision) {
-        let first = decision == Decision::Granted;
-        if !first {
+        let is_granted = decision == Decision::Granted;
+        if !is_granted {
             Self::forget(state, owner, owner);
-            for &replica in self.order.iter().filter(|&&one| one != owner) {
+            for &replica in self.order.iter().filter(|&&node| node != owner) {
                 if Self::is_present(state, owner, replica) {
                     state.withdrawals |= 1 << (owner * 4 + replica);
                 }
             }
         }
-        state.calls[owner].outcome = if first {
+        state.calls[owner].outcome = if is_granted {
             CallOutcome::Answered
         } else {
             CallOutcome::Yielded

@@ -76,7 +76,8 @@ pub(crate) fn search(rules: &Rules) -> (usize, Invariants) {
         reported: false,
         adopts: [false; NODES],
     }));
-    let (mut seen, mut violated) = (HashSet::new(), Invariants::NONE);
+    let mut seen = HashSet::new();
+    let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
         if seen.insert(state) && state.ticks <= 2 * WAIT {
             violated.add(rules.check(&state));
@@ -97,7 +98,7 @@ impl Rules {
         for node in (1..self.nodes).filter(|node| late >> node & 1 == 0) {
             let receives = match state.fault {
                 Fault::ProcessKilled | Fault::HostLost => false,
-                Fault::Pause(left) => left == 0,
+                Fault::Pause(remaining) => remaining == 0,
                 Fault::LinksLost(set) => set >> node & 1 == 0,
                 Fault::ForgedIcmp => true,
             };
@@ -113,8 +114,8 @@ impl Rules {
                 || self.closed_port && has_icmp && (is_silent || !self.own_silence);
         }
         state.reported = state.adopts.contains(&true);
-        if let Fault::Pause(left) = &mut state.fault {
-            *left = left.saturating_sub(1);
+        if let Fault::Pause(remaining) = &mut state.fault {
+            *remaining = remaining.saturating_sub(1);
         }
         state.ticks += 1;
         state

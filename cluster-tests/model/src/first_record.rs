@@ -75,7 +75,8 @@ struct State {
 
 /// Explores all histories. Returns the number of states and the violated invariants.
 pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
-    let (mut open, mut seen) = (vec![State::default()], HashSet::new());
+    let mut open = vec![State::default()];
+    let mut seen = HashSet::new();
     let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
         if seen.insert(state) {
@@ -100,28 +101,29 @@ impl State {
         // A successor knows of an INVITE that was released with the arbiter's acknowledgement.
         let is_overdue = !is_linked && self.age == Age::Late && !self.is_acknowledged();
         [
-            change(self.unpluggings < 2, |one| {
-                (one.network, one.unpluggings) = (Network::Unplugged, one.unpluggings + 1);
+            change(self.unpluggings < 2, |state| {
+                state.network = Network::Unplugged;
+                state.unpluggings += 1;
             }),
-            change(self.network == Network::Unplugged, |one| {
-                one.network = Network::Reconnecting;
+            change(self.network == Network::Unplugged, |state| {
+                state.network = Network::Reconnecting;
             }),
-            change(true, |one| one.network = Network::Linked),
-            change(true, |one| one.age = one.age.max(Age::Late)),
-            change(true, |one| one.age = Age::Forgotten),
-            change(is_linked, |one| match one.arbiter {
-                Arbiter::Reserved => one.arbiter = Arbiter::HasRecord,
-                Arbiter::Replaced => one.has_stale_record = true,
+            change(true, |state| state.network = Network::Linked),
+            change(true, |state| state.age = state.age.max(Age::Late)),
+            change(true, |state| state.age = Age::Forgotten),
+            change(is_linked, |state| match state.arbiter {
+                Arbiter::Reserved => state.arbiter = Arbiter::HasRecord,
+                Arbiter::Replaced => state.has_stale_record = true,
                 Arbiter::HasRecord | Arbiter::TookOver => {}
             }),
-            change(is_overdue, |one| match one.arbiter {
-                Arbiter::Reserved => one.arbiter = Arbiter::Replaced,
-                Arbiter::HasRecord => one.arbiter = Arbiter::TookOver,
+            change(is_overdue, |state| match state.arbiter {
+                Arbiter::Reserved => state.arbiter = Arbiter::Replaced,
+                Arbiter::HasRecord => state.arbiter = Arbiter::TookOver,
                 Arbiter::TookOver | Arbiter::Replaced => {}
             }),
             change(
                 self.invite == Invite::Released && self.network != Network::Unplugged,
-                |one| one.has_rung = true,
+                |state| state.has_rung = true,
             ),
         ]
         .into_iter()

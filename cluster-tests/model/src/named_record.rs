@@ -23,7 +23,8 @@ impl State {
     /// Returns a UA's entry in `content`, or 0 if it has expired or is the tombstone of an expired
     /// binding.
     fn live_entry(&self, content: Content, ua: usize) -> u8 {
-        let (value, expired) = (content.of(ua), self.expired.of(ua));
+        let value = content.of(ua);
+        let expired = self.expired.of(ua);
         let tombstone = value == Content::REMOVED && expired + 1 >= value;
         if value <= expired || tombstone {
             0
@@ -39,7 +40,8 @@ impl State {
     /// Whether `content` reflects every update acknowledged to a UA.
     fn includes_acknowledged(&self, content: Content) -> bool {
         (0..Content::UAS).all(|ua| {
-            let (acknowledged, expired) = (self.acknowledged.of(ua), self.expired.of(ua));
+            let acknowledged = self.acknowledged.of(ua);
+            let expired = self.expired.of(ua);
             let known = self.live_entry(content, ua);
             // If the binding is removed or about to be, a missing entry is as good as a tombstone.
             let unbinds = acknowledged <= Content::REMOVED && self.sent.of(ua) >= Content::REMOVED;
@@ -51,13 +53,14 @@ impl State {
 impl Model {
     /// Adds the actions that are specific to named records.
     pub(crate) fn named_actions(&self, state: &State, at: usize, actions: &mut Vec<Action>) {
-        let (rules, node) = (&self.rules, &state.nodes[at]);
+        let rules = &self.rules;
+        let node = &state.nodes[at];
         let below_max = node.own.version + 1 < VERSIONS;
         if !node.unknown.is_none() {
             actions.push(Action::Learn(at));
         }
         if node.role == Role::Owner && below_max {
-            for ua in 0..rules.phones {
+            for ua in 0..rules.uas {
                 let sent = state.sent.of(ua);
                 if sent < rules.registers {
                     actions.push(Action::Register(at, ua, sent + 1));
@@ -78,7 +81,7 @@ impl Model {
             }
             let acknowledged = node.released == node.own.version as i8 && node.previous.is_empty();
             let empty = state.is_empty(node.own.content);
-            if state.deletions < rules.dissolves
+            if state.deletions < rules.deletions
                 && acknowledged
                 && empty
                 && state.sent != Content::default()
@@ -96,7 +99,7 @@ impl Model {
         }
         let quiet = |node: &Node| !node.up || node.role == Role::Replica;
         let bare = node.record.is_none() && !node.promised.is_none();
-        if rules.dissolves > 0 && bare && state.nodes.iter().all(quiet) {
+        if rules.deletions > 0 && bare && state.nodes.iter().all(quiet) {
             actions.push(Action::Forget(at));
         }
     }
@@ -113,7 +116,7 @@ impl Model {
                 .filter(|&&side| !self.rules.others_die || side == 1);
             actions.extend(sides.map(|&side| Action::Partition(Nodes(side))));
         }
-        for ua in 0..self.rules.phones {
+        for ua in 0..self.rules.uas {
             let sent = state.sent.of(ua);
             let bound = if sent == Content::REMOVED { 1 } else { sent };
             if self.rules.expires && state.expired.of(ua) < bound {
@@ -124,7 +127,7 @@ impl Model {
 
     /// N2: whether the node considers itself the first responsive member at the position.
     pub(crate) fn is_first(&self, state: &State, node: usize) -> bool {
-        self.rules.anybody_creates || (0..node).all(|one| self.is_silent(state, node, one))
+        self.rules.anybody_creates || (0..node).all(|earlier| self.is_silent(state, node, earlier))
     }
 
     /// N8: returns the replica set that the ring proposes in the owner's view.
@@ -186,7 +189,7 @@ impl Model {
     fn delete_record(&self, state: &mut State, owner: usize) {
         state.deletions += 1;
         let own = state.nodes[owner].own;
-        for member in (0..NODES).filter(|&one| one != owner && own.members.has(one)) {
+        for member in (0..NODES).filter(|&member| member != owner && own.members.has(member)) {
             if state.nodes[member].up {
                 self.send_release(state, owner, member, own);
             }
@@ -339,11 +342,9 @@ impl Model {
             let answers = node.role == Role::Owner && self.may_serve_lookup(state, *at);
             answers && !state.includes_acknowledged(node.own.content)
         };
-        let stale = live().any(|one| reads(&one));
-        let (lost, hidden) = (
-            !state.includes_acknowledged(all),
-            !state.includes_acknowledged(found),
-        );
+        let stale = live().any(|entry| reads(&entry));
+        let lost = !state.includes_acknowledged(all);
+        let hidden = !state.includes_acknowledged(found);
         if stale {
             state.violated.add(Invariants::NAME_STALE);
         }
@@ -360,13 +361,13 @@ impl Model {
     fn may_serve_lookup(&self, state: &State, owner: usize) -> bool {
         let node = &state.nodes[owner];
         let covers = |list: Members| {
-            let others = (0..NODES).filter(|&one| one != owner && list.has(one));
-            let mut present = others.filter(|&one| !self.is_absent(state, owner, one, list));
-            let near =
-                |one: usize| node.acked[one] as i8 > node.released && !node.out_of_contact.has(one);
-            let mut all = present.clone();
+            let others = (0..NODES).filter(|&index| index != owner && list.has(index));
+            let mut present = others.filter(|&index| !self.is_absent(state, owner, index, list));
+            let near = |index: usize| {
+                node.acked[index] as i8 > node.released && !node.out_of_contact.has(index)
+            };
             if self.rules.ack_all || present.clone().next().is_none() {
-                all.all(near)
+                present.all(near)
             } else {
                 present.any(near)
             }

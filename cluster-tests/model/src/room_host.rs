@@ -83,9 +83,12 @@ impl State {
     /// Returns whether all calls use one host, which their owners reach and see as it is: up and
     /// not draining.
     fn is_healthy(&self) -> bool {
-        let Some(host) = self.hosts[0].filter(|_| self.hosts[0] == self.hosts[1]) else {
+        let Some(host) = self.hosts[0] else {
             return false;
         };
+        if self.hosts[0] != self.hosts[1] {
+            return false;
+        }
         let is_usable = |owner: usize| {
             self.reaches(owner, host) && self.views[owner][host] == Member::default()
         };
@@ -104,10 +107,13 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         is_signalled: [false; 2],
         faults: 0,
     }];
-    let (mut seen, mut violated) = (HashSet::new(), Invariants::NONE);
-    while let Some(state) = open.pop().filter(|_| violated.is_empty()) {
+    let mut seen = HashSet::new();
+    let mut violated = Invariants::NONE;
+    while violated.is_empty()
+        && let Some(state) = open.pop()
+    {
         if seen.insert(state.clone()) {
-            let is_whole = state.members.iter().all(|one| !one.is_cut_off);
+            let is_whole = state.members.iter().all(|member| !member.is_cut_off);
             if is_whole && !rules.converges(&state) {
                 violated.add(Invariants::STREAM_UNSETTLED);
             }
@@ -150,10 +156,12 @@ impl Rules {
             (is_draining, self.stays && !self.serves(state, *member))
         });
         state.with(|next| {
-            if let Some(lost) = state.hosts[call].filter(|_| kept.is_none()) {
+            if kept.is_none()
+                && let Some(lost) = state.hosts[call]
+            {
                 next.has_stale_seat[lost] = true;
             }
-            next.hosts[call] = kept.filter(|_| !self.in_order).or(best);
+            next.hosts[call] = if self.in_order { best } else { kept.or(best) };
             next.is_signalled[call] = false;
         })
     }
@@ -199,7 +207,9 @@ impl Rules {
             if host.is_none() || state.is_signalled[call] {
                 next.push(self.join(state, call));
             }
-            if let Some(host) = host.filter(|_| self.rebalance) {
+            if self.rebalance
+                && let Some(host) = host
+            {
                 let is_due = self.must_move(state, host);
                 next.push(state.with(|next| next.is_signalled[call] |= is_due));
             }
@@ -211,19 +221,23 @@ impl Rules {
 
 /// Returns the states after each fault and each repair. One member is down at a time.
 fn faults(state: &State) -> Vec<State> {
+    if state.faults >= FAULTS_MAX {
+        return Vec::new();
+    }
     let mut next = Vec::new();
-    for at in (0..MEMBERS).filter(|_| state.faults < FAULTS_MAX) {
+    for at in 0..MEMBERS {
         let mut changes = [state.members[at]; 3];
         changes[0].is_draining ^= true;
         changes[1].is_cut_off ^= true;
-        changes[2].is_down = state.members.iter().all(|one| !one.is_down);
+        changes[2].is_down = state.members.iter().all(|member| !member.is_down);
         next.extend(changes.map(|member| {
             state.with(|next| {
-                (next.members[at], next.faults) = (member, state.faults + 1);
+                next.members[at] = member;
+                next.faults = state.faults + 1;
                 next.has_stale_seat[at] &= !member.is_down;
                 next.hosts = state
                     .hosts
-                    .map(|host| host.filter(|one| *one != at || !member.is_down));
+                    .map(|host| host.filter(|host| *host != at || !member.is_down));
             })
         }));
     }

@@ -1,6 +1,6 @@
 //! Stalled and isolated members, to which all other members appear silent (rule 26).
 
-use super::action::Action;
+use super::action::{Action, Resumption};
 use super::model::Model;
 use super::rules::StallPolicy;
 use super::state::{NODES, Nodes, State};
@@ -17,14 +17,14 @@ impl Model {
     /// Whether the node reaches enough members to claim and serve. It does not wait for crashed
     /// members, which stands for a timeout that is longer than reconnecting takes.
     pub(crate) fn may_act(&self, state: &State, node: usize) -> bool {
-        let StallPolicy::Quorum(least) = self.rules.on_stall else {
+        let StallPolicy::Quorum(quorum) = self.rules.on_stall else {
             return true;
         };
         let cut = state.nodes[node].unlinked;
         let is_up = |&other: &usize| other != node && state.nodes[other].up;
         let any_unlinked = (0..NODES).filter(is_up).any(|other| cut.has(other));
         let reachable = (0..NODES).filter(is_up).filter(|&other| !cut.has(other));
-        !any_unlinked || 1 + reachable.count() as u32 >= least
+        !any_unlinked || 1 + reachable.count() as u32 >= quorum
     }
 
     /// Adds the actions that restore the node's links.
@@ -46,12 +46,12 @@ impl Model {
         state.nodes[index].unconfirmed = Nodes::ALL.without(index);
     }
 
-    pub(crate) fn end_stall(&self, state: &mut State, index: usize, linked: bool, rejoined: bool) {
+    pub(crate) fn end_stall(&self, state: &mut State, index: usize, resumption: Resumption) {
         state.nodes[index].stalled = false;
-        if rejoined {
+        if resumption.rejoined {
             self.reincarnate(state, index);
         }
-        if linked {
+        if resumption.linked {
             // Links that were down before the stall are still down.
             state.nodes[index].unconfirmed = state.nodes[index].unlinked;
             return;

@@ -63,7 +63,8 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         }));
     }
 
-    let (mut seen, mut violated) = (HashSet::new(), Invariants::NONE);
+    let mut seen = HashSet::new();
+    let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
         if !seen.insert(state) {
             continue;
@@ -89,13 +90,15 @@ impl Rules {
             apply(&mut next);
             all.extend((is_possible && next != state).then_some(next));
         };
-        let (is_aside, is_alone) = (state.phase == Phase::Aside, state.phase == Phase::Alone);
+        let is_aside = state.phase == Phase::Aside;
+        let is_alone = state.phase == Phase::Alone;
 
         let is_waiting = !state.is_served_here && !state.is_served_by_others;
         step(is_waiting, &|next| match next.holder {
             Holder::Member if is_aside => next.has_contact = true,
             Holder::Member => {
-                (next.holds_request, next.has_contact) = (true, true);
+                next.holds_request = true;
+                next.has_contact = true;
                 next.is_repeated = is_alone;
             }
             Holder::Others => next.is_served_by_others = true,

@@ -98,7 +98,8 @@ impl Node {
     fn set(&mut self, role: Role) {
         self.role = role;
         if !self.store.frozen {
-            (self.store.record, self.store.pinned) = (self.record(), None);
+            self.store.record = self.record();
+            self.store.pinned = None;
         }
     }
 }
@@ -171,7 +172,8 @@ impl State {
                 node.served[other] = self.period;
             }
             if !node.store.frozen {
-                (node.store.current_at, node.store.served) = (self.period, node.served);
+                node.store.current_at = self.period;
+                node.store.served = node.served;
             }
         }
     }
@@ -181,7 +183,7 @@ impl State {
         let running = || self.nodes.iter().filter(|node| node.role != Role::Down);
         let store = self.nodes[index].store;
         let (current_at, was_outdated) = store.pinned.unwrap_or((store.current_at, false));
-        let served_since = |node: usize| running().any(|one| one.served[node] > current_at);
+        let served_since = |node: usize| running().any(|peer| peer.served[node] > current_at);
         let role = match store.record {
             Some(_) if !rules.per_record && (0..NODES).any(served_since) => Role::Empty,
             Some(record) => {
@@ -192,14 +194,17 @@ impl State {
             }
             None => Role::Empty,
         };
-        let reported = |other: usize| running().map(|one| one.served[other]).max();
+        let reported = |other: usize| running().map(|peer| peer.served[other]).max();
         let served = std::array::from_fn(|other| reported(other).unwrap_or_default());
         let node = &mut self.nodes[index];
         if store.record.is_some() {
-            (node.served, node.store.served) = (served, served);
+            node.served = served;
+            node.store.served = served;
         }
         node.set(role);
-        if let (Role::Pending { outdated, .. }, true) = (role, rules.pin) {
+        if rules.pin
+            && let Role::Pending { outdated, .. } = role
+        {
             node.store.pinned = Some((current_at, outdated));
         }
         node.store.current_at = self.period;
@@ -246,7 +251,8 @@ fn progress(rules: &Rules, state: &State, next: &mut Vec<Successor>) {
             .filter(|end| *end || state.version == 0)
         {
             let mut after = *state;
-            (after.version, after.ended) = (state.version + 1, ended);
+            after.version = state.version + 1;
+            after.ended = ended;
             let version = after.version;
             let record = Record {
                 ended,
@@ -276,16 +282,23 @@ fn progress(rules: &Rules, state: &State, next: &mut Vec<Successor>) {
 }
 
 fn faults(state: &State, next: &mut Vec<Successor>) {
-    let mut push = |what, after| next.push((what, after, Invariants::NONE));
-    for set in (1..1 << NODES).filter(|_| state.crashes < CRASHES) {
-        let mut after = *state;
-        after.crashes += 1;
-        for node in (0..NODES).filter(|node| set >> node & 1 == 1) {
-            (after.nodes[node].role, after.nodes[node].served) = (Role::Down, [0; NODES]);
+    let mut push = |label, after| next.push((label, after, Invariants::NONE));
+    if state.crashes < CRASHES {
+        for set in 1..1 << NODES {
+            let mut after = *state;
+            after.crashes += 1;
+            for node in (0..NODES).filter(|node| set >> node & 1 == 1) {
+                after.nodes[node].role = Role::Down;
+                after.nodes[node].served = [0; NODES];
+            }
+            push(format!("nodes {set:03b} crash"), after);
         }
-        push(format!("nodes {set:03b} crash"), after);
     }
-    for index in (0..NODES).filter(|_| state.store_faults < 2) {
+
+    if state.store_faults >= 2 {
+        return;
+    }
+    for index in 0..NODES {
         let mut after = *state;
         after.store_faults += 1;
         let node = &mut after.nodes[index];
@@ -301,14 +314,16 @@ fn faults(state: &State, next: &mut Vec<Successor>) {
 
 /// Returns the next recovery step of one node, with the invariants that it violates.
 fn recovery(rules: &Rules, state: &State, index: usize) -> Option<Successor> {
-    let (mut after, mut violated) = (*state, Invariants::NONE);
+    let mut after = *state;
+    let mut violated = Invariants::NONE;
     let node = state.nodes[index];
     let any_down = state.nodes.iter().any(|node| node.role == Role::Down);
     let impatient = any_down && node.role != Role::Down;
-    let what = match node.role {
+    let label = match node.role {
         Role::Down => {
             let started = &mut after.nodes[index];
-            (started.role, started.served) = (Role::Waiting, node.store.served);
+            started.role = Role::Waiting;
+            started.served = node.store.served;
             started.store.frozen = false;
             "starts"
         }
@@ -322,7 +337,9 @@ fn recovery(rules: &Rules, state: &State, index: usize) -> Option<Successor> {
                 violated = Invariants::STRAY;
             }
             after.nodes[index].set(role);
-            if let Some(owner) = state.owner().filter(|_| rules.query) {
+            if rules.query
+                && let Some(owner) = state.owner()
+            {
                 // Rule 17: the owner replaces the copy that was lost in the restart.
                 after.replicate(rules, owner, state.nodes[owner].record()?);
             }
@@ -346,7 +363,7 @@ fn recovery(rules: &Rules, state: &State, index: usize) -> Option<Successor> {
     if must_keep && state.has_copy() && !after.has_copy() {
         violated = Invariants::UNKNOWN;
     }
-    Some((format!("node {index} {what}"), after, violated))
+    Some((format!("node {index} {label}"), after, violated))
 }
 
 /// The result of a search.
@@ -382,9 +399,11 @@ pub(crate) fn search(rules: &Rules, states_max: usize) -> SearchResult {
         listed: 0,
     };
     first.replicate(rules, 0, record);
-    let (mut seen, mut queue) = (HashSet::from([first]), VecDeque::from([(0, first)]));
+    let mut seen = HashSet::from([first]);
+    let mut queue = VecDeque::from([(0, first)]);
     let mut parents = vec![(0, String::new())];
-    let (mut violated, mut steps) = (Invariants::NONE, Vec::new());
+    let mut violated = Invariants::NONE;
+    let mut steps = Vec::new();
     while violated.is_empty()
         && seen.len() < states_max
         && let Some((number, state)) = queue.pop_front()
@@ -392,20 +411,21 @@ pub(crate) fn search(rules: &Rules, states_max: usize) -> SearchResult {
         let mut next = Vec::from_iter((0..NODES).filter_map(|node| recovery(rules, &state, node)));
         progress(rules, &state, &mut next);
         faults(&state, &mut next);
-        for (what, after, violations) in next {
+        for (label, after, violations) in next {
             if !violations.is_empty() {
                 let chain = std::iter::successors(Some(number), |at| Some(parents[*at].0));
                 let chain = chain
                     .take_while(|at| *at != 0)
                     .map(|at| parents[at].1.clone());
-                (violated, steps) = (violations, std::iter::once(what).chain(chain).collect());
+                violated = violations;
+                steps = std::iter::once(label).chain(chain).collect();
                 steps.reverse();
                 break;
             }
             // Nothing is promised for a call that has ended without a trace.
             if (!after.ended || after.has_evidence()) && seen.insert(after) {
                 queue.push_back((parents.len(), after));
-                parents.push((number, what));
+                parents.push((number, label));
             }
         }
     }

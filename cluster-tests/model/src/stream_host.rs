@@ -93,7 +93,8 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         has_hung_up: false,
         streams_at_end: None,
     }));
-    let (mut seen, mut violated) = (HashSet::new(), Invariants::NONE);
+    let mut seen = HashSet::new();
+    let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
         if state.has_hung_up {
             violated.add(Invariants::STALE_HANG_UP);
@@ -105,7 +106,8 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         } else if state.streams.len() > STREAMS_MAX {
             violated.add(Invariants::STREAM_UNSETTLED);
         } else if seen.insert(state.clone()) {
-            let (steps, last) = (rules.steps(&state), state.streams.len() - 1);
+            let steps = rules.steps(&state);
+            let last = state.streams.len() - 1;
             let is_at_rest = !state.is_split() && steps.iter().all(|next| *next == state);
             let is_settled = state.owners().all(|(side, record)| {
                 record.stream == last
@@ -123,7 +125,8 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
 impl Rules {
     /// Returns the states after each media step and each signal that the members will make.
     fn steps(self, state: &State) -> Vec<State> {
-        let (mut next, last) = (Vec::new(), state.streams.len() - 1);
+        let mut next = Vec::new();
+        let last = state.streams.len() - 1;
         for (side, record) in state.owners() {
             next.push(state.with(|state| self.media_step(state, side, record)));
             let signals = |at: &usize| state.reaches(side, *at) && (*at != last || self.periodic);
@@ -140,16 +143,13 @@ impl Rules {
         next
     }
 
-    fn media_step(
-        self,
-        state: &mut State,
-        side: usize,
-        Record {
+    /// Runs the owner's media step on `side`, starting from its `record`.
+    fn media_step(self, state: &mut State, side: usize, record: Record) {
+        let Record {
             mut stream,
             reclaims,
             mut has_ended,
-        }: Record,
-    ) {
+        } = record;
         let is_attached = stream == state.streams.len() - 1;
         if has_ended {
             return;
@@ -159,7 +159,8 @@ impl Rules {
         } else if state.streams[stream].1 == Phase::Closed {
             state.has_hung_up = is_attached || !self.verify_end;
         } else if state.streams[stream].1 == Phase::Ending && is_attached {
-            (has_ended, state.streams_at_end) = (self.early_end, Some(state.streams.len()));
+            has_ended = self.early_end;
+            state.streams_at_end = Some(state.streams.len());
         }
         state.records[side] = Some(Record {
             stream,
@@ -186,19 +187,22 @@ impl Rules {
             let last = state.streams.len() - 1;
             if state.may_split && state.streams[last].1 == Phase::Open {
                 next.push(state.with(|state| {
-                    (state.may_split, state.streams[last].1) = (false, Phase::Ending);
+                    state.may_split = false;
+                    state.streams[last].1 = Phase::Ending;
                 }));
             }
             if state.may_crash && state.streams[last].1 == Phase::Ending {
                 next.push(state.with(|state| {
-                    (state.may_crash, state.streams[last].1) = (false, Phase::Dropped);
+                    state.may_crash = false;
+                    state.streams[last].1 = Phase::Dropped;
                 }));
             }
             if state.may_split {
                 // A step may be unfinished at that moment.
                 next.extend([Some(record), adopted].map(|record| {
                     state.with(|state| {
-                        (state.may_split, state.records[1 - side]) = (false, record);
+                        state.may_split = false;
+                        state.records[1 - side] = record;
                     })
                 }));
             }
@@ -206,7 +210,8 @@ impl Rules {
                 // The owner resumes the stream at itself, and dies before it commits the result.
                 next.push(state.with(|state| {
                     state.streams.push((side, Phase::Dropped));
-                    (state.may_crash, state.records[side]) = (false, adopted);
+                    state.may_crash = false;
+                    state.records[side] = adopted;
                 }));
             }
         }

@@ -91,10 +91,10 @@ impl State {
 }
 
 fn pairs() -> impl Iterator<Item = (usize, usize)> {
-    (0..NODES).flat_map(|one| {
+    (0..NODES).flat_map(|from| {
         (0..NODES)
-            .filter(move |to| *to != one)
-            .map(move |to| (one, to))
+            .filter(move |to| *to != from)
+            .map(move |to| (from, to))
     })
 }
 
@@ -122,7 +122,9 @@ fn initial_states() -> Vec<State> {
 
 /// Explores all histories. Returns the number of states and the violated invariants.
 pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
-    let (mut open, mut seen, mut violated) = (initial_states(), HashSet::new(), Invariants::NONE);
+    let mut open = initial_states();
+    let mut seen = HashSet::new();
+    let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
         if !seen.insert(state) {
             continue;

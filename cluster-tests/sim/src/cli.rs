@@ -36,7 +36,7 @@ use callring_proto::cluster::Sabotage;
 use callring_proto::cluster::policy::AckPolicy;
 
 use crate::combined::{Dimension, Selection};
-use crate::mutations::rules;
+use crate::mutations::{Rule, rules};
 use crate::{self as sim, Addressing, Exercise, Invariant, Outcome, Scenario, outage};
 
 /// The parsed command line.
@@ -88,7 +88,8 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         addressing: Addressing::default(),
         replay: None,
     };
-    let (mut fixed, mut is_combined) = (Selection::default(), false);
+    let mut fixed = Selection::default();
+    let mut is_combined = false;
     while let Some(flag) = words.next() {
         match flag.as_str() {
             "--seeds" => args.seeds = number(words.next(), "--seeds")?,
@@ -119,7 +120,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             "--registered" => args.calls = Scenario::Registered,
             "--break" => {
                 let name = words.next().unwrap_or_default();
-                let known = rules()?.into_iter().find(|rule| rule.label.1 == name);
+                let known = rules()?.into_iter().find(|rule| rule.name == name);
                 let known = known.ok_or(format!("unknown rule {name}"))?;
                 args.sabotage = known.sabotage;
             }
@@ -184,11 +185,16 @@ pub fn main(
             PRINTED_MAX
         };
         for violation in outcome.violations.iter().take(printed) {
-            let (at, invariant) = (violation.at, violation.invariant);
-            let names = outcome.combination.map(|one| one.names().join(" "));
+            let at = violation.at;
+            let invariant = violation.invariant;
+            let names = outcome
+                .combination
+                .map(|combination| combination.names().join(" "));
             let kind = names.unwrap_or_else(|| format!("{:?}", outcome.kind));
-            let what = &violation.what;
-            println!("seed {seed} ({kind}) at {at:?}: {invariant:?}: {what}");
+            println!(
+                "seed {seed} ({kind}) at {at:?}: {invariant:?}: {}",
+                violation.what
+            );
         }
         outcome
     });
@@ -197,10 +203,8 @@ pub fn main(
 
 /// Runs power cuts with store faults. With `--mutations`, removes each part of the rule in turn.
 fn stores(args: &Args) -> ExitCode {
-    let (started, seeds) = (
-        Instant::now(),
-        args.from..args.from.saturating_add(args.seeds),
-    );
+    let started = Instant::now();
+    let seeds = args.from..args.from.saturating_add(args.seeds);
     if args.mutations {
         let noticed = on_all_cores(&outage::Mutation::ALL, |mutation| {
             let fails = |seed| {
@@ -222,15 +226,15 @@ fn stores(args: &Args) -> ExitCode {
         outcome
     });
     let mut counts = BTreeMap::<_, u64>::new();
-    for (what, count) in outcomes.iter().flat_map(|outcome| &outcome.counts) {
-        *counts.entry(what).or_default() += count;
+    for (label, count) in outcomes.iter().flat_map(|outcome| &outcome.counts) {
+        *counts.entry(label).or_default() += count;
     }
-    for (what, count) in counts {
-        println!("{count:>12} {what}");
+    for (label, count) in counts {
+        println!("{count:>12} {label}");
     }
     let failed = outcomes
         .iter()
-        .filter(|one| !one.violations.is_empty())
+        .filter(|outcome| !outcome.violations.is_empty())
         .count();
     let seconds = started.elapsed().as_secs_f32();
     println!(
@@ -265,7 +269,7 @@ pub fn on_all_cores<I: Sync, O: Send>(items: &[I], work: impl Fn(&I) -> O + Sync
 
 fn print_exemptions(outcomes: &[Outcome]) {
     let mut total = BTreeMap::<_, u64>::new();
-    for (exemption, count) in outcomes.iter().flat_map(|one| &one.exemptions) {
+    for (exemption, count) in outcomes.iter().flat_map(|outcome| &outcome.exemptions) {
         *total.entry(exemption).or_default() += count;
     }
     for (exemption, count) in total {
@@ -299,11 +303,11 @@ fn print_combinations(outcomes: &[Outcome]) {
 
 fn summary(outcomes: &[Outcome], started: Instant, calls: Scenario) -> ExitCode {
     let mut total = Exercise::default();
-    let mut by: BTreeMap<Invariant, u64> = BTreeMap::new();
+    let mut by_invariant: BTreeMap<Invariant, u64> = BTreeMap::new();
     for outcome in outcomes {
         total.add(&outcome.exercise);
         for violation in &outcome.violations {
-            *by.entry(violation.invariant).or_default() += 1;
+            *by_invariant.entry(violation.invariant).or_default() += 1;
         }
     }
     let seeds = outcomes.len() as u64;
@@ -314,33 +318,35 @@ fn summary(outcomes: &[Outcome], started: Instant, calls: Scenario) -> ExitCode 
     print_exemptions(outcomes);
     print_combinations(outcomes);
     let about_calls = matches!(calls, Scenario::Answered | Scenario::Joined);
-    let quiet = if seeds >= 100 && about_calls {
+    let shortfalls = if seeds >= 100 && about_calls {
         total.shortfalls(seeds)
     } else {
         Vec::new()
     };
-    for what in &quiet {
-        println!("insufficient coverage: {what}");
+    for label in &shortfalls {
+        println!("insufficient coverage: {label}");
     }
-    for (invariant, count) in &by {
+    for (invariant, count) in &by_invariant {
         println!("{count:>12} times {invariant:?} did not hold");
     }
-    let bad = outcomes.iter().filter(|one| !one.violations.is_empty());
-    let bad = bad.count();
+    let failed = outcomes
+        .iter()
+        .filter(|outcome| !outcome.violations.is_empty())
+        .count();
     println!(
         "{seeds} seeds, {} calls, {} answered, {} taken over, {} refused for now, {} violations in \
-         {bad} seeds, {:.1} s",
+         {failed} seeds, {:.1} s",
         total.calls,
         total.answered,
         total.takeovers,
         outcomes
             .iter()
-            .map(|one| u64::from(one.rejected))
+            .map(|outcome| u64::from(outcome.rejected))
             .sum::<u64>(),
-        by.values().sum::<u64>(),
+        by_invariant.values().sum::<u64>(),
         started.elapsed().as_secs_f32(),
     );
-    if bad == 0 && quiet.is_empty() {
+    if failed == 0 && shortfalls.is_empty() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -360,11 +366,12 @@ fn mutations(args: &Args) -> ExitCode {
     println!("{:<8}{:<26}{:>6}  detected by", "rule", "broken", "seeds");
     let mut missed = 0;
     for (rule, detected) in rules.iter().zip(table) {
-        let ((number, name), (seed, by)) = (rule.label, detected.unzip());
+        let Rule { numbers, name, .. } = rule;
+        let (seed, by) = detected.unzip();
         let needed = seed.map_or("-".to_owned(), |seed| (seed - args.from + 1).to_string());
         let by = by.map_or("nothing".to_owned(), |by| format!("{by:?}"));
         missed += u32::from(seed.is_none());
-        println!("{number:<8}{name:<26}{needed:>6}  {by}");
+        println!("{numbers:<8}{name:<26}{needed:>6}  {by}");
     }
     println!(
         "{} rules broken, {missed} not detected within {} seeds, {:.1} s",

@@ -36,9 +36,9 @@ pub(crate) fn guard<T>(verbose: bool, run: impl FnOnce() -> T) -> (Option<T>, Ve
 /// Describes a caught panic.
 #[must_use]
 pub fn describe_panic(panic: &(dyn std::any::Any + Send)) -> String {
-    let what = panic.downcast_ref::<String>().map(String::as_str);
-    let what = what.or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("panicked: {}", what.unwrap_or_default())
+    let message = panic.downcast_ref::<String>().map(String::as_str);
+    let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+    format!("panicked: {}", message.unwrap_or_default())
 }
 
 /// Prints a line of a verbose run. No other code in the simulator prints.

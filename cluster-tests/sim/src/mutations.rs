@@ -9,8 +9,10 @@ use crate::scenario::{Scenario, run_scenario};
 /// A protocol rule that can be disabled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rule {
-    /// Its numbers in PROTOCOL.md, and its name on the command line.
-    pub(crate) label: (&'static str, &'static str),
+    /// Its numbers in PROTOCOL.md.
+    pub(crate) numbers: &'static str,
+    /// Its name on the command line.
+    pub(crate) name: &'static str,
     pub(crate) sabotage: Sabotage,
     /// Whether only the combined mode detects its absence.
     pub(crate) needs_combined: bool,
@@ -27,15 +29,23 @@ pub(crate) fn rules() -> Result<Vec<Rule>, String> {
 pub(crate) fn rules() -> Result<Vec<Rule>, String> {
     use callring_proto::cluster::{Break, Revert};
 
-    let breaks = Break::ALL.into_iter().map(|rule| Rule {
-        label: rule.label(),
-        sabotage: Sabotage::breaking(rule),
-        needs_combined: false,
+    let breaks = Break::ALL.into_iter().map(|rule| {
+        let (numbers, name) = rule.label();
+        Rule {
+            numbers,
+            name,
+            sabotage: Sabotage::breaking(rule),
+            needs_combined: false,
+        }
     });
-    let reverts = Revert::ALL.iter().map(|rule| Rule {
-        label: rule.label(),
-        sabotage: Sabotage::reverting(*rule),
-        needs_combined: true,
+    let reverts = Revert::ALL.iter().map(|rule| {
+        let (numbers, name) = rule.label();
+        Rule {
+            numbers,
+            name,
+            sabotage: Sabotage::reverting(*rule),
+            needs_combined: true,
+        }
     });
     Ok(breaks.chain(reverts).collect())
 }
@@ -54,9 +64,17 @@ pub fn test_mutation(
             return None;
         }
         let baseline = run_scenario(scenario, seed, Sabotage::default(), false);
-        let by = mutated.violations.iter().map(|one| one.invariant);
-        let known = |by: &Invariant| baseline.violations.iter().any(|one| one.invariant == *by);
-        Some((seed, by.filter(|by| !known(by)).min()?))
+        let violated = mutated
+            .violations
+            .iter()
+            .map(|violation| violation.invariant);
+        let known = |invariant: &Invariant| {
+            baseline
+                .violations
+                .iter()
+                .any(|violation| violation.invariant == *invariant)
+        };
+        Some((seed, violated.filter(|invariant| !known(invariant)).min()?))
     })
 }
 

@@ -107,7 +107,7 @@ impl Net {
     }
 
     /// Decides whether a lossy link loses a packet.
-    fn is_lost(&self, (from, to): (usize, usize), now: Instant, rng: &mut Rng) -> bool {
+    fn is_lost(&self, from: usize, to: usize, now: Instant, rng: &mut Rng) -> bool {
         self.lossy.is_some_and(|(nodes, permille, until)| {
             now < until
                 && nodes & (1 << from | 1 << to) != 0
@@ -116,7 +116,7 @@ impl Net {
     }
 
     /// Whether gossip can travel from one node to another, directly or through a third.
-    pub(super) fn has_path(&self, (from, to): (usize, usize), nodes: usize, now: Instant) -> bool {
+    pub(super) fn has_path(&self, from: usize, to: usize, nodes: usize, now: Instant) -> bool {
         (0..nodes).any(|via| !self.is_cut(from, via, now) && !self.is_cut(via, to, now))
     }
 
@@ -124,7 +124,8 @@ impl Net {
     pub(super) fn sides(&self, nodes: usize, now: Instant) -> Vec<Vec<usize>> {
         let mut sides: Vec<Vec<usize>> = Vec::new();
         for node in 0..nodes {
-            let is_linked = |side: &mut Vec<_>| side.iter().any(|it| !self.is_cut(node, *it, now));
+            let is_linked =
+                |side: &mut Vec<_>| side.iter().any(|other| !self.is_cut(node, *other, now));
             let mut side = Vec::from_iter(sides.extract_if(.., is_linked).flatten());
             side.push(node);
             sides.push(side);
@@ -139,9 +140,11 @@ impl Net {
 
     /// When the cut from one node to another heals, if there is one.
     fn cut_until(&self, from: usize, to: usize, now: Instant) -> Option<Instant> {
-        let cuts = self.impairments.iter().filter(|one| one.delay_us.is_none());
-        let here = cuts.filter(|one| one.covers(from, to, now));
-        here.map(|one| one.until).max()
+        self.impairments
+            .iter()
+            .filter(|impairment| impairment.delay_us.is_none() && impairment.covers(from, to, now))
+            .map(|cut| cut.until)
+            .max()
     }
 
     /// Whether either direction is cut.
@@ -185,37 +188,39 @@ impl Net {
     /// Returns the arrival time of a gossip datagram, or `None` if it is lost.
     pub(super) fn gossip(
         &self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         now: Instant,
         rng: &mut Rng,
     ) -> Option<Instant> {
         let lost = self.cut_until(from, to, now).is_some()
             || rng.random_range(0..1_000) < self.gossip_loss;
-        let lost = lost || self.is_lost((from, to), now, rng);
-        (!lost).then(|| now + self.delay((from, to), now, rng))
+        let lost = lost || self.is_lost(from, to, now, rng);
+        (!lost).then(|| now + self.delay(from, to, now, rng))
     }
 
     /// Returns the arrival times of a frame.
     pub(super) fn frame(
         &mut self,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         ordered: bool,
         now: Instant,
         rng: &mut Rng,
     ) -> Arrivals {
-        let mut at = now + self.delay((from, to), now, rng);
+        let mut at = now + self.delay(from, to, now, rng);
         // A lost packet is retransmitted after the probe timeout.
         if rng.random_range(0..1_000) < self.frame_loss {
             at += micros(self.delay_us * 3 + 2_000);
         }
         // The probe timeout includes the peer's ack delay, and doubles with each loss.
         let mut timeout = micros(self.delay_us * 3) + MAX_ACK_DELAY;
-        while timeout < IDLE / 2 && self.is_lost((from, to), now, rng) {
+        while timeout < IDLE / 2 && self.is_lost(from, to, now, rng) {
             at += timeout;
             timeout *= 2;
         }
         if let Some(heals) = self.cut_until(from, to, now) {
-            at = heals + self.delay((from, to), heals, rng);
+            at = heals + self.delay(from, to, heals, rng);
         }
         if ordered {
             let last = self.last_ordered.entry((from, to)).or_insert(at);
@@ -232,13 +237,16 @@ impl Net {
         (at, duplicate)
     }
 
-    fn delay(&self, (from, to): (usize, usize), now: Instant, rng: &mut Rng) -> Duration {
+    fn delay(&self, from: usize, to: usize, now: Instant, rng: &mut Rng) -> Duration {
         let usual = rng.random_range(self.delay_us / 2..=self.delay_us * 3 / 2);
         let slow = self
             .impairments
             .iter()
-            .filter(|one| one.covers(from, to, now));
-        let more = slow.filter_map(|one| one.delay_us).max().unwrap_or(0);
+            .filter(|impairment| impairment.covers(from, to, now));
+        let more = slow
+            .filter_map(|impairment| impairment.delay_us)
+            .max()
+            .unwrap_or(0);
         micros(usual + rng.random_range(0..=more))
     }
 }

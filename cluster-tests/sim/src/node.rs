@@ -120,7 +120,8 @@ impl NodeInstance {
     /// Assembles a node without links from its parts.
     pub(crate) fn from_parts(
         me: MemberId,
-        (clock, began): (Clock, Instant),
+        clock: Clock,
+        began: Instant,
         membership: Membership,
         shards: Vec<Shard>,
     ) -> Self {
@@ -217,7 +218,7 @@ impl NodeInstance {
     }
 
     /// Returns the state of the dialog of an emitted message, if the node's record has it.
-    pub(crate) fn probe_leg(&self, (key, message): (CallId, &Message)) -> Option<LegState> {
+    pub(crate) fn probe_leg(&self, key: CallId, message: &Message) -> Option<LegState> {
         let (probe, has_ended) =
             self.shard_of(key)
                 .probe_leg(key, message.call_id(), remote_tag(message))?;

@@ -51,11 +51,12 @@ pub fn run_scenario(scenario: Scenario, seed: u64, sabotage: Sabotage, verbose: 
 /// Runs one seed of a scenario, with this addressing. A combined run has its own.
 #[must_use]
 pub fn run_with(
-    (scenario, addressing): (Scenario, Addressing),
+    setting: (Scenario, Addressing),
     seed: u64,
     sabotage: Sabotage,
     verbose: bool,
 ) -> Outcome {
+    let (scenario, addressing) = setting;
     let mut plan = match scenario {
         Scenario::Combined(fixed) => combined::plan(seed, fixed),
         Scenario::Trunk => trunk::plan(seed),
@@ -74,7 +75,8 @@ pub fn run_with(
     if verbose {
         log::eprintln_line(&format!("{plan:#?}"));
     }
-    let (kind, combination) = (plan.kind, plan.combination);
+    let kind = plan.kind;
+    let combination = plan.combination;
     let (outcome, errors) = log::guard(verbose, || World::new(plan, sabotage, verbose).run());
     let mut outcome = outcome.unwrap_or_else(|| Outcome {
         seed,
@@ -89,10 +91,10 @@ pub fn run_with(
     });
     outcome
         .violations
-        .extend(errors.into_iter().map(|what| Violation {
+        .extend(errors.into_iter().map(|violation| Violation {
             at: Instant::START,
             invariant: Invariant::NoError,
-            what,
+            what: violation,
         }));
     outcome
 }

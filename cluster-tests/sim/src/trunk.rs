@@ -78,7 +78,7 @@ impl Carrier {
         for value in request.values(HeaderName::Contact) {
             let contact = NameAddr::parse(value).expect("a node's own Contact can be parsed");
             let expires = contact.params.get("expires");
-            let is_removed = expires.is_some_and(|one| one.text() == "0");
+            let is_removed = expires.is_some_and(|expires| expires.text() == "0");
             let granted = Duration::from_secs(if is_removed { 0 } else { GRANTED_S.into() });
             let uri = contact.uri.as_str().to_owned();
             self.bindings.insert(uri, now + granted);
@@ -106,8 +106,8 @@ impl Workload for Carrier {
         let branch = message.branch().unwrap_or_default();
         let is_reliable = env.now >= env.plan.audit_time() && env.plan.loss == 0;
         if is_reliable && !self.branches.insert(branch.to_owned()) {
-            let what = format!("{} retransmits {}", name(node), first_line(message));
-            env.report(Invariant::TrunkKept, what);
+            let violation = format!("{} retransmits {}", name(node), first_line(message));
+            env.report(Invariant::TrunkKept, violation);
         }
         env.send_to_ua(node, to, message);
     }
@@ -124,7 +124,7 @@ impl Workload for Carrier {
         } else {
             env.exercise.registered += 1;
             let contacts = self.register(&request, env.now).into_iter();
-            contacts.fold(response(200), |all, one| all.header("Contact", one))
+            contacts.fold(response(200), |all, contact| all.header("Contact", contact))
         };
         let bytes = response.build().expect("a response can be written");
         env.send_logged(format_args!("carrier"), to, from, &bytes);
@@ -137,16 +137,17 @@ impl Workload for Carrier {
     /// Checks that one live member runs each duty with success, and that the carrier has its
     /// Contact. With loss, the latest attempt may have failed or be late.
     fn finish(&mut self, env: &mut Env) {
-        let (now, mut duties) = (env.now, Vec::new());
+        let now = env.now;
+        let mut duties = Vec::new();
         for node in 0..env.plan.nodes {
             let instance = env.nodes.get_mut(node);
-            let summaries = instance.map_or_else(Vec::new, |one| one.summaries(now));
+            let summaries = instance.map_or_else(Vec::new, |instance| instance.summaries(now));
             let own = summaries.into_iter().flat_map(|summary| summary.duties);
             duties.extend(own.map(|duty| (node, duty)));
         }
         for kind in [DutyKind::Options, DutyKind::Register] {
             let owners = Vec::from_iter(duties.iter().filter(|(_, duty)| duty.kind == kind));
-            let what = match owners[..] {
+            let violation = match owners[..] {
                 [_] if env.plan.loss > 0 => continue,
                 [(node, duty)] if duty.state == DutyState::Done => {
                     let contact = format!("sip:account@{}", env.plan.addressing.address(*node));
@@ -160,7 +161,7 @@ impl Workload for Carrier {
                 [] if env.nodes.live().next().is_none() => continue,
                 _ => format!("the duty {kind:?} is {owners:?}"),
             };
-            env.report(Invariant::TrunkKept, what);
+            env.report(Invariant::TrunkKept, violation);
         }
     }
 }

@@ -73,8 +73,8 @@ impl UaContext<'_> {
         self.now.since(Instant::START)
     }
 
-    pub(crate) fn report(&mut self, invariant: Invariant, what: impl Into<String>) {
-        self.violations.push((invariant, what.into()));
+    pub(crate) fn report(&mut self, invariant: Invariant, violation: impl Into<String>) {
+        self.violations.push((invariant, violation.into()));
     }
 
     /// Chooses the destination of a retransmission. Half of the first two go to a random node.
@@ -133,7 +133,8 @@ impl Ua {
 
     /// Creates the run's callee `number`, for an INVITE that `node` has sent for `caller`.
     pub(crate) fn callee(
-        (caller, number): (usize, usize),
+        caller: usize,
+        number: usize,
         invite: &Message,
         node: usize,
         cx: &UaContext<'_>,
@@ -158,11 +159,11 @@ impl Ua {
     /// Returns the requests that await their final responses.
     pub(crate) fn pending(&self) -> impl Iterator<Item = (TransactionNo, &ClientTransaction)> {
         let all = (0..).map(TransactionNo).zip(self.agent.exchanges());
-        all.filter(|(_, one)| one.outcome.is_none())
+        all.filter(|(_, request)| request.outcome.is_none())
     }
 
     pub(crate) fn is_pending(&self, method: &Method) -> bool {
-        self.pending().any(|(_, one)| one.method == *method)
+        self.pending().any(|(_, request)| request.method == *method)
     }
 
     /// Whether a response awaits its ACK or PRACK.
@@ -204,7 +205,8 @@ impl Ua {
     /// Responds to another request from a node.
     pub(crate) fn reply(
         &mut self,
-        (request, node): (&Message, usize),
+        request: &Message,
+        node: usize,
         status: u16,
         content: &Content,
         cx: &UaContext<'_>,
@@ -246,7 +248,7 @@ impl Ua {
         self.agent.stop_responses(|_, until| until <= now);
         let late = self
             .pending()
-            .filter(|(_, one)| one.sent_at + TRANSACTION_TIMEOUT <= now);
+            .filter(|(_, request)| request.sent_at + TRANSACTION_TIMEOUT <= now);
         for no in Vec::from_iter(late.map(|(no, _)| no)) {
             self.agent.abandon(now, no);
             timeouts.push(Timeout::Request(no));

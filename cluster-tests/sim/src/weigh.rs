@@ -167,7 +167,7 @@ impl Bench {
     /// Creates linked shards and warms them up with one call.
     fn new(nodes: usize, count: UsageSampler) -> Self {
         let members: Vec<MemberInfo> = (0..nodes).map(member).collect();
-        let ids: Vec<MemberId> = members.iter().map(|one| one.id).collect();
+        let ids: Vec<MemberId> = members.iter().map(|member| member.id).collect();
         let view = |me| Arc::new(View::new(1, me, members.clone()));
         let mut bench = Self {
             nodes: ids.iter().map(|me| node(*me, &view(*me))).collect(),
@@ -194,8 +194,11 @@ impl Bench {
         bench.hang_up(u32::MAX, &tag);
         bench.advance(Duration::from_secs(100));
         for node in &mut bench.nodes {
-            (node.held, node.allocations, node.cpu_time) = (0, 0, Duration::ZERO);
-            (node.longest, node.max_allocated) = (Duration::ZERO, 0);
+            node.held = 0;
+            node.allocations = 0;
+            node.cpu_time = Duration::ZERO;
+            node.longest = Duration::ZERO;
+            node.max_allocated = 0;
         }
         bench
     }
@@ -207,7 +210,8 @@ impl Bench {
         let before = (self.count)();
         node.turn(self.now, input());
         node.count(before, (self.count)());
-        let (from, sent) = (node.me, std::mem::take(&mut node.outputs));
+        let from = node.me;
+        let sent = std::mem::take(&mut node.outputs);
         for output in &sent {
             match output {
                 Output::Sip { bytes, .. } => {
@@ -216,7 +220,7 @@ impl Bench {
                 }
                 Output::Frame { to, bytes } => {
                     assert_ne!(*to, from, "a frame to its own sender");
-                    let to = self.nodes.iter().position(|one| one.me == *to);
+                    let to = self.nodes.iter().position(|node| node.me == *to);
                     let bytes = Bytes::copy_from_slice(bytes);
                     #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
                     let arrives = self.now + LINK_DELAY;
@@ -288,7 +292,8 @@ impl Bench {
     fn final_response(&mut self) -> Message {
         for _ in 0..1_000 {
             let mut responses = self.responses.drain(..);
-            let response = responses.find(|one| one.status().is_some_and(|status| status >= 200));
+            let response =
+                responses.find(|response| response.status().is_some_and(|status| status >= 200));
             drop(responses);
             if let Some(response) = response {
                 assert_eq!(response.status(), Some(200), "{response:?}");
@@ -439,7 +444,8 @@ pub fn play_at_rate(nodes: usize, rate: u32) -> u32 {
     for number in 0..HELD {
         bench.set_up(number);
     }
-    let (start, second) = (bench.now, Duration::from_secs(1));
+    let start = bench.now;
+    let second = Duration::from_secs(1);
     for number in 0..2 * rate {
         bench.advance((second * number / rate).saturating_sub(bench.now.since(start)));
         let tag = bench.set_up(HELD + number);

@@ -76,7 +76,8 @@ impl World {
     /// Creates the initial state for a plan.
     #[must_use]
     pub fn new(plan: Plan, sabotage: Sabotage, verbose: bool) -> Self {
-        let workload: Box<dyn Workload> = match plan.combination.map(|one| one.workload) {
+        let kind = plan.combination.map(|combination| combination.workload);
+        let workload: Box<dyn Workload> = match kind {
             Some(kind @ (WorkloadKind::Answer | WorkloadKind::B2bua | WorkloadKind::Registrar)) => {
                 Box::new(Phones::new(kind))
             }
@@ -106,7 +107,11 @@ impl World {
     ) -> Self {
         let mut env = Env::new(plan, sabotage, verbose);
         // The endpoint checker knows only the dialogs that callring terminates.
-        if (env.plan.combination).is_some_and(|one| one.workload != WorkloadKind::Pbx) {
+        if env
+            .plan
+            .combination
+            .is_some_and(|combination| combination.workload != WorkloadKind::Pbx)
+        {
             let mut settings = workload.observer_settings();
             settings.is_one_fault = env.plan.is_one_fault;
             env.observation.begin(settings);
@@ -137,7 +142,7 @@ impl World {
             // The list of calls is also checked while calls are up.
             let mut report = self.observe_at(plan.audit_time());
             let violations = &mut report.violations;
-            violations.retain(|one| one.check == Check::ListDisagrees);
+            violations.retain(|violation| violation.check == Check::ListDisagrees);
             report.exemptions.clear();
             observation::apply(&mut self.env, report);
         }
@@ -234,7 +239,7 @@ impl World {
             .checker
             .histories
             .iter()
-            .filter(|(_, one)| one.has_ended_leg());
+            .filter(|(_, history)| history.has_ended_leg());
         let audit = Audit {
             shards,
             expected: established.filter(|key| !env.is_lost(*key)).collect(),
@@ -246,17 +251,18 @@ impl World {
                 .filter(|(node, _)| !env.plan.is_edge(*node))
                 .count(),
         };
-        let (unrestored, miscounted) = (audit.check_restored(), audit.check_gauges());
+        let unrestored = audit.check_restored();
+        let miscounted = audit.check_gauges();
         // A claim or replica set change may be in progress. A real violation persists, so retry.
         if !(unrestored.is_empty() && miscounted.is_empty()) && self.audit_retries < AUDIT_RETRIES {
             self.audit_retries += 1;
             return env.push(env.now + Duration::from_millis(700), Event::Audit);
         }
-        for what in unrestored {
-            env.report(Invariant::CopiesRestored, what);
+        for violation in unrestored {
+            env.report(Invariant::CopiesRestored, violation);
         }
-        for what in miscounted {
-            env.report(Invariant::CountersTrue, what);
+        for violation in miscounted {
+            env.report(Invariant::CountersTrue, violation);
         }
     }
 
@@ -270,20 +276,27 @@ impl World {
             return;
         }
         // Rule 20: a tombstone stays while a former holder of the call may be running.
-        let has_absent = env.nodes.all.iter().any(|one| one.instance.is_none());
-        for (node, one) in env.nodes.all.iter().enumerate() {
-            for (index, shard) in one.instance.iter().flat_map(|one| &one.shards).enumerate() {
+        let has_absent = env.nodes.all.iter().any(|slot| slot.instance.is_none());
+        for (node, slot) in env.nodes.all.iter().enumerate() {
+            for (index, shard) in slot
+                .instance
+                .iter()
+                .flat_map(|instance| &instance.shards)
+                .enumerate()
+            {
                 let mut residue = shard.residue();
                 if has_absent {
                     let holdings = shard.holdings();
-                    residue.cluster.records -= holdings.filter(|(_, one)| one.ended).count();
+                    residue.cluster.records -=
+                        holdings.filter(|(_, holding)| holding.ended).count();
                 }
                 if residue != Residue::default() {
                     for (key, holding) in shard.holdings() {
                         env.log(|| format!("{} keeps {key:?}: {holding:?}", name(node)));
                     }
-                    let what = format!("node {node} shard {index} keeps {residue:?}");
-                    env.checker.report(env.now, Invariant::NothingLeft, what);
+                    let violation = format!("node {node} shard {index} keeps {residue:?}");
+                    env.checker
+                        .report(env.now, Invariant::NothingLeft, violation);
                 }
             }
         }

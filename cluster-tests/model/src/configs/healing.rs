@@ -52,15 +52,15 @@ fn restarted() -> Rules {
 /// Searches with the rules as specified.
 pub(super) fn specified(table: &mut Table) {
     let mut add =
-        |what: &str, rules, wanted| table.search(&format!("B healing {what}"), rules, wanted);
+        |label: &str, rules, wanted| table.search(&format!("B healing {label}"), rules, wanted);
     for (policy, base) in under(&MAIN_POLICIES, Rules::healing()) {
         let any_promise = with!(base, own_evidence: false);
         let missed = with!(any_promise, start: Start::ChangeMissed, version_max: 3);
         for (event, rules) in [
             ("any promise, change", with!(any_promise, changes: 1)),
             ("change missed", missed),
-            ("handoff", with!(base, handoffs: 1, answers: 1)),
-            ("renamed", with!(base, renames: 1)),
+            ("handoff", with!(base, handovers: 1, status_reports: 1)),
+            ("renamed", with!(base, rejoins: 1)),
             ("restart", with!(base, restarts: 1, version_max: 3)),
         ] {
             add(&format!("{policy} {event}"), rules, ALL);
@@ -79,7 +79,8 @@ pub(super) fn specified(table: &mut Table) {
 
 /// Random walks with all events enabled.
 pub(super) fn walks(table: &mut Table) {
-    let base = with!(all_events(Rules::healing()), renames: 1, answers: 1, own_evidence: false);
+    let base =
+        with!(all_events(Rules::healing()), rejoins: 1, status_reports: 1, own_evidence: false);
     for (policy, rules) in under(&POLICIES, base) {
         table.walk(&format!("W healing {policy} everything"), rules, ALL);
     }
@@ -87,10 +88,12 @@ pub(super) fn walks(table: &mut Table) {
 
 /// Searches with one rule disabled or replaced by an unsafe variant.
 pub(super) fn without_one(table: &mut Table) {
-    let mut add = |what: &str, rules, wanted| table.search(&format!("C {what}"), rules, wanted);
-    let (split, missed, healing) = (two_owners(), takeover_missed(), Rules::healing());
+    let mut add = |label: &str, rules, wanted| table.search(&format!("C {label}"), rules, wanted);
+    let split = two_owners();
+    let missed = takeover_missed();
+    let healing = Rules::healing();
     let no_digests = with!(split, digests: false);
-    for (what, rules) in [
+    for (label, rules) in [
         ("-standing_fences", with!(split, standing_fences: false)),
         ("-followers", with!(split, followers: Followers::Kept)),
         (
@@ -100,7 +103,7 @@ pub(super) fn without_one(table: &mut Table) {
         ("-digests", no_digests),
         ("-strays", with!(split, strays: Strays::Kept)),
     ] {
-        add(&format!("{what} two owners meet"), rules, QUIESCENT);
+        add(&format!("{label} two owners meet"), rules, QUIESCENT);
     }
     let rules = with!(one_rejoined(), later_life: false);
     add("-later_life two owners meet, one renamed", rules, QUIESCENT);
@@ -111,13 +114,13 @@ pub(super) fn without_one(table: &mut Table) {
     for (policy, rules) in under(&MAIN_POLICIES[1..], with!(healing, strays: Strays::Always)) {
         add(&format!("+strays always {policy}"), rules, ALL);
     }
-    for (what, start, evidence) in [
+    for (label, start, evidence) in [
         ("any let go", Start::HandedOverAgain, Evidence::AnyLetGo),
         ("who has nothing", Start::HandedOver, Evidence::Nothing),
         ("anybody", Start::HandedOver, Evidence::Anybody),
     ] {
-        let rules = with!(old_report(start), word: evidence);
-        add(&format!("+word of {what}, word of before"), rules, ALL);
+        let rules = with!(old_report(start), evidence: evidence);
+        add(&format!("+word of {label}, word of before"), rules, ALL);
     }
     let rules = with!(restarted(), release_below: false);
     add("-release_below returning restarted", rules, ALL);

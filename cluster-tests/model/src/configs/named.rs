@@ -59,11 +59,11 @@ fn draft() -> Rules {
 /// All events except faults: two UAs with three REGISTERs each, some of them late.
 fn all_events(rules: Rules) -> Rules {
     Rules {
-        phones: 2,
+        uas: 2,
         registers: 3,
         lates: 2,
         expires: true,
-        dissolves: 1,
+        deletions: 1,
         claims: 8,
         epoch_max: 9,
         changes: 1,
@@ -74,7 +74,7 @@ fn all_events(rules: Rules) -> Rules {
 /// A partition after one UA has registered.
 fn cut(rules: Rules) -> Rules {
     let rules = with!(rules, start: Start::Fresh, partitions: 1);
-    with!(rules, claims: 2, epoch_max: 4, phones: 2, registers: 1)
+    with!(rules, claims: 2, epoch_max: 4, uas: 2, registers: 1)
 }
 
 /// Node 0 returns from a partition, during which the others deleted the record.
@@ -84,8 +84,8 @@ fn deleted_elsewhere() -> Rules {
 
 /// An empty record is deleted and created again.
 fn again() -> Rules {
-    let rules = with!(named(), start: Start::Deleted, dissolves: 1);
-    with!(rules, phones: 2, registers: 3, claims: 4, epoch_max: 5)
+    let rules = with!(named(), start: Start::Deleted, deletions: 1);
+    with!(rules, uas: 2, registers: 3, claims: 4, epoch_max: 5)
 }
 
 /// Several nodes create the record concurrently.
@@ -110,14 +110,14 @@ fn partition_then_crash(rules: Rules) -> Rules {
 
 pub(super) fn specified(table: &mut Table) {
     let mut add =
-        |what: &str, rules, wanted| table.search(&format!("N kept {what}"), rules, wanted);
+        |label: &str, rules, wanted| table.search(&format!("N kept {label}"), rules, wanted);
     for (policy, base) in under(&MAIN_POLICIES, named()) {
-        for (what, rules) in [
+        for (label, rules) in [
             ("creation", base),
             ("later", later(base)),
             ("late REGISTER", with!(later(base), lates: 1, registers: 2)),
         ] {
-            add(&format!("{policy} {what}"), rules, WITHIN_FAULTS);
+            add(&format!("{policy} {label}"), rules, WITHIN_FAULTS);
         }
     }
     add("race", race(named()), BOTH);
@@ -139,7 +139,7 @@ pub(super) fn duties(table: &mut Table) {
         table.search(&format!("N duty {policy} later"), later(base), SINGLETON);
         let name = format!("N -creation_claims duty {policy}");
         table.search(&name, with!(race(base), creation_claims: false), SINGLETON);
-        let rules = with!(all_events(base), phones: 1, dissolves: 0);
+        let rules = with!(all_events(base), uas: 1, deletions: 0);
         let rules = with!(rules, restarts: 1, anybody_creates: true);
         table.walk(&format!("NW duty {policy} everything"), rules, SINGLETON);
     }
@@ -161,8 +161,9 @@ pub(super) fn drafts(table: &mut Table) {
 
 /// Searches with one rule disabled, or with a rule for calls added.
 pub(super) fn without_one(table: &mut Table) {
-    let mut add = |what, rules, wanted| table.search(&format!("N {what}"), rules, wanted);
-    let (kept, split) = (named(), cut(named()));
+    let mut add = |label, rules, wanted| table.search(&format!("N {label}"), rules, wanted);
+    let kept = named();
+    let split = cut(named());
     let rules = with!(race(kept), creation_claims: false);
     add("-creation_claims race", rules, STALE);
     let rules = with!(split, join_stored: false);
@@ -189,14 +190,14 @@ pub(super) fn walks(table: &mut Table) {
     for (policy, faulty) in under(&MAIN_POLICIES, all_events(named())) {
         let whole = with!(faulty, faults: 0);
         let crash = partition_then_crash(whole);
-        for (what, rules, wanted) in [
+        for (label, rules, wanted) in [
             ("everything", with!(faulty, restarts: 1), WITHIN_FAULTS),
             ("partition", with!(whole, partitions: 1), QUIESCENT),
             ("partition, then a crash", crash, QUIESCENT),
             ("views apart", views_apart(whole), QUIESCENT),
             ("race", with!(whole, anybody_creates: true), BOTH),
         ] {
-            table.walk(&format!("NW kept {policy} {what}"), rules, wanted);
+            table.walk(&format!("NW kept {policy} {label}"), rules, wanted);
         }
     }
 }
@@ -204,8 +205,13 @@ pub(super) fn walks(table: &mut Table) {
 pub(super) fn walks_without_one(table: &mut Table) {
     // Each mix of events has its name, its rules and the invariants that hold under it.
     let whole = all_events(named());
-    let one = ("f=1", with!(whole, faults: 1, restarts: 1), WITHIN_FAULTS);
-    let two = ("f=2", with!(one.1, copies: 3, faults: 2), WITHIN_FAULTS);
+    let one_fault_rules = with!(whole, faults: 1, restarts: 1);
+    let one_fault = ("f=1", one_fault_rules, WITHIN_FAULTS);
+    let two_faults = (
+        "f=2",
+        with!(one_fault_rules, copies: 3, faults: 2),
+        WITHIN_FAULTS,
+    );
     let split = ("partition", with!(whole, partitions: 1), QUIESCENT);
     let apart = ("views apart", views_apart(whole), QUIESCENT);
     let crash = (
@@ -213,25 +219,31 @@ pub(super) fn walks_without_one(table: &mut Table) {
         partition_then_crash(whole),
         QUIESCENT,
     );
-    let mut add = |what, (events, mut rules, wanted), change: fn(&mut Rules)| {
+    let mut add = |label, (events, mut rules, wanted), change: fn(&mut Rules)| {
         change(&mut rules);
-        table.walk(&format!("NX {what} {events}"), rules, wanted);
+        table.walk(&format!("NX {label} {events}"), rules, wanted);
     };
-    add("-join_promises", one, |rules| rules.join_promises = false);
+    add("-join_promises", one_fault, |rules| {
+        rules.join_promises = false;
+    });
     add("-join_promises", crash, |rules| rules.join_promises = false);
-    add("-join_stored", one, |rules| rules.join_stored = false);
-    add("-offers", one, |rules| rules.offers = false);
-    add("-contained", one, |rules| rules.contained = false);
+    add("-join_stored", one_fault, |rules| rules.join_stored = false);
+    add("-offers", one_fault, |rules| rules.offers = false);
+    add("-contained", one_fault, |rules| rules.contained = false);
     add("-contained", split, |rules| rules.contained = false);
     add("-follow_ring", apart, |rules| rules.follow_ring = false);
-    for events in [two, crash] {
+    for events in [two_faults, crash] {
         add("-settled_compares", events, |rules| {
             rules.settled_compares = false;
         });
     }
     add("+names_lapse", crash, |rules| rules.names_lapse = true);
-    add("-versions_rise", one, |rules| rules.versions_rise = false);
+    add("-versions_rise", one_fault, |rules| {
+        rules.versions_rise = false;
+    });
     add("-versions_rise", split, |rules| rules.versions_rise = false);
-    add("-fence", one, |rules| rules.fence = false);
-    add("-every_promise", one, |rules| rules.every_promise = false);
+    add("-fence", one_fault, |rules| rules.fence = false);
+    add("-every_promise", one_fault, |rules| {
+        rules.every_promise = false;
+    });
 }

@@ -32,7 +32,7 @@ fn change(base: Rules) -> Rules {
 }
 
 fn handoff(base: Rules) -> Rules {
-    with!(base, handoffs: 1, claims: 1)
+    with!(base, handovers: 1, claims: 1)
 }
 
 fn restart(base: Rules) -> Rules {
@@ -79,7 +79,7 @@ pub(super) fn specified(table: &mut Table) {
 pub(super) fn without_one(table: &mut Table) {
     for (policy, base) in under(&MUTATION_POLICIES, Rules::kept()) {
         let mut add =
-            |what, rules, wanted| table.search(&format!("C {what} {policy}"), rules, wanted);
+            |label, rules, wanted| table.search(&format!("C {label} {policy}"), rules, wanted);
         add("-every_promise", with!(base, every_promise: false), CORE);
         let rules = with!(change(base), follow_lists: false);
         add("-follow_lists change", rules, CORE);
@@ -155,7 +155,7 @@ pub(super) fn walks(table: &mut Table) {
 pub(super) fn walks_without_one(table: &mut Table) {
     for (policy, base) in under(&MUTATION_POLICIES, all_events(Rules::kept())) {
         let keeps_held = with!(base, yield_drops: false);
-        for (what, rules) in [
+        for (label, rules) in [
             ("-ballot_first", with!(base, ballot_first: false)),
             (
                 "-yield_drops -ack_names_ballot",
@@ -177,7 +177,7 @@ pub(super) fn walks_without_one(table: &mut Table) {
             // violations.
             let others = CORE.without(Invariants::CSEQ);
             let wanted = if rules.fresh_acks { ALL } else { others };
-            table.walk(&format!("X {what} {policy}"), rules, wanted);
+            table.walk(&format!("X {label} {policy}"), rules, wanted);
         }
     }
 }

@@ -17,13 +17,13 @@ fn isolated(rules: Rules) -> Rules {
 }
 
 fn for_walks(rules: Rules) -> Rules {
-    with!(all_events(rules), answers: 1, epoch_max: 5)
+    with!(all_events(rules), status_reports: 1, epoch_max: 5)
 }
 
 /// Searches with the rules as specified.
 pub(super) fn specified(table: &mut Table) {
     let mut add =
-        |what: &str, rules, wanted| table.search(&format!("B waking {what}"), rules, wanted);
+        |label: &str, rules, wanted| table.search(&format!("B waking {label}"), rules, wanted);
     for (policy, base) in under(&POLICIES, one_stall()) {
         let late = with!(base, start: Start::AfterStall, version_max: 3, epoch_max: 4);
         for (event, rules) in [
@@ -70,7 +70,7 @@ pub(super) fn without_one(table: &mut Table) {
     use StallPolicy::{AnyFrame, Quorum, StallOnly, Unlinked};
     for (policy, base) in under(&POLICIES, one_stall()) {
         let on_stall = |policy| with!(base, on_stall: policy);
-        for (what, rules) in [
+        for (label, rules) in [
             ("-grace", on_stall(Unlinked)),
             ("-grace isolated", isolated(on_stall(Unlinked))),
             (
@@ -92,10 +92,10 @@ pub(super) fn without_one(table: &mut Table) {
                 with!(on_stall(Unlinked), rejoined_claims: false),
             ),
         ] {
-            table.search(&format!("C {what} {policy}"), rules, ALL);
+            table.search(&format!("C {label} {policy}"), rules, ALL);
             // Add random walks where a search finds no violation.
             if matches!(rules.on_stall, Quorum(_)) || !rules.grace_promises {
-                table.walk(&format!("X {what} {policy}"), for_walks(rules), ALL);
+                table.walk(&format!("X {label} {policy}"), for_walks(rules), ALL);
             }
         }
     }

@@ -9,12 +9,14 @@ use crate::{
 };
 
 pub(super) fn setups(table: &mut Table) {
-    let mut add = |what, rules| {
-        let (name, method) = (format!("S {what}"), Method::Setup(rules));
+    let mut add = |label, rules| {
+        let name = format!("S {label}");
+        let method = Method::Setup(rules);
         table.add(&name, method, Rules::kept(), Invariants::ENDED_TOO);
     };
     let of = setup::Rules::kept;
-    let (two, three) = (of(2, 2, 1), of(3, 3, 1));
+    let two = of(2, 2, 1);
+    let three = of(3, 3, 1);
     let young = with!(three, young: 1 << 2);
     let [four_split, five_split] = [4, 5].map(|nodes| with!(of(nodes, 3, 0), partition: true));
     add("kept nodes=2 copies=2 f=1", two);
@@ -76,20 +78,20 @@ pub(super) fn duplicate_invites(table: &mut Table) {
                 drop_held: true,
             };
             let not_mute = with!(kept, mute: false);
-            for (what, rules) in [
+            for (label, rules) in [
                 ("kept", kept),
                 ("-grace -mute", with!(not_mute, grace: false)),
                 ("-mute", not_mute),
                 ("-grace", with!(kept, grace: false)),
                 ("-mute +asks the next", with!(not_mute, asks_only: true)),
             ] {
-                let name = format!("F {what} nodes={nodes} copies={copies} {length} stall");
+                let name = format!("F {label} nodes={nodes} copies={copies} {length} stall");
                 let method = Method::Fork(rules);
                 table.add(&name, method, Rules::kept(), Invariants::ENDED_TOO);
             }
             if !short && nodes == 3 {
-                for (what, drop_held) in [("kept", true), ("-drop_held", false)] {
-                    let name = format!("F {what} nodes={nodes} copies={copies} continues alone");
+                for (label, drop_held) in [("kept", true), ("-drop_held", false)] {
+                    let name = format!("F {label} nodes={nodes} copies={copies} continues alone");
                     let method = Method::Fork(with!(kept, alone: true, drop_held: drop_held));
                     table.add(&name, method, Rules::kept(), Invariants::ENDED_TOO);
                 }
@@ -118,10 +120,10 @@ pub(super) fn recoveries(table: &mut Table) {
 }
 
 pub(super) fn early_adoptions(table: &mut Table) {
-    let mut add = |what: &str, rules| {
+    let mut add = |label: &str, rules| {
         let wanted = Invariants::NEEDLESS_ADOPTION.and(Invariants::LATE_ADOPTION);
         table.add(
-            &format!("E {what}"),
+            &format!("E {label}"),
             Method::Adoption(rules),
             Rules::kept(),
             wanted,

@@ -102,5 +102,5 @@ pub(super) fn ended(rules: Rules) -> Rules {
 
 /// Enables all events of a call.
 pub(super) fn all_events(rules: Rules) -> Rules {
-    with!(ended(rules), restarts: 1, changes: 1, handoffs: 1, version_max: 5, claims: 3)
+    with!(ended(rules), restarts: 1, changes: 1, handovers: 1, version_max: 5, claims: 3)
 }

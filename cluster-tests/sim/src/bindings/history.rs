@@ -53,12 +53,12 @@ impl RegisterHistory {
         let last = self
             .0
             .iter()
-            .rposition(|(_, one)| one.accepted_at.is_some());
+            .rposition(|(_, register)| register.accepted_at.is_some());
         let since = self.0.iter().skip(last.unwrap_or(0));
-        let mut all: Vec<u32> = since.filter_map(|(_, one)| one.contact).collect();
+        let mut all: Vec<u32> = since.filter_map(|(_, register)| register.contact).collect();
         all.sort_unstable();
         all.dedup();
-        all.retain(|one| Some(*one) != contact);
+        all.retain(|number| Some(*number) != contact);
         all
     }
 
@@ -67,13 +67,15 @@ impl RegisterHistory {
     pub(super) fn check_listed(
         &self,
         listed: &[u32],
-        (sent_at, now): (Instant, Instant),
+        sent_at: Instant,
+        now: Instant,
         own_cseq: Option<u32>,
     ) -> Option<String> {
-        let before = |one: &SentRegister| one.accepted_at.is_some_and(|at| at < sent_at);
-        let mut registers = self.0.iter();
-        let last =
-            registers.rposition(|(cseq, register)| before(register) || Some(*cseq) == own_cseq);
+        let before = |register: &SentRegister| register.accepted_at.is_some_and(|at| at < sent_at);
+        let last = self
+            .0
+            .iter()
+            .rposition(|(cseq, register)| before(register) || Some(*cseq) == own_cseq);
         let possible = self.0.iter().skip(last.unwrap_or(0));
         let ([] | [_]) = listed else {
             return Some(format!("contacts {listed:?} at once"));
@@ -86,7 +88,7 @@ impl RegisterHistory {
             let expires = register.expires * MIN_EXPIRY_FRACTION.0 / MIN_EXPIRY_FRACTION.1;
             contact.is_none() && now.since(register.sent_at) >= expires
         };
-        let mut possible = possible.map(|(_, one)| one);
+        let mut possible = possible.map(|(_, register)| register);
         let fits = possible.any(|register| register.contact == contact || expired(register));
         let accepted = last.and_then(|at| self.0.get(at));
         (!fits).then(|| format!("contact {contact:?}, but the response listed {accepted:?}"))

@@ -124,21 +124,23 @@ impl Registrations {
         let index = self.uas.len();
         let login = Login::new(&user_name(user), PASSWORD).expect("a plain name");
         self.uas
-            .push(RegisteringUa::new(index, (user, login), query_node, at));
+            .push(RegisteringUa::new(index, user, login, query_node, at));
         env.push(at, Event::UaTimer(index));
     }
 
     /// Schedules a UA's next change of binding, unless it would come after the audit.
     fn plan_binding(&mut self, env: &mut Env, index: usize) {
-        let (ua, at) = (
-            &mut self.uas[index],
-            env.now + random_ms(&mut env.rng, PAUSE),
-        );
-        let Some(desired) = ua.desired.as_mut().filter(|_| at < env.plan.audit_time()) else {
+        let ua = &mut self.uas[index];
+        let at = env.now + random_ms(&mut env.rng, PAUSE);
+        if at >= env.plan.audit_time() {
+            return;
+        }
+        let Some(desired) = ua.desired.as_mut() else {
             return;
         };
         let brief = env.rng.random_range(0..8) == 0;
-        let (contact, expires) = (desired.contact, if brief { 5 } else { 600 });
+        let contact = desired.contact;
+        let expires = if brief { 5 } else { 600 };
         let (contact, expires) = match env.rng.random_range(0..6) {
             0 if contact.is_some() => (None, 0),
             3.. if contact.is_some() => (contact, expires),
@@ -160,31 +162,33 @@ impl Registrations {
         handle(&mut self.uas[index], &mut cx);
         let violations = cx.violations;
         self.uas[index].ua.flush(env, format_args!("phone {index}"));
-        for (invariant, what) in violations {
-            report(env, invariant, env.now, what);
+        for (invariant, violation) in violations {
+            report(env, invariant, env.now, violation);
         }
         env.set_ua_timer(index, self.uas[index].next_deadline());
     }
 
     /// Checks the contacts in a 200 to UA `index`.
     fn check_bindings(&mut self, env: &mut Env, index: usize, message: &Message) {
-        let (now, cseq, requester) = (env.now, message.cseq_number(), &self.uas[index]);
+        let now = env.now;
+        let cseq = message.cseq_number();
+        let requester = &self.uas[index];
         let sent = requester
             .ua
             .agent
             .exchanges()
             .iter()
-            .find(|one| one.cseq == cseq);
-        let sent_at = sent.map_or(now, |one| Instant::START + one.sent_at);
+            .find(|exchange| exchange.cseq == cseq);
+        let sent_at = sent.map_or(now, |exchange| Instant::START + exchange.sent_at);
         let contacts = message.values(HeaderName::Contact);
-        let uris = Vec::from_iter(contacts.filter_map(|one| one.split(['<', '>']).nth(1)));
+        let uris = Vec::from_iter(contacts.filter_map(|contact| contact.split(['<', '>']).nth(1)));
         let uas = self.uas.iter().enumerate();
         for (nth, ua) in uas.filter(|(_, ua)| ua.user == requester.user) {
             let listed: Vec<u32> = uris.iter().filter_map(|uri| ua.number_of(uri)).collect();
-            let own_cseq = Some(cseq).filter(|_| nth == index);
-            if let Some(what) = ua.history.check_listed(&listed, (sent_at, now), own_cseq) {
-                let what = format!("UA {index} received binding {nth}: {what}");
-                report(env, Invariant::BindingsKept, sent_at, what);
+            let own_cseq = (nth == index).then_some(cseq);
+            if let Some(violation) = ua.history.check_listed(&listed, sent_at, now, own_cseq) {
+                let violation = format!("UA {index} received binding {nth}: {violation}");
+                report(env, Invariant::BindingsKept, sent_at, violation);
             }
         }
         env.exercise.registered += 1;
@@ -194,12 +198,12 @@ impl Registrations {
 
 /// Reports a violation, unless the run's faults excuse it. Beyond the fault budget any binding may
 /// be lost, and each side of a partition knows only its own.
-fn report(env: &mut Env, invariant: Invariant, sent_at: Instant, what: String) {
+fn report(env: &mut Env, invariant: Invariant, sent_at: Instant, violation: String) {
     let is_split = env.plan.budget == FaultBudget::Split;
     let exemption = if is_split && sent_at < env.plan.audit_time() {
         Some(Exemption::BothSidesServed)
     } else {
         (env.plan.exceeds_ack() && env.plan.has_crashes()).then_some(Exemption::TooManyFaults)
     };
-    env.report_unless(exemption, invariant, what);
+    env.report_unless(exemption, invariant, violation);
 }

@@ -50,14 +50,13 @@ pub(super) struct RegisteringUa {
 impl RegisteringUa {
     pub(super) fn new(
         index: usize,
-        (user, login): (usize, Login),
+        user: usize,
+        login: Login,
         query_node: Option<usize>,
         at: Instant,
     ) -> Self {
-        let (name, aor) = (
-            format!("p{index}"),
-            format!("sip:{}@{DOMAIN}", login.user()),
-        );
+        let name = format!("p{index}");
+        let aor = format!("sip:{}@{DOMAIN}", login.user());
         let mut ua = Ua::new(Host::Registrants.address(index), &name);
         ua.agent.open(name, &aor, &aor, &format!("sip:{DOMAIN}"));
         Self {
@@ -80,7 +79,8 @@ impl RegisteringUa {
     }
 
     fn contact(&self, number: u32, expires: u32) -> String {
-        let (name, address) = (&self.ua.call().call_id, self.ua.address);
+        let name = &self.ua.call().call_id;
+        let address = self.ua.address;
         format!("<sip:{name}-{number}@{address}>;expires={expires}")
     }
 
@@ -103,16 +103,20 @@ impl RegisteringUa {
         }
         let content = self.content();
         let no = self.ua.send(Method::Register, &content, cx);
-        let (cseq, now) = (self.ua.call().cseq, cx.now);
+        let cseq = self.ua.call().cseq;
+        let now = cx.now;
         self.pending = Some((no, now + FAILOVER_AFTER));
-        if let Some(desired) = self.desired.filter(|_| self.digest.is_some()) {
+        if self.digest.is_some()
+            && let Some(desired) = self.desired
+        {
             let lasts = Duration::from_secs(desired.expires.into());
             self.history.record_sent(cseq, desired.contact, lasts, now);
         }
     }
 
     fn content(&mut self) -> Content {
-        let (call, mut content) = (self.ua.call(), Content::default());
+        let call = self.ua.call();
+        let mut content = Content::default();
         if let Some(desired) = self.desired {
             // Remove the earlier contacts that may still be bound.
             for old in self.history.other_contacts(desired.contact) {
@@ -137,18 +141,20 @@ impl RegisteringUa {
     /// Begins a registration attempt, or retransmits, fails over or gives up.
     pub(super) fn on_timer(&mut self, cx: &mut UaContext<'_>) {
         let Some((no, failover_at)) = self.pending else {
-            (self.next, self.since) = (None, cx.now);
+            self.next = None;
+            self.since = cx.now;
             return self.send_register(cx);
         };
         if cx.now.since(self.since) > ATTEMPT_TIMEOUT {
             self.ua.agent.abandon(cx.clock(), no);
-            (self.pending, self.next) = (None, None);
-            let what = format!(
+            self.pending = None;
+            self.next = None;
+            let violation = format!(
                 "{}: no response to {:?}",
                 self.ua.call().call_id,
                 self.desired
             );
-            cx.report(Invariant::AnsweredKept, what);
+            cx.report(Invariant::AnsweredKept, violation);
         } else if cx.now >= failover_at {
             self.ua.agent.abandon(cx.clock(), no);
             // A stalled node counts as live and could be picked repeatedly, so exclude it.

@@ -23,6 +23,15 @@ enum CalleeAction {
     HangUp,
 }
 
+/// How a callee behaves, and what it must tolerate.
+#[derive(Clone, Copy)]
+pub(super) struct CalleeOptions {
+    /// Whether it hangs up some time after answering.
+    pub(super) hangs_up: bool,
+    /// Whether datagrams can be lost.
+    pub(super) lossy: bool,
+}
+
 /// One dialog of a callee.
 pub(super) struct Callee {
     /// The index of the caller.
@@ -38,16 +47,16 @@ pub(super) struct Callee {
 }
 
 impl Callee {
-    /// Creates the callee whose UA has just received an INVITE. If `hangs_up` is set, it hangs up
-    /// some time after answering.
+    /// Creates the callee whose UA has just received an INVITE.
     pub(super) fn new(
         caller: usize,
         ua: Ua,
-        (hangs_up, lossy): (bool, bool),
+        options: CalleeOptions,
         cx: &mut UaContext<'_>,
     ) -> Self {
-        let (now, rng) = (cx.now, &mut *cx.rng);
-        let duration = hangs_up.then(|| random_ms(rng, 100..12_000));
+        let now = cx.now;
+        let rng = &mut *cx.rng;
+        let duration = options.hangs_up.then(|| random_ms(rng, 100..12_000));
         let rings = now + random_ms(rng, 0..50);
         let decides = rings + random_ms(rng, 0..1_500);
         let mut schedule = vec![(rings, CalleeAction::Ring)];
@@ -64,7 +73,7 @@ impl Callee {
             remote: RemoteSequence::new(ua.call().remote_cseq.unwrap_or(0), now),
             ua,
             schedule,
-            lossy,
+            lossy: options.lossy,
         }
     }
 
@@ -142,13 +151,14 @@ impl Callee {
             let has_sdp =
                 status == 200 && (*method == Method::Invite || !message.body().is_empty());
             let content = Content::sdp(has_sdp.then_some(Bytes::from_static(SDP)));
-            self.ua.reply((message, from), status, &content, cx);
+            self.ua.reply(message, from, status, &content, cx);
         }
     }
 
     /// Checks and applies a request, and returns the status of its response.
     fn process_request(&mut self, request: &Message, cx: &mut UaContext<'_>) -> u16 {
-        let (method, state) = (request.method(), self.ua.state());
+        let method = request.method();
+        let state = self.ua.state();
         if *method == Method::Cancel {
             self.reject(487, cx);
             return 200;
@@ -166,10 +176,13 @@ impl Callee {
         }
         // The order matters only while established, since a second BYE may arrive after the end.
         if is_new
-            && let Some(what) = self.remote.record(request, cx.now)
+            && let Some(violation) = self.remote.record(request, cx.now)
             && state == DialogState::Established
         {
-            cx.report(Invariant::RealTimeOrder, format!("{what} at the callee"));
+            cx.report(
+                Invariant::RealTimeOrder,
+                format!("{violation} at the callee"),
+            );
         }
         if *method == Method::Bye {
             self.reject(487, cx); // RFC 3261 15.1.2, if it is still ringing

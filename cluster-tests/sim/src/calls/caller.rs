@@ -260,7 +260,8 @@ impl Caller {
     }
 
     pub(super) fn on_request(&mut self, request: &Message, from: usize, cx: &mut UaContext<'_>) {
-        let (method, remote_tag) = (request.method(), self.remote_tag());
+        let method = request.method();
+        let remote_tag = self.remote_tag();
         let forgotten = remote_tag.is_none() && self.state == CallerState::Unanswered;
         let from_tag = request.from_tag().filter(|_| !forgotten);
         if from_tag != remote_tag || request.to_tag() != Some(&self.ua.call().local_tag) {
@@ -271,12 +272,12 @@ impl Caller {
             return;
         }
         if self.remote.is_new(request) {
-            if let Some(what) = self.remote.record(request, cx.now) {
-                cx.report(Invariant::RealTimeOrder, what);
+            if let Some(violation) = self.remote.record(request, cx.now) {
+                cx.report(Invariant::RealTimeOrder, violation);
             }
             self.byes += usize::from(*method == Method::Bye);
         }
-        self.ua.reply((request, from), 200, &content(method), cx);
+        self.ua.reply(request, from, 200, &content(method), cx);
         if *method == Method::Bye && self.state == CallerState::Established {
             self.terminate(cx.now);
         }
@@ -288,7 +289,8 @@ impl Caller {
         sealer: &Sealer,
         cx: &mut UaContext<'_>,
     ) -> Option<FollowUp> {
-        let (status, cseq) = (response.status()?, response.cseq_number());
+        let status = response.status()?;
+        let cseq = response.cseq_number();
         let no = self
             .ua
             .on_response(response, cx)
@@ -316,7 +318,8 @@ impl Caller {
         }
         match (self.state, response.method()) {
             (CallerState::Inviting, _) if ok => {
-                let (call_id, tag) = (self.ua.call().call_id.as_bytes(), response.to_tag());
+                let call_id = self.ua.call().call_id.as_bytes();
+                let tag = response.to_tag();
                 self.key = tag.and_then(|tag| Some(sealer.open_tag(call_id, tag)?.call));
                 self.state = CallerState::Established;
                 self.answered = Some(cx.now);

@@ -16,7 +16,7 @@ use callring_proto::base::time::Duration;
 use callring_proto::io::{ControlRequest, ControlResponse, Input};
 use callring_proto::sip::{Message, Method};
 
-use self::callee::Callee;
+use self::callee::{Callee, CalleeOptions};
 use self::caller::{CallEnding, Caller, CallerState, FollowUp};
 use crate::apps;
 use crate::cluster::driver::{Driver, Workload};
@@ -124,23 +124,27 @@ impl Workload for Calls {
         let expected = format!("infos: {},", self.callers[index].infos);
         let state = detail.app_state;
         if !state.contains(&expected) {
-            let what = format!("{key:?}: phone saw {expected} state is {state}");
+            let violation = format!("{key:?}: phone saw {expected} state is {state}");
             env.report_for_leg(
                 self.callers[index].call_id(),
                 Invariant::LeaderCompleteness,
-                what,
+                violation,
             );
         }
     }
 
     fn ringing_at(&self, node: usize) -> usize {
-        let callers = self.callers.iter();
-        callers.filter(|ua| ua.is_ringing_at(node)).count()
+        self.callers
+            .iter()
+            .filter(|ua| ua.is_ringing_at(node))
+            .count()
     }
 
     fn established_calls(&self, _: &Env) -> Vec<CallId> {
-        let callers = self.callers.iter();
-        callers.filter_map(Caller::established_call).collect()
+        self.callers
+            .iter()
+            .filter_map(Caller::established_call)
+            .collect()
     }
 
     fn is_done(&self, _: &Env) -> bool {
@@ -153,14 +157,23 @@ impl Workload for Calls {
         let is_lost = |env: &Env, ua: &Caller| ua.key.is_some_and(|key| env.is_lost(key));
         for callee in &self.callees {
             let excused = !env.nodes.has_majority() || is_lost(env, &self.callers[callee.caller]);
-            if let Some(what) = callee.check_terminated().filter(|_| !excused) {
-                let what = format!("phone {}: {what}", callee.caller);
-                env.report_for_leg(&callee.ua.call().call_id, Invariant::AnsweredKept, what);
+            if !excused && let Some(violation) = callee.check_terminated() {
+                let violation = format!("phone {}: {violation}", callee.caller);
+                env.report_for_leg(
+                    &callee.ua.call().call_id,
+                    Invariant::AnsweredKept,
+                    violation,
+                );
             }
         }
         for (index, ua) in self.callers.iter().enumerate() {
-            if let Some(what) = ua.check_served(&env.plan).filter(|_| !is_lost(env, ua)) {
-                env.report(Invariant::AnsweredKept, format!("phone {index}: {what}"));
+            if let Some(violation) = ua.check_served(&env.plan)
+                && !is_lost(env, ua)
+            {
+                env.report(
+                    Invariant::AnsweredKept,
+                    format!("phone {index}: {violation}"),
+                );
             }
             env.exercise.calls += 1;
             env.exercise.answered += u64::from(ua.answered.is_some());
@@ -177,24 +190,32 @@ impl Calls {
         index: usize,
         handle: impl FnOnce(&mut Caller, &mut UaContext<'_>) -> Option<FollowUp>,
     ) {
-        let (caller, mut cx) = (&mut self.callers[index], env.ua_context());
+        let caller = &mut self.callers[index];
+        let mut cx = env.ua_context();
         let follow_up = handle(caller, &mut cx);
-        let (violations, key) = (cx.violations, caller.key);
+        let violations = cx.violations;
+        let key = caller.key;
         for bytes in caller.ua.flush(env, format_args!("phone {index}")) {
             let is_split = env.net.is_split(env.plan.nodes, env.now);
             let is_probe = caller.state == CallerState::Terminated && !bytes.starts_with(b"SIP/");
             env.exercise.byes_in_a_split += u64::from(bytes.starts_with(b"BYE ") && is_split);
             env.exercise.late_probes += u64::from(is_probe);
         }
-        let prefixed = |what| format!("phone {index} {key:?}: {what}");
-        for (invariant, what) in violations {
-            env.report_for_leg(self.callers[index].call_id(), invariant, prefixed(what));
+        let prefixed = |violation| format!("phone {index} {key:?}: {violation}");
+        for (invariant, violation) in violations {
+            env.report_for_leg(
+                self.callers[index].call_id(),
+                invariant,
+                prefixed(violation),
+            );
         }
-        if let Some(what) = follow_up.and_then(|one| self.follow_up(env, index, one)) {
+        if let Some(violation) =
+            follow_up.and_then(|follow_up| self.follow_up(env, index, follow_up))
+        {
             env.report_for_leg(
                 self.callers[index].call_id(),
                 Invariant::AnsweredKept,
-                prefixed(what),
+                prefixed(violation),
             );
         }
         env.set_ua_timer(index, self.callers[index].next_deadline());
@@ -202,12 +223,13 @@ impl Calls {
 
     /// Executes a caller's follow-up. Describes the violation if its call turns out to be lost.
     fn follow_up(&mut self, env: &mut Env, index: usize, follow_up: FollowUp) -> Option<String> {
-        let callees = self.callees.iter().filter(|one| one.caller == index);
-        let mut callees_ended_at = callees.map(|one| one.ended_at);
+        let callees = self.callees.iter().filter(|callee| callee.caller == index);
+        let mut callees_ended_at = callees.map(|callee| callee.ended_at);
         match follow_up {
             FollowUp::Signal(node, key) => {
                 env.log(|| format!("hang up {key:?} at {}", name(node)));
-                let (ask, body) = (env.next_ask(), Bytes::from_static(Signal::HANG_UP));
+                let ask = env.next_ask();
+                let body = Bytes::from_static(Signal::HANG_UP);
                 Driver::new(env, self).ask(node, key, ask, ControlRequest::Signal { key, body });
                 None
             }
@@ -219,20 +241,20 @@ impl Calls {
             // An earlier transmission of the BYE must have ended the call (rule 22), so the highest
             // record must be a tombstone.
             FollowUp::CheckEnded(key) => {
-                let holdings = env.nodes.holdings(key).map(|(_, one)| one);
-                let highest = holdings.max_by_key(|one| (one.ballot, one.version));
-                (!highest.is_some_and(|one| one.ended)).then(|| "BYE got 481".to_owned())
+                let holdings = env.nodes.holdings(key).map(|(_, holding)| holding);
+                let highest = holdings.max_by_key(|holding| (holding.ballot, holding.version));
+                (!highest.is_some_and(|holding| holding.ended)).then(|| "BYE got 481".to_owned())
             }
             // The callee's 481 may arrive before our BYE.
             FollowUp::CheckByeSent(_) if callees_ended_at.any(|at| at.is_some()) => None,
             // A node's BYE ends its dialog (RFC 3261 15.1.1) whether or not it arrives.
-            FollowUp::CheckByeSent(what) => {
+            FollowUp::CheckByeSent(violation) => {
                 let key = self.callers[index].key;
                 let history = key.and_then(|key| env.checker.histories.get(&key));
-                let legs = history.into_iter().flat_map(|one| &one.legs);
+                let legs = history.into_iter().flat_map(|history| &history.legs);
                 let own = legs.filter(|((call_id, _), _)| call_id == self.callers[index].call_id());
                 let mut requests = own.flat_map(|(_, leg)| leg.requests.values());
-                (!requests.any(|request| request.bye)).then_some(what)
+                (!requests.any(|request| request.bye)).then_some(violation)
             }
             // That is a violation if the caller's callee ended long ago.
             FollowUp::ByeMissing => {
@@ -250,12 +272,13 @@ impl Calls {
         // A stalled node may be a stale owner. If the latest owner has just crashed, only replicas
         // have the state.
         let holders = env.nodes.holdings(key);
-        let ranks = holders.map(|(node, one)| (one.ballot, one.owned, node));
+        let ranks = holders.map(|(node, holding)| (holding.ballot, holding.owned, node));
         let highest = ranks.max();
         if let Some((_, true, node)) = highest
             && let Some(instance) = env.nodes.get_mut(node)
         {
-            let (shard, request) = (key.shard(env.plan.shards), ControlRequest::Call(key));
+            let shard = key.shard(env.plan.shards);
+            let request = ControlRequest::Call(key);
             instance.handle_on_shard(shard.into(), Input::Ask { ask, request }, env.now);
             Driver::new(env, self).drain(node);
         }
@@ -263,12 +286,13 @@ impl Calls {
 
     /// Delivers a message to the callee of `caller`. An initial INVITE creates a callee.
     fn deliver_to_callee(&mut self, env: &mut Env, caller: usize, from: usize, message: Message) {
-        let (line, call) = (first_line(&message), message.call_id());
+        let line = first_line(&message);
+        let call = message.call_id();
         env.log(|| format!("callee {caller} <- {line} of {call} from {}", name(from)));
         if let Some(index) = self
             .callees
             .iter()
-            .position(|one| one.ua.call().call_id == call)
+            .position(|callee| callee.ua.call().call_id == call)
         {
             return self.run_callee(env, index, |ua, cx| ua.on_message(&message, from, cx));
         }
@@ -276,14 +300,18 @@ impl Calls {
             return;
         }
         if *message.method() != Method::Invite || message.to_tag().is_some() {
-            let (address, response) =
-                (Host::Callees.address(caller), plain_response(&message, 481));
+            let address = Host::Callees.address(caller);
+            let response = plain_response(&message, 481);
             return env.send_logged(format_args!("callee {caller}"), address, from, &response);
         }
         let index = self.callees.len();
         let hangs_up = self.callers[caller].end == CallEnding::AppTimer;
-        let (options, cx) = ((hangs_up, env.plan.loss > 0), &mut env.ua_context());
-        let ua = Ua::callee((caller, index), &message, from, cx);
+        let options = CalleeOptions {
+            hangs_up,
+            lossy: env.plan.loss > 0,
+        };
+        let cx = &mut env.ua_context();
+        let ua = Ua::callee(caller, index, &message, from, cx);
         let callee = Callee::new(caller, ua, options, cx);
         env.set_ua_timer(self.callers.len() + index, callee.next_deadline());
         self.callees.push(callee);
@@ -296,15 +324,17 @@ impl Calls {
         index: usize,
         handle: impl FnOnce(&mut Callee, &mut UaContext<'_>),
     ) {
-        let (callee, mut cx) = (&mut self.callees[index], env.ua_context());
+        let callee = &mut self.callees[index];
+        let mut cx = env.ua_context();
         handle(callee, &mut cx);
-        let (violations, caller) = (cx.violations, callee.caller);
+        let violations = cx.violations;
+        let caller = callee.caller;
         callee.ua.flush(env, format_args!("callee {caller}"));
-        for (invariant, what) in violations {
+        for (invariant, violation) in violations {
             env.report_for_leg(
                 &callee.ua.call().call_id,
                 invariant,
-                format!("callee {caller}: {what}"),
+                format!("callee {caller}: {violation}"),
             );
         }
         env.set_ua_timer(self.callers.len() + index, callee.next_deadline());
@@ -326,8 +356,8 @@ fn check_bye_timing(env: &mut Env, index: usize, ua: &Caller) {
     let early = outputs::bye_not_early(plan, invited, env.now);
     let history = ua.key.and_then(|key| env.checker.histories.get(&key));
     let late = history.filter(|_| plan.loss == 0 && plan.budget == FaultBudget::Within);
-    let late = late.and_then(|history| outputs::bye_not_late(plan, history, (answered, env.now)));
-    for what in early.into_iter().chain(late) {
-        env.report(Invariant::TimersOnce, format!("phone {index}: {what}"));
+    let late = late.and_then(|history| outputs::bye_not_late(plan, history, answered, env.now));
+    for violation in early.into_iter().chain(late) {
+        env.report(Invariant::TimersOnce, format!("phone {index}: {violation}"));
     }
 }

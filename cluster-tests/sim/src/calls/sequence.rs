@@ -31,10 +31,12 @@ impl RemoteSequence {
 
     /// Records a new request. Describes the violation if its CSeq is out of order.
     pub(super) fn record(&mut self, request: &Message, now: Instant) -> Option<String> {
-        let (cseq, highest) = (request.cseq_number(), self.highest);
+        let cseq = request.cseq_number();
+        let highest = self.highest;
         // Requests sent in order may arrive out of order.
         let overtaken = now.since(self.last_at) < REORDER_WINDOW;
-        (self.highest, self.last_at) = (highest.max(cseq), now);
+        self.highest = highest.max(cseq);
+        self.last_at = now;
         let branch = request.branch().unwrap_or_default();
         self.branches.push(branch.to_owned());
         (cseq <= highest && !overtaken).then(|| format!("CSeq {cseq} after {highest}"))

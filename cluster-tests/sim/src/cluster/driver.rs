@@ -58,7 +58,8 @@ impl<'a> Driver<'a> {
         match event {
             Event::Node(node, me, input) => {
                 // A superseded tick would schedule a second series of ticks.
-                let is_armed = || self.env.nodes.get(node).and_then(|one| one.tick) == Some(now);
+                let is_armed =
+                    || self.env.nodes.get(node).and_then(|instance| instance.tick) == Some(now);
                 if !matches!(*input, Inbound::Tick) || is_armed() {
                     self.deliver(node, me, *input);
                 }
@@ -107,19 +108,23 @@ impl<'a> Driver<'a> {
     pub(crate) fn start_with(&mut self, node: usize, setup: NodeSetup) {
         let env = &mut *self.env;
         let mut instance = setup.instantiate(env);
-        let (me, slot) = (instance.me, &mut env.nodes.all[node]);
-        for shard in instance.shards.iter_mut().filter(|_| slot.store.is_some()) {
-            shard.tell_ends();
-            shard.store_all();
+        let me = instance.me;
+        let slot = &mut env.nodes.all[node];
+        if slot.store.is_some() {
+            for shard in &mut instance.shards {
+                shard.tell_ends();
+                shard.store_all();
+            }
         }
         instance.join_others(node, env.plan.nodes, env.now);
         env.exercise.restarts += u64::from(slot.incarnations > 0);
         slot.incarnations += 1;
-        (slot.instance, slot.metadata) = (Some(instance), setup.metadata);
+        slot.instance = Some(instance);
+        slot.metadata = setup.metadata;
         env.log(|| format!("{} starts as {me:?}", name(node)));
-        for other in self.env.nodes.others(node) {
-            self.schedule_link(me, other.1, 5_000..40_000);
-            self.exchange_metadata((node, me), other, METADATA_US);
+        for (other, member) in self.env.nodes.others(node) {
+            self.schedule_link(me, member, 5_000..40_000);
+            self.exchange_metadata((node, me), (other, member), METADATA_US);
         }
         self.drain(node);
     }
@@ -139,12 +144,14 @@ impl<'a> Driver<'a> {
     }
 
     fn deliver_metadata(&mut self, of: (usize, MemberId), to: (usize, MemberId)) {
+        let (source, source_member) = of;
+        let (target, target_member) = to;
         let env = &mut *self.env;
-        if env.net.has_path((of.0, to.0), env.plan.nodes, env.now) {
-            let metadata = env.nodes.all[of.0].metadata.clone();
-            let inbound = Inbound::Metadata(of.1, Box::new(metadata));
-            self.deliver(to.0, to.1, inbound);
-        } else if env.nodes.member(of.0) == Some(of.1) {
+        if env.net.has_path(source, target, env.plan.nodes, env.now) {
+            let metadata = env.nodes.all[source].metadata.clone();
+            let inbound = Inbound::Metadata(source_member, Box::new(metadata));
+            self.deliver(target, target_member, inbound);
+        } else if env.nodes.member(source) == Some(source_member) {
             let at = env.after_us(METADATA_US);
             self.send_metadata(of, to, at);
         }
@@ -152,15 +159,17 @@ impl<'a> Driver<'a> {
 
     /// Reports the closed port of a crashed member to a node, as soon as ICMP can pass.
     fn check_port(&mut self, at: (usize, MemberId), dead: (usize, MemberId)) {
+        let (node, me) = at;
+        let (dead_node, dead_member) = dead;
         let env = &mut *self.env;
-        if env.nodes.get(dead.0).is_some() {
+        if env.nodes.get(dead_node).is_some() {
             return;
         }
-        if env.net.is_cut(at.0, dead.0, env.now) {
+        if env.net.is_cut(node, dead_node, env.now) {
             return env.push(env.now + PORT_CHECK_INTERVAL, Event::PortCheck(at, dead));
         }
         for shard in 0..env.plan.shards {
-            self.deliver(at.0, at.1, Inbound::Shard(shard, Input::Refused(dead.1)));
+            self.deliver(node, me, Inbound::Shard(shard, Input::Refused(dead_member)));
         }
     }
 
@@ -176,10 +185,14 @@ impl<'a> Driver<'a> {
         let before = slot.metadata.clone();
         change(&mut slot.metadata);
         let published = slot.metadata.clone();
-        let Some(me) = self.env.nodes.member(node).filter(|_| published != before) else {
+        if published == before {
+            return;
+        }
+        let Some(me) = self.env.nodes.member(node) else {
             return;
         };
-        let (draining, store) = (published.draining, &published.night);
+        let draining = published.draining;
+        let store = &published.night;
         self.env.log(|| {
             format!(
                 "{} publishes draining {draining}, store {store:?}",
@@ -202,7 +215,8 @@ impl<'a> Driver<'a> {
         if env.virtual_ip.is_none() && env.anycast.is_none() {
             return;
         }
-        let (ready, now) = (env.ready_nodes(), env.now);
+        let ready = env.ready_nodes();
+        let now = env.now;
         if let Some(anycast) = &mut env.anycast {
             anycast.check(&ready, now);
         }
@@ -213,8 +227,10 @@ impl<'a> Driver<'a> {
             env.log(|| format!("the virtual IP moves to {}", name(node)));
             // The runtime reports the arrival only if the address also has a stream listener.
             let is_reported = env.plan.seed.is_multiple_of(2);
-            for shard in (0..env.plan.shards).filter(|_| is_reported) {
-                self.deliver(node, me, Inbound::Shard(shard, Input::Arrived(0)));
+            if is_reported {
+                for shard in 0..env.plan.shards {
+                    self.deliver(node, me, Inbound::Shard(shard, Input::Arrived(0)));
+                }
             }
         }
     }
@@ -228,15 +244,21 @@ impl<'a> Driver<'a> {
     }
 
     fn link_up(&mut self, one: MemberId, other: MemberId) {
-        let (nodes, now) = (&self.env.nodes, self.env.now);
+        let nodes = &self.env.nodes;
+        let now = self.env.now;
         let (Some(a), Some(b)) = (nodes.node_of(one), nodes.node_of(other)) else {
             return;
         };
-        let (there, here) = (nodes.session(a, other), nodes.session(b, one));
+        let there = nodes.session(a, other);
+        let here = nodes.session(b, one);
         if there.is_some() && there == here {
             return;
         }
-        let is_paused = |node| nodes.get(node).is_some_and(|one| one.paused.is_some());
+        let is_paused = |node| {
+            nodes
+                .get(node)
+                .is_some_and(|instance| instance.paused.is_some())
+        };
         if self.env.net.is_cut(a, b, now) || is_paused(a) || is_paused(b) {
             return self.schedule_link(one, other, REDIAL_US);
         }
@@ -362,18 +384,22 @@ impl<'a> Driver<'a> {
 
     /// Lets a node process its backlog, if its pause is over.
     pub(crate) fn resume(&mut self, node: usize, member: MemberId) {
-        let (now, instance) = (self.env.now, self.env.nodes.member_mut(node, member));
-        let Some(instance) = instance.filter(|one| one.paused.is_some_and(|end| end <= now)) else {
+        let now = self.env.now;
+        let instance = self.env.nodes.member_mut(node, member);
+        let Some(instance) =
+            instance.filter(|instance| instance.paused.is_some_and(|end| end <= now))
+        else {
             return;
         };
-        (instance.paused, instance.tick) = (None, None);
+        instance.paused = None;
+        instance.tick = None;
         let idle = now.since(instance.paused_at) > IDLE;
         let mut backlog = std::mem::take(&mut instance.backlog);
         if instance
             .next_deadline()
             .is_some_and(|at| has_stalled(at, now))
         {
-            backlog.retain(|one| !matches!(one, Inbound::Shard(_, Input::Sip { .. })));
+            backlog.retain(|inbound| !matches!(inbound, Inbound::Shard(_, Input::Sip { .. })));
         }
         self.env.log(|| format!("{} resumes", name(node)));
         if (now.as_nanos() / 1_000).is_multiple_of(2) {
@@ -410,27 +436,27 @@ impl<'a> Driver<'a> {
                 }
                 Some(NodeOutput::Shard(shard, output)) => self.on_output((node, me), shard, output),
                 Some(NodeOutput::Membership(effect)) => match effect {
-                    MembershipEffect::Send { to, bytes } => self.send_gossip((node, me), to, bytes),
+                    MembershipEffect::Send { to, bytes } => self.send_gossip(node, me, to, bytes),
                     MembershipEffect::View(view) => instance.notify_shards(&Input::View(view), now),
                     MembershipEffect::Renamed(new) => self.on_rejoined(node, me, new),
                 },
-                None if recovery::begin_durable_write(self.env, (node, me)) => {}
+                None if recovery::begin_durable_write(self.env, node, me) => {}
                 None => {
                     let instance = self.env.nodes.get_mut(node);
-                    if let Some(at) = instance.and_then(|one| one.arm_tick(now)) {
+                    if let Some(at) = instance.and_then(|instance| instance.arm_tick(now)) {
                         self.env.push_input(at, (node, me), Inbound::Tick);
                     }
-                    recovery::schedule_write(self.env, (node, me));
+                    recovery::schedule_write(self.env, node, me);
                     break;
                 }
             }
         }
     }
 
-    fn send_gossip(&mut self, (node, me): (usize, MemberId), to: SocketAddr, bytes: Bytes) {
+    fn send_gossip(&mut self, node: usize, me: MemberId, to: SocketAddr, bytes: Bytes) {
         let env = &mut *self.env;
         if let Some(target) = (0..env.plan.nodes).find(|other| fabric_addr(*other) == to)
-            && let Some(at) = env.net.gossip((node, target), env.now, &mut env.rng)
+            && let Some(at) = env.net.gossip(node, target, env.now, &mut env.rng)
             && let Some(member) = env.nodes.member(target)
         {
             let inbound = Inbound::Gossip(me.node, bytes);
@@ -442,11 +468,13 @@ impl<'a> Driver<'a> {
     fn on_rejoined(&mut self, node: usize, old: MemberId, me: MemberId) {
         self.env.exercise.renamed += 1;
         self.env.log(|| format!("{} is renamed {me:?}", name(node)));
-        let (now, nodes) = (self.env.now, &mut self.env.nodes);
+        let now = self.env.now;
+        let nodes = &mut self.env.nodes;
         let ours = nodes.all[node].metadata.clone();
         nodes.all[node].incarnations = me.incarnation.number;
         let instance = nodes.get_mut(node).expect("the node runs");
-        (instance.me, instance.tick) = (me, None);
+        instance.me = me;
+        instance.tick = None;
         instance.membership.set_metadata(me, ours);
         instance.notify_shards(&Input::Renamed(me), now);
         for (member, session) in std::mem::take(&mut instance.links) {
@@ -455,24 +483,26 @@ impl<'a> Driver<'a> {
                 nodes.end_link(node, member, session, now);
             }
         }
-        for other in nodes.others(node) {
-            self.schedule_link(me, other.1, RELINK_US);
-            self.exchange_metadata((node, me), other, 60_000..400_000);
+        for (other, member) in nodes.others(node) {
+            self.schedule_link(me, member, RELINK_US);
+            self.exchange_metadata((node, me), (other, member), 60_000..400_000);
         }
     }
 
     fn on_output(&mut self, from: (usize, MemberId), shard: u16, output: Output) {
-        let (env, workload) = (&mut *self.env, &mut *self.workload);
+        let (node, me) = from;
         if let Output::Frame { to, bytes } = output {
-            return self.send_frame(from, to, &bytes);
+            return self.send_frame(node, me, to, &bytes);
         }
-        let Some(output) = workload.intercept(env, from.0, output) else {
+        let env = &mut *self.env;
+        let workload = &mut *self.workload;
+        let Some(output) = workload.intercept(env, node, output) else {
             return;
         };
         match output {
             Output::Sip { flow, bytes } => {
-                let message = env.check_emission(from.0, &bytes);
-                workload.on_sip_output(env, from.0, flow.remote, &message);
+                let message = env.check_emission(node, &bytes);
+                workload.on_sip_output(env, node, flow.remote, &message);
             }
             Output::Ended(_) => {}
             Output::Answer {
@@ -483,8 +513,8 @@ impl<'a> Driver<'a> {
             Output::Task(run) if run.task.name == CdrSink::Url.function() => {
                 self.deliver_cdrs(from, shard, &run);
             }
-            Output::Task(run) => workload.on_task(env, from, &run),
-            Output::Peers(reports) => workload.on_peer_reports(env, from.0, shard, reports),
+            Output::Task(run) => workload.on_task(env, node, me, &run),
+            Output::Peers(reports) => workload.on_peer_reports(env, node, shard, reports),
             // No UA has a connection or a host name, and nothing subscribes to steps.
             other => unreachable!("unexpected output {other:?}"),
         }
@@ -530,13 +560,13 @@ impl<'a> Driver<'a> {
         }
     }
 
-    fn send_frame(&mut self, (node, me): (usize, MemberId), to: MemberId, bytes: &Bytes) {
+    fn send_frame(&mut self, node: usize, me: MemberId, to: MemberId, bytes: &Bytes) {
         let env = &mut *self.env;
         let (address, frame) =
             wire::decode(bytes, wire::VERSION).expect("a node's own frame can be read");
         env.exercise.count_frame(&frame);
         if !env.plan.is_replay {
-            env.check_frame((node, me), &frame);
+            env.check_frame(node, me, &frame);
         }
         let (Some(session), Some(target)) = (env.nodes.session(node, to), env.nodes.node_of(to))
         else {
@@ -544,9 +574,7 @@ impl<'a> Driver<'a> {
         };
         let ordered = wire::peek(bytes).is_ok_and(|header| header.is_lane());
         bytes.hash(&mut env.trace);
-        let (first, duplicate) = env
-            .net
-            .frame((node, target), ordered, env.now, &mut env.rng);
+        let (first, duplicate) = env.net.frame(node, target, ordered, env.now, &mut env.rng);
         env.exercise.doubled += u64::from(duplicate.is_some());
         for at in [first].into_iter().chain(duplicate) {
             let input = Input::Frame {

@@ -24,7 +24,7 @@ use crate::anycast::Anycast;
 use crate::combined::observation::Observation;
 use crate::exercise::Exercise;
 use crate::invariants::Invariant;
-use crate::invariants::checker::Checker;
+use crate::invariants::checker::{Checker, Emitter};
 use crate::invariants::reference::remote_tag;
 use crate::log::{eprintln_line, first_line};
 use crate::net::Net;
@@ -128,7 +128,8 @@ impl Env {
 
     /// Schedules an input for a node. It is dropped if the node is no longer `member` by then.
     pub(crate) fn push_input(&mut self, at: Instant, to: (usize, MemberId), inbound: Inbound) {
-        self.push(at, Event::Node(to.0, to.1, Box::new(inbound)));
+        let (node, member) = to;
+        self.push(at, Event::Node(node, member, Box::new(inbound)));
     }
 
     /// Returns a random time, this many microseconds from now.
@@ -152,8 +153,8 @@ impl Env {
         self.asks
     }
 
-    pub(crate) fn count(&mut self, what: &'static str, number: u64) {
-        *self.counts.entry(what).or_default() += number;
+    pub(crate) fn count(&mut self, label: &'static str, number: u64) {
+        *self.counts.entry(label).or_default() += number;
     }
 
     pub(crate) fn log(&self, line: impl FnOnce() -> String) {
@@ -162,14 +163,19 @@ impl Env {
         }
     }
 
-    pub(crate) fn report(&mut self, invariant: Invariant, what: String) {
-        self.checker.report(self.now, invariant, what);
+    pub(crate) fn report(&mut self, invariant: Invariant, violation: String) {
+        self.checker.report(self.now, invariant, violation);
     }
 
     /// Reports a violation in the call that has a leg with this Call-ID, unless the call is exempt.
-    pub(crate) fn report_for_leg(&mut self, call_id: &str, invariant: Invariant, what: String) {
+    pub(crate) fn report_for_leg(
+        &mut self,
+        call_id: &str,
+        invariant: Invariant,
+        violation: String,
+    ) {
         let exemption = self.checker.exemption(call_id);
-        self.report_unless(exemption, invariant, what);
+        self.report_unless(exemption, invariant, violation);
     }
 
     /// Reports a violation, or counts the exemption that covers it.
@@ -177,13 +183,13 @@ impl Env {
         &mut self,
         exemption: Option<Exemption>,
         invariant: Invariant,
-        what: String,
+        violation: String,
     ) {
         if let Some(exemption) = exemption {
-            self.log(|| format!("exempt as {exemption:?}: {invariant:?}: {what}"));
+            self.log(|| format!("exempt as {exemption:?}: {invariant:?}: {violation}"));
         }
         self.checker
-            .report_unless(exemption, (self.now, invariant, what));
+            .report_unless(exemption, self.now, invariant, violation);
     }
 
     /// Whether the node reaches the UAs and the services outside the cluster.
@@ -344,10 +350,11 @@ impl Env {
         let (Some(key), Some(instance)) = (self.call_of(&message), self.nodes.get(node)) else {
             return message;
         };
-        let (leg, holding) = ((key, &message), self.nodes.holding(node, key));
-        if let Some(owner) = holding.as_ref().filter(|one| one.owned) {
+        let holding = self.nodes.holding(node, key);
+        if let Some(owner) = holding.as_ref().filter(|holding| holding.owned) {
             self.log(|| {
-                let (line, epoch) = (first_line(&message), owner.ballot.epoch);
+                let line = first_line(&message);
+                let epoch = owner.ballot.epoch;
                 format!(
                     "{} emits {line} of {} {key:?} at epoch {epoch}",
                     name(node),
@@ -359,11 +366,17 @@ impl Env {
             self.checker.on_lost_emission(key, &message);
             return message;
         }
-        let (checker, now, state) = (&mut self.checker, self.now, instance.probe_leg(leg));
-        let emitter = (instance.me, key.shard(self.plan.shards).into());
-        let state = (holding.as_ref(), state.as_ref());
-        let elsewhere = || self.nodes.probe_others(node, leg, now);
-        let replayed = checker.on_emission((key, &message), emitter, state, now, elsewhere);
+        let checker = &mut self.checker;
+        let now = self.now;
+        let state = instance.probe_leg(key, &message);
+        let emitter = Emitter {
+            member: instance.me,
+            shard: key.shard(self.plan.shards).into(),
+            holding: holding.as_ref(),
+            leg: state.as_ref(),
+        };
+        let elsewhere = || self.nodes.probe_others(node, key, &message, now);
+        let replayed = checker.on_emission(key, &message, emitter, now, elsewhere);
         // In a combined run, the endpoint checker judges the final responses to an INVITE.
         if self.plan.combination.is_none() {
             checker.on_message(&message, now);
@@ -374,7 +387,7 @@ impl Env {
 
     /// Checks an outgoing frame against the invariants, including the SIP message in an egress
     /// frame.
-    pub(super) fn check_frame(&mut self, (node, me): (usize, MemberId), frame: &Frame) {
+    pub(super) fn check_frame(&mut self, node: usize, me: MemberId, frame: &Frame) {
         match frame.forwarded_from(me).as_ref().unwrap_or(frame) {
             Frame::Egress(egress) => _ = self.check_emission(node, &egress.bytes),
             Frame::Promise(promise) => {
@@ -384,8 +397,8 @@ impl Env {
                     PromiseRecord::Unknown | PromiseRecord::Released { .. } => None,
                 };
                 let there = owner.and_then(|owner| self.nodes.holding(owner, promise.key));
-                let holdings = (here.as_ref(), there.as_ref());
-                self.checker.on_promise(me, promise, holdings, self.now);
+                self.checker
+                    .on_promise(me, promise, here.as_ref(), there.as_ref(), self.now);
             }
             Frame::Claim(claim) => self.checker.on_claim(me, claim, self.now),
             Frame::Batch(batch) => {

@@ -9,18 +9,26 @@ use crate::net::IDLE;
 use crate::plan::Fault;
 
 pub(crate) fn inject(driver: &mut Driver<'_>, fault: Fault) {
-    let (now, env) = (driver.env.now, &mut *driver.env);
+    let now = driver.env.now;
+    let env = &mut *driver.env;
     env.log(|| format!("{fault:?}"));
     match fault {
         Fault::Crash {
             node,
             restart_after,
-        } => crash(driver, node, restart_after, node % 2 == 1),
+        } => {
+            let host = if node % 2 == 1 {
+                HostState::Up
+            } else {
+                HostState::Down
+            };
+            crash(driver, node, restart_after, host);
+        }
         Fault::PowerCut {
             node,
             restart_after,
         } => {
-            crash(driver, node, None, false);
+            crash(driver, node, None, HostState::Down);
             schedule_restart(driver.env, node, restart_after);
         }
         Fault::Store { node, fault } => {
@@ -84,11 +92,14 @@ fn pause(env: &mut Env, node: usize, span: Duration) {
     }
     let until = instance.paused.unwrap_or(now).max(now + span);
     instance.paused = Some(until);
-    let (me, links) = (instance.me, instance.links.clone());
+    let me = instance.me;
+    let links = instance.links.clone();
     env.exercise.pauses += 1;
     env.push(until, Event::Resume(node, me));
-    for (member, session) in links.into_iter().filter(|_| until > now + IDLE) {
-        env.push(now + IDLE, Event::LinkDown(member, me, session));
+    if until > now + IDLE {
+        for (member, session) in links {
+            env.push(now + IDLE, Event::LinkDown(member, me, session));
+        }
     }
 }
 
@@ -98,8 +109,15 @@ fn partition(env: &mut Env, one: u32, other: u32, span: Duration) {
     cut(env, other, one, span);
 }
 
+/// The state of a host after its node has crashed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HostState {
+    Up,
+    Down,
+}
+
 /// Ends a node's process. A host that stays up reports the closed port.
-fn crash(driver: &mut Driver<'_>, node: usize, restart_after: Option<Duration>, is_host_up: bool) {
+fn crash(driver: &mut Driver<'_>, node: usize, restart_after: Option<Duration>, host: HostState) {
     let env = &mut *driver.env;
     collect_counters(env, node);
     let now = env.now;
@@ -112,7 +130,9 @@ fn crash(driver: &mut Driver<'_>, node: usize, restart_after: Option<Duration>, 
         .on_crash(instance.me, env.plan.nodes, now, &mut env.rng);
     for (member, session) in &instance.links {
         env.push(now + IDLE, Event::LinkDown(*member, instance.me, *session));
-        if let Some(at) = env.nodes.node_of(*member).filter(|_| is_host_up) {
+        if host == HostState::Up
+            && let Some(at) = env.nodes.node_of(*member)
+        {
             let check = Event::PortCheck((at, *member), (node, instance.me));
             env.push(now + Duration::from_millis(40), check);
         }
@@ -140,7 +160,7 @@ fn cut(env: &mut Env, from: u32, to: u32, span: Duration) {
     for (node, me) in Vec::from_iter(env.nodes.live()) {
         for (other, member) in env.nodes.others(node) {
             let is_cut = from >> node & 1 == 1 && to >> other & 1 == 1;
-            if let Some(session) = env.nodes.session(node, member).filter(|_| is_cut) {
+            if is_cut && let Some(session) = env.nodes.session(node, member) {
                 env.push(now + IDLE, Event::LinkDown(member, me, session));
                 let later = env.after_us(0..2_000_000) + IDLE;
                 env.push(later, Event::LinkDown(me, member, session));

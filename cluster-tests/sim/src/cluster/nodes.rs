@@ -139,7 +139,7 @@ impl Nodes {
     /// Returns whether some node has the call and does not regard it as ended. If its endpoints do,
     /// the endpoint checker judges that.
     pub(crate) fn has_live_call(&self, key: CallId) -> bool {
-        self.holdings(key).any(|(_, one)| !one.ended)
+        self.holdings(key).any(|(_, holding)| !holding.ended)
     }
 
     /// Notes the records in a frame that `member` processes.
@@ -150,7 +150,7 @@ impl Nodes {
             let ranks = batch
                 .records
                 .iter()
-                .map(|one| ((member, one.key), one.rank()));
+                .map(|record| ((member, record.key), record.rank()));
             self.received.extend(ranks);
         }
     }
@@ -161,26 +161,30 @@ impl Nodes {
     pub(crate) fn probe_others(
         &self,
         node: usize,
-        leg: (CallId, &Message),
+        key: CallId,
+        message: &Message,
         now: Instant,
     ) -> Vec<LegState> {
         let others = (0..self.all.len()).filter(|other| *other != node);
-        let crashed = self.crashed.iter();
-        let recent = crashed.filter_map(|(at, one)| (now.since(*at) < CRASH_GRACE).then_some(one));
+        let recent = self
+            .crashed
+            .iter()
+            .filter(|(at, _)| now.since(*at) < CRASH_GRACE)
+            .map(|(_, instance)| instance);
         let all = others.filter_map(|other| self.get(other)).chain(recent);
-        let found = Vec::from_iter(all.filter_map(|one| one.probe_leg(leg)));
+        let found = Vec::from_iter(all.filter_map(|instance| instance.probe_leg(key, message)));
         if !found.is_empty() {
             return found;
         }
         // A successor may send what a crashed owner had replicated to it, before it has a replica.
         let me = self.get(node).map(|own| own.me);
-        let inherited = me.and_then(|me| self.received.get(&(me, leg.0)));
-        let is_inherited = |one: &LegState| {
-            let former = &one.probe.holding;
+        let inherited = me.and_then(|me| self.received.get(&(me, key)));
+        let is_inherited = |state: &LegState| {
+            let former = &state.probe.holding;
             former.owned && inherited == Some(&(former.ballot, former.version))
         };
         let crashed = self.crashed.iter();
-        let former = crashed.filter_map(|(_, one)| one.probe_leg(leg));
+        let former = crashed.filter_map(|(_, instance)| instance.probe_leg(key, message));
         former.filter(is_inherited).collect()
     }
 }

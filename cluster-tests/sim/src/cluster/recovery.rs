@@ -29,11 +29,12 @@ pub(super) fn begin(env: &mut Env, node: usize, setup: &mut NodeSetup) {
     if env.nodes.all[node].store.is_none() {
         return;
     }
-    let (now, first_tick) = (env.now, env.after_us(1_000..250_000));
+    let now = env.now;
+    let first_tick = env.after_us(1_000..250_000);
     let others = env.nodes.live().map(|(other, _)| other);
     let others = others.filter(|other| !env.net.is_cut(node, *other, now));
     let others = others.filter_map(|other| env.nodes.get(other));
-    let known = others.map(|one| one.membership.highest_incarnation(&name(node)));
+    let known = others.map(|instance| instance.membership.highest_incarnation(&name(node)));
     let known = known.max();
     let store = env.nodes.all[node].store.as_mut().expect("checked above");
     store.recovery = Recovery::default();
@@ -48,8 +49,9 @@ pub(super) fn begin(env: &mut Env, node: usize, setup: &mut NodeSetup) {
 
 /// Advances the recovery of the process with this boot number, and writes its head.
 pub(super) fn tick(driver: &mut Driver<'_>, node: usize, boot: u32) {
-    let (now, instance) = (driver.env.now, driver.env.nodes.get(node));
-    let Some(instance) = instance.filter(|one| one.me.incarnation.boot == boot) else {
+    let now = driver.env.now;
+    let instance = driver.env.nodes.get(node);
+    let Some(instance) = instance.filter(|instance| instance.me.incarnation.boot == boot) else {
         return;
     };
     if instance.paused.is_none() {
@@ -68,20 +70,23 @@ pub(super) fn tick(driver: &mut Driver<'_>, node: usize, boot: u32) {
 
 /// Takes the next step of recovery, if one is due. Returns the state to publish.
 fn advance(env: &mut Env, node: usize) -> Option<ColdStartState> {
-    let (now, waits) = (env.now, env.nodes.all[node].metadata.night.waits());
+    let now = env.now;
+    let waits = env.nodes.all[node].metadata.night.waits();
     let (store, instance) = env.nodes.store_mut(node)?;
     if !store.read(now) {
         return Some(ColdStartState::store_unread());
     }
     let (_, until) = store.recovery.unloaded.as_ref()?;
-    let (last, view) = (store.unloaded_head().members, instance.membership.view());
+    let last = store.unloaded_head().members;
+    let view = instance.membership.view();
     let is_complete = missing_nodes(&last, view).is_empty() || others_serve(&last, view);
     // The runtime waits for a seed's members, and for the report of each.
-    let has_met = view.live().all(|one| one.known) && Some(now) >= store.recovery.joined_at;
+    let has_met = view.live().all(|member| member.known) && Some(now) >= store.recovery.joined_at;
     if now < *until && !(has_met && (is_complete || !waits)) {
         return None;
     }
-    let (evidence, mutation) = (evidence(env, node), env.plan.stores.as_ref()?.mutation);
+    let evidence = evidence(env, node);
+    let mutation = env.plan.stores.as_ref()?.mutation;
     let (store, instance) = env.nodes.store_mut(node)?;
     let loaded = store.load(instance, &evidence, mutation, now);
     store.write(instance, now);
@@ -95,7 +100,8 @@ fn advance(env: &mut Env, node: usize) -> Option<ColdStartState> {
 
 /// Collects the activity reports of the node and of the members that it reaches.
 fn evidence(env: &Env, node: usize) -> Evidence {
-    let (mut evidence, now) = (Evidence::default(), env.now);
+    let mut evidence = Evidence::default();
+    let now = env.now;
     let store_of = |node: usize| env.nodes.all[node].store.as_ref();
     let (Some(own), Some(instance)) = (store_of(node), env.nodes.get(node)) else {
         return evidence;
@@ -116,8 +122,8 @@ fn evidence(env: &Env, node: usize) -> Evidence {
 
 /// Begins the writes that commits and acks wait for, if the plan has `ack = "disk"`. Returns
 /// whether the node may have new outputs.
-pub(super) fn begin_durable_write(env: &mut Env, (node, me): (usize, MemberId)) -> bool {
-    if !env.plan.stores.iter().any(|one| one.is_synchronous) {
+pub(super) fn begin_durable_write(env: &mut Env, node: usize, me: MemberId) -> bool {
+    if !env.plan.stores.iter().any(|stores| stores.is_synchronous) {
         return false;
     }
     let now = env.now;
@@ -147,7 +153,7 @@ pub(super) fn end_durable_write(driver: &mut Driver<'_>, node: usize, boot: u32)
 }
 
 /// Schedules a write if the node has changes.
-pub(super) fn schedule_write(env: &mut Env, (node, me): (usize, MemberId)) {
+pub(super) fn schedule_write(env: &mut Env, node: usize, me: MemberId) {
     if let Some((store, instance)) = env.nodes.store_mut(node)
         && instance.shards.iter().any(Shard::has_unstored)
         && !std::mem::replace(&mut store.recovery.is_write_due, true)

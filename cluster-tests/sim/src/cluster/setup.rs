@@ -47,16 +47,19 @@ pub struct NodeSetup {
 impl NodeSetup {
     /// Derives the next incarnation of a node from the plan, with a random clock.
     pub(super) fn of_plan(env: &mut Env, node: usize, apps: Apps) -> Self {
-        let (plan, rng) = (&env.plan, &mut env.rng);
+        let plan = &env.plan;
+        let rng = &mut env.rng;
         // A loaded record may be older than the process, so its clock must not start near zero.
         let least = if plan.stores.is_some() { 1 << 50 } else { 0 };
         let first = Instant::START + Duration::from_nanos(rng.random_range(least..1 << 52));
         let skew = rng.random_range(0..=plan.skew_ppm * 2);
-        let (number, boot) = (env.nodes.all[node].incarnations + 1, rng.random());
+        let number = env.nodes.all[node].incarnations + 1;
+        let boot = rng.random();
         // Rule 1: the simulator chooses the incarnation, in place of the runtime.
         let reuse = env.sabotage.breaks(Break::SameIncarnation);
         let (number, boot) = if reuse { (1, 1) } else { (number, boot) };
-        let (address, is_edge) = (plan.addressing.address(node), plan.is_edge(node));
+        let address = plan.addressing.address(node);
+        let is_edge = plan.is_edge(node);
         let site = match plan.west {
             west if west >> node & 1 == 1 => "west",
             west if west != 0 && !is_edge => "east",
@@ -102,8 +105,10 @@ impl NodeSetup {
 
     /// Creates the node's membership and shards.
     pub(super) fn instantiate(&self, env: &mut Env) -> NodeInstance {
-        let (me, shards) = (self.identity.member(), self.metadata.shards);
-        let (rng, first) = (from_seed(env.rng.random()), self.clock.local(env.now));
+        let me = self.identity.member();
+        let shards = self.metadata.shards;
+        let rng = from_seed(env.rng.random());
+        let first = self.clock.local(env.now);
         let mut membership = Membership::new(self.identity.clone(), self.membership, rng, first);
         membership.sabotage(env.sabotage);
         membership.set_metadata(me, self.metadata.clone());
@@ -125,6 +130,6 @@ impl NodeSetup {
             shard
         };
         let shards = (0..shards).map(shard).collect();
-        NodeInstance::from_parts(me, (self.clock, env.now), membership, shards)
+        NodeInstance::from_parts(me, self.clock, env.now, membership, shards)
     }
 }

@@ -46,7 +46,7 @@ pub(super) struct Recovery {
     /// `None` until the records are loaded.
     pins: Option<Vec<Change>>,
     is_tracking: bool,
-    /// The shards have been told to wait for writes.
+    /// Whether the shards are set to wait for writes.
     waits: bool,
     /// The time by which the node has had contact with the running members.
     pub(super) joined_at: Option<Instant>,
@@ -130,20 +130,22 @@ impl Store {
             verdict,
             None | Some(RecoveryDecision::LivedOn | RecoveryDecision::Outlived)
         );
-        let (mut pins, mut outdated) = (Vec::new(), Vec::new());
-        let (local, shards) = (instance.local(now), instance.shard_count());
+        let mut pins = Vec::new();
+        let mut outdated = Vec::new();
+        let local = instance.local(now);
+        let shards = instance.shard_count();
         for stored in &contents.records {
             let assessed = evidence.assess(stored, &view, wall);
             let assessed = match mutation {
                 Some(Mutation::PerStore) => assessed.filter(|_| !is_dropped),
-                Some(Mutation::TrustEveryRecord) => assessed.map(|one| AssessedRecord {
+                Some(Mutation::TrustEveryRecord) => assessed.map(|entry| AssessedRecord {
                     outdated: false,
-                    ..one
+                    ..entry
                 }),
-                Some(Mutation::TrustOwnClock) => assessed.map(|mut one| {
+                Some(Mutation::TrustOwnClock) => assessed.map(|mut entry| {
                     let downtime = millis(wall.saturating_sub(stored.current_at));
-                    one.record.age_ms = stored.record.age_ms.saturating_add(downtime);
-                    one
+                    entry.record.age_ms = stored.record.age_ms.saturating_add(downtime);
+                    entry
                 }),
                 None => assessed,
             };
@@ -168,12 +170,16 @@ impl Store {
 
     /// Writes the node's changes.
     pub(super) fn write(&mut self, instance: &mut NodeInstance, now: Instant) {
-        let (wall, is_full) = (self.wall(now), Some(now) < self.writable_at);
-        let (local, shards) = (instance.local(now), instance.shard_count());
+        let wall = self.wall(now);
+        let is_full = Some(now) < self.writable_at;
+        let local = instance.local(now);
+        let shards = instance.shard_count();
         self.recovery.is_tracking &= !is_full;
         let earlier = self.recovery.flush.as_mut();
         let earlier = earlier.map(|(_, changes)| std::mem::take(changes));
-        self.apply(earlier.into_iter().flatten().filter(|_| !is_full));
+        if !is_full && let Some(changes) = earlier {
+            self.apply(changes);
+        }
         if !self.recovery.is_tracking
             && !is_full
             && let Some(pins) = self.recovery.pins.as_mut().map(std::mem::take)
@@ -184,9 +190,14 @@ impl Store {
                 let own = keys.iter().filter(|key| key.shard(shards) == number);
                 shard.resync_store(&Vec::from_iter(own.copied()));
             }
-            (self.recovery.is_tracking, self.recovery.head_due) = (true, None);
+            self.recovery.is_tracking = true;
+            self.recovery.head_due = None;
         }
-        for shard in instance.shards.iter_mut().filter(|one| one.has_unstored()) {
+        for shard in instance
+            .shards
+            .iter_mut()
+            .filter(|shard| shard.has_unstored())
+        {
             let changes = shard.take_unstored(usize::MAX, local);
             if self.recovery.is_tracking {
                 self.apply(changes.iter().map(|change| encode_change(change, wall)));
@@ -206,8 +217,10 @@ impl Store {
         if !self.recovery.is_tracking {
             self.write(instance, now);
         }
-        let (wall, local) = (self.wall(now), instance.local(now));
-        let (mut shards, mut changes) = (Vec::new(), Vec::new());
+        let wall = self.wall(now);
+        let local = instance.local(now);
+        let mut shards = Vec::new();
+        let mut changes = Vec::new();
         let waits = self.recovery.is_tracking;
         let has_failed = std::mem::replace(&mut self.recovery.waits, waits) && !waits;
         for (number, shard) in instance.shards.iter_mut().enumerate() {
@@ -244,7 +257,8 @@ impl Store {
 
     /// Tracks the members' activity, and writes the head when that is due.
     pub(super) fn write_head(&mut self, instance: &NodeInstance, now: Instant) {
-        let (wall, view) = (self.wall(now), instance.membership.view());
+        let wall = self.wall(now);
+        let view = instance.membership.view();
         let recovery = &mut self.recovery;
         recovery.activity.observe(view, instance.local(now), wall);
         let members = recovery.head.members.next(view);

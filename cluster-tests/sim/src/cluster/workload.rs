@@ -30,7 +30,7 @@ pub(crate) trait Workload {
     }
     /// Handles a SIP message as it arrives at a UA.
     fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message);
-    fn on_task(&mut self, _: &mut Env, _node: (usize, MemberId), run: &TaskRun) {
+    fn on_task(&mut self, _: &mut Env, _node: usize, _: MemberId, run: &TaskRun) {
         unreachable!("the application runs no tasks: {:?}", run.key);
     }
     /// Handles the peer reports of a node's shard.

@@ -28,7 +28,8 @@ struct Schedule<'a> {
 impl Schedule<'_> {
     /// Adds faults that begin at `at`. Returns when the last of them ends.
     fn add(&mut self, kind: FaultKind, at: Duration) -> Duration {
-        let (node, span) = (self.member_of(self.plan.members()), self.span());
+        let node = self.member_of(self.plan.members());
+        let span = self.span();
         if !matches!(
             kind,
             FaultKind::Kill | FaultKind::Sequence | FaultKind::PowerCut
@@ -74,7 +75,8 @@ impl Schedule<'_> {
 
     /// Draws one side of a partition, which contains `node` and at most half of the members.
     fn side(&mut self, node: usize) -> u32 {
-        let (members, west) = (self.plan.members(), self.plan.west);
+        let members = self.plan.members();
+        let west = self.plan.west;
         let is_larger = self.rng.random_range(0..4) > 0;
         match (is_larger, west) {
             (true, 0) if members.count_ones() > 3 => {
@@ -100,12 +102,12 @@ impl Schedule<'_> {
     }
 
     fn one_way(&mut self, node: usize, span: Duration) -> Fault {
-        let one = self.side(node);
-        let rest = self.plan.members() & !one;
+        let side = self.side(node);
+        let rest = self.plan.members() & !side;
         let others = [rest, 1 << self.member_of(rest)][self.rng.random_range(0..2)];
         let (from, to) = match self.rng.random() {
-            true => (one, others),
-            false => (others, one),
+            true => (side, others),
+            false => (others, side),
         };
         Fault::Cut { from, to, span }
     }
@@ -121,7 +123,8 @@ impl Schedule<'_> {
     }
 
     fn add_flapping(&mut self, node: usize, mut at: Duration) -> Duration {
-        let (is_unplugged, one) = (self.rng.random(), self.side(node));
+        let is_unplugged = self.rng.random();
+        let one = self.side(node);
         let other = self.plan.members() & !one;
         let longest = [400, 2_000, 9_000][self.rng.random_range(0..3)];
         let until = at + random_ms(self.rng, 8_000..30_000);
@@ -150,7 +153,7 @@ impl Schedule<'_> {
             self.side(node)
         };
         let other = self.plan.members() & !one;
-        let is_durable = self.plan.stores.iter().any(|one| one.is_synchronous);
+        let is_durable = self.plan.stores.iter().any(|stores| stores.is_synchronous);
         let restarts_absent =
             (is_pair && !is_durable) || (is_unplugged && self.rng.random_range(0..5) == 0);
         let mut end = at;

@@ -69,7 +69,8 @@ fn draw<D: Dimension>(rng: &mut Rng, is_possible: impl Fn(D) -> bool) -> D {
     let values = || D::VALUES.iter().filter(|(value, ..)| is_possible(*value));
     let total: u32 = values().map(|(.., weight)| weight).sum();
     // One draw of a fixed size, so that fixing one dimension does not change the others.
-    let (roll, mut sum) = (rng.random::<u32>() % total, 0);
+    let roll = rng.random::<u32>() % total;
+    let mut sum = 0;
     let drawn = values().find(|(.., weight)| {
         sum += weight;
         roll < sum
@@ -324,7 +325,9 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
     let selected = BY_REMAINDER
         .iter()
         .find(|(remainder, _)| seed % 12 == *remainder);
-    if let Some((_, workload)) = selected.filter(|_| fixed.workload.is_none()) {
+    if fixed.workload.is_none()
+        && let Some((_, workload)) = selected
+    {
         combination.workload = *workload;
     } else if fixed.workload.is_none() && seed % SPEECH_MODULUS == SPEECH_REMAINDER {
         combination.workload = WorkloadKind::Speech;

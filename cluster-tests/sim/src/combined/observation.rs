@@ -26,8 +26,10 @@ pub(crate) struct Observation {
 
 impl Observation {
     pub(crate) fn begin(&mut self, settings: Settings) {
-        let cdrs = true;
-        self.observer = Some(Observer::new(Settings { cdrs, ..settings }));
+        self.observer = Some(Observer::new(Settings {
+            cdrs: true,
+            ..settings
+        }));
     }
 
     pub(crate) fn record(&mut self, now: Instant, event: observer::Event) {
@@ -71,7 +73,7 @@ impl Observation {
     /// Runs the checks against the calls that the nodes have just listed.
     pub(crate) fn report(&mut self, now: Instant) -> Report {
         let listed = std::mem::take(&mut self.listed);
-        let finish = |one: &Observer| one.finish(now.since(Instant::START), &listed);
+        let finish = |observer: &Observer| observer.finish(now.since(Instant::START), &listed);
         self.observer.as_ref().map(finish).unwrap_or_default()
     }
 }
@@ -122,12 +124,10 @@ pub(crate) fn record_fault(env: &mut Env, fault: observer::Fault, span: Duration
 pub(crate) fn apply(env: &mut Env, report: Report) {
     for violation in report.violations {
         env.log(|| format!("{violation}\n{}", violation.history));
-        let (at, what) = (
-            violation.at,
-            format!("{}: {}", violation.call, violation.text),
-        );
+        let description = format!("{}: {}", violation.call, violation.text);
         let invariant = Invariant::Observed(violation.check);
-        env.checker.report(Instant::START + at, invariant, what);
+        env.checker
+            .report(Instant::START + violation.at, invariant, description);
     }
     for (exemption, count) in report.exemptions {
         *env.checker.exemptions.entry(exemption).or_default() += count as u64;

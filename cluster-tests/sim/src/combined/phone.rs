@@ -86,21 +86,27 @@ impl Phone {
 
     /// Whether every confirmed dialog and every request other than an INVITE has ended.
     pub(crate) fn is_done(&self) -> bool {
-        let mut calls = self.agent.calls().iter();
-        let mut requests = self.agent.exchanges().iter();
         self.script.calls_at.is_none()
-            && calls.all(|call| call.state != CallState::Answered)
-            && requests.all(|one| one.outcome.is_some() || one.method == Method::Invite)
+            && self
+                .agent
+                .calls()
+                .iter()
+                .all(|call| call.state != CallState::Answered)
+            && self
+                .agent
+                .exchanges()
+                .iter()
+                .all(|request| request.outcome.is_some() || request.method == Method::Invite)
     }
 
     /// Handles a message from a node. The phone acts on it in [`Self::run`].
     pub(crate) fn receive(&mut self, env: &Env, from: usize, message: &Message) {
-        let (label, line, call) = (&self.label, || first_line(message), message.call_id());
+        let label = &self.label;
+        let line = || first_line(message);
+        let call = message.call_id();
         env.log(|| format!("{label} <- {} of {call} from {}", line(), name(from)));
-        let (clock, source) = (
-            env.now.since(Instant::START),
-            env.plan.addressing.address(from),
-        );
+        let clock = env.now.since(Instant::START);
+        let source = env.plan.addressing.address(from);
         self.agent
             .on_datagram(clock, source, message.bytes().clone());
     }
@@ -142,7 +148,9 @@ impl Phone {
                 .invite(step.clock(), step.entry, &uri, AckRule::Source);
         }
         let is_request_due = step.is_due(self.script.requests.last().copied());
-        self.script.requests.pop_if(|_| is_request_due);
+        if is_request_due {
+            self.script.requests.pop();
+        }
         step.is_due(self.script.requests.last().copied());
         for no in (0..self.agent.calls().len()).map(CallNo) {
             match self.agent.call(no).state {
@@ -162,7 +170,8 @@ impl Phone {
             Some(last) if last.status() == Some(200) => self.script.registers_at = None,
             Some(last) if last.outcome.is_none() => {}
             Some(_) => {
-                (self.register, self.script.registers_at) = (None, Some(step.now + RETRY * 4));
+                self.register = None;
+                self.script.registers_at = Some(step.now + RETRY * 4);
                 step.is_due(self.script.registers_at);
             }
             None => {
@@ -190,13 +199,16 @@ impl Phone {
         {
             self.agent.cancel(step.clock(), TransactionNo(0));
             // If the 2xx crosses the CANCEL, the caller hangs up.
-            (self.script.cancels_at, self.script.hangs_up_at) = (None, Some(step.now));
+            self.script.cancels_at = None;
+            self.script.hangs_up_at = Some(step.now);
         }
     }
 
     fn requests(&self, no: CallNo) -> impl Iterator<Item = &ClientTransaction> {
-        let all = self.agent.exchanges().iter();
-        all.filter(move |one| one.call == no)
+        self.agent
+            .exchanges()
+            .iter()
+            .filter(move |request| request.call == no)
     }
 
     fn step_confirmed(&mut self, no: CallNo, is_request_due: bool, step: &mut Step<'_>) {
@@ -213,9 +225,15 @@ impl Phone {
             }
             return;
         }
-        let pending = self.requests(no).filter(|one| one.outcome.is_none());
-        let pending = pending.map(|one| Instant::START + one.sent_at).max();
-        let is_hanging_up = self.requests(no).any(|one| one.method == Method::Bye);
+        let pending = self
+            .requests(no)
+            .filter(|request| request.outcome.is_none());
+        let pending = pending
+            .map(|request| Instant::START + request.sent_at)
+            .max();
+        let is_hanging_up = self
+            .requests(no)
+            .any(|request| request.method == Method::Bye);
         if is_hanging_up || step.is_due(self.script.hangs_up_at) {
             if pending.is_none() || step.is_due(pending.map(|at| at + HANG_UP_DELAY)) {
                 self.hang_up(no, step);
@@ -230,7 +248,10 @@ impl Phone {
     }
 
     fn hang_up(&mut self, no: CallNo, step: &mut Step<'_>) {
-        let byes = Vec::from_iter(self.requests(no).filter(|one| one.method == Method::Bye));
+        let byes = Vec::from_iter(
+            self.requests(no)
+                .filter(|request| request.method == Method::Bye),
+        );
         let may_send = byes.last().is_none_or(|last| {
             let again = Instant::START + last.sent_at + RETRY * 8;
             last.status() == Some(503) && byes.len() < BYES_MAX && step.is_due(Some(again))

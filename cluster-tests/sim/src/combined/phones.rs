@@ -83,7 +83,8 @@ impl Workload for Phones {
                 callee.registers_at = None;
             }
             for (host, script) in [(Host::Callers, caller), (Host::Callees, callee)] {
-                let (index, address) = (self.all.len(), host.address(call));
+                let index = self.all.len();
+                let address = host.address(call);
                 self.all
                     .push(Phone::new(address, &label(index), user(call), script));
                 self.step(env, index);
@@ -113,7 +114,10 @@ impl Workload for Phones {
             env.sealer.open_tag(call.call_id.as_bytes(), tag)
         });
         let is_held = |key: &CallId| env.nodes.has_live_call(*key);
-        locators.map(|one| one.call).filter(is_held).collect()
+        locators
+            .map(|locator| locator.call)
+            .filter(is_held)
+            .collect()
     }
 
     fn is_done(&self, _: &Env) -> bool {
@@ -122,9 +126,13 @@ impl Workload for Phones {
 
     fn finish(&mut self, env: &mut Env) {
         for caller in self.all.iter().step_by(2) {
-            let mut calls = caller.agent.calls().iter();
+            let was_answered = caller
+                .agent
+                .calls()
+                .iter()
+                .any(callring_test_ua::Call::was_answered);
             env.exercise.calls += 1;
-            env.exercise.answered += u64::from(calls.any(callring_test_ua::Call::was_answered));
+            env.exercise.answered += u64::from(was_answered);
         }
     }
 }
@@ -148,7 +156,8 @@ impl Phones {
         let is_callee_unregistered = self.all[index | 1..]
             .first()
             .is_some_and(Phone::is_unregistered);
-        let (phone, now) = (&mut self.all[index], env.now);
+        let phone = &mut self.all[index];
+        let now = env.now;
         if is_callee_unregistered && env.is_due(phone.script.calls_at) {
             // The caller waits until the callee is registered, but not beyond the audit.
             phone.script.calls_at = (now < env.plan.audit_time()).then_some(now + RETRY);

@@ -35,7 +35,9 @@ pub(crate) fn draw(plan: &Plan, rng: &mut Rng) -> [Script; 2] {
     let first_fault = plan.faults.iter().map(|(at, _)| *at).min();
     let first_fault = CALLS_START + first_fault.unwrap_or_default();
     let last = CALLS_START + plan.faults_end_at + AFTERMATH;
-    let is_kill = (plan.combination).is_some_and(|one| one.fault == FaultKind::Kill);
+    let is_kill = plan
+        .combination
+        .is_some_and(|combination| combination.fault == FaultKind::Kill);
     let calls_at = match rng.random_range(0..10) {
         // The INVITE is reserved, but has neither a record nor a response when its node dies.
         4 | 7 | 9 if is_kill => {

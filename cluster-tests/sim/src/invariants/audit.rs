@@ -42,7 +42,7 @@ impl Audit {
         let Some((_, owner)) = owners.next() else {
             let holders = self.holders(key);
             let holders: Vec<_> = holders
-                .map(|(holder, one)| (holder, one.ballot, one.promised))
+                .map(|(holder, holding)| (holder, holding.ballot, holding.promised))
                 .collect();
             return Some(format!("has no owner; records at {holders:?}"));
         };
@@ -59,8 +59,7 @@ impl Audit {
             return Some(format!("has only {:?} listed", owner.members));
         }
         let missing = self.live_members(owner).find(|member| {
-            let mut holders = self.holders(key);
-            !holders.any(|(holder, holding)| {
+            !self.holders(key).any(|(holder, holding)| {
                 // Compare with the committed version, since later ones may be in flight.
                 let there = (holding.ballot, holding.version);
                 holder == *member && there >= (owner.ballot, owner.committed)
@@ -86,9 +85,9 @@ impl Audit {
         let copies = self.total(|gauges| gauges.calls_replica);
         // Anti-entropy removes stale replicas of ended calls within about a minute. The check
         // for leaked state verifies that it does.
-        let left = self.records().filter(|(.., one)| !one.ended);
-        let left = left.filter(|(key, ..)| !key.is_name() && !live.contains(key));
-        let due = self.expected_replicas() + left.count() as u64;
+        let stale = self.records().filter(|(.., holding)| !holding.ended);
+        let stale = stale.filter(|(key, ..)| !key.is_name() && !live.contains(key));
+        let due = self.expected_replicas() + stale.count() as u64;
         if copies != due {
             let strays: Vec<_> = self.strays().collect();
             violations.push(format!(
@@ -123,9 +122,10 @@ impl Audit {
         keys.into_iter().filter(|key| {
             let highest = self
                 .holders(*key)
-                .max_by_key(|(_, one)| (one.ballot, one.version));
-            let owned = self.holders(*key).any(|(_, one)| one.owned);
-            highest.is_some_and(|(_, one)| !one.ended) && (owned || !self.ended.contains(key))
+                .max_by_key(|(_, holding)| (holding.ballot, holding.version));
+            let owned = self.holders(*key).any(|(_, holding)| holding.owned);
+            highest.is_some_and(|(_, holding)| !holding.ended)
+                && (owned || !self.ended.contains(key))
         })
     }
 
@@ -138,10 +138,11 @@ impl Audit {
     /// Returns the replicas that no owner lists.
     fn strays(&self) -> impl Iterator<Item = (CallId, MemberId)> {
         self.live().flat_map(|key| {
-            let owner = self.holders(key).find(|(_, one)| one.owned);
-            let holders = self.holders(key).filter(|(_, one)| !one.owned);
-            let listed =
-                move |member: MemberId| owner.is_some_and(|(_, one)| one.members.contains(&member));
+            let owner = self.holders(key).find(|(_, holding)| holding.owned);
+            let holders = self.holders(key).filter(|(_, holding)| !holding.owned);
+            let listed = move |member: MemberId| {
+                owner.is_some_and(|(_, holding)| holding.members.contains(&member))
+            };
             let strays = holders.filter(move |(member, _)| !listed(*member));
             strays.map(move |(member, _)| (key, member))
         })
@@ -151,7 +152,7 @@ impl Audit {
     fn expected_replicas(&self) -> u64 {
         let calls = self.live().filter(|key| !key.is_name());
         let listed = calls.filter_map(|key| {
-            let mut owners = self.holders(key).filter(|(_, one)| one.owned);
+            let mut owners = self.holders(key).filter(|(_, holding)| holding.owned);
             owners
                 .next()
                 .map(|(_, owner)| self.live_members(owner).count())

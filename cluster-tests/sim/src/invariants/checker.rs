@@ -18,6 +18,16 @@ use crate::cluster::store::WRITE_DELAY;
 use crate::log::first_line;
 use crate::plan::{CALLS_START, Fault, FaultBudget, Plan};
 
+/// The shard that emits a message, and its state of the call.
+pub(crate) struct Emitter<'a> {
+    pub(crate) member: MemberId,
+    pub(crate) shard: usize,
+    /// The shard's record of the call.
+    pub(crate) holding: Option<&'a RecordStatus>,
+    /// The message's leg in that record.
+    pub(crate) leg: Option<&'a LegState>,
+}
+
 /// Tracks the history of each call and collects violations.
 pub(crate) struct Checker {
     /// When members may first have been cut off from each other, if the run has such a fault.
@@ -70,7 +80,10 @@ impl Checker {
                 .filter(|(_, fault)| matches!(fault, Fault::PowerCut { .. }) && plan.exceeds_ack())
                 .map(|(at, _)| CALLS_START + *at)
                 .collect(),
-            writes_behind: plan.stores.as_ref().is_some_and(|one| !one.is_synchronous),
+            writes_behind: plan
+                .stores
+                .as_ref()
+                .is_some_and(|stores| !stores.is_synchronous),
             keys: BTreeMap::new(),
             violations: Vec::new(),
             exemptions: BTreeMap::new(),
@@ -84,11 +97,11 @@ impl Checker {
         }
     }
 
-    pub(crate) fn report(&mut self, at: Instant, invariant: Invariant, what: String) {
+    pub(crate) fn report(&mut self, at: Instant, invariant: Invariant, description: String) {
         let violation = Violation {
             at,
             invariant,
-            what,
+            what: description,
         };
         self.violations.push(violation);
     }
@@ -97,11 +110,13 @@ impl Checker {
     pub(crate) fn report_unless(
         &mut self,
         exemption: Option<Exemption>,
-        (at, invariant, what): (Instant, Invariant, String),
+        at: Instant,
+        invariant: Invariant,
+        violation: String,
     ) {
         match exemption.filter(|exemption| !self.is_one_fault || exemption.applies_to_one_fault()) {
             Some(exemption) => *self.exemptions.entry(exemption).or_default() += 1,
-            None => self.report(at, invariant, what),
+            None => self.report(at, invariant, violation),
         }
     }
 
@@ -122,7 +137,9 @@ impl Checker {
 
     /// Returns the exemption for a call that has had several owners since the members were split.
     fn both_sides_served(&self, call_id: &str) -> Option<Exemption> {
-        let mut nodes = self.histories_of(call_id).flat_map(|one| &one.served_by);
+        let mut nodes = self
+            .histories_of(call_id)
+            .flat_map(|history| &history.served_by);
         let first = nodes.next();
         let is_shared = nodes.any(|node| Some(node) != first);
         is_shared.then_some(Exemption::BothSidesServed)
@@ -130,7 +147,7 @@ impl Checker {
 
     /// Returns the exemption for the loss of a change of the call that has a leg with this Call-ID.
     pub(crate) fn exemption(&self, call_id: &str) -> Option<Exemption> {
-        let is_degraded = self.histories_of(call_id).any(|one| one.degraded);
+        let is_degraded = self.histories_of(call_id).any(|history| history.degraded);
         self.both_sides_served(call_id)
             .or(self.exceeds_ack.then_some(Exemption::TooManyFaults))
             .or(is_degraded.then_some(Exemption::ServedWithoutReplica))
@@ -138,9 +155,9 @@ impl Checker {
 
     /// Checks a SIP message that a node sends, directly or through another node.
     pub(crate) fn on_message(&mut self, message: &Message, at: Instant) {
-        if let Some(what) = outputs::one_tag(message, &mut self.tags) {
+        if let Some(violation) = outputs::one_tag(message, &mut self.tags) {
             let exemption = self.exemption(message.call_id());
-            self.report_unless(exemption, (at, Invariant::OneTag, what));
+            self.report_unless(exemption, at, Invariant::OneTag, violation);
         }
     }
 
@@ -150,29 +167,35 @@ impl Checker {
         history.emitted.insert(message_hash(message));
     }
 
-    /// Checks a message that `member` emits for a call on `shard`. Returns whether it is a
+    /// Checks a message that a shard emits for the call `key`. Returns whether it is a
     /// successor's retransmission of its predecessor's message.
     pub(crate) fn on_emission(
         &mut self,
-        (key, message): (CallId, &Message),
-        (member, shard): (MemberId, usize),
-        (emitter, leg): (Option<&RecordStatus>, Option<&LegState>),
+        key: CallId,
+        message: &Message,
+        emitter: Emitter<'_>,
         at: Instant,
         elsewhere: impl FnOnce() -> Vec<LegState>,
     ) -> bool {
+        let Emitter {
+            member,
+            shard,
+            holding,
+            leg,
+        } = emitter;
         let mut history = self.histories.remove(&key).unwrap_or_default();
         let fresh = history.emitted.insert(message_hash(message));
         let degraded = self.is_degraded((member, shard), leg, at) && fresh;
         let emission = Emission {
             at,
             message,
-            emitter,
+            emitter: holding,
             leg,
             fresh,
             degraded,
         };
         let found = check_emission(&emission, &history, elsewhere);
-        let epoch = emission.owner().map_or(0, |one| one.ballot.epoch);
+        let epoch = emission.owner().map_or(0, |owner| owner.ballot.epoch);
         let replayed = !fresh && epoch > history.epoch();
         let is_forgotten = self.may_forget(&history, epoch, at);
         history.record(&emission);
@@ -182,16 +205,16 @@ impl Checker {
         self.histories.insert(key, history);
         let call_id = message.call_id();
         self.keys.entry(call_id.to_owned()).or_default().insert(key);
-        for (invariant, needs, what) in found {
-            let Some(what) = what else { continue };
+        for (invariant, needs, violation) in found {
+            let Some(violation) = violation else { continue };
             let exemption = match needs {
                 Needs::Replicas => self.exemption(call_id),
                 Needs::Epoch if is_forgotten => Some(Exemption::TooManyFaults),
                 Needs::OneSide | Needs::Epoch => (self.both_sides_served(call_id))
                     .or(self.loses_epochs.then_some(Exemption::TooManyFaults)),
             };
-            let what = format!("{key:?} {} of {call_id}: {what}", first_line(message));
-            self.report_unless(exemption, (at, invariant, what));
+            let violation = format!("{key:?} {} of {call_id}: {violation}", first_line(message));
+            self.report_unless(exemption, at, invariant, violation);
         }
         replayed
     }
@@ -209,14 +232,23 @@ impl Checker {
     /// Whether the output may be one that its shard has just counted as degraded, or the record is
     /// marked as alone. State inherited from a replica is not counted, and may be sent again with
     /// no other member left.
-    fn is_degraded(&mut self, who: (MemberId, usize), leg: Option<&LegState>, at: Instant) -> bool {
-        let Some(probe) = leg.map(|leg| &leg.probe).filter(|one| one.holding.owned) else {
+    fn is_degraded(
+        &mut self,
+        emitter: (MemberId, usize),
+        leg: Option<&LegState>,
+        at: Instant,
+    ) -> bool {
+        let Some(probe) = leg
+            .map(|leg| &leg.probe)
+            .filter(|probe| probe.holding.owned)
+        else {
             return false;
         };
-        let (counted, increased_at) = self.degraded.entry(who).or_insert((0, Instant::START));
+        let (counted, increased_at) = self.degraded.entry(emitter).or_insert((0, Instant::START));
         if probe.degraded_total > *counted {
             self.degraded_total += probe.degraded_total - *counted;
-            (*counted, *increased_at) = (probe.degraded_total, at);
+            *counted = probe.degraded_total;
+            *increased_at = at;
         }
         *increased_at == at || probe.holding.alone
     }
@@ -225,17 +257,19 @@ impl Checker {
         &mut self,
         from: MemberId,
         promise: &Promise,
-        (holding, owner): (Option<&RecordStatus>, Option<&RecordStatus>),
+        holding: Option<&RecordStatus>,
+        owner: Option<&RecordStatus>,
         at: Instant,
     ) {
-        let (key, ballot) = (promise.key, promise.ballot);
+        let key = promise.key;
+        let ballot = promise.ballot;
         if let PromiseRecord::Known(record) = &promise.record {
             raise(&mut self.shown, (ballot.owner, key), record.ballot);
         }
         // The promise ends the sender's own claim, so discard what that claim has seen.
         let shown = self.shown.remove(&(from, key));
-        if let Some(what) = promises::check_promise(promise, holding, owner, shown) {
-            self.report(at, Invariant::Promises, format!("{key:?}: {what}"));
+        if let Some(violation) = promises::check_promise(promise, holding, owner, shown) {
+            self.report(at, Invariant::Promises, format!("{key:?}: {violation}"));
         }
         raise(&mut self.promised, (from, key), ballot);
         self.promised_at.insert((from, key), at);
@@ -247,8 +281,12 @@ impl Checker {
         if claim.key.is_name() && last.is_some_and(|last| at.since(last) >= T1_X64) {
             self.promised.remove(&(from, claim.key));
         }
-        if let Some(what) = promises::check_claim(claim, from, &self.promised) {
-            self.report(at, Invariant::Promises, format!("{:?}: {what}", claim.key));
+        if let Some(violation) = promises::check_claim(claim, from, &self.promised) {
+            self.report(
+                at,
+                Invariant::Promises,
+                format!("{:?}: {violation}", claim.key),
+            );
         }
         raise(&mut self.promised, (from, claim.key), claim.ballot);
     }
@@ -259,8 +297,12 @@ impl Checker {
         holding: Option<&RecordStatus>,
         at: Instant,
     ) {
-        if let Some(what) = promises::check_record(record, holding) {
-            self.report(at, Invariant::Promises, format!("{:?}: {what}", record.key));
+        if let Some(violation) = promises::check_record(record, holding) {
+            self.report(
+                at,
+                Invariant::Promises,
+                format!("{:?}: {violation}", record.key),
+            );
         }
     }
 }

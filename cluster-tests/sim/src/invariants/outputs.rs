@@ -26,7 +26,8 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
         // Rule 22: if another leg's UA has hung up at a cut-off owner, that state ends this leg.
         let is_superseded = state.has_ended && history.legs.len() > 1;
         if known.remote_seq < Some(leg.answered) && leg.answered > 0 && !is_superseded {
-            let (known, answered) = (known.remote_seq, leg.answered);
+            let known = known.remote_seq;
+            let answered = leg.answered;
             return Some(format!(
                 "epoch {epoch} knows request {known:?}, {answered} was answered"
             ));
@@ -81,7 +82,8 @@ pub(super) fn check_replicated(
 pub(super) fn one_per_epoch(emission: &Emission<'_>, history: &CallHistory) -> Option<String> {
     let ballot = emission.owner()?.ballot;
     let (first, _) = history.emitters.get(&ballot.epoch)?;
-    let (epoch, owner) = (ballot.epoch, ballot.owner);
+    let epoch = ballot.epoch;
+    let owner = ballot.owner;
     // A call without a record moves to the next incarnation of its process in the same epoch.
     let process = |member: &MemberId| (member.node, member.incarnation.boot);
     let is_same = *first == owner || (epoch == 1 && process(first) == process(&owner));
@@ -96,7 +98,7 @@ pub(super) fn only_owner_emits(emission: &Emission<'_>, history: &CallHistory) -
     let is_repeated = matches!(event, VisibleEvent::Request { ends: true, .. })
         && history
             .leg(emission)
-            .is_some_and(|leg| leg.requests.values().any(|one| one.bye));
+            .is_some_and(|leg| leg.requests.values().any(|request| request.bye));
     (emission.owner().is_none() && emission.fresh && !history.degraded && !is_repeated)
         .then(|| format!("{event:?} was sent by a member that does not own the call"))
 }
@@ -131,7 +133,7 @@ pub(super) fn cseq_increases(emission: &Emission<'_>, history: &CallHistory) -> 
         .leg(emission)?
         .requests
         .get(&cseq)
-        .map(|one| &*one.branch)
+        .map(|request| &*request.branch)
         == Some(branch);
     (cseq <= *highest && !known).then(|| format!("own request {cseq} after {highest}"))
 }
@@ -160,7 +162,8 @@ pub(super) fn one_tag(message: &Message, tags: &mut BTreeMap<String, String>) ->
     if *message.method() != Method::Invite || !(200..300).contains(&message.status()?) {
         return None;
     }
-    let (branch, tag) = (message.branch()?, message.to_tag()?);
+    let branch = message.branch()?;
+    let tag = message.to_tag()?;
     let first = tags.entry(branch.to_owned());
     let first = first.or_insert_with(|| tag.to_owned());
     (first != tag).then(|| format!("{branch} got To tags {first} and {tag}"))
@@ -191,16 +194,17 @@ pub(super) fn one_bye(emission: &Emission<'_>, history: &CallHistory) -> Option<
 /// because the UA may receive the 2xx long after the timer starts.
 pub(crate) fn bye_not_early(plan: &Plan, invited: Instant, now: Instant) -> Option<String> {
     let fast = u32::try_from(NOMINAL_PPM + plan.skew_ppm).expect("a little over a million");
-    let least = plan.hang_up_after() * 1_000_000 / fast;
+    let earliest = plan.hang_up_after() * 1_000_000 / fast;
     let after = now.since(invited);
-    (after < least).then(|| format!("hung up after {after:?} instead of {least:?}"))
+    (after < earliest).then(|| format!("hung up after {after:?} instead of {earliest:?}"))
 }
 
 /// Checks that the timer's BYE is not late, if the last owner already had the call when it was due.
 pub(crate) fn bye_not_late(
     plan: &Plan,
     history: &CallHistory,
-    (answered, now): (Instant, Instant),
+    answered: Instant,
+    now: Instant,
 ) -> Option<String> {
     let slow = u32::try_from(NOMINAL_PPM - plan.skew_ppm).expect("a little under a million");
     let due = answered + plan.hang_up_after() * 1_000_000 / slow + plan.longest_stall();

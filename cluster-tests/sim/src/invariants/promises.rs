@@ -27,7 +27,8 @@ pub(super) fn check_promise(
         return None; // Its own claim revealed that the claimant is already the owner.
     }
     let still_owns = owner.is_some_and(|own| own.owned && own.ballot == record.ballot);
-    let (holding, owner) = (holding?, record.ballot.owner);
+    let holding = holding?;
+    let owner = record.ballot.owner;
     let same = holding.ballot == record.ballot && owner != promise.ballot.owner;
     (same && still_owns && !holding.owned && !holding.owner_absent)
         .then(|| format!("{owner:?} is not silent to the one who promises its call away"))
@@ -46,6 +47,7 @@ pub(super) fn check_claim(
 
 /// Checks that the sender of `record`, whose state is `holding`, has not promised a higher ballot.
 pub(super) fn check_record(record: &Record, holding: Option<&RecordStatus>) -> Option<String> {
-    let (promised, ballot) = (holding?.promised, record.ballot);
+    let promised = holding?.promised;
+    let ballot = record.ballot;
     (promised > ballot).then(|| format!("sends records of {ballot:?}, has promised {promised:?}"))
 }

@@ -160,7 +160,8 @@ impl CallHistory {
         let Some(owner) = emission.owner() else {
             return;
         };
-        let (ballot, event) = (owner.ballot, emission.event());
+        let ballot = owner.ballot;
+        let event = emission.event();
         let emitter = (ballot.owner, emission.at);
         self.emitters.entry(ballot.epoch).or_insert(emitter);
         self.degraded |= emission.degraded;

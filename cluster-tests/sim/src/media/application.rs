@@ -14,7 +14,8 @@ pub(crate) const fn is_bridged(call: usize) -> bool {
 /// prompt, which interrupts the bridge and may be slow to load. Menus and callees are recorded, and
 /// each call writes a shared record.
 pub(super) fn menu(delivery: &Delivery<'_>) -> Value {
-    let (event, call) = (delivery.body, index_of(delivery.phone()));
+    let event = delivery.body;
+    let call = index_of(delivery.phone());
     let to = format!("sip:call{call}@{}", Host::Callees.address(call));
     let dial = json!([{"dial": {"to": to, "as": "desk", "join": "caller", "ring_s": 30}}]);
     let record = json!({"record": {"name": event["leg"], "scope": "leg"}});
@@ -62,9 +63,19 @@ pub(super) fn voice_menu(delivery: &Delivery<'_>) -> Value {
     }
 }
 
-/// Whether the call with this number is muted in its room, and whether it coaches there.
-pub(super) const fn room_options(call: usize) -> (bool, bool) {
-    (call.is_multiple_of(3), call % 4 == 3)
+/// How a call takes part in its room.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct RoomOptions {
+    pub(super) is_muted: bool,
+    pub(super) coaches: bool,
+}
+
+/// Returns the options of the call with this number.
+pub(super) const fn room_options(call: usize) -> RoomOptions {
+    RoomOptions {
+        is_muted: call.is_multiple_of(3),
+        coaches: call % 4 == 3,
+    }
 }
 
 /// What a call does in its room besides taking part.
@@ -91,8 +102,10 @@ pub(super) const fn room_role(call: usize) -> RoomRole {
 /// Puts four calls into each room, some muted or coaching, and plays a prompt to a leg now and
 /// then. No room is full or is ended, so it is a violation if a leg is no longer in its room.
 pub(super) fn conference(delivery: &Delivery<'_>) -> Value {
-    let (event, call) = (delivery.body, index_of(delivery.phone()));
-    let (name, (is_muted, coaches)) = (format!("room{}", call / 4), room_options(call));
+    let event = delivery.body;
+    let call = index_of(delivery.phone());
+    let name = format!("room{}", call / 4);
+    let RoomOptions { is_muted, coaches } = room_options(call);
     let coach = coaches.then(|| json!({"leg": "agent"}));
     let mut options =
         json!({"name": name, "coach": coach, "music": "hold", "record": true, "muted": is_muted});

@@ -54,9 +54,9 @@ impl Bot {
     pub(super) fn close_if(&mut self, env: &mut Env, is_closed: impl Fn(u64, &Connection) -> bool) {
         let closed = self
             .connections
-            .extract_if(.., |number, one| is_closed(*number, one));
-        for (connection, one) in closed {
-            env.log(|| format!("the bot loses stream {} of {:?}", one.token, one.call));
+            .extract_if(.., |number, open| is_closed(*number, open));
+        for (connection, open) in closed {
+            env.log(|| format!("the bot loses stream {} of {:?}", open.token, open.call));
             let event = Event::BotDisconnected { connection };
             env.observation.record(env.now, event);
         }
@@ -64,7 +64,10 @@ impl Bot {
 
     /// Returns the tokens of the call's connected streams.
     pub(super) fn streams_of(&self, call: CallId) -> Vec<u64> {
-        let connections = self.connections.values().filter(|one| one.call == call);
-        connections.map(|one| one.token).collect()
+        let connections = self
+            .connections
+            .values()
+            .filter(|connection| connection.call == call);
+        connections.map(|connection| connection.token).collect()
     }
 }

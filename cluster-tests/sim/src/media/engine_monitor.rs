@@ -64,7 +64,7 @@ impl EngineMonitor {
         } else if self.others_at.is_none() && now >= self.checks_at {
             self.checks_at = now + CHECK_INTERVAL;
             self.own
-                .retain(|call| holding(call).is_some_and(|one| one.owned));
+                .retain(|call| holding(call).is_some_and(|holding| holding.owned));
             self.listed = engines.calls().collect();
             &self.own - &self.listed
         } else {

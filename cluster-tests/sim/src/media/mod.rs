@@ -29,8 +29,8 @@ use callring_test_ua::Call;
 use callring_testkit::{AudioPath, LineAudio, MediaAddress, MediaEngines};
 use rand::RngExt as _;
 
-use self::application::RoomRole;
 pub(crate) use self::application::is_bridged;
+use self::application::{RoomOptions, RoomRole};
 use self::rooms::RoomHosts;
 use self::sessions::{SessionChecks, media_address, open_dialogs, path};
 use self::speech::SpeechChecks;
@@ -43,7 +43,7 @@ use crate::combined::WorkloadKind;
 use crate::combined::phones::Phones;
 use crate::invariants::Invariant;
 use crate::plan::Plan;
-use crate::remote::{Webhook, random_live_node};
+use crate::remote::{MediaEngine, Webhook, random_live_node};
 
 /// The index of the periodic [`Event::UaTimer`], and its interval.
 pub(crate) const TICK_TIMER: usize = usize::MAX;
@@ -79,7 +79,8 @@ impl MediaCalls {
             .rng
             .random_ratio(1, 4)
             .then(|| env.rng.random_range(0..1_000))?;
-        let (node, ask) = (random_live_node(env)?, env.next_ask());
+        let node = random_live_node(env)?;
+        let ask = env.next_ask();
         let (key, body) = twiml.update(choice, ask)?;
         let body = body.into();
         Driver::new(env, self).ask(node, key, ask, ControlRequest::Signal { key, body });
@@ -90,13 +91,17 @@ impl MediaCalls {
         env.push(env.now + TICK, Event::UaTimer(TICK_TIMER));
         self.update_twiml_call(env);
         self.tasks.on_tick(env);
-        let (phones, engines, calls) = (&self.phones, &self.tasks.engines, &self.checks.calls);
+        let phones = &self.phones;
+        let engines = &self.tasks.engines;
+        let calls = &self.checks.calls;
         self.streams.on_tick(env, |key, token| {
             let caller = calls.get(&key).map(|call| &phones.parties(*call)[0]);
             let first = caller.and_then(|phone| phone.agent.calls().first());
             let open = caller.and_then(|phone| open_dialogs(phone).next());
             Leg {
-                call_id: first.map(|one| one.call_id.clone()).unwrap_or_default(),
+                call_id: first
+                    .map(|dialog| dialog.call_id.clone())
+                    .unwrap_or_default(),
                 has_ended: open.is_none(),
                 has_rtp: open.is_some_and(|dialog| gets_audio(engines, key, dialog, token)),
             }
@@ -113,10 +118,10 @@ impl MediaCalls {
                     let audio = line_audio(engines, key, dialog)
                         .cloned()
                         .unwrap_or_default();
-                    check_seat(&self.streams.rooms, (key, call), &actual)?;
+                    check_seat(&self.streams.rooms, key, call, &actual)?;
                     check_side_stream(call, &audio, &self.streams.bot.streams_of(key))
                 }
-                _ => check_bridge((phones, engines), (key, call), &actual),
+                _ => check_bridge(phones, engines, key, call, &actual),
             }
         });
         if self.kind == WorkloadKind::Rooms {
@@ -156,9 +161,12 @@ fn check_side_stream(call: usize, audio: &LineAudio, connected: &[u64]) -> Resul
         }
         _ => false,
     };
-    is_right
-        .then_some(())
-        .ok_or_else(|| format!("its line has {audio:?}, and the bot has {connected:?}"))
+    if !is_right {
+        return Err(format!(
+            "its line has {audio:?}, and the bot has {connected:?}"
+        ));
+    }
+    Ok(())
 }
 
 /// Checks that the bot has exactly one stream of a call, which gets the caller's audio.
@@ -175,7 +183,8 @@ fn check_stream(actual: &AudioPath, connected: &[u64]) -> Result<(), String> {
 /// room's recording is as the call has last requested.
 fn check_seat(
     hosts: &RoomHosts,
-    (key, call): (CallId, usize),
+    key: CallId,
+    call: usize,
     actual: &AudioPath,
 ) -> Result<(), String> {
     let found = match actual {
@@ -184,14 +193,14 @@ fn check_seat(
     };
     let (seat, room) =
         found.ok_or_else(|| format!("the audio goes to {actual:?}, which is no seat"))?;
-    let options = (
-        seat.participant.is_muted,
-        seat.participant.coaches.is_some(),
-    );
+    let options = RoomOptions {
+        is_muted: seat.participant.is_muted,
+        coaches: seat.participant.coaches.is_some(),
+    };
     let speakers = room
         .seats
         .values()
-        .filter(|one| one.participant.coaches.is_none());
+        .filter(|other| other.participant.coaches.is_none());
     let phase = room.state.recording_phase();
     let brings_bot = application::room_role(call) == RoomRole::BringsBot;
     let is_right = seat.call == key
@@ -200,36 +209,52 @@ fn check_seat(
             .expected_phase(seat)
             .is_none_or(|expected| expected == phase)
         && options == application::room_options(call)
-        && room.seats.values().filter(|one| one.call == key).count() == 1
+        && room
+            .seats
+            .values()
+            .filter(|other| other.call == key)
+            .count()
+            == 1
         && (room.state.has_started || speakers.count() < 2);
-    is_right
-        .then_some(())
-        .ok_or_else(|| format!("it has {seat:?} in {room:?}"))
+    if !is_right {
+        return Err(format!("it has {seat:?} in {room:?}"));
+    }
+    Ok(())
 }
 
 /// Checks that audio flows in both directions if the call is bridged, and that it goes to no other
 /// endpoint otherwise.
 fn check_bridge(
-    (phones, engines): (&Phones, &MediaEngines),
-    (key, call): (CallId, usize),
+    phones: &Phones,
+    engines: &MediaEngines,
+    key: CallId,
+    call: usize,
     actual: &AudioPath,
 ) -> Result<(), String> {
     let [caller, callee] = phones.parties(call);
-    let is_due = is_bridged(call) && callee.script.response.is_some_and(|it| it.1 == 200);
+    let is_due = is_bridged(call)
+        && callee
+            .script
+            .response
+            .is_some_and(|(_, status)| status == 200);
     let to = |phone| AudioPath::Endpoint(media_address(phone));
-    let returning = Vec::from_iter(open_dialogs(callee).map(|one: &Call| path(engines, key, one)));
+    let returning =
+        Vec::from_iter(open_dialogs(callee).map(|dialog: &Call| path(engines, key, dialog)));
     let is_right = match is_due {
         true => *actual == to(callee) && returning == [Some(to(caller))],
         false => *actual == AudioPath::Unconnected,
     };
-    is_right.then_some(()).ok_or_else(|| {
-        format!("the caller's audio goes to {actual:?}, and that of the callee to {returning:?}")
-    })
+    if !is_right {
+        return Err(format!(
+            "the caller's audio goes to {actual:?}, and that of the callee to {returning:?}"
+        ));
+    }
+    Ok(())
 }
 
 impl Workload for MediaCalls {
     fn apps(&self, _: &Plan) -> Apps {
-        self.webhook.apps(true)
+        self.webhook.apps(MediaEngine::Present)
     }
 
     fn observer_settings(&self) -> Settings {
@@ -261,8 +286,8 @@ impl Workload for MediaCalls {
             TASK_TIMER => {}
             _ => return self.phones.on_timer(env, index),
         }
-        let runtime = (&mut self.tasks, &mut self.streams);
-        self.checks.run_tasks(env, &self.phones, runtime);
+        self.checks
+            .run_tasks(env, &self.phones, &mut self.tasks, &mut self.streams);
     }
 
     fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
@@ -270,7 +295,7 @@ impl Workload for MediaCalls {
         self.phones.deliver(env, from, to, message);
     }
 
-    fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
+    fn on_task(&mut self, env: &mut Env, node: usize, _: MemberId, run: &TaskRun) {
         if self.kind == WorkloadKind::Speech {
             self.speech.observe(env, node, run);
         }
@@ -308,7 +333,7 @@ impl Workload for MediaCalls {
             _ => Invariant::OneStream,
         };
         self.checks
-            .on_audit(env, (&self.phones, &self.tasks), invariant);
+            .on_audit(env, &self.phones, &self.tasks, invariant);
     }
 
     fn established_calls(&self, env: &Env) -> Vec<CallId> {
@@ -323,11 +348,11 @@ impl Workload for MediaCalls {
     fn finish(&mut self, env: &mut Env) {
         self.phones.finish(env);
         self.checks.finish(env, &self.tasks);
-        let left = self
+        let leaked = self
             .streams
             .hosted()
             .filter(|(key, _)| !env.nodes.has_live_call(*key));
-        for (key, token) in Vec::from_iter(left) {
+        for (key, token) in Vec::from_iter(leaked) {
             env.report(
                 Invariant::OneStream,
                 format!("{key:?}: stream {token} is left"),

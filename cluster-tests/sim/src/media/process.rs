@@ -26,7 +26,7 @@ impl Process {
 
     fn instance(self, env: &Env) -> Option<&NodeInstance> {
         let instance = env.nodes.get(self.node);
-        instance.filter(|one| one.me.incarnation.boot == self.boot)
+        instance.filter(|instance| instance.me.incarnation.boot == self.boot)
     }
 
     pub(crate) fn is_alive(self, env: &Env) -> bool {
@@ -35,13 +35,16 @@ impl Process {
 
     /// Whether it is alive and not paused.
     pub(crate) fn is_running(self, env: &Env) -> bool {
-        self.instance(env).is_some_and(|one| one.paused.is_none())
+        self.instance(env)
+            .is_some_and(|instance| instance.paused.is_none())
     }
 
     /// Asks the shard whether a run may have effects, as the runtime does to renew its lease.
     pub(super) fn task_right(self, env: &mut Env, run: &TaskRun) -> TaskRight {
-        let is_running = self.is_running(env);
-        let Some(instance) = env.nodes.get_mut(self.node).filter(|_| is_running) else {
+        if !self.is_running(env) {
+            return TaskRight::Suspended;
+        }
+        let Some(instance) = env.nodes.get_mut(self.node) else {
             return TaskRight::Suspended;
         };
         let now = instance.local(env.now);
@@ -50,7 +53,7 @@ impl Process {
 
     /// Passes an input to the shard of `key`.
     fn push(self, env: &mut Env, at: Instant, key: CallId, input: Input) {
-        if let Some(me) = self.instance(env).map(|one| one.me) {
+        if let Some(me) = self.instance(env).map(|instance| instance.me) {
             let inbound = Inbound::Shard(key.shard(env.plan.shards), input);
             env.push_input(at, (self.node, me), inbound);
         }
@@ -74,7 +77,8 @@ impl Process {
 
     /// Signals a call, and returns the number of the control request.
     pub(crate) fn signal(self, env: &mut Env, key: CallId, body: Vec<u8>) -> u64 {
-        let (ask, body) = (env.next_ask(), Bytes::from(body));
+        let ask = env.next_ask();
+        let body = Bytes::from(body);
         env.log(|| format!("{} signals {key:?} {body:?}", crate::node::name(self.node)));
         let request = ControlRequest::Signal { key, body };
         self.push(env, env.now, key, Input::Ask { ask, request });

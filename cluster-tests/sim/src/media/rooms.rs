@@ -43,10 +43,13 @@ fn ms(env: &Env) -> u64 {
 }
 
 fn is_alive_for(env: &Env, viewer: usize, member: usize) -> bool {
-    let view = env.nodes.get(viewer).map(|one| one.membership.view());
+    let view = env
+        .nodes
+        .get(viewer)
+        .map(|instance| instance.membership.view());
     view.is_some_and(|view| {
         view.live()
-            .any(|one| one.id.node == NodeId::of(&name(member)))
+            .any(|info| info.id.node == NodeId::of(&name(member)))
     })
 }
 
@@ -106,7 +109,8 @@ impl RoomHosts {
         env: &Env,
         owner: Process,
         seat: &Seat,
-        (token, kept): (u64, Option<u64>),
+        token: u64,
+        kept: Option<u64>,
     ) -> Result<(Process, u64), &'static str> {
         self.note_request(env, seat);
         let name = &seat.participant.room;
@@ -120,7 +124,7 @@ impl RoomHosts {
             .ok_or("no member responds")?;
 
         let rooms = self.hosts.entry(host).or_default();
-        if let Some(kept) = kept.filter(|one| rooms.status(*one).is_some()) {
+        if let Some(kept) = kept.filter(|kept| rooms.status(*kept).is_some()) {
             rooms.update(kept, seat.version, &seat.participant);
             return Ok((host, kept));
         }
@@ -132,7 +136,7 @@ impl RoomHosts {
         self.hosts.get(&host)?.status(token)
     }
 
-    pub(super) fn remove(&mut self, env: &Env, (host, token): (Process, u64), has_left: bool) {
+    pub(super) fn remove(&mut self, env: &Env, host: Process, token: u64, has_left: bool) {
         if let Some(rooms) = self.hosts.get_mut(&host) {
             rooms.remove(token, has_left, ms(env));
         }
@@ -216,20 +220,20 @@ impl RoomHosts {
 
     /// Reports a room whose `attached` seats are at several hosts, although the cluster is whole.
     pub(super) fn check_merged(&mut self, env: &mut Env, attached: &BTreeSet<u64>) {
-        let mut pairs =
-            (0..env.plan.nodes).flat_map(|one| (0..env.plan.nodes).map(move |other| (one, other)));
-        let is_whole = pairs.all(|(one, other)| {
-            let is_running = Process::at(env, one).is_some_and(|it| it.is_running(env));
+        let mut pairs = (0..env.plan.nodes)
+            .flat_map(|node| (0..env.plan.nodes).map(move |other| (node, other)));
+        let is_whole = pairs.all(|(node, other)| {
+            let is_running = Process::at(env, node).is_some_and(|process| process.is_running(env));
             is_running
-                && env.reaches_endpoints(one)
-                && (one == other || !env.net.is_cut(one, other, env.now))
-                && is_alive_for(env, one, other)
+                && env.reaches_endpoints(node)
+                && (node == other || !env.net.is_cut(node, other, env.now))
+                && is_alive_for(env, node, other)
         });
         self.whole_since = is_whole.then(|| self.whole_since.unwrap_or(env.now));
         let mut hosts = BTreeMap::<_, Vec<_>>::new();
         for (host, room, _) in self
             .rooms()
-            .filter(|(.., room)| room.seats.keys().any(|one| attached.contains(one)))
+            .filter(|(.., room)| room.seats.keys().any(|token| attached.contains(token)))
         {
             hosts
                 .entry(room.to_owned())

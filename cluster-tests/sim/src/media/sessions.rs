@@ -28,8 +28,13 @@ const SETTLED_FOR: Duration = Duration::from_secs(5);
 pub(crate) fn open_dialogs(phone: &Phone) -> impl Iterator<Item = &Call> {
     let calls = phone.agent.calls().iter().enumerate();
     calls.filter_map(|(index, call)| {
-        let mut requests = phone.agent.exchanges().iter();
-        let mut has_left = || requests.any(|one| one.call.0 == index && one.method == Method::Bye);
+        let has_left = || {
+            phone
+                .agent
+                .exchanges()
+                .iter()
+                .any(|request| request.call.0 == index && request.method == Method::Bye)
+        };
         (call.state == CallState::Answered && !has_left()).then_some(call)
     })
 }
@@ -53,7 +58,7 @@ fn callee_timed_out(env: &mut Env, caller: &Call, callee: &Phone) -> Option<Exem
     let is_gone = !callee.agent.calls().is_empty() && open_dialogs(callee).next().is_none();
     let mut drops = is_gone.then(|| env.observation.report(env.now).excused_drops)?;
     let exemption = drops.remove(&caller.call_id);
-    exemption.filter(|one| *one == Exemption::ReplyReachedOtherSide)
+    exemption.filter(|exemption| *exemption == Exemption::ReplyReachedOtherSide)
 }
 
 /// The media checks of one run.
@@ -71,7 +76,9 @@ impl SessionChecks {
     /// Notes the key of a call from the first 2xx that its caller receives.
     pub(crate) fn on_delivery(&mut self, env: &Env, to: std::net::SocketAddr, message: &Message) {
         let is_answer = *message.method() == Method::Invite && message.status() == Some(200);
-        if is_answer && Host::Callers.has(to) && !self.calls.values().any(|it| *it == index_of(to))
+        if is_answer
+            && Host::Callers.has(to)
+            && !self.calls.values().any(|call| *call == index_of(to))
         {
             self.calls
                 .extend(env.call_of(message).map(|key| (key, index_of(to))));
@@ -85,8 +92,11 @@ impl SessionChecks {
     ) -> impl Iterator<Item = (CallId, usize, &'a Call)> {
         self.calls.iter().filter_map(|(key, call)| {
             let [caller, callee] = phones.parties(*call);
-            let mut requests = callee.agent.exchanges().iter();
-            let has_callee_left = requests.any(|one| one.method == Method::Bye);
+            let has_callee_left = callee
+                .agent
+                .exchanges()
+                .iter()
+                .any(|request| request.method == Method::Bye);
             Some((
                 *key,
                 *call,
@@ -100,18 +110,19 @@ impl SessionChecks {
         &mut self,
         env: &mut Env,
         phones: &Phones,
-        (tasks, streams): (&mut MediaTasks, &mut Streams),
+        tasks: &mut MediaTasks,
+        streams: &mut Streams,
     ) {
-        while let Some(task) = tasks.take_ready(env, streams) {
-            let (node, key) = (task.0.node, task.1.key);
+        while let Some((process, run)) = tasks.take_ready(env, streams) {
+            let key = run.key;
             let caller = self.calls.get(&key).map(|call| &phones.parties(*call)[0]);
             let dialog = caller.and_then(|phone| open_dialogs(phone).next());
             let has_port =
-                |engines: &_| dialog.is_some_and(|one| path(engines, key, one).is_some());
+                |engines: &_| dialog.is_some_and(|dialog| path(engines, key, dialog).is_some());
             let had_port = has_port(&tasks.engines);
-            tasks.run(env, streams, task);
+            tasks.run(env, streams, process, run);
             if had_port && !has_port(&tasks.engines) {
-                self.closed.push((env.now, node, key));
+                self.closed.push((env.now, process.node, key));
             }
         }
     }
@@ -123,13 +134,13 @@ impl SessionChecks {
             .extract_if(.., |(at, ..)| *at + BYE_DELAY <= env.now);
         for (at, node, key) in Vec::from_iter(due) {
             if let Some((_, call, _)) = self.open_calls(phones).find(|(open, ..)| *open == key) {
-                let what = format!(
+                let violation = format!(
                     "call{call} {key:?}: {} closed its port at {at:?}",
                     name(node)
                 );
                 let exemption = env.checker.split_exemption(key);
-                let failure = (env.now, Invariant::MediaKept, what);
-                env.checker.report_unless(exemption, failure);
+                env.checker
+                    .report_unless(exemption, env.now, Invariant::MediaKept, violation);
             }
         }
     }
@@ -157,12 +168,13 @@ impl SessionChecks {
     pub(crate) fn on_audit(
         &self,
         env: &mut Env,
-        (phones, tasks): (&Phones, &MediaTasks),
+        phones: &Phones,
+        tasks: &MediaTasks,
         invariant: Invariant,
     ) {
         for (key, call, dialog) in self.open_calls(phones) {
             match self.settled.get(&key) {
-                Some(Some(what)) => {
+                Some(Some(failure)) => {
                     let exemption = tasks
                         .has_stale(env, key)
                         .then_some(Exemption::FencedRetransmission)
@@ -171,8 +183,9 @@ impl SessionChecks {
                                 .filter(|to| *to == AudioPath::Unconnected)?;
                             callee_timed_out(env, dialog, &phones.parties(call)[1])
                         });
-                    let failure = (env.now, invariant, format!("call{call} {key:?}: {what}"));
-                    env.checker.report_unless(exemption, failure);
+                    let violation = format!("call{call} {key:?}: {failure}");
+                    env.checker
+                        .report_unless(exemption, env.now, invariant, violation);
                 }
                 Some(None) => env.exercise.audio_paths += 1,
                 None => {}
@@ -182,16 +195,16 @@ impl SessionChecks {
 
     /// Reports the sessions that are left after all calls have ended.
     pub(crate) fn finish(&self, env: &mut Env, tasks: &MediaTasks) {
-        let left = tasks
+        let leaked = tasks
             .engines
             .calls()
             .filter(|key| !env.nodes.has_live_call(*key) && !tasks.left_to_sweep.contains(key));
-        for key in Vec::from_iter(left) {
+        for key in Vec::from_iter(leaked) {
             let call = self.calls.get(&key);
-            let what = format!("call {call:?} {key:?}: its session is left on the engine");
+            let violation = format!("call {call:?} {key:?}: its session is left on the engine");
             let exemption = env.checker.split_exemption(key);
-            let failure = (env.now, Invariant::MediaKept, what);
-            env.checker.report_unless(exemption, failure);
+            env.checker
+                .report_unless(exemption, env.now, Invariant::MediaKept, violation);
         }
     }
 }

@@ -82,7 +82,8 @@ impl Listener {
         match self.stage {
             SpeechStage::Settling if self.quiet >= PAUSE => self.stage = SpeechStage::Waiting,
             SpeechStage::Waiting | SpeechStage::Speaking if has_speech => {
-                (self.stage, self.received) = (SpeechStage::Speaking, self.received + 1);
+                self.stage = SpeechStage::Speaking;
+                self.received += 1;
             }
             SpeechStage::Speaking if self.quiet >= PAUSE => {
                 let mut transcript = Transcript::default();
@@ -112,7 +113,8 @@ pub(super) struct SpeechChecks {
 impl SpeechChecks {
     /// Notes an upload, or checks an event.
     pub(super) fn observe(&mut self, env: &mut Env, node: usize, run: &TaskRun) {
-        let (key, payload) = (run.key, &run.task.payload);
+        let key = run.key;
+        let payload = &run.task.payload;
         if run.task.name == DELIVER_RECORDING {
             let upload = RecordingDelivery::decode(payload).expect("an upload");
             self.saved.insert((key, upload.number));
@@ -124,7 +126,8 @@ impl SpeechChecks {
 
         let delivery: EventDelivery = postcard::from_bytes(payload).expect("an event");
         let event: Value = serde_json::from_str(&delivery.body).expect("JSON");
-        let (mut is_right, exemption) = (true, env.checker.split_exemption(key));
+        let mut is_right = true;
+        let exemption = env.checker.split_exemption(key);
         match &*delivery.event {
             "speech" => {
                 env.exercise.utterances += 1;
@@ -133,20 +136,21 @@ impl SpeechChecks {
             }
             "transcribed" => {
                 env.exercise.transcripts += 1;
-                self.transcribed
-                    .extend((event["last"] == true).then_some(key));
+                if event["last"] == true {
+                    self.transcribed.insert(key);
+                }
                 is_right = event["error"].is_null();
             }
             "over" => is_right = self.transcribed.contains(&key) || !self.uploaded.contains(&key),
             _ => {}
         }
         if !is_right {
-            let what = format!(
+            let violation = format!(
                 "{key:?}: speech is missing at {} {}",
                 delivery.event, delivery.n
             );
             env.checker
-                .report_unless(exemption, (env.now, Invariant::WholeSpeech, what));
+                .report_unless(exemption, env.now, Invariant::WholeSpeech, violation);
         }
     }
 

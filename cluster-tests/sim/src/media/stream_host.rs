@@ -50,12 +50,12 @@ pub(super) struct Leg {
 }
 
 impl HostedStream {
-    pub(super) fn new(call: CallId, id: (LineId, u64), host: Process, now: Instant) -> Self {
+    pub(super) fn new(call: CallId, line: LineId, token: u64, host: Process, now: Instant) -> Self {
         Self {
             call,
             host,
             status: StreamStatus {
-                token: id.1,
+                token,
                 member: name(host.node),
                 ..StreamStatus::default()
             },
@@ -65,7 +65,7 @@ impl HostedStream {
             connection: None,
             opened_at: now,
             contact_at: now,
-            reporter: StreamReporter::new(call, id),
+            reporter: StreamReporter::new(call, (line, token)),
             ask: None,
         }
     }
@@ -124,7 +124,8 @@ impl HostedStream {
     }
 
     pub(super) fn on_tick(&mut self, env: &mut Env, bot: &mut Bot, leg: Leg) {
-        let (age, is_plugged) = (self.age(env.now), env.reaches_endpoints(self.host.node));
+        let age = self.age(env.now);
+        let is_plugged = env.reaches_endpoints(self.host.node);
         if leg.has_rtp && is_plugged {
             self.reporter.on_rtp(age);
         }
@@ -138,7 +139,8 @@ impl HostedStream {
             (Some(_), _) => {
                 let may_break = env.now < CALLS_START + env.plan.faults_end_at;
                 if silent_for > TIMEOUT || may_break && env.rng.random_ratio(1, BREAK_ODDS) {
-                    (self.connection, self.contact_at) = (None, env.now);
+                    self.connection = None;
+                    self.contact_at = env.now;
                     self.set_phase(StreamPhase::Connecting);
                 } else if is_plugged {
                     self.contact_at = env.now;

@@ -58,7 +58,10 @@ pub(crate) struct Streams {
 /// Whether the node `host` replies to a request now, directly or through a third node. A closed
 /// port is a reply too.
 pub(super) fn replies(env: &Env, owner: usize, host: usize) -> bool {
-    let is_paused = env.nodes.get(host).is_some_and(|one| one.paused.is_some());
+    let is_paused = env
+        .nodes
+        .get(host)
+        .is_some_and(|instance| instance.paused.is_some());
     let is_linked = |from, to| !env.net.is_cut(from, to, env.now);
     let is_witness = |node| {
         Process::at(env, node).is_some_and(|process| process.is_running(env))
@@ -77,12 +80,14 @@ impl Streams {
 
     /// Whether a step of the call must wait for the host of one of its streams.
     pub(super) fn awaits_host(&self, env: &Env, owner: Process, call: CallId) -> bool {
-        let mut streams = self.hosted.values().filter(|one| one.call == call);
-        streams.any(|one| self.is_waiting(env, owner, one.host))
+        self.hosted
+            .values()
+            .filter(|stream| stream.call == call)
+            .any(|stream| self.is_waiting(env, owner, stream.host))
     }
 
     fn is_located(&self, env: &Env, owner: Process, token: u64) -> bool {
-        let host = self.hosted.get(&token).map(|one| one.host);
+        let host = self.hosted.get(&token).map(|stream| stream.host);
         host.is_some_and(|host| host.is_alive(env) && replies(env, owner.node, host.node))
     }
 
@@ -102,15 +107,18 @@ impl Streams {
 
     /// Returns the call and the token of each stream that a host has.
     pub(super) fn hosted(&self) -> impl Iterator<Item = (CallId, u64)> {
-        self.hosted.iter().map(|(token, one)| (one.call, *token))
+        self.hosted
+            .iter()
+            .map(|(token, stream)| (stream.call, *token))
     }
 
     /// Runs the hosts, the bot and the owners' checks. `leg` describes a call's leg to a stream.
     pub(super) fn on_tick(&mut self, env: &mut Env, leg: impl Fn(CallId, u64) -> Leg) {
-        self.hosted.retain(|_, one| one.host.is_alive(env));
+        self.hosted.retain(|_, stream| stream.host.is_alive(env));
         let signalled = self.rooms.on_tick(env);
-        self.hosted
-            .retain(|token, one| !one.is_seat || self.rooms.status(one.host, *token).is_some());
+        self.hosted.retain(|token, stream| {
+            !stream.is_seat || self.rooms.status(stream.host, *token).is_some()
+        });
         for remaining in self.sentences.values_mut() {
             *remaining = remaining.saturating_sub(1);
         }
@@ -131,13 +139,15 @@ impl Streams {
             }
         }
         let plugged = Vec::from_iter((0..env.plan.nodes).map(|node| env.reaches_endpoints(node)));
-        self.bot.close_if(env, |number, one| {
-            let stream = self.hosted.get(&one.token);
-            plugged[one.node] && stream.is_none_or(|stream| stream.connection != Some(number))
+        self.bot.close_if(env, |number, connection| {
+            let stream = self.hosted.get(&connection.token);
+            plugged[connection.node]
+                && stream.is_none_or(|stream| stream.connection != Some(number))
         });
         for owner in 0..env.plan.nodes {
             // A stall of the owner does not count against a host.
-            let is_stalled = !Process::at(env, owner).is_some_and(|one| one.is_running(env));
+            let is_stalled =
+                !Process::at(env, owner).is_some_and(|process| process.is_running(env));
             for host in (0..env.plan.nodes).filter(|host| is_stalled || replies(env, owner, *host))
             {
                 self.replied_at.insert((owner, host), env.now);
@@ -175,10 +185,10 @@ impl Streams {
         self.hosted.retain(|token, stream| {
             let release = (stream.ask == Some(ask)).then(|| stream.on_outcome(outcome, env.now));
             let release = release.and_then(Result::err);
-            release.inspect(|why| env.log(|| format!("stream {token} is dropped: {why:?}")));
-            if let Some(why) = release {
+            release.inspect(|reason| env.log(|| format!("stream {token} is dropped: {reason:?}")));
+            if let Some(reason) = release {
                 self.rooms
-                    .remove(env, (stream.host, *token), why == Release::Ended);
+                    .remove(env, stream.host, *token, reason == Release::Ended);
             }
             release.is_none()
         });
@@ -209,12 +219,14 @@ pub(super) struct Client<'a> {
 
 impl StreamHosts for Client<'_> {
     fn open(&mut self, line: LineId, _: &StreamSpec) -> u64 {
-        let (streams, call, host) = (&mut *self.streams, self.call, self.owner);
-        let is_resumed = streams.handles.values().any(|one| one.call == call);
+        let streams = &mut *self.streams;
+        let call = self.call;
+        let host = self.owner;
+        let is_resumed = streams.handles.values().any(|handle| handle.call == call);
         self.env.exercise.streams_resumed += u64::from(is_resumed);
         let token = streams.handles.len() as u64 + 1;
         streams.handles.insert(token, Handle { call, line, host });
-        let stream = HostedStream::new(call, (line, token), host, self.env.now);
+        let stream = HostedStream::new(call, line, token, host, self.env.now);
         streams.hosted.insert(token, stream);
         token
     }
@@ -250,7 +262,8 @@ impl StreamHosts for Client<'_> {
         self.streams.report.speech = stream.listener.as_ref().map(|(_, stage)| stage.clone());
         if stream.is_seat {
             let (phase, report) = self.streams.rooms.status(stream.host, token)?;
-            (stream.status.phase, self.streams.report.room) = (phase, Some(report));
+            stream.status.phase = phase;
+            self.streams.report.room = Some(report);
         }
         Some(stream.status.clone())
     }
@@ -260,15 +273,15 @@ impl StreamHosts for Client<'_> {
     }
 
     fn join(&mut self, seat: Seat, kept: Option<u64>) -> Result<u64, &'static str> {
-        let (streams, call, line) = (&mut *self.streams, self.call, seat.line);
+        let streams = &mut *self.streams;
+        let call = self.call;
+        let line = seat.line;
         let new = streams.handles.len() as u64 + 1;
-        let (host, token) = streams
-            .rooms
-            .join(self.env, self.owner, &seat, (new, kept))?;
+        let (host, token) = streams.rooms.join(self.env, self.owner, &seat, new, kept)?;
         if token == new {
             self.env.exercise.streams_resumed += u64::from(seat.participant.state.id != 0);
             streams.handles.insert(token, Handle { call, line, host });
-            let mut stream = HostedStream::new(call, (line, token), host, self.env.now);
+            let mut stream = HostedStream::new(call, line, token, host, self.env.now);
             stream.is_seat = true;
             streams.hosted.insert(token, stream);
         }
@@ -288,7 +301,7 @@ impl Client<'_> {
         {
             self.streams
                 .rooms
-                .remove(self.env, (stream.host, token), has_left);
+                .remove(self.env, stream.host, token, has_left);
         }
     }
 }

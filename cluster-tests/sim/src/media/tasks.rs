@@ -131,7 +131,8 @@ impl MediaTasks {
         &mut self,
         env: &mut Env,
         streams: &mut Streams,
-        (process, run): (Process, TaskRun),
+        process: Process,
+        run: TaskRun,
     ) {
         let monitor = self.monitors.get_mut(&process).expect("the task was ready");
         let mut unreachable = MediaEngines::default();
@@ -176,11 +177,16 @@ impl MediaTasks {
 
 fn describe(run: &TaskRun, response: &MediaResponse) -> String {
     let payload = &run.task.payload;
-    let request = match run.task.name == MEDIA_STEP {
-        true => postcard::from_bytes(payload).map(|it: MediaRequest| format!("{:?}", it.step)),
-        false => postcard::from_bytes(payload).map(|it: RelayRequest| format!("{:?}", it.deed)),
-    };
-    let (key, epoch, request) = (run.key, run.epoch, request.expect("a request"));
+    let request =
+        match run.task.name == MEDIA_STEP {
+            true => postcard::from_bytes(payload)
+                .map(|request: MediaRequest| format!("{:?}", request.step)),
+            false => postcard::from_bytes(payload)
+                .map(|request: RelayRequest| format!("{:?}", request.deed)),
+        };
+    let key = run.key;
+    let epoch = run.epoch;
+    let request = request.expect("a request");
     format!(
         "{request:.40} of {key:?} at epoch {epoch}: {:?}",
         response.done

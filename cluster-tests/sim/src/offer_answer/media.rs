@@ -67,8 +67,8 @@ impl OfferAnswer {
         change: bool,
         cx: &mut UaContext<'_>,
     ) -> Option<Bytes> {
-        if let Err(what) = self.apply_remote(offer) {
-            cx.report(Invariant::SameMedia, what);
+        if let Err(violation) = self.apply_remote(offer) {
+            cx.report(Invariant::SameMedia, violation);
             return None;
         }
         if change || self.local_port == 0 {
@@ -101,8 +101,8 @@ impl OfferAnswer {
             return self.answer(body, false, cx);
         };
         self.local_port = port;
-        if let Err(what) = self.apply_remote(body) {
-            cx.report(Invariant::SameMedia, what);
+        if let Err(violation) = self.apply_remote(body) {
+            cx.report(Invariant::SameMedia, violation);
         }
         None
     }
@@ -125,7 +125,8 @@ impl OfferAnswer {
         if known && self.remote_sdp != Some((version, port)) {
             return Err(format!("another description of the same version: {text:?}"));
         }
-        (self.remote_sdp, self.remote_port) = (Some((version, port)), port);
+        self.remote_sdp = Some((version, port));
+        self.remote_port = port;
         Ok(())
     }
 
@@ -135,7 +136,8 @@ impl OfferAnswer {
     }
 
     fn build_sdp(&self, port: u16) -> Bytes {
-        let (name, version) = (&self.name, port - self.base);
+        let name = &self.name;
+        let version = port - self.base;
         let text = format!(
             "v=0\r\no={name} 1 {version} IN IP4 192.0.2.9\r\ns=-\r\nc=IN IP4 192.0.2.9\r\nt=0 0\r\n\
              m=audio {port} RTP/AVP 0\r\n"

@@ -34,9 +34,13 @@ const FAULTS_END_AT: Duration = Duration::from_secs(20);
 /// Derives the scenario's plan from `seed`.
 pub(crate) fn plan(seed: u64) -> Plan {
     let rng = &mut seeded(seed, 3, 0);
-    let restart_after = Some(random_ms(rng, 100..5_000)).filter(|_| rng.random_range(0..2) == 0);
-    let (nth, is_sent) = (rng.random_range(1..=260), rng.random_range(0..2) == 0);
-    let crash = Some((nth, is_sent, restart_after)).filter(|_| rng.random_range(0..6) > 0);
+    let downtime = random_ms(rng, 100..5_000);
+    let restarts = rng.random_range(0..2) == 0;
+    let restart_after = restarts.then_some(downtime);
+    let nth = rng.random_range(1..=260);
+    let is_sent = rng.random_range(0..2) == 0;
+    let crashes = rng.random_range(0..6) > 0;
+    let crash = crashes.then_some((nth, is_sent, restart_after));
     Plan {
         b2bua: true,
         offer_answer: Some(OfferAnswerPlan { pairs: 10, crash }),
@@ -90,7 +94,7 @@ impl Workload for Negotiations {
         self.last_sent_at = Some(env.now);
         let crash = env.plan.offer_answer.and_then(|plan| plan.crash);
         if let Some((_, is_sent, restart_after)) = crash.filter(|(nth, ..)| *nth == self.sent) {
-            let owner = |key| env.nodes.holdings(key).find(|(_, one)| one.owned);
+            let owner = |key| env.nodes.holdings(key).find(|(_, holding)| holding.owned);
             let owner = env.call_of(message).and_then(owner);
             let crash = Fault::crash(owner.map_or(node, |(owner, _)| owner), restart_after);
             env.push(env.now, Event::Fault(crash));
@@ -102,10 +106,13 @@ impl Workload for Negotiations {
     }
 
     fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
-        let mut uas = self.uas.iter();
-        let known = uas.position(|one| one.ua.call().call_id == message.call_id());
+        let known = self
+            .uas
+            .iter()
+            .position(|party| party.ua.call().call_id == message.call_id());
         env.log(|| {
-            let (line, known) = (first_line(&message), known.unwrap_or(usize::MAX));
+            let line = first_line(&message);
+            let known = known.unwrap_or(usize::MAX);
             let sdp = String::from_utf8_lossy(message.body());
             let media = sdp.lines().find_map(|line| line.strip_prefix("m=audio "));
             let media = media.unwrap_or_default();
@@ -118,7 +125,7 @@ impl Workload for Negotiations {
             }),
             (None, false, _) | (None, _, Method::Ack) => {}
             (None, _, Method::Invite) if message.to_tag().is_none() => {
-                self.create_callee(env, index_of(to), (message, from));
+                self.create_callee(env, index_of(to), message, from);
             }
             (None, ..) => env.send_to_node(to, from, &plain_response(&message, 481)),
         }
@@ -135,20 +142,20 @@ impl Workload for Negotiations {
         for (pair, caller) in callers.iter().enumerate() {
             env.exercise.calls += 1;
             env.exercise.answered += u64::from(caller.ua.state() == DialogState::Established);
-            let those = |state| {
+            let callees_in = |state| {
                 callees
                     .iter()
-                    .filter(move |one| (one.pair, one.ua.state()) == (pair, state))
+                    .filter(move |callee| (callee.pair, callee.ua.state()) == (pair, state))
             };
-            let up = Vec::from_iter(those(DialogState::Established));
-            let rings = those(DialogState::Early).next().is_some();
-            let what = match (caller.ua.state(), up.as_slice()) {
+            let up = Vec::from_iter(callees_in(DialogState::Established));
+            let rings = callees_in(DialogState::Early).next().is_some();
+            let violation = match (caller.ua.state(), up.as_slice()) {
                 (DialogState::Established, [callee]) => sdp_mismatch(caller, callee),
                 (DialogState::Terminated, []) if !rings => None,
                 (state, up) => Some(format!("caller {state:?}, {} phones up, {rings}", up.len())),
             };
-            if let Some(what) = what {
-                env.report(Invariant::SameMedia, format!("talk {pair}: {what}"));
+            if let Some(violation) = violation {
+                env.report(Invariant::SameMedia, format!("talk {pair}: {violation}"));
             }
         }
     }
@@ -156,15 +163,16 @@ impl Workload for Negotiations {
 
 impl Negotiations {
     /// Creates a callee for an initial INVITE. It supersedes the pair's earlier callees.
-    fn create_callee(&mut self, env: &mut Env, pair: usize, (invite, node): (Message, usize)) {
-        let (index, profile) = (self.uas.len(), self.callee_profiles[pair].clone());
+    fn create_callee(&mut self, env: &mut Env, pair: usize, invite: Message, node: usize) {
+        let index = self.uas.len();
+        let profile = self.callee_profiles[pair].clone();
         let mut base = 10_000;
         for ua in self.uas.iter_mut().filter(|ua| ua.pair == pair) {
             ua.is_superseded = !ua.is_caller();
             base += 1_000;
         }
-        let ua = Ua::callee((pair, index), &invite, node, &env.ua_context());
-        let ua = MediaUa::callee(pair, profile, base, (ua, invite), env.now);
+        let ua = Ua::callee(pair, index, &invite, node, &env.ua_context());
+        let ua = MediaUa::callee(pair, profile, base, ua, invite, env.now);
         env.set_ua_timer(index, ua.next_deadline());
         self.uas.push(ua);
     }
@@ -176,13 +184,22 @@ impl Negotiations {
         index: usize,
         handle: impl FnOnce(&mut MediaUa, &mut UaContext<'_>),
     ) {
-        let (one, mut cx) = (&mut self.uas[index], env.ua_context());
-        handle(one, &mut cx);
-        let (violations, pair, from) = (cx.violations, one.pair, one.ua.address);
-        env.set_ua_timer(index, one.next_deadline());
-        one.ua.flush(env, format_args!("{from} {index}"));
-        for (invariant, what) in violations.into_iter().filter(|_| !one.is_superseded) {
-            env.report(invariant, format!("talk {pair}, phone {index}: {what}"));
+        let party = &mut self.uas[index];
+        let mut cx = env.ua_context();
+        handle(party, &mut cx);
+        let violations = cx.violations;
+        let pair = party.pair;
+        let from = party.ua.address;
+        env.set_ua_timer(index, party.next_deadline());
+        party.ua.flush(env, format_args!("{from} {index}"));
+        if party.is_superseded {
+            return;
+        }
+        for (invariant, violation) in violations {
+            env.report(
+                invariant,
+                format!("talk {pair}, phone {index}: {violation}"),
+            );
         }
     }
 }
@@ -190,7 +207,14 @@ impl Negotiations {
 /// Describes the mismatch if either UA lacks the other's latest SDP.
 fn sdp_mismatch(caller: &MediaUa, callee: &MediaUa) -> Option<String> {
     let ports = |from: &MediaUa, to: &MediaUa| (from.media.local_port, to.media.remote_port);
-    let (caller, callee) = (ports(caller, callee), ports(callee, caller));
-    (caller.0 != caller.1 || callee.0 != callee.1)
-        .then(|| format!("SDP as sent and received: caller {caller:?}, callee {callee:?}"))
+    let from_caller = ports(caller, callee);
+    let from_callee = ports(callee, caller);
+
+    let has_arrived = |(sent, received)| sent == received;
+    if has_arrived(from_caller) && has_arrived(from_callee) {
+        return None;
+    }
+    Some(format!(
+        "SDP as sent and received: caller {from_caller:?}, callee {from_callee:?}"
+    ))
 }

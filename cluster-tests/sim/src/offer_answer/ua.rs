@@ -83,7 +83,8 @@ impl MediaUa {
         pair: usize,
         profile: UaProfile,
         base: u16,
-        (ua, invite): (Ua, Message),
+        ua: Ua,
+        invite: Message,
         now: Instant,
     ) -> Self {
         let delay = profile.answer_delay;
@@ -229,7 +230,9 @@ impl MediaUa {
     }
 
     fn on_accepted(&mut self, no: TransactionNo, response: &Message, cx: &mut UaContext<'_>) {
-        let (body, media, mut answer) = (response.body(), &mut self.media, None);
+        let body = response.body();
+        let media = &mut self.media;
+        let mut answer = None;
         match self.requests[no.0].0 {
             Step::Info => {}
             Step::Prack => self.early = media.is_agreed(),
@@ -251,7 +254,8 @@ impl MediaUa {
     }
 
     fn on_rejected(&mut self, no: TransactionNo, response: &Message, cx: &mut UaContext<'_>) {
-        let ((step, tries), status) = (self.requests[no.0], response.status().unwrap_or(0));
+        let (step, tries) = self.requests[no.0];
+        let status = response.status().unwrap_or(0);
         if !matches!(step, Step::Info | Step::Prack) {
             self.media.on_rejected();
         }
@@ -301,10 +305,8 @@ impl MediaUa {
             }
             RingStyle::Early | RingStyle::Preview => self.media.on_invite(offer, false, cx),
         };
-        let (status, mut content) = (
-            if sdp.is_some() { 183 } else { 180 },
-            self.content(&Method::Invite, sdp),
-        );
+        let status = if sdp.is_some() { 183 } else { 180 };
+        let mut content = self.content(&Method::Invite, sdp);
         content.to_tag = self.announcer.as_ref().map(|(tag, _)| tag.clone());
         if reliable && content.sdp.is_some() {
             content = content.header("Require", "100rel").header("RSeq", "1");
@@ -342,7 +344,7 @@ impl MediaUa {
             // The peer has received the previous 2xx.
             self.ua.agent.stop_responses(|status, _| status >= 200);
         }
-        self.ua.reply((request, from), status, &content, cx);
+        self.ua.reply(request, from, status, &content, cx);
         if *method == Method::Bye {
             self.terminate(cx);
         } else if *method == Method::Cancel && self.ua.state() == DialogState::Early {
@@ -358,7 +360,8 @@ impl MediaUa {
         request: &Message,
         cx: &mut UaContext<'_>,
     ) -> Result<Option<Bytes>, u16> {
-        let (method, body) = (request.method(), request.body());
+        let method = request.method();
+        let body = request.body();
         if *method == Method::Cancel {
             return Ok(None);
         }

@@ -114,8 +114,10 @@ impl Caller {
 
     /// Sends the script's next request, if one is due and the last one has ended.
     fn step(&mut self, env: &mut Env, settled_at: Instant) {
-        let (index, now) = (self.index, env.now);
-        let (node, clock) = (ready_node(env), now.since(Instant::START));
+        let index = self.index;
+        let now = env.now;
+        let node = ready_node(env);
+        let clock = now.since(Instant::START);
         let sends_early = env.rng.random_range(0..16) == 0;
         self.agent.on_time(clock);
         let last = self.requests.map(|(_, last)| self.agent.exchange(last));
@@ -123,7 +125,7 @@ impl Caller {
         self.is_confirmed |= last.is_some_and(|last| {
             last.status() == Some(200) && Instant::START + last.sent_at >= settled_at
         });
-        if let Some(node) = node.filter(|_| is_idle) {
+        if is_idle && let Some(node) = node {
             let node = env.plan.addressing.address(node);
             let is_up = self.state() == Some(CallState::Answered);
             let agent = &mut self.agent;
@@ -158,7 +160,8 @@ impl Caller {
     fn flush(&mut self, env: &mut Env) {
         let index = self.index;
         while let Some(out) = self.agent.poll_send() {
-            let (sender, from) = (format_args!("caller {index}"), address(index));
+            let sender = format_args!("caller {index}");
+            let from = address(index);
             if out.bytes.starts_with(b"SIP/") {
                 env.send_to_address(sender, from, out.to, &out.bytes);
             } else if let Some(node) = ready_node(env) {
@@ -261,15 +264,19 @@ impl Workload for Callers {
     }
 
     fn on_timer(&mut self, env: &mut Env, index: usize) {
-        let (now, settled_at) = (env.now, self.outage.restored_at() + SETTLE);
+        let now = env.now;
+        let settled_at = self.outage.restored_at() + SETTLE;
         self.all[index].step(env, settled_at);
         if index == 0 {
             if (settled_at..settled_at + CHECK_TIME).contains(&now) {
                 self.observed.registered.clear();
             }
             self.list_registrations(env);
-            let is_clean =
-                |one: &Caller| one.violation(&self.outage, &self.observed, now).is_none();
+            let is_clean = |caller: &Caller| {
+                caller
+                    .violation(&self.outage, &self.observed, now)
+                    .is_none()
+            };
             self.is_clean = self.all.iter().all(is_clean);
         }
         env.push(now + Duration::from_millis(500), Event::UaTimer(index));
@@ -295,7 +302,8 @@ impl Workload for Callers {
                 Some(NodeFault::Unreadable | NodeFault::Torn)
             )
         };
-        let (caller, clock) = (&mut self.all[index], env.now.since(Instant::START));
+        let caller = &mut self.all[index];
+        let clock = env.now.since(Instant::START);
         caller.lost_all_copies |= message.status() == Some(481)
             && env.nodes.live().count() < env.plan.nodes
             && env.nodes.live().all(has_lost_store);
@@ -307,12 +315,12 @@ impl Workload for Callers {
         if let Some(call) = call.filter(|call| call.was_answered() && caller.key.is_none()) {
             let tag = call.remote_tag.as_deref().unwrap_or_default();
             let locator = env.sealer.open_tag(call.call_id.as_bytes(), tag);
-            caller.key = locator.map(|one| one.call);
+            caller.key = locator.map(|locator| locator.call);
         }
         caller.flush(env);
     }
 
-    fn on_task(&mut self, env: &mut Env, node: (usize, MemberId), run: &TaskRun) {
+    fn on_task(&mut self, env: &mut Env, node: usize, me: MemberId, run: &TaskRun) {
         self.record_effect(env, run.key, run.task.payload[0]);
         let done = Input::TaskDone {
             key: run.key,
@@ -320,8 +328,9 @@ impl Workload for Callers {
             epoch: run.epoch,
             outcome: Ok(Bytes::new()),
         };
-        let (at, shard) = (env.after_us(100..3_000), run.key.shard(env.plan.shards));
-        env.push_input(at, node, Inbound::Shard(shard, done));
+        let at = env.after_us(100..3_000);
+        let shard = run.key.shard(env.plan.shards);
+        env.push_input(at, (node, me), Inbound::Shard(shard, done));
     }
 
     fn intercept(&mut self, env: &mut Env, _: usize, output: Output) -> Option<Output> {
@@ -334,7 +343,7 @@ impl Workload for Callers {
     fn on_control_response(&mut self, _: &mut Env, _: u64, response: ControlResponse) {
         if let ControlResponse::Users(users) = response {
             let bound = users.into_iter().filter(|user| !user.phones.is_empty());
-            let bound = bound.map(|one| (one.user, one.key));
+            let bound = bound.map(|user| (user.user, user.key));
             self.observed.registered.extend(bound);
         }
     }
@@ -349,8 +358,8 @@ impl Workload for Callers {
         let stores = env.nodes.all.iter().flat_map(|node| &node.store);
         let stored = stores.flat_map(|store| Contents::parse(&store.list()).records);
         // A named record exists before it has a binding.
-        let stored = stored.filter(|one| !one.record.state.is_empty());
-        let stored = BTreeSet::from_iter(stored.map(|one| one.record.key));
+        let stored = stored.filter(|entry| !entry.record.state.is_empty());
+        let stored = BTreeSet::from_iter(stored.map(|entry| entry.record.key));
         let has_copy = |key| stored.contains(&key) || env.nodes.holdings(key).next().is_some();
         for caller in &mut self.all {
             let key = caller.key.or(caller.registration(&self.observed));
@@ -364,10 +373,11 @@ impl Workload for Callers {
 
     fn finish(&mut self, env: &mut Env) {
         for (index, caller) in self.all.iter().enumerate() {
-            let (key, state) = (caller.key, caller.state());
-            if let Some(what) = caller.violation(&self.outage, &self.observed, env.now) {
-                let what = format!("caller {index} {what}: {key:?}, {state:?}");
-                env.report(Invariant::AnsweredKept, what);
+            let key = caller.key;
+            let state = caller.state();
+            if let Some(violation) = caller.violation(&self.outage, &self.observed, env.now) {
+                let violation = format!("caller {index} {violation}: {key:?}, {state:?}");
+                env.report(Invariant::AnsweredKept, violation);
             }
             env.count("calls confirmed", caller.is_confirmed.into());
             env.count("callers without any copy", caller.lost_all_copies.into());
@@ -405,15 +415,18 @@ impl Callers {
             return;
         };
         // A task runs at least once (rule 24): its completion may not have been written yet.
-        let mut crashes = self.crashes.iter();
-        if crashes.any(|crash| *crash >= before && crash.since(before) <= 2 * WRITE_DELAY) {
+        if self
+            .crashes
+            .iter()
+            .any(|crash| *crash >= before && crash.since(before) <= 2 * WRITE_DELAY)
+        {
             env.count("effects repeated from the last 100 ms before a crash", 1);
         } else if self.outage.has_evidence() {
-            let what = format!(
+            let violation = format!(
                 "{key:?} repeats effect {effect} of {before:?} at {:?}",
                 env.now
             );
-            env.report(Invariant::TimersOnce, what);
+            env.report(Invariant::TimersOnce, violation);
         } else {
             env.count("effects repeated after several faults", 1);
         }

@@ -53,8 +53,10 @@ pub fn run_with(
     let mut outcome = Outcome::default();
     if let Some(run) = run {
         let violations = run.violations.into_iter();
-        let violations = violations.map(|one| format!("{:?}: {}", one.invariant, one.what));
-        (outcome.violations, outcome.counts) = (violations.collect(), run.counts);
+        let violations =
+            violations.map(|violation| format!("{:?}: {}", violation.invariant, violation.what));
+        outcome.violations = violations.collect();
+        outcome.counts = run.counts;
         let moves = run.exercise.address_moves;
         outcome.counts.insert("moves of the virtual IP", moves);
     }

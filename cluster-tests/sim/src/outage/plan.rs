@@ -155,7 +155,12 @@ impl Outage {
 
     /// Returns the faults to inject at one node.
     fn schedule(&self, node: usize, rng: &mut Rng) -> Vec<(Instant, Fault)> {
-        let (own, mut faults) = (self.faults[node], Vec::new());
+        let own = self.faults[node];
+        if own == Some(NodeFault::Survives) {
+            return Vec::new();
+        }
+
+        let mut faults = Vec::new();
         let store = |at, fault| (at, Fault::Store { node, fault });
         let power_cut = |at, restart_after| {
             (
@@ -166,11 +171,8 @@ impl Outage {
                 },
             )
         };
-        let cuts = self
-            .cuts
-            .iter()
-            .filter(|_| own != Some(NodeFault::Survives));
-        for (number, &(at, downtime)) in cuts.enumerate() {
+
+        for (number, &(at, downtime)) in self.cuts.iter().enumerate() {
             let mut down = downtime + random_ms(rng, 0..1_500);
             let mut damage = None;
             match own {
@@ -216,7 +218,7 @@ impl Outage {
         // No head lists a node that has died early, so the others do not wait for it.
         let is_late = |fault| matches!(fault, Some(NodeLate(_) | StoreLate(_) | CrashesEarly(_)));
         let mut faults = self.faults.iter().copied();
-        !faults.clone().any(is_wrong) || faults.any(|one| !is_wrong(one) && !is_late(one))
+        !faults.clone().any(is_wrong) || faults.any(|fault| !is_wrong(fault) && !is_late(fault))
     }
 
     /// When the last node is back and has read its store.

@@ -75,7 +75,8 @@ impl Endpoint {
     pub(super) fn request(
         &mut self,
         env: &mut Env,
-        (method, dialog): (Method, &Dialog),
+        method: Method,
+        dialog: &Dialog,
         headers: &[(&str, &str)],
     ) -> TransactionNo {
         self.sent += 1;
@@ -104,7 +105,8 @@ impl Endpoint {
     pub(super) fn respond(
         &self,
         env: &mut Env,
-        (node, request): (usize, &Message),
+        node: usize,
+        request: &Message,
         status: u16,
         headers: &[(&str, &str)],
     ) {
@@ -121,13 +123,12 @@ impl Endpoint {
 
     /// Handles a response, and returns whether the message is a request instead.
     pub(super) fn receive(&mut self, env: &Env, node: usize, message: &Message) -> bool {
-        let (label, call) = (&self.label, message.call_id());
+        let label = &self.label;
+        let call = message.call_id();
         env.log(|| format!("{label} <- {} of {call}", first_line(message)));
         if !message.is_request() {
-            let (clock, source) = (
-                env.now.since(Instant::START),
-                env.plan.addressing.address(node),
-            );
+            let clock = env.now.since(Instant::START);
+            let source = env.plan.addressing.address(node);
             self.agent
                 .on_datagram(clock, source, message.bytes().clone());
         }

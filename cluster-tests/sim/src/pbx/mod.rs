@@ -83,7 +83,10 @@ fn dial_plan() -> DialPlan {
         early: None,
         wish: PlacementRule::default(),
     };
-    let servers = addresses.iter().map(|one| format!("sip:{one}")).collect();
+    let servers = addresses
+        .iter()
+        .map(|address| format!("sip:{address}"))
+        .collect();
     let routes = Routes {
         routes: vec![
             route(
@@ -111,7 +114,8 @@ fn dial_plan() -> DialPlan {
     };
     let options = [0, 1].map(|at| {
         let mut options = RouteOptions::default();
-        (options.is_proxy, options.server_authenticates) = (true, at == 1);
+        options.is_proxy = true;
+        options.server_authenticates = at == 1;
         (at, options)
     });
     DialPlan::new(routes).with_route_options(BTreeMap::from(options))
@@ -120,15 +124,15 @@ fn dial_plan() -> DialPlan {
 /// Whether a running node has the address of the dialog's next hop. docs/guarantees.md excludes a
 /// request to a failed node's own address.
 fn is_reachable(env: &Env, dialog: &Dialog) -> bool {
-    let mut nodes = env.nodes.live();
-    nodes.any(|(node, _)| Some(env.plan.addressing.address(node)) == dialog.next_hop())
+    env.nodes
+        .live()
+        .any(|(node, _)| Some(env.plan.addressing.address(node)) == dialog.next_hop())
 }
 
 /// The 2xx to a SUBSCRIBE does not wait for its record (NAMES.md N26).
 fn unstored(plan: &Plan, accepted: Instant) -> Option<Exemption> {
     let writing = accepted..accepted + 2 * WRITE_DELAY;
-    let mut faults = plan.faults.iter();
-    let is_cut = faults.any(|(at, fault)| {
+    let is_cut = plan.faults.iter().any(|(at, fault)| {
         matches!(fault, Fault::PowerCut { .. }) && writing.contains(&(CALLS_START + *at))
     });
     is_cut.then_some(Exemption::SubscriptionNotStored)
@@ -136,7 +140,8 @@ fn unstored(plan: &Plan, accepted: Instant) -> Option<Exemption> {
 
 impl PbxSite {
     fn run_outage(&mut self, env: &mut Env) {
-        let (outage, server) = (&mut self.outage, &mut self.servers[0]);
+        let outage = &mut self.outage;
+        let server = &mut self.servers[0];
         if outage.begins_at.take_if(|at| *at <= env.now).is_some() {
             env.log(|| format!("server0 stops: {:?}", outage.kind));
             env.exercise.server_failures += 1;
@@ -168,10 +173,16 @@ impl PbxSite {
 
     fn check_return(&self, env: &mut Env) {
         let first = &self.servers[0];
-        let phones = self.phones.iter().filter(|_| first.is_up);
-        for phone in phones.filter(|phone| phone.served_by != first.endpoint.label) {
-            let what = format!("{} stays on the spare", phone.endpoint.label);
-            env.report(Invariant::SpareInvisible, what);
+        if !first.is_up {
+            return;
+        }
+        for phone in self
+            .phones
+            .iter()
+            .filter(|phone| phone.served_by != first.endpoint.label)
+        {
+            let violation = format!("{} stays on the spare", phone.endpoint.label);
+            env.report(Invariant::SpareInvisible, violation);
         }
     }
 
@@ -184,7 +195,7 @@ impl PbxSite {
             for dialog in server.subscriptions.clone().values() {
                 server.notify(env, dialog, LAST_STATE);
             }
-            for user in self.phones.iter().map(|one| &one.endpoint.label) {
+            for user in self.phones.iter().map(|phone| &phone.endpoint.label) {
                 if server.refused.contains(user) {
                     continue;
                 }
@@ -211,30 +222,38 @@ impl PbxSite {
                 Some(Outcome::Answered(response)) => Some(&response.message),
                 _ => None,
             };
-            if response.and_then(|one| one.header(HeaderName::Subject)) != Some(user) {
+            if response.and_then(|response| response.header(HeaderName::Subject)) != Some(user) {
                 let status = response.and_then(Message::status);
-                let what = format!("{} gets {status:?} from {user}", endpoint.label);
-                env.report(Invariant::BindingsKept, what);
+                let violation = format!("{} gets {status:?} from {user}", endpoint.label);
+                env.report(Invariant::BindingsKept, violation);
             }
         }
     }
 
     fn check_lamps(&self, env: &mut Env) {
-        for phone in self.phones.iter().filter(|one| one.lamp != LAST_STATE) {
+        for phone in self.phones.iter().filter(|phone| phone.lamp != LAST_STATE) {
             let call_id = &phone.subscription.call_id;
-            let mut servers = self.servers.iter();
-            let dialog = servers.find_map(|one| one.subscriptions.get(call_id));
-            if dialog.is_none_or(|one| is_reachable(env, one)) {
-                let what = format!(
+            let dialog = self
+                .servers
+                .iter()
+                .find_map(|server| server.subscriptions.get(call_id));
+            if dialog.is_none_or(|dialog| is_reachable(env, dialog)) {
+                let violation = format!(
                     "{call_id}, accepted at {:?}, is silent",
                     phone.subscribed_at
                 );
-                let failure = (env.now, Invariant::SubscriptionsKept, what);
-                let mut failed = self.servers.iter().filter(|one| !one.is_up);
-                let has_failed = failed.any(|one| one.subscriptions.contains_key(call_id))
+                let has_failed = self
+                    .servers
+                    .iter()
+                    .any(|server| !server.is_up && server.subscriptions.contains_key(call_id))
                     || self.forgotten.contains(call_id);
                 let exemption = unstored(&env.plan, phone.subscribed_at).filter(|_| has_failed);
-                env.checker.report_unless(exemption, failure);
+                env.checker.report_unless(
+                    exemption,
+                    env.now,
+                    Invariant::SubscriptionsKept,
+                    violation,
+                );
             }
         }
     }
@@ -274,8 +293,10 @@ impl Workload for PbxSite {
             self.audit(env);
         }
         self.reports.on_tick(env);
-        self.phones.iter_mut().for_each(|one| one.run(env));
-        for server in self.servers.iter_mut().filter(|one| one.is_up) {
+        for phone in &mut self.phones {
+            phone.run(env);
+        }
+        for server in self.servers.iter_mut().filter(|server| server.is_up) {
             server.endpoint.run(env);
         }
     }
@@ -296,11 +317,11 @@ impl Workload for PbxSite {
     }
 
     /// The only tasks are port checks, and the host of a stopped server does not respond.
-    fn on_task(&mut self, _: &mut Env, _: (usize, MemberId), _: &TaskRun) {}
+    fn on_task(&mut self, _: &mut Env, _: usize, _: MemberId, _: &TaskRun) {}
 
     fn on_peer_reports(&mut self, env: &mut Env, node: usize, shard: u16, reports: PeerReportMap) {
         self.false_outage.on_reports(node, shard, &reports);
-        self.reports.publish(env, (node, shard), reports);
+        self.reports.publish(env, node, shard, reports);
     }
 
     fn on_audit(&mut self, env: &mut Env) {
@@ -316,17 +337,22 @@ impl Workload for PbxSite {
         self.check_bindings(env);
         self.check_lamps(env);
         self.check_return(env);
-        let (now, nodes) = (env.now, env.nodes.all.iter_mut());
+        let now = env.now;
+        let nodes = env.nodes.all.iter_mut();
         let shards = nodes
-            .flat_map(|one| &mut one.instance)
-            .flat_map(|one| one.summaries(now));
-        let counted: u64 = shards.map(|one| one.subscriptions).sum();
+            .flat_map(|node| &mut node.instance)
+            .flat_map(|instance| instance.summaries(now));
+        let counted: u64 = shards.map(|summary| summary.subscriptions).sum();
         // A server may have accepted a SUBSCRIBE that its phone has given up.
-        let accepted: usize = self.servers.iter().map(|one| one.subscriptions.len()).sum();
+        let accepted: usize = self
+            .servers
+            .iter()
+            .map(|server| server.subscriptions.len())
+            .sum();
         let accepted = accepted + self.forgotten.len();
         if !(1..=accepted as u64).contains(&counted) {
-            let what = format!("gauges report {counted} of {accepted} subscriptions");
-            env.report(Invariant::CountersTrue, what);
+            let violation = format!("gauges report {counted} of {accepted} subscriptions");
+            env.report(Invariant::CountersTrue, violation);
         }
     }
 }

@@ -62,7 +62,8 @@ impl Attempt {
     /// Returns the 2xx if it has arrived, and schedules a retry after any other outcome.
     fn poll(&mut self, endpoint: &Endpoint, now: Instant) -> Option<Message> {
         let outcome = endpoint.outcome(self.pending?)?;
-        (self.pending, self.due) = (None, Some(now + RETRY));
+        self.pending = None;
+        self.due = Some(now + RETRY);
         let Outcome::Answered(response) = outcome else {
             return None;
         };
@@ -74,10 +75,13 @@ impl Attempt {
         Some(response.message.clone())
     }
 
-    fn send(&mut self, env: &mut Env, endpoint: &mut Endpoint, request: (Method, &Dialog)) {
+    fn send(&mut self, env: &mut Env, endpoint: &mut Endpoint, method: Method, dialog: &Dialog) {
         let mut headers = vec![("Expires", self.expires), ("Event", "dialog")];
-        headers.extend(Some(("Authorization", &*self.credentials)).filter(|one| !one.1.is_empty()));
-        (self.due, self.pending) = (None, Some(endpoint.request(env, request, &headers)));
+        if !self.credentials.is_empty() {
+            headers.push(("Authorization", &self.credentials));
+        }
+        self.due = None;
+        self.pending = Some(endpoint.request(env, method, dialog, &headers));
     }
 }
 
@@ -118,13 +122,13 @@ impl Phone {
         self.register.due = self.register.due.map(|due| due.min(latest));
     }
 
-    fn report(&self, env: &mut Env, what: &str) {
+    fn report(&self, env: &mut Env, violation: &str) {
         if self.may_notice_spare {
             return;
         }
         env.report(
             Invariant::SpareInvisible,
-            format!("{} {what}", self.endpoint.label),
+            format!("{} {violation}", self.endpoint.label),
         );
     }
 
@@ -149,7 +153,8 @@ impl Phone {
                 self.next_call = Some(env.now);
                 env.exercise.pbx_registrations += 1;
             } else {
-                (self.register.expires, self.register.due) = (EXPIRES, Some(env.now));
+                self.register.expires = EXPIRES;
+                self.register.due = Some(env.now);
                 self.restarts += 1;
             }
         }
@@ -158,14 +163,17 @@ impl Phone {
             && self.next_call.is_some()
             && env.is_due(self.restarts_at)
         {
-            (self.restarts_at, self.next_call, self.call) = (None, None, None);
-            (self.register.expires, self.register.due) = ("0", Some(env.now));
+            self.restarts_at = None;
+            self.next_call = None;
+            self.call = None;
+            self.register.expires = "0";
+            self.register.due = Some(env.now);
         }
         if env.is_due(self.register.due) {
             let call_id = format!("register-{}-{}", self.endpoint.label, self.restarts);
             let dialog = self.new_dialog(call_id, format!("sip:{DOMAIN}"));
             self.register
-                .send(env, &mut self.endpoint, (Method::Register, &dialog));
+                .send(env, &mut self.endpoint, Method::Register, &dialog);
         }
     }
 
@@ -186,7 +194,7 @@ impl Phone {
         if self.call.is_none() && env.is_due(self.next_call) {
             let label = &self.endpoint.label;
             let dialog = self.new_dialog(format!("call-{label}"), format!("sip:{label}@{DOMAIN}"));
-            self.call = Some(self.endpoint.request(env, (Method::Options, &dialog), &[]));
+            self.call = Some(self.endpoint.request(env, Method::Options, &dialog, &[]));
             self.next_call = Some(env.now + CALL_INTERVAL);
         }
     }
@@ -204,8 +212,12 @@ impl Phone {
             self.subscriptions += 1;
             let call_id = format!("subscribe-{label}-{}", self.subscriptions);
             self.subscription = self.new_dialog(call_id, format!("sip:{label}@{DOMAIN}"));
-            let request = (Method::Subscribe, &self.subscription);
-            self.subscribe.send(env, &mut self.endpoint, request);
+            self.subscribe.send(
+                env,
+                &mut self.endpoint,
+                Method::Subscribe,
+                &self.subscription,
+            );
         }
     }
 
@@ -214,21 +226,22 @@ impl Phone {
             if self.needs_no_spare && request.header(HeaderName::Subject) != Some("server0") {
                 self.report(env, "gets a NOTIFY of the spare");
             }
-            return self.endpoint.respond(env, (node, request), 200, &[]);
+            return self.endpoint.respond(env, node, request, 200, &[]);
         }
 
         let is_notify = *request.method() == Method::Notify;
         if is_notify && request.call_id() != self.subscription.call_id {
-            return self.endpoint.respond(env, (node, request), 481, &[]);
+            return self.endpoint.respond(env, node, request, 481, &[]);
         }
         let state = request.header(HeaderName::SubscriptionState);
-        if state.is_some_and(|one| one.starts_with("terminated")) {
-            (self.subscribe.pending, self.subscribe.due) = (None, Some(env.now));
+        if state.is_some_and(|state| state.starts_with("terminated")) {
+            self.subscribe.pending = None;
+            self.subscribe.due = Some(env.now);
             env.exercise.pbx_resubscriptions += 1;
         } else if let Some(lamp) = request.header(HeaderName::Subject) {
             lamp.clone_into(&mut self.lamp);
         }
         let name = [("Subject", &*self.endpoint.label)];
-        self.endpoint.respond(env, (node, request), 200, &name);
+        self.endpoint.respond(env, node, request, 200, &name);
     }
 }

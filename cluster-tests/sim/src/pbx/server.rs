@@ -36,26 +36,31 @@ impl Server {
     }
 
     pub(super) fn on_request(&mut self, env: &mut Env, node: usize, request: &Message) {
-        let (method, to) = (request.method(), (node, request));
+        let method = request.method();
         let challenge = format!("Digest realm=\"pbx\", nonce=\"{}\"", self.endpoint.label);
         let credentials = request.header(HeaderName::Authorization);
         // The node has removed its mark, and any credentials for the other server.
-        let is_valid = |one: &str| one.starts_with(&challenge) && !one.contains("opaque");
+        let is_valid = |value: &str| value.starts_with(&challenge) && !value.contains("opaque");
         if *method == Method::Options {
             // One with a user stands for a call.
             let callee = request.uri().ok().and_then(|uri| uri.user);
             let is_known = callee.is_none_or(|user| self.bindings.contains_key(user));
             let status = if is_known { 200 } else { 404 };
-            self.endpoint
-                .respond(env, to, status, &[("Subject", &self.endpoint.label)]);
+            self.endpoint.respond(
+                env,
+                node,
+                request,
+                status,
+                &[("Subject", &self.endpoint.label)],
+            );
         } else if !credentials.is_some_and(is_valid) {
             self.endpoint
-                .respond(env, to, 401, &[("WWW-Authenticate", &challenge)]);
+                .respond(env, node, request, 401, &[("WWW-Authenticate", &challenge)]);
         } else if *method == Method::Register {
             self.on_register(env, node, request);
         } else {
             let headers = [("Expires", EXPIRES), ("Contact", &self.endpoint.contact())];
-            self.endpoint.respond(env, to, 200, &headers);
+            self.endpoint.respond(env, node, request, 200, &headers);
             let resource = request.header(HeaderName::To).unwrap_or_default();
             let mut dialog = Dialog {
                 call_id: request.call_id().to_owned(),
@@ -80,10 +85,10 @@ impl Server {
             .and_then(|to| to.uri.user)
             .expect("To has a user");
         if self.refused.contains(user) {
-            return self.endpoint.respond(env, (node, request), 403, &[]);
+            return self.endpoint.respond(env, node, request, 403, &[]);
         }
         self.endpoint
-            .respond(env, (node, request), 200, &[("Expires", EXPIRES)]);
+            .respond(env, node, request, 200, &[("Expires", EXPIRES)]);
 
         let latest = self.sequences.entry(user.to_owned()).or_default();
         if request.cseq_number() < *latest {
@@ -102,20 +107,19 @@ impl Server {
         let label = self.endpoint.label.clone();
         let headers = [("Event", "message-summary"), ("Subject", &label)];
         self.endpoint
-            .request(env, (Method::Notify, &dialog), &headers);
+            .request(env, Method::Notify, &dialog, &headers);
     }
 
     pub(super) fn notify(&mut self, env: &mut Env, dialog: &Dialog, lamp: &str) {
         let state = ("Subscription-State", "active");
         let headers = [("Event", "dialog"), state, ("Subject", lamp)];
-        self.endpoint
-            .request(env, (Method::Notify, dialog), &headers);
+        self.endpoint.request(env, Method::Notify, dialog, &headers);
     }
 
     /// Sends OPTIONS to a Contact, as Asterisk does to qualify it.
     pub(super) fn qualify(&mut self, env: &mut Env, user: &str, target: String) -> TransactionNo {
         let dialog = self.dialog_with(user, target);
-        self.endpoint.request(env, (Method::Options, &dialog), &[])
+        self.endpoint.request(env, Method::Options, &dialog, &[])
     }
 
     fn dialog_with(&self, user: &str, target: String) -> Dialog {

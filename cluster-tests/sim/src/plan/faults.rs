@@ -81,7 +81,8 @@ impl Plan {
                 if rng.random_range(0..2) == 0 {
                     // The paused node's replacement is not among the ring's replicas.
                     self.trigger = Some(first_trigger(at + after, rng));
-                    (self.copies, self.ack) = (3, AckPolicy::One);
+                    self.copies = 3;
+                    self.ack = AckPolicy::One;
                 } else {
                     self.faults.push((at + after, crash(other, rng)));
                 }
@@ -113,7 +114,8 @@ impl Plan {
                 self.faults.push((at, cut(1 << other, 1 << node, span)));
             }
             Kind::SlowNode => {
-                let (delay, span) = (ms(rng, 2, 12), ms(rng, 500, 5_000));
+                let delay = ms(rng, 2, 12);
+                let span = ms(rng, 500, 5_000);
                 self.faults
                     .push((at, Fault::SlowNode { node, delay, span }));
             }
@@ -129,13 +131,15 @@ impl Plan {
                 }
             }
             Kind::Partition => {
-                let (near, span) = (1 << node, ms(rng, 20, 6_000));
+                let near = 1 << node;
+                let span = ms(rng, 20, 6_000);
                 self.faults.push((at, cut(near, all & !near, span)));
                 self.faults.push((at, cut(all & !near, near, span)));
                 self.budget = FaultBudget::Split;
             }
             Kind::Sluggish => {
-                let (delay, span) = (ms(rng, 20, 200), ms(rng, 500, 5_000));
+                let delay = ms(rng, 20, 200);
+                let span = ms(rng, 500, 5_000);
                 self.faults
                     .push((at, Fault::SlowNode { node, delay, span }));
                 let at = ms(rng, 1_000, 6_000);
@@ -242,7 +246,7 @@ fn later_trigger(from: Duration, rng: &mut Rng) -> CrashTrigger {
 
 fn draw_trigger(frame: TriggerFrame, within: u32, from: Duration, rng: &mut Rng) -> CrashTrigger {
     let restarts = rng.random_range(0..2) == 0;
-    let most = if rng.random_range(0..2) == 0 {
+    let delay_max_us = if rng.random_range(0..2) == 0 {
         3_000
     } else {
         300
@@ -252,7 +256,7 @@ fn draw_trigger(frame: TriggerFrame, within: u32, from: Duration, rng: &mut Rng)
         frame,
         nth: rng.random_range(1..within),
         sender: rng.random_range(0..3) > 0,
-        after: random_us(rng, 0..most),
+        after: random_us(rng, 0..delay_max_us),
         restart_after: restarts.then(|| ms(rng, 100, 5_000)),
     }
 }

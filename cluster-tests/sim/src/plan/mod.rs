@@ -531,8 +531,7 @@ impl Plan {
     #[must_use]
     pub fn may_rejoin(&self) -> bool {
         let long = Duration::from_secs(1);
-        let mut faults = self.faults.iter().map(|(_, fault)| fault);
-        faults.any(|fault| {
+        self.faults.iter().any(|(_, fault)| {
             matches!(fault, Fault::Pause { span, .. } | Fault::Isolate { span, .. } if *span > long)
         })
     }
@@ -576,9 +575,11 @@ impl Plan {
     /// Whether any node crashes.
     #[must_use]
     pub fn has_crashes(&self) -> bool {
-        let mut faults = self.faults.iter().map(|(_, fault)| fault);
         self.trigger.is_some()
-            || faults.any(|fault| matches!(fault, Fault::Crash { .. } | Fault::PowerCut { .. }))
+            || self
+                .faults
+                .iter()
+                .any(|(_, fault)| matches!(fault, Fault::Crash { .. } | Fault::PowerCut { .. }))
     }
 }
 

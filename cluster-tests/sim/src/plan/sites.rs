@@ -32,9 +32,13 @@ pub(crate) fn plan(seed: u64, ack: AckPolicy) -> Plan {
     // The link between the sites fails just before the crash, losing the frames in flight. If that
     // took longer than `silence`, the owner would continue degraded (rule 32) and lose calls under
     // either policy.
-    let (from, to, span) = (west, east, Duration::from_secs(1));
+    let cut = Fault::Cut {
+        from: west,
+        to: east,
+        span: Duration::from_secs(1),
+    };
     let before = Duration::from_millis(40);
-    let link_cut = (at - before, Fault::Cut { from, to, span });
+    let link_cut = (at - before, cut);
     let crashes = (0..lost).map(|node| (at, Fault::crash(node, restart_after)));
     let faults = slow_links.into_iter().chain([link_cut]).chain(crashes);
     Plan {

@@ -59,7 +59,7 @@ fn dial_plan() -> DialPlan {
         },
         to: addresses
             .iter()
-            .map(|one| format!("sip:$1@{one}"))
+            .map(|address| format!("sip:$1@{address}"))
             .collect(),
         ring_timeout: Duration::from_secs(20),
         weights: vec![3, 2, 1],
@@ -106,10 +106,13 @@ impl Farm {
 
     fn on_tick(&mut self, env: &mut Env) {
         env.push(env.now + TICK, Event::UaTimer(TICK_TIMER));
-        self.servers.iter_mut().for_each(|one| one.on_tick(env));
+        for server in &mut self.servers {
+            server.on_tick(env);
+        }
         self.reports.on_tick(env);
         self.tasks.on_tick(env);
-        let (callers, servers) = (&self.callers, &self.servers);
+        let callers = &self.callers;
+        let servers = &self.servers;
         let engines = is_relayed(&env.plan).then_some(&self.tasks.engines);
         self.checks.check_closed_ports(env, callers);
         self.checks
@@ -128,10 +131,13 @@ impl Farm {
                 };
                 let expected = [media_address(&server.phone), caller].map(AudioPath::Endpoint);
                 let actual = [dialog, leg].map(destination);
-                let is_right = actual == expected.map(Some);
-                is_right.then_some(()).ok_or_else(|| {
-                    format!("the caller and {} send to {actual:?}", server.phone.address)
-                })
+                if actual != expected.map(Some) {
+                    return Err(format!(
+                        "the caller and {} send to {actual:?}",
+                        server.phone.address
+                    ));
+                }
+                Ok(())
             });
     }
 
@@ -140,8 +146,8 @@ impl Farm {
         let mut killed = self
             .servers
             .iter()
-            .filter(|one| one.health == Health::Killed);
-        let is_closed = killed.any(|one| run.task.payload == one.phone.address.to_string());
+            .filter(|server| server.health == Health::Killed);
+        let is_closed = killed.any(|server| run.task.payload == server.phone.address.to_string());
         let (payload, at) = match is_closed && env.reaches_endpoints(node) {
             true => (run.task.payload.clone(), env.after_us(100..3_000)),
             false => (bytes::Bytes::new(), env.now + TICK),
@@ -153,7 +159,7 @@ impl Farm {
 
 /// Returns the dialogs of the servers that are up.
 fn open_legs(servers: &[Server]) -> impl Iterator<Item = (&Server, &Call)> {
-    let up = servers.iter().filter(|one| one.health == Health::Up);
+    let up = servers.iter().filter(|server| server.health == Health::Up);
     up.flat_map(|server| open_dialogs(&server.phone).map(move |leg| (server, leg)))
 }
 
@@ -191,8 +197,8 @@ impl Workload for Farm {
             FIRST_TIMER.. => return self.servers[index - FIRST_TIMER].on_timer(env),
             _ => return self.callers.on_timer(env, index),
         }
-        let runtime = (&mut self.tasks, &mut Streams::default());
-        self.checks.run_tasks(env, &self.callers, runtime);
+        self.checks
+            .run_tasks(env, &self.callers, &mut self.tasks, &mut Streams::default());
     }
 
     fn on_sip_output(&mut self, env: &mut Env, node: usize, to: SocketAddr, message: &Message) {
@@ -216,7 +222,7 @@ impl Workload for Farm {
         }
     }
 
-    fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
+    fn on_task(&mut self, env: &mut Env, node: usize, _: MemberId, run: &TaskRun) {
         if run.task.name == PORT_CHECK_TASK {
             return self.check_port(env, node, run);
         }
@@ -229,12 +235,12 @@ impl Workload for Farm {
     }
 
     fn on_peer_reports(&mut self, env: &mut Env, node: usize, shard: u16, reports: PeerReportMap) {
-        self.reports.publish(env, (node, shard), reports);
+        self.reports.publish(env, node, shard, reports);
     }
 
     fn on_audit(&mut self, env: &mut Env) {
         self.checks
-            .on_audit(env, (&self.callers, &self.tasks), Invariant::OneServer);
+            .on_audit(env, &self.callers, &self.tasks, Invariant::OneServer);
     }
 
     fn established_calls(&self, env: &Env) -> Vec<CallId> {
@@ -250,11 +256,11 @@ impl Workload for Farm {
         self.callers.finish(env);
         self.checks.finish(env, &self.tasks);
         for (server, leg) in open_legs(&self.servers) {
-            let what = format!(
+            let violation = format!(
                 "{}: {} is left at {}",
                 leg.user, leg.call_id, server.phone.address
             );
-            env.report(Invariant::OneServer, what);
+            env.report(Invariant::OneServer, violation);
         }
         if env.exercise.answered == 0 || env.exercise.server_failures == 0 {
             env.report(

@@ -11,7 +11,12 @@ use crate::cluster::env::Env;
 use crate::media::process::Process;
 use crate::node::Inbound;
 
-type ShardId = (Process, u16);
+/// One shard of a running process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ShardId {
+    process: Process,
+    shard: u16,
+}
 
 #[derive(Default)]
 pub(crate) struct PeerReports {
@@ -23,14 +28,10 @@ pub(crate) struct PeerReports {
 }
 
 impl PeerReports {
-    pub(crate) fn publish(
-        &mut self,
-        env: &Env,
-        (node, shard): (usize, u16),
-        reports: PeerReportMap,
-    ) {
+    pub(crate) fn publish(&mut self, env: &Env, node: usize, shard: u16, reports: PeerReportMap) {
         let process = Process::at(env, node).expect("the node has an output");
-        self.published.insert((process, shard), reports.into());
+        self.published
+            .insert(ShardId { process, shard }, reports.into());
     }
 
     /// Gives each shard the sum of the reports of the other shards whose members are live in its
@@ -39,30 +40,33 @@ impl PeerReports {
         let running = (0..env.plan.nodes).filter_map(|node| Process::at(env, node));
         let running = Vec::from_iter(running.filter(|process| process.is_running(env)));
         let shards = env.plan.shards;
-        for to in running
-            .iter()
-            .flat_map(|one| (0..shards).map(|shard| (*one, shard)))
-        {
+        for to in running.iter().flat_map(|process| {
+            (0..shards).map(|shard| ShardId {
+                process: *process,
+                shard,
+            })
+        }) {
             let received = self.received.entry(to).or_default();
             for (from, reports) in &self.published {
                 let has_path = || {
                     env.net
-                        .has_path((from.0.node, to.0.node), env.plan.nodes, env.now)
+                        .has_path(from.process.node, to.process.node, env.plan.nodes, env.now)
                 };
-                if *from != to && running.contains(&from.0) && has_path() {
-                    let member = env.nodes.member(from.0.node).expect("it is running");
+                if *from != to && running.contains(&from.process) && has_path() {
+                    let member = env.nodes.member(from.process.node).expect("it is running");
                     received.insert(*from, (member, reports.clone()));
                 }
             }
-            let instance = env.nodes.get(to.0.node).expect("it is running");
-            let (me, view) = (instance.me, instance.membership.view());
+            let instance = env.nodes.get(to.process.node).expect("it is running");
+            let me = instance.me;
+            let view = instance.membership.view();
             let live = received
                 .values()
                 .filter(|(member, _)| view.is_live(*member));
             let sum = merge_reports(live.map(|(_, reports)| &**reports));
             if self.given.get(&to) != Some(&sum) {
-                let input = Inbound::Shard(to.1, Input::Peers(Arc::new(sum.clone())));
-                env.push_input(env.now, (to.0.node, me), input);
+                let input = Inbound::Shard(to.shard, Input::Peers(Arc::new(sum.clone())));
+                env.push_input(env.now, (to.process.node, me), input);
                 self.given.insert(to, sum);
             }
         }

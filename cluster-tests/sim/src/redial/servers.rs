@@ -119,10 +119,16 @@ impl Server {
         if !is_probe || self.health != Health::Up {
             return;
         }
-        let (call_id, cseq) = (message.call_id(), message.cseq_number());
-        let probe = self.probes.entry(call_id.to_owned()).or_default();
-        *probe = (cseq, if probe.0 == cseq { probe.1 + 1 } else { 1 });
-        if probe.1 == PROBE_TRANSMISSIONS {
+        let call_id = message.call_id();
+        let cseq = message.cseq_number();
+        let (latest_cseq, transmissions) = self.probes.entry(call_id.to_owned()).or_default();
+        *transmissions = if *latest_cseq == cseq {
+            *transmissions + 1
+        } else {
+            1
+        };
+        *latest_cseq = cseq;
+        if *transmissions == PROBE_TRANSMISSIONS {
             env.exercise.probes_lost += 1;
             record_failure(env, call_id);
         }

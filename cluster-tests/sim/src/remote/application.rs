@@ -61,7 +61,8 @@ impl ReceivedEvent {
 
 /// Collects DTMF, calls back a caller that hangs up, and sends an INFO to each UA that it calls.
 pub(super) fn call_back(delivery: &Delivery<'_>) -> Value {
-    let (host, nonce) = (delivery.phone(), delivery.nonce);
+    let host = delivery.phone();
+    let nonce = delivery.nonce;
     let collect = json!({"collect": {"max": 1, "first_s": 600, "leg": "caller"}});
     let greet = json!({"request": {"method": "INFO", "body": "hello"}});
     match delivery.event {
@@ -90,7 +91,8 @@ impl EventLog {
     pub(super) fn record(
         &mut self,
         key: CallId,
-        (delivery, received): (&EventDelivery, &ReceivedEvent),
+        delivery: &EventDelivery,
+        received: &ReceivedEvent,
         linear_from: Instant,
         now: Instant,
     ) -> Option<String> {

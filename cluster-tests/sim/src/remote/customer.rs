@@ -108,9 +108,12 @@ impl Customer {
             true => Some(Method::Bye),
             false => (call.cseq < DIGITS_MAX).then_some(Method::Info),
         };
-        let mut exchanges = self.agent.exchanges().iter();
-        let is_free = exchanges.all(|one| one.outcome.is_some());
-        if let Some(method) = method.filter(|_| is_free) {
+        let is_idle = self
+            .agent
+            .exchanges()
+            .iter()
+            .all(|request| request.outcome.is_some());
+        if is_idle && let Some(method) = method {
             self.agent.request(clock, no, method, node);
         }
         self.key = Some(key);
@@ -141,18 +144,21 @@ impl Customer {
 
     /// Returns a dialog that got the application's INFO and is still established.
     pub(super) fn open_dialog(&self) -> Option<&Call> {
-        let mut calls = self.agent.calls().iter();
-        calls.find(|call| is_greeted(call) && call.state == CallState::Answered)
+        self.agent
+            .calls()
+            .iter()
+            .find(|call| is_greeted(call) && call.state == CallState::Answered)
     }
 
     /// Describes where the application's last event differs from the customer's own history.
     pub(super) fn compare(&self, last: &ReceivedEvent) -> Vec<String> {
         let requests = self.agent.exchanges().iter();
-        let digits = requests.filter(|one| one.method == Method::Info && one.status() == Some(200));
+        let digits = requests
+            .filter(|request| request.method == Method::Info && request.status() == Some(200));
         let greeted = self.agent.calls().iter().filter(|call| is_greeted(call));
         let words = |words: &[&str]| Vec::from_iter(words.iter().map(|word| (*word).to_owned()));
         let called = &["first", "back"][usize::from(!self.is_originated)..];
-        let digits = digits.map(|one| one.cseq.to_string()).collect();
+        let digits = digits.map(|request| request.cseq.to_string()).collect();
         let signals = (0..SIGNALS).map(|id| id.to_string()).collect();
         let calls = greeted.map(|call| call.user.clone()).collect();
         let pairs = [
@@ -162,9 +168,10 @@ impl Customer {
             ("timers", last.details("timer"), words(&["back"])),
             ("calls", calls, words(called)),
         ];
-        let wrong = pairs.into_iter().filter(|(_, found, due)| found != due);
-        let wrong = wrong.map(|(what, found, due)| format!("{what} are {found:?}, not {due:?}"));
-        wrong
+        let mismatches = pairs.into_iter().filter(|(_, found, due)| found != due);
+        let mismatches =
+            mismatches.map(|(label, found, due)| format!("{label} are {found:?}, not {due:?}"));
+        mismatches
             .chain((self.creations > 1).then(|| "its order was new twice".to_owned()))
             .collect()
     }

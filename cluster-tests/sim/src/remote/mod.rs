@@ -19,7 +19,7 @@ use callring_proto::sip::Message;
 use rand::RngExt as _;
 
 use self::customer::Customer;
-pub(crate) use self::webhook::{Delivery, Webhook};
+pub(crate) use self::webhook::{Delivery, MediaEngine, Webhook};
 use crate::cluster::driver::{Driver, Workload};
 use crate::cluster::env::{Env, Event};
 use crate::invariants::Invariant;
@@ -53,7 +53,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
 
 impl Workload for Customers {
     fn apps(&self, _: &Plan) -> Apps {
-        self.webhook.apps(false)
+        self.webhook.apps(MediaEngine::Absent)
     }
 
     fn start(&mut self, env: &mut Env) {
@@ -81,18 +81,22 @@ impl Workload for Customers {
         if let Some(request) = request.or_else(late) {
             let signals = customer.signals;
             for _ in 0..env.rng.random_range(1..=3) {
-                self.send_control_request(env, (index, signals), request.clone());
+                self.send_control_request(env, index, signals, request.clone());
             }
         }
         send_from(env, index, &mut self.all[index]);
-        let busy = |one: &Customer| !self.is_over(one) || one.open_dialog().is_some();
+        let busy =
+            |customer: &Customer| !self.is_over(customer) || customer.open_dialog().is_some();
         self.is_busy = self.all.iter().any(busy);
     }
 
     fn deliver(&mut self, env: &mut Env, from: usize, to: SocketAddr, message: Message) {
-        let (index, line, call) = (index_of(to), first_line(&message), message.call_id());
+        let index = index_of(to);
+        let line = first_line(&message);
+        let call = message.call_id();
         env.log(|| format!("customer {index} <- {line} of {call} from {}", name(from)));
-        let (customer, clock) = (&mut self.all[index], env.now.since(Instant::START));
+        let customer = &mut self.all[index];
+        let clock = env.now.since(Instant::START);
         let bytes = message.bytes().clone();
         customer
             .agent
@@ -100,7 +104,7 @@ impl Workload for Customers {
         send_from(env, index, customer);
     }
 
-    fn on_task(&mut self, env: &mut Env, (node, _): (usize, MemberId), run: &TaskRun) {
+    fn on_task(&mut self, env: &mut Env, node: usize, _: MemberId, run: &TaskRun) {
         self.webhook.on_task(env, node, run, application::call_back);
     }
 
@@ -117,29 +121,29 @@ impl Workload for Customers {
 
     /// After a partition steps may be missing, but every call must end.
     fn finish(&mut self, env: &mut Env) {
-        let (within, crashes) = (
-            env.plan.budget == FaultBudget::Within,
-            env.plan.has_crashes(),
-        );
+        let within = env.plan.budget == FaultBudget::Within;
+        let crashes = env.plan.has_crashes();
         for (index, customer) in self.all.iter().enumerate() {
             env.exercise.calls += 1;
             env.exercise.answered += u64::from(customer.key.is_some());
-            let mut wrong = Vec::new();
+            let mut violations = Vec::new();
             let is_due = within && (customer.is_originated || customer.key.is_some() || !crashes);
             if is_due || customer.has_left() && !crashes {
-                wrong.extend((!self.is_over(customer)).then(|| "no `over`".to_owned()));
+                if !self.is_over(customer) {
+                    violations.push("no `over`".to_owned());
+                }
                 let open = customer.open_dialog();
-                wrong.extend(open.map(|call| format!("{} hangs", call.call_id)));
+                violations.extend(open.map(|call| format!("{} hangs", call.call_id)));
             }
             let last = customer
                 .key
                 .and_then(|key| self.webhook.event_log.last.get(&key));
-            if let Some((last, _)) = last.filter(|_| within) {
-                wrong.extend(customer.compare(last));
+            if within && let Some((last, _)) = last {
+                violations.extend(customer.compare(last));
             }
-            for what in wrong {
-                let what = format!("customer {index} {:?}: {what}", customer.key);
-                env.report(Invariant::AcceptedTold, what);
+            for violation in violations {
+                let violation = format!("customer {index} {:?}: {violation}", customer.key);
+                env.report(Invariant::AcceptedTold, violation);
             }
         }
     }
@@ -152,13 +156,19 @@ impl Customers {
             .is_some_and(|key| self.webhook.over.contains(&key))
     }
 
-    fn send_control_request(&mut self, env: &mut Env, of: (usize, u32), request: ControlRequest) {
+    fn send_control_request(
+        &mut self,
+        env: &mut Env,
+        index: usize,
+        signals: u32,
+        request: ControlRequest,
+    ) {
         if let ControlRequest::Signal { key, .. } | ControlRequest::BeginOnce { key, .. } = request
             && let Some(node) = random_live_node(env)
         {
             let ask = env.next_ask();
-            self.requests.insert(ask, of);
-            env.log(|| format!("customer {} asks {} {request:?}", of.0, name(node)));
+            self.requests.insert(ask, (index, signals));
+            env.log(|| format!("customer {index} asks {} {request:?}", name(node)));
             Driver::new(env, self).ask(node, key, ask, request);
         }
     }
@@ -178,7 +188,8 @@ fn send_from(env: &mut Env, index: usize, customer: &mut Customer) {
             false => (0..env.plan.nodes).find(|node| env.plan.addressing.address(*node) == out.to),
         };
         if let Some(node) = node {
-            let (from, bytes) = (customer.address, customer::with_digit(&message));
+            let from = customer.address;
+            let bytes = customer::with_digit(&message);
             env.send_logged(format_args!("customer {index}"), from, node, &bytes);
         }
     }

@@ -97,8 +97,8 @@ impl TwimlServer {
             status: Some(target("leg")),
             ..Settings::default()
         };
-        let (mut interpreter, mut verdict) =
-            (Interpreter::new(&settings, &|_| 0, event, now), Ok(()));
+        let mut interpreter = Interpreter::new(&settings, &|_| 0, event, now);
+        let mut verdict = Ok(());
         if let Some((request, token)) = interpreter.request() {
             verdict = self.check_series(key, &request);
             if *self
@@ -179,7 +179,8 @@ impl TwimlServer {
             return false;
         };
         let call = self.menu_calls.entry(key).or_default();
-        (call.accepted, call.outdated) = (series, 0);
+        call.accepted = series;
+        call.outdated = 0;
         true
     }
 
@@ -193,10 +194,8 @@ impl TwimlServer {
         let Ok(number) = param(&request, "SequenceNumber").parse() else {
             return Ok(());
         };
-        let (sid, is_last) = (
-            param(&request, "CallSid"),
-            !param(&request, "CallDuration").is_empty(),
-        );
+        let sid = param(&request, "CallSid");
+        let is_last = !param(&request, "CallDuration").is_empty();
         match self
             .callbacks
             .insert((key, sid.to_owned()), (number, is_last))

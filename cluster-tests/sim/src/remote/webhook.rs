@@ -31,6 +31,13 @@ use crate::random::random_ms;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Whether the nodes have a media engine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MediaEngine {
+    Present,
+    Absent,
+}
+
 /// An event for which a script returns the commands.
 pub(crate) struct Delivery<'a> {
     pub(crate) body: &'a Value,
@@ -76,14 +83,11 @@ fn linear_from(plan: &Plan) -> Instant {
     }
 }
 
-fn report_fault(env: &mut Env, key: CallId, what: &str) {
-    let failure = (
-        env.now,
-        Invariant::EventsInOrder,
-        format!("{key:?}: {what}"),
-    );
+fn report_fault(env: &mut Env, key: CallId, violation: &str) {
+    let exemption = env.checker.split_exemption(key);
+    let violation = format!("{key:?}: {violation}");
     env.checker
-        .report_unless(env.checker.split_exemption(key), failure);
+        .report_unless(exemption, env.now, Invariant::EventsInOrder, violation);
 }
 
 impl Webhook {
@@ -104,21 +108,18 @@ impl Webhook {
 
     fn on_callback(&mut self, env: &mut Env, node: usize, run: &TaskRun) {
         let twiml = self.twiml.as_mut().filter(|_| env.reaches_endpoints(node));
-        let verdict = twiml.map(|one| one.on_callback(run.key, &run.task.payload));
-        if let Some(member) = env
-            .nodes
-            .member(node)
-            .filter(|_| verdict.is_some() && env.checker.may_be_split(env.now))
+        let verdict = twiml.map(|twiml| twiml.on_callback(run.key, &run.task.payload));
+        if verdict.is_some()
+            && env.checker.may_be_split(env.now)
+            && let Some(member) = env.nodes.member(node)
         {
             env.checker.on_served(run.key, member);
         }
-        if let Some(Err(what)) = &verdict {
-            report_fault(env, run.key, what);
+        if let Some(Err(violation)) = &verdict {
+            report_fault(env, run.key, violation);
         }
-        let (at, process) = (
-            env.after_us(100..300_000),
-            Process::at(env, node).expect("the node has an output"),
-        );
+        let at = env.after_us(100..300_000);
+        let process = Process::at(env, node).expect("the node has an output");
         process.finish_task(
             env,
             at,
@@ -128,7 +129,8 @@ impl Webhook {
     }
 
     /// Returns the application of a node, with or without a media engine.
-    pub(crate) fn apps(&self, media: bool) -> Apps {
+    pub(crate) fn apps(&self, engine: MediaEngine) -> Apps {
+        let media = engine == MediaEngine::Present;
         let settings = Settings {
             name: APP,
             timeout: TIMEOUT,
@@ -168,9 +170,9 @@ impl Webhook {
         }
         let delivery: EventDelivery = postcard::from_bytes(&run.task.payload).expect("an event");
         let (verdict, delay) = if env.reaches_endpoints(node) {
-            let verdict = self.receive(env, node, (run, &delivery), script);
-            let most = [3, 3, 30, 600][env.rng.random_range(0..4)];
-            (verdict, random_ms(&mut env.rng, 0..most))
+            let verdict = self.receive(env, node, run, &delivery, script);
+            let delay_max_ms = [3, 3, 30, 600][env.rng.random_range(0..4)];
+            (verdict, random_ms(&mut env.rng, 0..delay_max_ms))
         } else {
             (Some(DeliveryOutcome::Later(250)), TIMEOUT)
         };
@@ -190,10 +192,12 @@ impl Webhook {
         &mut self,
         env: &mut Env,
         node: usize,
-        (run, delivery): (&TaskRun, &EventDelivery),
+        run: &TaskRun,
+        delivery: &EventDelivery,
         script: fn(&Delivery<'_>) -> Value,
     ) -> Option<DeliveryOutcome> {
-        let (key, epoch) = (run.key, run.epoch);
+        let key = run.key;
+        let epoch = run.epoch;
         let body = &serde_json::from_str(&delivery.body).expect("JSON");
         if let Some(twiml) = &mut self.twiml {
             env.log(|| {
@@ -210,8 +214,8 @@ impl Webhook {
                 Err(Violation::LostUpdate(series)) => {
                     report_fault(env, key, &format!("the update {series} is lost"));
                 }
-                Err(Violation::Other(what)) => {
-                    env.report(Invariant::EventsInOrder, format!("{key:?}: {what}"));
+                Err(Violation::Other(violation)) => {
+                    env.report(Invariant::EventsInOrder, format!("{key:?}: {violation}"));
                 }
             }
             env.exercise.questions += 1;
@@ -221,17 +225,20 @@ impl Webhook {
         let event = &received.event;
         env.log(|| format!("{} asks {key:?} {event} at epoch {epoch}", name(node)));
         env.exercise.questions += 1;
-        let (log, linear_from) = (&mut self.event_log, linear_from(&env.plan));
-        if let Some(what) = log.record(key, (delivery, &received), linear_from, env.now) {
-            report_fault(env, key, &what);
+        let log = &mut self.event_log;
+        let linear_from = linear_from(&env.plan);
+        if let Some(violation) = log.record(key, delivery, &received, linear_from, env.now) {
+            report_fault(env, key, &violation);
         }
         let is_down = self.outage.iter().any(|span| span.contains(&env.now));
         match env.rng.random_range(0..20) {
             0 => None,
             roll if is_down || roll == 1 => Some(DeliveryOutcome::Later(250)),
             _ => {
-                self.over.retain(|one| *one != key);
-                self.over.extend((event == "over").then_some(key));
+                self.over.retain(|call| *call != key);
+                if event == "over" {
+                    self.over.push(key);
+                }
                 let nonce = env.rng.random();
                 let delivery = Delivery { body, event, nonce };
                 let state =

@@ -104,7 +104,8 @@ pub fn run(plan: SwimPlan) -> SwimOutcome {
 
     net.set_loss(plan.loss_percent);
     net.run_for(period * SETTLE_PERIODS);
-    let (began, before) = (net.now(), net.traffic());
+    let began = net.now();
+    let before = net.traffic();
     let quiet = period * plan.quiet_periods;
     net.run_for(quiet);
     let after = net.traffic();
@@ -169,9 +170,9 @@ fn measure_detection(
         }
         found.push((detected[0], detected[others / 2], detected[others - 1]));
     }
-    let least = found.iter().map(|one| one.0).min()?;
-    let most = found.iter().map(|one| one.2).max()?;
-    let mut middle: Vec<Duration> = found.iter().map(|one| one.1).collect();
-    middle.sort_unstable();
-    Some((least, middle[middle.len() / 2], most))
+    let earliest = found.iter().map(|(first, ..)| *first).min()?;
+    let latest = found.iter().map(|(.., last)| *last).max()?;
+    let mut medians: Vec<Duration> = found.iter().map(|(_, median, _)| *median).collect();
+    medians.sort_unstable();
+    Some((earliest, medians[medians.len() / 2], latest))
 }

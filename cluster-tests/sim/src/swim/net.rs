@@ -217,10 +217,10 @@ impl SwimNetwork {
         if self.rng.random_ratio(self.loss_percent, 100) {
             return;
         }
-        let (least, most) = self.delay;
+        let (shortest, longest) = self.delay;
         let nanos = self
             .rng
-            .random_range(least.as_nanos() as u64..most.as_nanos() as u64);
+            .random_range(shortest.as_nanos() as u64..longest.as_nanos() as u64);
         let at = self.now + Duration::from_nanos(nanos);
         self.events
             .push(at, Event::Datagram(nth_at(to), from, bytes));
