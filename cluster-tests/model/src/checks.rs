@@ -13,10 +13,12 @@ impl Model {
             if before.ballot == now.ballot {
                 continue;
             }
+
             let same_epoch = before.ballot.epoch() == now.ballot.epoch();
             if same_epoch && before.ballot.owner() != now.ballot.owner() {
                 state.violated.add(Invariants::TWO_IN_EPOCH);
             }
+
             let (lower, higher) = if before.ballot < now.ballot {
                 (before, now)
             } else {
@@ -26,6 +28,7 @@ impl Model {
             if lower.version > higher.version || forked {
                 state.violated.add(Invariants::LOST_OR_FORKED);
             }
+
             if before.has_end() && !now.has_end() {
                 state.violated.add(Invariants::RESURRECTION);
             }
@@ -49,6 +52,7 @@ impl Model {
             if !own.log.is(at, StepKind::Request) || !own.log.taken_at(at, ballot) {
                 continue;
             }
+
             let block = if self.rules.lease { own.lease * 8 } else { 0 };
             let number = block + own.log.requests(at + 1);
             if number <= state.cseq {
@@ -68,6 +72,7 @@ impl Model {
         if state.is_end_released() {
             return;
         }
+
         let known = |emitted: &Emitted| {
             state.nodes.iter().any(|node| {
                 let record = &node.record;
@@ -87,6 +92,7 @@ impl Model {
         if self.rules.named {
             return self.check_named_quiescent(state);
         }
+
         let owns = |node: &&Node| node.up && node.role == Role::Owner;
         let mut owners = state.nodes.iter().filter(owns);
         let Some(owner) = owners.next() else {
@@ -95,6 +101,7 @@ impl Model {
         if owners.next().is_some() {
             return Invariants::TWO_OWNERS;
         }
+
         let listed = |at: usize| owner.own.members.has(at) || owner.previous.has(at);
         let stray = |(at, node): (usize, &Node)| node.up && !node.record.is_none() && !listed(at);
         if state.nodes.iter().enumerate().any(stray) {
@@ -111,6 +118,7 @@ impl Model {
             version,
             log,
         };
+
         match state
             .emitted
             .iter_mut()

@@ -128,6 +128,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             }
         }
     }
+
     let mut seen = HashSet::new();
     let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
@@ -138,6 +139,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             }
         }
     }
+
     (seen.len(), violated)
 }
 
@@ -158,6 +160,7 @@ fn first_state(majority: Option<usize>, reaches: [bool; 2], phase: Phase) -> Sta
         lease: LEASE,
         steps: 0,
     };
+
     State {
         majority,
         reaches,
@@ -183,6 +186,7 @@ impl Rules {
         let Some(branch) = &state.branches[side] else {
             return Vec::new();
         };
+
         let mut next = Vec::new();
         let mut add = |change: &dyn Fn(&mut State, &mut Branch)| {
             let mut state = state.clone();
@@ -192,17 +196,20 @@ impl Rules {
             state.branches[side] = state.branches[side].take().and(Some(branch));
             next.push(state);
         };
+
         let is_owner = branch.rank.side == side;
         let may_act = self.may_act(state, side);
         if may_act {
             add(&|_, branch| branch.claim(side)); // An adoption, a handover or a rejoin.
         }
+
         if branch.has_ended() {
             if !self.keep_ends {
                 add(&|state, _| state.branches[side] = None);
             }
             return next;
         }
+
         if may_act && is_owner {
             // A timer ends the call. An endpoint that is reached confirms the BYE.
             add(&|state, branch| match state.reaches[side] {
@@ -214,6 +221,7 @@ impl Rules {
                 }
             });
         }
+
         if state.reaches[side] && branch.phase == Phase::Ringing {
             // The callee responds, and the caller misses a rejection or ignores a later answer.
             let respond = |state: &mut State, branch: &mut Branch, phase| {
@@ -223,17 +231,20 @@ impl Rules {
                 branch.is_unacked = phase == Phase::Answered;
             };
             add(&|state, branch| respond(state, branch, Phase::Rejected));
+
             match state.phase {
                 Phase::Ringing => add(&|state, branch| serve(state, branch, side, Phase::Rejected)),
                 Phase::Rejected => add(&|state, branch| respond(state, branch, Phase::Answered)),
                 _ => {}
             }
         }
+
         if state.reaches[side] && matches!(state.phase, Phase::Ringing | Phase::Answered) {
             for phase in [Phase::Ringing, Phase::Answered, Phase::HungUp] {
                 add(&|state, branch| serve(state, branch, side, phase));
             }
         }
+
         if !is_owner && (state.reaches[side] || !self.queued_request) {
             // A request was on its way to the owner as the partition began.
             add(&|state, branch| {
@@ -244,6 +255,7 @@ impl Rules {
                 }
             });
         }
+
         if is_owner && (branch.phase, state.phase) == (Phase::Ringing, Phase::Rejected) {
             // A CANCEL has crossed the other side's rejection, and its outputs stay at the gate.
             add(&|_, branch| {
@@ -251,6 +263,7 @@ impl Rules {
                 branch.holds_cancel = true;
             });
         }
+
         if is_owner && state.actions + 1 == ACTIONS {
             // A request arrives as the partition heals, and its outputs never leave the gate.
             add(&|_, branch| {
@@ -260,6 +273,7 @@ impl Rules {
                 }
             });
         }
+
         next
     }
 
@@ -288,6 +302,7 @@ impl Rules {
             [true, true] => merit(loser) > merit(winner),
         };
         let mut kept = [winner, loser][usize::from(takes_loser)].clone();
+
         kept.cseq = if self.lease {
             winner.cseq.max(loser.lease)
         } else {
@@ -313,6 +328,7 @@ impl Rules {
             [only] => only.clone(),
             _ => return Invariants::NONE,
         };
+
         let mut violated = Invariants::NONE;
         let mut require = |holds: bool, invariant| {
             if !holds {
@@ -323,6 +339,7 @@ impl Rules {
         require(!has_ended || kept.has_ended(), Invariants::RESURRECTION);
         require(!state.has_false_cdr, Invariants::FALSE_CDR);
         require(!kept.holds_cancel, Invariants::FALSE_CDR);
+
         if !has_ended {
             let of_one_side = state.steps.contains(&0);
             let lost = (state.steps[0] | state.steps[1]) & !kept.steps != 0;
@@ -332,6 +349,7 @@ impl Rules {
             require(is_current, Invariants::ROLLED_BACK);
             require(kept.cseq >= state.cseq, Invariants::CSEQ);
         }
+
         violated
     }
 }

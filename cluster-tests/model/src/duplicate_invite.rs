@@ -108,6 +108,7 @@ pub(crate) fn search(rules: &Rules) -> SearchResult {
     for order in orders(rules.nodes, rules.copies) {
         Search { rules, order }.run(&mut found);
     }
+
     found
 }
 
@@ -115,6 +116,7 @@ fn orders(nodes: usize, length: usize) -> Vec<Vec<usize>> {
     if length == 0 {
         return vec![Vec::new()];
     }
+
     let shorter = orders(nodes, length - 1);
     let longer = |order: Vec<usize>| {
         let free: Vec<usize> = (0..nodes).filter(|node| !order.contains(node)).collect();
@@ -163,6 +165,7 @@ impl Search<'_> {
         let mut seen = HashSet::from([first]);
         let mut all = vec![(first, 0, String::new())];
         let mut at = 0;
+
         while at < all.len() {
             let state = all[at].0;
             let next = self.transitions(&state);
@@ -171,16 +174,19 @@ impl Search<'_> {
                 .calls
                 .iter()
                 .any(|call| call.outcome == CallOutcome::Answered);
+
             if next.is_empty() && !answered && !state.alone && !found.unanswered {
                 found.unanswered = true;
                 found
                     .traces
                     .push(format!("stuck, holders {:?}: {state:?}", self.order));
             }
+
             for (label, after) in next {
                 if !seen.insert(after) {
                     continue;
                 }
+
                 all.push((after, at, label));
                 let ends = after.calls.map(|call| call.outcome);
                 let answered_twice = ends == [CallOutcome::Answered; 2];
@@ -192,6 +198,7 @@ impl Search<'_> {
                         trace.push(all[back].2.clone());
                         back = all[back].1;
                     }
+
                     trace.reverse();
                     let violation = if answered_twice {
                         "two answers"
@@ -220,6 +227,7 @@ impl Search<'_> {
             if owner == STALLING_NODE && before.stalled {
                 continue;
             }
+
             if !before.calls[owner].invited {
                 // Both sides serve now. Copies are at least T1 apart, so the next one is sent only
                 // if the previous one has had its chance and caused no response.
@@ -227,6 +235,7 @@ impl Search<'_> {
                 if before.alone && other.invited && other.outcome != CallOutcome::Yielded {
                     continue;
                 }
+
                 found.push_with(format!("{owner} gets INVITE"), |state| {
                     self.invite(state, owner);
                 });
@@ -236,12 +245,14 @@ impl Search<'_> {
                 });
             }
         }
+
         self.stall_transitions(before, &mut found);
         for owner in 0..2 {
             for node in 0..self.rules.nodes {
                 self.deliveries(before, owner, node, &mut found);
             }
         }
+
         found.successors
     }
 
@@ -254,6 +265,7 @@ impl Search<'_> {
                 state.has_stalled = true;
             });
         }
+
         let others = ((1 << self.rules.nodes) - 1) & !1;
         if self.rules.alone && !before.alone && !before.stalled && before.unlinked == others {
             found.push_with("0 continues alone".into(), |state| {
@@ -267,6 +279,7 @@ impl Search<'_> {
                 }
             });
         }
+
         let unnoticed = self.rules.short && before.silent == 0;
         let noticed = (self.rules.short || before.silent == others) && self.is_quiet(before);
         if before.stalled && (unnoticed || noticed) {
@@ -278,10 +291,12 @@ impl Search<'_> {
                 }
             });
         }
+
         for node in 1..self.rules.nodes {
             if before.stalled && Self::is_in_flight(before, node) {
                 continue;
             }
+
             if before.stalled {
                 found.push_with(format!("{node} finds 0 silent"), |state| {
                     state.silent |= 1 << node;
@@ -309,12 +324,14 @@ impl Search<'_> {
                     Self::forget(state, owner, node);
                 });
             }
+
             for is_query in [false, true] {
                 // A link delivers in order.
                 let answered =
                     before.responses >> Self::response_bit(owner, node, Decision::Granted) & 7 != 0;
                 let requested =
                     before.requests >> Self::request_bit(owner, node, is_query) & 1 == 1;
+
                 if requested && (!answered || before.stalled) {
                     found.push_with(format!("{owner}->{node} notice"), |state| {
                         state.requests &= !(1 << Self::request_bit(owner, node, is_query));
@@ -323,6 +340,7 @@ impl Search<'_> {
                 }
             }
         }
+
         if self.may_arrive(before, node, owner) {
             for decision in [Decision::Granted, Decision::Rejected, Decision::Deferred] {
                 if before.responses >> Self::response_bit(owner, node, decision) & 1 == 1 {
@@ -363,6 +381,7 @@ impl Search<'_> {
         if *reservation == 0 {
             *reservation = owner as u8 + 1;
         }
+
         if usize::from(*reservation) == owner + 1 {
             Decision::Granted
         } else {
@@ -376,6 +395,7 @@ impl Search<'_> {
         if state.calls[owner].outcome == CallOutcome::Yielded {
             return;
         }
+
         if !self.order.contains(&owner) {
             Self::arbitrate(state, owner, owner);
         }
@@ -399,6 +419,7 @@ impl Search<'_> {
         if call.outcome != CallOutcome::Open {
             return;
         }
+
         let has_stalled = owner == STALLING_NODE && state.has_stalled;
         let defers = has_stalled && (self.rules.mute || self.rules.asks_only);
         let others = || self.order.iter().copied().filter(|&node| node != owner);
@@ -406,6 +427,7 @@ impl Search<'_> {
             |node: usize| Self::is_present(state, owner, node) && !has(call.deferred, node);
         let in_grace = self.rules.grace && has_stalled && !state.alone;
         let unsure = |node: usize| in_grace && has(state.unlinked, node);
+
         // Where the stalled node would arbitrate, its stored reservation may reject its own call
         // but never grant it.
         let rival = usize::from(state.reservation[owner]) == 2 - owner;
@@ -417,6 +439,7 @@ impl Search<'_> {
         if defers && rival && arbiter == Some(owner) {
             return self.conclude(state, owner, Decision::Rejected);
         }
+
         let first = self.order.iter().copied().find(|&node| {
             (node == owner && !defers) || (node != owner && (present(node) || unsure(node)))
         });
@@ -431,6 +454,7 @@ impl Search<'_> {
                 if witness.is_some_and(unsure) {
                     return;
                 }
+
                 let decision = Self::arbitrate(state, owner, owner);
                 match witness.filter(|_| decision == Decision::Granted) {
                     Some(witness) => {
@@ -462,6 +486,7 @@ impl Search<'_> {
         if state.calls[1].invited {
             self.advance(&mut advanced, 1);
         }
+
         let in_flight = |node: usize| {
             state.requests >> Self::request_bit(1, node, false) & 3 != 0
                 || state.withdrawals >> (4 + node) & 1 == 1
@@ -490,6 +515,7 @@ impl Search<'_> {
                 }
             }
         }
+
         state.calls[owner].outcome = if is_granted {
             CallOutcome::Answered
         } else {
@@ -503,11 +529,13 @@ impl Search<'_> {
             state.responses |= 1 << Self::response_bit(owner, replica, Decision::Deferred);
             return;
         }
+
         let decision = Self::arbitrate(state, replica, owner);
         if is_query && decision == Decision::Rejected && replica < 2 && state.calls[replica].invited
         {
             state.calls[replica].rejected_rival = true;
         }
+
         if is_query {
             state.responses |= 1 << Self::response_bit(owner, replica, decision);
         }
@@ -523,6 +551,7 @@ impl Search<'_> {
             call.arbiter = 0;
             return self.advance(state, owner);
         }
+
         let kept = call.granted_locally && call.rejected_rival;
         let decision = if kept { Decision::Granted } else { decision };
         self.conclude(state, owner, decision);

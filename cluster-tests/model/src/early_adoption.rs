@@ -76,6 +76,7 @@ pub(crate) fn search(rules: &Rules) -> (usize, Invariants) {
         reported: false,
         adopts: [false; NODES],
     }));
+
     let mut seen = HashSet::new();
     let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
@@ -90,6 +91,7 @@ pub(crate) fn search(rules: &Rules) -> (usize, Invariants) {
             open.extend(late.map(|late| rules.tick(state, late)));
         }
     }
+
     (seen.len(), violated)
 }
 
@@ -104,6 +106,7 @@ impl Rules {
             };
             state.silent[node] = if receives { 0 } else { state.silent[node] + 1 };
         }
+
         let witnesses = state.silent.iter().filter(|ticks| **ticks > 0).count();
         let is_majority = witnesses * 2 > self.nodes || !self.majority;
         let has_icmp = matches!(state.fault, Fault::ProcessKilled | Fault::ForgedIcmp);
@@ -113,6 +116,7 @@ impl Rules {
             state.adopts[node] |= is_silent && (is_confirmed || state.reported)
                 || self.closed_port && has_icmp && (is_silent || !self.own_silence);
         }
+
         state.reported = state.adopts.contains(&true);
         if let Fault::Pause(remaining) = &mut state.fault {
             *remaining = remaining.saturating_sub(1);

@@ -86,6 +86,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             open.extend(state.environment().chain(rules.commit(state)));
         }
     }
+
     (seen.len(), violated)
 }
 
@@ -98,6 +99,7 @@ impl State {
             is_possible.then_some(next)
         };
         let is_linked = self.network == Network::Linked;
+
         // A successor knows of an INVITE that was released with the arbiter's acknowledgement.
         let is_overdue = !is_linked && self.age == Age::Late && !self.is_acknowledged();
         [

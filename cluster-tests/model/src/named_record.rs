@@ -59,18 +59,21 @@ impl Model {
         if !node.unknown.is_none() {
             actions.push(Action::Learn(at));
         }
+
         if node.role == Role::Owner && below_max {
             for ua in 0..rules.uas {
                 let sent = state.sent.of(ua);
                 if sent < rules.registers {
                     actions.push(Action::Register(at, ua, sent + 1));
                 }
+
                 let known = node.own.content.of(ua).max(state.expired.of(ua));
                 if state.lates < rules.lates {
                     let late = (known + 1..=sent).map(|nth| Action::Register(at, ua, nth));
                     actions.extend(late);
                 }
             }
+
             let list = self.ring_members(state, at);
             if rules.follow_ring
                 && node.previous.is_empty()
@@ -79,6 +82,7 @@ impl Model {
             {
                 actions.push(Action::FollowRing(at, list));
             }
+
             let acknowledged = node.released == node.own.version as i8 && node.previous.is_empty();
             let empty = state.is_empty(node.own.content);
             if state.deletions < rules.deletions
@@ -89,6 +93,7 @@ impl Model {
                 actions.push(Action::DeleteRecord(at));
             }
         }
+
         if !rules.creation_claims
             && node.record.is_none()
             && self.is_first(state, at)
@@ -97,6 +102,7 @@ impl Model {
         {
             actions.push(Action::Create(at));
         }
+
         let quiet = |node: &Node| !node.up || node.role == Role::Replica;
         let bare = node.record.is_none() && !node.promised.is_none();
         if rules.deletions > 0 && bare && state.nodes.iter().all(quiet) {
@@ -116,6 +122,7 @@ impl Model {
                 .filter(|&&side| !self.rules.others_die || side == 1);
             actions.extend(sides.map(|&side| Action::Partition(Nodes(side))));
         }
+
         for ua in 0..self.rules.uas {
             let sent = state.sent.of(ua);
             let bound = if sent == Content::REMOVED { 1 } else { sent };
@@ -177,6 +184,7 @@ impl Model {
         node.own.content = content;
         node.own.version += 1;
         record_history(node);
+
         if !self.rules.stones {
             node.own.content = content.without_tombstones();
         }
@@ -194,6 +202,7 @@ impl Model {
                 self.send_release(state, owner, member, own);
             }
         }
+
         let node = &mut state.nodes[owner];
         node.mark = node.mark.max(own.position());
         node.record = Record::default();
@@ -219,9 +228,11 @@ impl Model {
         if self.rules.names_mark && held.is_none() && record.position() <= node.mark {
             return;
         }
+
         if node.role == Role::Owner && node.ballot == record.ballot {
             return;
         }
+
         let ack = Body::Ack {
             ballot: record.ballot,
             version: record.version,
@@ -231,6 +242,7 @@ impl Model {
             self.send(state, to, from, ack);
             return;
         }
+
         if node.role != Role::Replica {
             self.step_down(state, to);
         }
@@ -240,6 +252,7 @@ impl Model {
             record.content
         };
         let node = &mut state.nodes[to];
+
         node.record = Record {
             content,
             ..if newer { record } else { held }
@@ -247,6 +260,7 @@ impl Model {
         node.had = true;
         node.promised = node.promised.max(record.ballot);
         self.send(state, to, from, ack);
+
         if content != record.content && self.rules.offers {
             self.send(state, to, from, Body::Merge(content));
         }
@@ -277,11 +291,13 @@ impl Model {
             }
             return;
         }
+
         let joined = node.own.content.join(content);
         let listed = node.own.members.has(from) || node.previous.has(from);
         if joined != node.own.content && node.own.version + 1 < VERSIONS {
             self.write_version(state, to, joined);
         }
+
         // A merge request can be redelivered indefinitely, so it is answered only once.
         let own = state.nodes[to].own;
         let release = Body::Release {
@@ -292,6 +308,7 @@ impl Model {
         let release = self.message(state, to, from, release);
         let answered = !state.nodes[from].up || state.messages.binary_search(&release).is_ok();
         let node = &mut state.nodes[to];
+
         if !listed && !answered && self.rules.strays != Strays::Kept {
             node.strays = node.strays.with(from);
             node.change = node.change.max(node.own.version);
@@ -314,6 +331,7 @@ impl Model {
         if state.is_empty(held) {
             return true;
         }
+
         self.send_merge(state, index, from);
         false
     }
@@ -345,12 +363,14 @@ impl Model {
         let stale = live().any(|entry| reads(&entry));
         let lost = !state.includes_acknowledged(all);
         let hidden = !state.includes_acknowledged(found);
+
         if stale {
             state.violated.add(Invariants::NAME_STALE);
         }
         if lost {
             state.violated.add(Invariants::NAME_LOST);
         }
+
         if hidden {
             state.violated.add(Invariants::NAME_HIDDEN);
         }
@@ -390,9 +410,11 @@ impl Model {
         if !state.includes_acknowledged(owner.own.content) {
             return Invariants::NAME_UNMERGED;
         }
+
         if owner.released < owner.own.version as i8 {
             return Invariants::NAME_HELD;
         }
+
         let stray = |(at, node): (usize, &Node)| {
             let relevant = node.up && !state.is_empty(node.record.content);
             relevant && !owner.own.members.has(at) && !owner.previous.has(at)

@@ -89,6 +89,7 @@ impl State {
         if self.hosts[0] != self.hosts[1] {
             return false;
         }
+
         let is_usable = |owner: usize| {
             self.reaches(owner, host) && self.views[owner][host] == Member::default()
         };
@@ -109,6 +110,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
     }];
     let mut seen = HashSet::new();
     let mut violated = Invariants::NONE;
+
     while violated.is_empty()
         && let Some(state) = open.pop()
     {
@@ -127,6 +129,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             open.extend(steps.into_iter().chain(faults(&state)));
         }
     }
+
     (seen.len(), violated)
 }
 
@@ -155,6 +158,7 @@ impl Rules {
             let is_draining = state.views[owner][*member].is_draining;
             (is_draining, self.stays && !self.serves(state, *member))
         });
+
         state.with(|next| {
             if kept.is_none()
                 && let Some(lost) = state.hosts[call]
@@ -201,12 +205,14 @@ impl Rules {
                 };
             }));
         }
+
         for call in 0..OWNERS.len() {
             let owner = state.owner(call);
             let host = state.hosts[call].filter(|host| state.reaches(owner, *host));
             if host.is_none() || state.is_signalled[call] {
                 next.push(self.join(state, call));
             }
+
             if self.rebalance
                 && let Some(host) = host
             {
@@ -215,6 +221,7 @@ impl Rules {
             }
         }
         next.extend((0..MEMBERS).map(|at| state.with(|next| next.has_stale_seat[at] = false)));
+
         next
     }
 }
@@ -224,6 +231,7 @@ fn faults(state: &State) -> Vec<State> {
     if state.faults >= FAULTS_MAX {
         return Vec::new();
     }
+
     let mut next = Vec::new();
     for at in 0..MEMBERS {
         let mut changes = [state.members[at]; 3];
@@ -241,5 +249,6 @@ fn faults(state: &State) -> Vec<State> {
             })
         }));
     }
+
     next
 }

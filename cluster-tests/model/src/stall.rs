@@ -51,11 +51,13 @@ impl Model {
         if resumption.rejoined {
             self.reincarnate(state, index);
         }
+
         if resumption.linked {
             // Links that were down before the stall are still down.
             state.nodes[index].unconfirmed = state.nodes[index].unlinked;
             return;
         }
+
         for other in (0..NODES).filter(|&other| other != index) {
             state.nodes[other].unlinked = state.nodes[other].unlinked.with(index);
         }

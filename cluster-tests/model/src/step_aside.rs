@@ -69,15 +69,18 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         if !seen.insert(state) {
             continue;
         }
+
         let next = rules.next(state);
         if state.is_served_here && state.are_others_running {
             violated.add(Invariants::TWO_OWNERS);
         }
+
         if next.is_empty() && !state.is_served_here && !state.is_served_by_others {
             violated.add(Invariants::UNSERVED);
         }
         open.extend(next);
     }
+
     (seen.len(), violated)
 }
 
@@ -125,6 +128,7 @@ impl Rules {
             next.phase = Phase::Alone;
             next.has_contact = false;
         });
+
         // A request for another call reaches the member's own address.
         step(is_alone, &|next| next.has_contact = true);
         let is_withheld = state.is_owner && self.retransmission && !state.is_repeated;

@@ -148,6 +148,7 @@ impl State {
         let replicas = others.take(rules.copies - 1);
         record.listed = replicas.fold(1 << owner, |listed, node| listed | 1 << node);
         self.degraded |= record.listed.count_ones() == 1;
+
         for (index, node) in self.nodes.iter_mut().enumerate() {
             if index == owner {
                 node.set(Role::Owner(record));
@@ -171,6 +172,7 @@ impl State {
             for other in (0..NODES).filter(|other| serving[*other]) {
                 node.served[other] = self.period;
             }
+
             if !node.store.frozen {
                 node.store.current_at = self.period;
                 node.store.served = node.served;
@@ -194,6 +196,7 @@ impl State {
             }
             None => Role::Empty,
         };
+
         let reported = |other: usize| running().map(|peer| peer.served[other]).max();
         let served = std::array::from_fn(|other| reported(other).unwrap_or_default());
         let node = &mut self.nodes[index];
@@ -201,6 +204,7 @@ impl State {
             node.served = served;
             node.store.served = served;
         }
+
         node.set(role);
         if rules.pin
             && let Role::Pending { outdated, .. } = role
@@ -218,6 +222,7 @@ impl State {
         if self.is_loading() {
             return None;
         }
+
         let current = |role| {
             matches!(
                 role,
@@ -228,6 +233,7 @@ impl State {
                     }
             )
         };
+
         let confirmed = rules.probe && rules.has_leg && !record.ended && !self.ended;
         let restore = !outdated || self.nodes.iter().any(|node| current(node.role)) || confirmed;
         Some(if restore {
@@ -259,6 +265,7 @@ fn progress(rules: &Rules, state: &State, next: &mut Vec<Successor>) {
                 version,
                 ..record
             };
+
             after.replicate(rules, owner, record);
             next.push((
                 format!("version {version}, ended: {ended}"),
@@ -267,6 +274,7 @@ fn progress(rules: &Rules, state: &State, next: &mut Vec<Successor>) {
             ));
         }
     }
+
     // Queries and claims take far less than a period.
     let is_due = |node: &Node| match node.role {
         Role::Pending { .. } => state.owner().is_some() || state.nodes.iter().all(Node::serves),
@@ -298,6 +306,7 @@ fn faults(state: &State, next: &mut Vec<Successor>) {
     if state.store_faults >= 2 {
         return;
     }
+
     for index in 0..NODES {
         let mut after = *state;
         after.store_faults += 1;
@@ -336,6 +345,7 @@ fn recovery(rules: &Rules, state: &State, index: usize) -> Option<Successor> {
             if role != Role::Empty && state.owner().is_some() {
                 violated = Invariants::STRAY;
             }
+
             after.nodes[index].set(role);
             if rules.query
                 && let Some(owner) = state.owner()
@@ -357,12 +367,14 @@ fn recovery(rules: &Rules, state: &State, index: usize) -> Option<Successor> {
         }
         Role::Replica(_) | Role::Owner(_) | Role::Empty => return None,
     };
+
     after.stopped_waiting |= impatient;
     // Once a period has passed, a call without a leg is indistinguishable from one that has ended.
     let must_keep = !state.ended && (rules.has_leg || state.period == 0);
     if must_keep && state.has_copy() && !after.has_copy() {
         violated = Invariants::UNKNOWN;
     }
+
     Some((format!("node {index} {label}"), after, violated))
 }
 
@@ -393,17 +405,20 @@ pub(crate) fn search(rules: &Rules, states_max: usize) -> SearchResult {
         degraded: false,
         stopped_waiting: false,
     };
+
     let record = Record {
         ended: false,
         version: 0,
         listed: 0,
     };
     first.replicate(rules, 0, record);
+
     let mut seen = HashSet::from([first]);
     let mut queue = VecDeque::from([(0, first)]);
     let mut parents = vec![(0, String::new())];
     let mut violated = Invariants::NONE;
     let mut steps = Vec::new();
+
     while violated.is_empty()
         && seen.len() < states_max
         && let Some((number, state)) = queue.pop_front()
@@ -422,6 +437,7 @@ pub(crate) fn search(rules: &Rules, states_max: usize) -> SearchResult {
                 steps.reverse();
                 break;
             }
+
             // Nothing is promised for a call that has ended without a trace.
             if (!after.ended || after.has_evidence()) && seen.insert(after) {
                 queue.push_back((parents.len(), after));
@@ -429,6 +445,7 @@ pub(crate) fn search(rules: &Rules, states_max: usize) -> SearchResult {
             }
         }
     }
+
     SearchResult {
         states: seen.len(),
         exhausted: queue.is_empty(),

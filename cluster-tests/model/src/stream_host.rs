@@ -93,6 +93,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         has_hung_up: false,
         streams_at_end: None,
     }));
+
     let mut seen = HashSet::new();
     let mut violated = Invariants::NONE;
     while let Some(state) = open.pop() {
@@ -119,6 +120,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             open.extend(steps.into_iter().chain(rules.faults(&state)));
         }
     }
+
     (seen.len(), violated)
 }
 
@@ -140,6 +142,7 @@ impl Rules {
                 }));
             }
         }
+
         next
     }
 
@@ -151,6 +154,7 @@ impl Rules {
             mut has_ended,
         } = record;
         let is_attached = stream == state.streams.len() - 1;
+
         if has_ended {
             return;
         } else if !state.reaches(side, stream) || !is_attached && (reclaims || !self.only_then) {
@@ -162,6 +166,7 @@ impl Rules {
             has_ended = self.early_end;
             state.streams_at_end = Some(state.streams.len());
         }
+
         state.records[side] = Some(Record {
             stream,
             reclaims: false,
@@ -184,6 +189,7 @@ impl Rules {
                 next.push(state.with(|state| state.records[side] = None));
                 continue;
             }
+
             let last = state.streams.len() - 1;
             if state.may_split && state.streams[last].1 == Phase::Open {
                 next.push(state.with(|state| {
@@ -191,12 +197,14 @@ impl Rules {
                     state.streams[last].1 = Phase::Ending;
                 }));
             }
+
             if state.may_crash && state.streams[last].1 == Phase::Ending {
                 next.push(state.with(|state| {
                     state.may_crash = false;
                     state.streams[last].1 = Phase::Dropped;
                 }));
             }
+
             if state.may_split {
                 // A step may be unfinished at that moment.
                 next.extend([Some(record), adopted].map(|record| {
@@ -206,6 +214,7 @@ impl Rules {
                     })
                 }));
             }
+
             if state.may_crash && state.streams[last].1 != Phase::Ending {
                 // The owner resumes the stream at itself, and dies before it commits the result.
                 next.push(state.with(|state| {
@@ -215,6 +224,7 @@ impl Rules {
                 }));
             }
         }
+
         next
     }
 }

@@ -110,6 +110,7 @@ fn initial_states() -> Vec<State> {
             state.cuts[*one] |= 1 << other;
             state.cuts[*other] |= 1 << one;
         }
+
         states.push(state);
         for (from, to) in pairs() {
             let mut one_way = state;
@@ -117,6 +118,7 @@ fn initial_states() -> Vec<State> {
             states.push(one_way);
         }
     }
+
     states
 }
 
@@ -129,10 +131,12 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
         if !seen.insert(state) {
             continue;
         }
+
         let next = rules.tick(&state);
         for replica in REPLICAS {
             violated.add(rules.check_claim(&state, replica));
         }
+
         if next == state {
             violated.add(rules.check_service(&state));
         }
@@ -141,6 +145,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             crashed: true,
             ..state
         });
+
         if Rules::may_release(&state) {
             let mut stepped = state;
             for replica in REPLICAS {
@@ -149,6 +154,7 @@ pub(crate) fn search(rules: Rules) -> (usize, Invariants) {
             open.push(stepped);
         }
     }
+
     (seen.len(), violated)
 }
 
@@ -160,21 +166,25 @@ impl Rules {
             let has_witness = self.search && state.has_witness(node, other);
             contact.requested |=
                 self.reverse && has_witness && state.contacts[other][node].is_silent();
+
             let is_ignored = self.one_way && contact.requested && contact.proven > 0;
             let is_alive = state.delivers(other, node) && !is_ignored;
             contact.waited = match is_alive || state.is_linked(node, other) {
                 true => 0,
                 false => SILENCE.min(contact.waited + 1),
             };
+
             let start = if self.early { 1 } else { SILENCE };
             if contact.waited >= start || contact.requested {
                 contact.searched = SEARCH.min(contact.searched + 1);
             }
+
             contact.proven = match has_witness && contact.searched == SEARCH {
                 true => PATIENCE,
                 false => contact.proven.saturating_sub(1),
             };
         }
+
         next
     }
 
@@ -211,6 +221,7 @@ impl Rules {
                 false => Invariants::NONE,
             };
         }
+
         let other = REPLICAS[0] + REPLICAS[1] - replica;
         let is_skipped = match self.claims {
             true => self.is_unreachable(state, replica, other),
@@ -220,6 +231,7 @@ impl Rules {
             && Self::arrives(state, other, replica)
             && self.is_unreachable(state, other, OWNER);
         let misses_state = is_skipped && state.stale[replica] && !state.stale[other];
+
         if !is_skipped && !promises {
             Invariants::NONE
         } else if state.is_connected(replica, OWNER) {

@@ -88,6 +88,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         addressing: Addressing::default(),
         replay: None,
     };
+
     let mut fixed = Selection::default();
     let mut is_combined = false;
     while let Some(flag) = words.next() {
@@ -127,6 +128,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             other => return Err(format!("unknown argument {other}")),
         }
     }
+
     if is_combined || fixed != Selection::default() {
         if args.stores || args.replay.is_some() || args.calls != Scenario::default() {
             return Err("--combined cannot be combined with another scenario".to_owned());
@@ -137,9 +139,11 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
         fixed.check()?;
         args.calls = Scenario::Combined(fixed);
     }
+
     if args.addressing == Addressing::VirtualIp && (args.mutations || args.replay.is_some()) {
         return Err("--virtual-ip cannot be combined with --mutations or --replay".to_owned());
     }
+
     if args.seeds == 0 {
         args.seeds = if args.replay.is_some() { 1 } else { 100 };
     }
@@ -161,15 +165,18 @@ pub fn main(
     if args.stores {
         return stores(&args);
     }
+
     if args.mutations {
         return mutations(&args);
     }
+
     if let Some(file) = &args.replay {
         return replay(&args, file).unwrap_or_else(|reason| {
             eprintln!("sim: {file}: {reason}");
             ExitCode::from(2)
         });
     }
+
     let started = Instant::now();
     let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
     let outcomes = on_all_cores(&seeds, |seed| {
@@ -184,6 +191,7 @@ pub fn main(
         } else {
             PRINTED_MAX
         };
+
         for violation in outcome.violations.iter().take(printed) {
             let at = violation.at;
             let invariant = violation.invariant;
@@ -196,6 +204,7 @@ pub fn main(
                 violation.what
             );
         }
+
         outcome
     });
     summary(&outcomes, started, args.calls)
@@ -218,6 +227,7 @@ fn stores(args: &Args) -> ExitCode {
         });
         return ExitCode::from(u8::from(noticed.contains(&false)));
     }
+
     let outcomes = on_all_cores(&Vec::from_iter(seeds), |seed| {
         let outcome = outage::run_with(args.addressing, *seed, None, args.verbose);
         for violation in outcome.violations.iter().take(PRINTED_MAX) {
@@ -226,12 +236,14 @@ fn stores(args: &Args) -> ExitCode {
         outcome
     });
     let mut counts = BTreeMap::<_, u64>::new();
+
     for (label, count) in outcomes.iter().flat_map(|outcome| &outcome.counts) {
         *counts.entry(label).or_default() += count;
     }
     for (label, count) in counts {
         println!("{count:>12} {label}");
     }
+
     let failed = outcomes
         .iter()
         .filter(|outcome| !outcome.violations.is_empty())
@@ -241,6 +253,7 @@ fn stores(args: &Args) -> ExitCode {
         "{} seeds, {failed} with violations, {seconds:.1} s",
         args.seeds
     );
+
     ExitCode::from(u8::from(failed > 0))
 }
 
@@ -292,6 +305,7 @@ fn print_combinations(outcomes: &[Outcome]) {
                 *all += 1;
             }
         }
+
         let counts = counts.iter();
         let counts = counts.map(|(name, (failed, all))| format!("{name} {failed}/{all}"));
         let counts = Vec::from_iter(counts).join(", ");
@@ -310,10 +324,12 @@ fn summary(outcomes: &[Outcome], started: Instant, calls: Scenario) -> ExitCode 
             *by_invariant.entry(violation.invariant).or_default() += 1;
         }
     }
+
     let seeds = outcomes.len() as u64;
     if let [only] = outcomes {
         println!("trace {:016x}", only.trace);
     }
+
     print!("{total}");
     print_exemptions(outcomes);
     print_combinations(outcomes);
@@ -323,12 +339,14 @@ fn summary(outcomes: &[Outcome], started: Instant, calls: Scenario) -> ExitCode 
     } else {
         Vec::new()
     };
+
     for label in &shortfalls {
         println!("insufficient coverage: {label}");
     }
     for (invariant, count) in &by_invariant {
         println!("{count:>12} times {invariant:?} did not hold");
     }
+
     let failed = outcomes
         .iter()
         .filter(|outcome| !outcome.violations.is_empty())
@@ -346,6 +364,7 @@ fn summary(outcomes: &[Outcome], started: Instant, calls: Scenario) -> ExitCode 
         by_invariant.values().sum::<u64>(),
         started.elapsed().as_secs_f32(),
     );
+
     if failed == 0 && shortfalls.is_empty() {
         ExitCode::SUCCESS
     } else {
@@ -360,10 +379,12 @@ fn mutations(args: &Args) -> ExitCode {
     let is_combined = matches!(args.calls, Scenario::Combined(_));
     let mut rules = rules().expect("checked with the arguments");
     rules.retain(|rule| rule.needs_combined == is_combined);
+
     let table = on_all_cores(&rules, |rule| {
         sim::test_mutation(args.calls, rule.sabotage, seeds.clone())
     });
     println!("{:<8}{:<26}{:>6}  detected by", "rule", "broken", "seeds");
+
     let mut missed = 0;
     for (rule, detected) in rules.iter().zip(table) {
         let Rule { numbers, name, .. } = rule;
@@ -373,12 +394,14 @@ fn mutations(args: &Args) -> ExitCode {
         missed += u32::from(seed.is_none());
         println!("{numbers:<8}{name:<26}{needed:>6}  {by}");
     }
+
     println!(
         "{} rules broken, {missed} not detected within {} seeds, {:.1} s",
         rules.len(),
         args.seeds,
         started.elapsed().as_secs_f32()
     );
+
     if missed == 0 {
         ExitCode::SUCCESS
     } else {

@@ -76,6 +76,7 @@ impl Subscriber for CaptureSubscriber {
         if level == Level::ERROR {
             ERRORS.with_borrow_mut(|errors| errors.push(line.clone()));
         }
+
         if self.verbose {
             eprintln_line(&format!("    {level} {}:{line}", event.metadata().target()));
         }

@@ -63,6 +63,7 @@ pub fn test_mutation(
         if mutated.violations.is_empty() {
             return None;
         }
+
         let baseline = run_scenario(scenario, seed, Sabotage::default(), false);
         let violated = mutated
             .violations

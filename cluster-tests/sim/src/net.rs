@@ -130,6 +130,7 @@ impl Net {
             side.push(node);
             sides.push(side);
         }
+
         sides
     }
 
@@ -213,12 +214,14 @@ impl Net {
         if rng.random_range(0..1_000) < self.frame_loss {
             at += micros(self.delay_us * 3 + 2_000);
         }
+
         // The probe timeout includes the peer's ack delay, and doubles with each loss.
         let mut timeout = micros(self.delay_us * 3) + MAX_ACK_DELAY;
         while timeout < IDLE / 2 && self.is_lost(from, to, now, rng) {
             at += timeout;
             timeout *= 2;
         }
+
         if let Some(heals) = self.cut_until(from, to, now) {
             at = heals + self.delay(from, to, heals, rng);
         }
@@ -228,6 +231,7 @@ impl Net {
             *last = at;
             return (at, None);
         }
+
         let last = self.last_unordered.entry((from, to)).or_insert(at);
         let overtakes = at < *last;
         *last = at.max(*last);

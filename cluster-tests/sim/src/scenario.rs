@@ -69,12 +69,14 @@ pub fn run_with(
             ..Plan::draw(seed)
         },
     };
+
     if plan.combination.is_none() {
         plan.addressing = addressing;
     }
     if verbose {
         log::eprintln_line(&format!("{plan:#?}"));
     }
+
     let kind = plan.kind;
     let combination = plan.combination;
     let (outcome, errors) = log::guard(verbose, || World::new(plan, sabotage, verbose).run());
@@ -89,6 +91,7 @@ pub fn run_with(
         violations: Vec::new(),
         trace: 0,
     });
+
     outcome
         .violations
         .extend(errors.into_iter().map(|violation| Violation {

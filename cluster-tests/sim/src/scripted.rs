@@ -117,6 +117,7 @@ impl ScriptedCluster {
             instance.leave(now);
             self.driver().drain(node);
         }
+
         if let Some(instance) = self.env.nodes.all[node].instance.take() {
             for (member, session) in instance.links {
                 let closed = Event::LinkDown(member, instance.me, session);
@@ -144,6 +145,7 @@ impl ScriptedCluster {
             self.env.now = at;
             self.driver().dispatch(event);
         }
+
         self.outputs.0.pop_front()
     }
 }

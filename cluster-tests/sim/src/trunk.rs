@@ -83,6 +83,7 @@ impl Carrier {
             let uri = contact.uri.as_str().to_owned();
             self.bindings.insert(uri, now + granted);
         }
+
         self.bindings.retain(|_, until| *until > now);
         let value = |(uri, until): (&String, &Instant)| {
             format!("<{uri}>;expires={}", until.since(now).as_secs())
@@ -145,6 +146,7 @@ impl Workload for Carrier {
             let own = summaries.into_iter().flat_map(|summary| summary.duties);
             duties.extend(own.map(|duty| (node, duty)));
         }
+
         for kind in [DutyKind::Options, DutyKind::Register] {
             let owners = Vec::from_iter(duties.iter().filter(|(_, duty)| duty.kind == kind));
             let violation = match owners[..] {

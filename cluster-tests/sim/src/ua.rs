@@ -245,6 +245,7 @@ impl Ua {
             .filter(|(_, until)| *until <= now)
             .min();
         let mut timeouts = Vec::from_iter(late.map(|(status, _)| Timeout::Response(status)));
+
         self.agent.stop_responses(|_, until| until <= now);
         let late = self
             .pending()
@@ -254,6 +255,7 @@ impl Ua {
             timeouts.push(Timeout::Request(no));
         }
         self.agent.on_time_with(now, |request| cx.reroute(request));
+
         timeouts
     }
 

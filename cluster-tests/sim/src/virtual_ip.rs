@@ -81,6 +81,7 @@ impl VirtualIp {
         if now < self.moves_at || !(self.is_restless || self.has_failed) {
             return None;
         }
+
         let others = ready.iter().copied().filter(|node| *node != self.holder);
         self.holder = choose(&mut self.rng, &Vec::from_iter(others))?;
         self.moves_at = now + random_ms(&mut self.rng, TENURE_MS);

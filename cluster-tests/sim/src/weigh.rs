@@ -79,6 +79,7 @@ impl Node {
             Some(input) => self.shard.handle(now, input),
             None => self.shard.handle_timeout(now),
         }
+
         while let Some(output) = self.shard.poll_output(now) {
             self.outputs.push(output);
         }
@@ -90,6 +91,7 @@ impl Node {
         let grown = signed(after.held).saturating_sub(signed(before.held));
         self.held = self.held.saturating_add(grown);
         self.allocations += after.allocations.saturating_sub(before.allocations);
+
         let allocated = after.allocated.saturating_sub(before.allocated);
         self.max_allocated = self.max_allocated.max(allocated);
         let took = after.cpu_time.saturating_sub(before.cpu_time);
@@ -147,6 +149,7 @@ fn node(me: MemberId, view: &Arc<View>) -> Node {
         joined_by: None,
         move_rate: 200,
     });
+
     shard.tell_ends();
     shard.handle(Instant::START, Input::Trace(Arc::default()));
     Node {
@@ -177,6 +180,7 @@ impl Bench {
             frames: 0,
             responses: Vec::new(),
         };
+
         for (at, me) in ids.iter().enumerate() {
             bench.turn(at, || Some(Input::View(view(*me))));
             for other in ids.iter().filter(|other| *other != me) {
@@ -189,10 +193,12 @@ impl Bench {
                 bench.turn(at, || Some(link));
             }
         }
+
         bench.advance(Duration::from_secs(5));
         let tag = bench.set_up(u32::MAX);
         bench.hang_up(u32::MAX, &tag);
         bench.advance(Duration::from_secs(100));
+
         for node in &mut bench.nodes {
             node.held = 0;
             node.allocations = 0;
@@ -200,6 +206,7 @@ impl Bench {
             node.longest = Duration::ZERO;
             node.max_allocated = 0;
         }
+
         bench
     }
 
@@ -210,6 +217,7 @@ impl Bench {
         let before = (self.count)();
         node.turn(self.now, input());
         node.count(before, (self.count)());
+
         let from = node.me;
         let sent = std::mem::take(&mut node.outputs);
         for output in &sent {
@@ -229,6 +237,7 @@ impl Bench {
                 _ => {}
             }
         }
+
         let node = &mut self.nodes[at];
         node.outputs = sent;
         let before = (self.count)();
@@ -278,6 +287,7 @@ impl Bench {
         let Some((_, from, to, bytes)) = self.wire.pop_front() else {
             return;
         };
+
         self.frames += 1;
         self.turn(to, || {
             Some(Input::Frame {
@@ -295,6 +305,7 @@ impl Bench {
             let response =
                 responses.find(|response| response.status().is_some_and(|status| status >= 200));
             drop(responses);
+
             if let Some(response) = response {
                 assert_eq!(response.status(), Some(200), "{response:?}");
                 return response;
@@ -331,6 +342,7 @@ fn request(method: &str, number: u32, cseq: u32, tag: &str, body: &str) -> Strin
         "" => "",
         _ => "Content-Type: application/sdp\r\n",
     };
+
     format!(
         "{method} sip:ivr@192.0.2.1 SIP/2.0\r\n\
          Via: SIP/2.0/UDP 192.0.2.9:5070;branch=z9hG4bK-{number}-{cseq}-{method};rport\r\n\
@@ -367,6 +379,7 @@ pub fn weigh(calls: u32, count: UsageSampler) -> Figures {
         tags.push(bench.set_up(number));
         bench.advance(step);
     }
+
     let node = &mut bench.nodes[0];
     let mut found = vec![
         (micros(node.cpu_time), "us to set a call up"),
@@ -380,18 +393,22 @@ pub fn weigh(calls: u32, count: UsageSampler) -> Figures {
             "kB the most that a turn allocated meanwhile",
         ),
     ];
+
     node.longest = Duration::ZERO;
     bench.advance(Duration::from_secs(40));
     found.push((each(bench.nodes[0].held, calls), "bytes a held call"));
     bench.nodes[0].cpu_time = Duration::ZERO;
+
     for (number, tag) in (0..).zip(&tags) {
         bench.hang_up(number, tag);
         bench.advance(step);
     }
+
     let node = &bench.nodes[0];
     found.push((micros(node.cpu_time), "us to end a call"));
     found.push((each(node.held, calls), "bytes an ended call"));
     bench.advance(Duration::from_secs(100));
+
     let node = &bench.nodes[0];
     found.push((millis(node.longest), "ms the longest turn since"));
     found.push((each(node.held, calls), "bytes when it is forgotten"));
@@ -408,6 +425,7 @@ pub fn weigh_replicas(calls: u32, count: UsageSampler) -> Figures {
     for number in 0..calls {
         bench.set_up(number);
     }
+
     bench.advance(Duration::from_secs(40));
     let [owner, replica] = &bench.nodes[..] else {
         unreachable!("there are two");

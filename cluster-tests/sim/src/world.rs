@@ -116,6 +116,7 @@ impl World {
             settings.is_one_fault = env.plan.is_one_fault;
             env.observation.begin(settings);
         }
+
         Self {
             env,
             workload,
@@ -130,11 +131,13 @@ impl World {
         for node in 0..plan.nodes {
             self.driver().start_node(node);
         }
+
         self.driver().check_health();
         self.workload.start(&mut self.env);
         for (at, fault) in &plan.faults {
             self.env.push(CALLS_START + *at, Event::Fault(*fault));
         }
+
         self.env
             .push(CALLS_START + plan.faults_end_at, Event::EndFaults);
         self.env.push(plan.audit_time(), Event::Audit);
@@ -146,20 +149,24 @@ impl World {
             report.exemptions.clear();
             observation::apply(&mut self.env, report);
         }
+
         self.run_until(plan.audit_time() + RUN_TIMEOUT, |world| {
             world.env.exercise.books > 0 && world.workload.is_done(&world.env)
         });
         if plan.combination.is_some() {
             self.check_observations();
         }
+
         if plan.check_residue {
             self.run_until(self.env.now + RESIDUE_TIMEOUT, |_| false);
             self.check_no_residue();
         }
+
         self.workload.finish(&mut self.env);
         for node in 0..plan.nodes {
             faults::collect_counters(&mut self.env, node);
         }
+
         let mut env = self.env;
         env.exercise.swapped = env.net.swapped;
         env.exercise.told_alone = env.checker.degraded_total;
@@ -220,6 +227,7 @@ impl World {
             env.exercise.books += 1;
             self.workload.on_audit(env);
         }
+
         let mut shards = Vec::new();
         for instance in env.nodes.all.iter_mut().flat_map(|node| &mut node.instance) {
             let summaries = instance.summaries(env.now);
@@ -231,9 +239,11 @@ impl World {
                 });
             }
         }
+
         if !env.nodes.has_majority() {
             return;
         }
+
         let established = self.workload.established_calls(env).into_iter();
         let ended = env
             .checker
@@ -253,11 +263,13 @@ impl World {
         };
         let unrestored = audit.check_restored();
         let miscounted = audit.check_gauges();
+
         // A claim or replica set change may be in progress. A real violation persists, so retry.
         if !(unrestored.is_empty() && miscounted.is_empty()) && self.audit_retries < AUDIT_RETRIES {
             self.audit_retries += 1;
             return env.push(env.now + Duration::from_millis(700), Event::Audit);
         }
+
         for violation in unrestored {
             env.report(Invariant::CopiesRestored, violation);
         }
@@ -275,6 +287,7 @@ impl World {
         if !env.checker.exemptions.is_empty() || !env.nodes.has_majority() {
             return;
         }
+
         // Rule 20: a tombstone stays while a former holder of the call may be running.
         let has_absent = env.nodes.all.iter().any(|slot| slot.instance.is_none());
         for (node, slot) in env.nodes.all.iter().enumerate() {
@@ -290,6 +303,7 @@ impl World {
                     residue.cluster.records -=
                         holdings.filter(|(_, holding)| holding.ended).count();
                 }
+
                 if residue != Residue::default() {
                     for (key, holding) in shard.holdings() {
                         env.log(|| format!("{} keeps {key:?}: {holding:?}", name(node)));

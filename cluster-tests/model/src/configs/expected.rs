@@ -19,6 +19,7 @@ pub(crate) fn expected(name: &str) -> Expected {
     if let Some((_, what, within)) = VIOLATIONS.iter().find(|(known, ..)| *known == name) {
         return Expected::Violated(*what, *within);
     }
+
     let holds = [
         "B ", "S kept", "F kept", "W ", "H fixed", "N kept", "N duty", "NW ", "R kept", "E kept",
         "G kept", "V kept", "P kept", "U kept", "Y kept",

@@ -66,6 +66,7 @@ pub(super) fn specified(table: &mut Table) {
             add(&format!("{policy} {event}"), rules, ALL);
         }
     }
+
     add("two owners meet", two_owners(), QUIESCENT);
     add("two owners meet, one renamed", one_rejoined(), QUIESCENT);
     add("takeover missed", takeover_missed(), QUIESCENT.and(ALL));
@@ -93,6 +94,7 @@ pub(super) fn without_one(table: &mut Table) {
     let missed = takeover_missed();
     let healing = Rules::healing();
     let no_digests = with!(split, digests: false);
+
     for (label, rules) in [
         ("-standing_fences", with!(split, standing_fences: false)),
         ("-followers", with!(split, followers: Followers::Kept)),
@@ -105,15 +107,18 @@ pub(super) fn without_one(table: &mut Table) {
     ] {
         add(&format!("{label} two owners meet"), rules, QUIESCENT);
     }
+
     let rules = with!(one_rejoined(), later_life: false);
     add("-later_life two owners meet, one renamed", rules, QUIESCENT);
     let rules = with!(missed, strays: Strays::Kept);
     add("-strays takeover missed", rules, QUIESCENT);
+
     let rules = with!(missed, strays: Strays::Always, faults: 1, version_max: 4);
     add("+strays always takeover missed", rules, ALL);
     for (policy, rules) in under(&MAIN_POLICIES[1..], with!(healing, strays: Strays::Always)) {
         add(&format!("+strays always {policy}"), rules, ALL);
     }
+
     for (label, start, evidence) in [
         ("any let go", Start::HandedOverAgain, Evidence::AnyLetGo),
         ("who has nothing", Start::HandedOver, Evidence::Nothing),
@@ -122,6 +127,7 @@ pub(super) fn without_one(table: &mut Table) {
         let rules = with!(old_report(start), evidence: evidence);
         add(&format!("+word of {label}, word of before"), rules, ALL);
     }
+
     let rules = with!(restarted(), release_below: false);
     add("-release_below returning restarted", rules, ALL);
     let at_once = with!(healing, followers: Followers::ByFence);

@@ -61,5 +61,6 @@ pub(crate) fn all() -> Vec<Configuration> {
     ] {
         add(&mut table);
     }
+
     table.0
 }

@@ -120,11 +120,13 @@ pub(super) fn specified(table: &mut Table) {
             add(&format!("{policy} {label}"), rules, WITHIN_FAULTS);
         }
     }
+
     add("race", race(named()), BOTH);
     let first_creates = with!(race(named()), anybody_creates: false);
     let rules = with!(first_creates, start: Start::UncreatedOneUnknown);
     add("race, one not seen", rules, BOTH);
     add("race, views apart", views_apart(first_creates), QUIESCENT);
+
     let rules = with!(cut(named()), claims: 3, epoch_max: 5);
     add("partition", rules, QUIESCENT);
     add("dissolved there", deleted_elsewhere(), QUIESCENT);
@@ -166,20 +168,24 @@ pub(super) fn without_one(table: &mut Table) {
     let split = cut(named());
     let rules = with!(race(kept), creation_claims: false);
     add("-creation_claims race", rules, STALE);
+
     let rules = with!(split, join_stored: false);
     add("-join_stored partition", rules, LOST);
     let rules = with!(split, join_promises: false);
     add("-join_promises partition", rules, LOST);
     add("-offers partition", with!(split, offers: false), QUIESCENT);
     add("-contained partition", with!(split, contained: false), LOST);
+
     let rules = with!(kept, start: Start::Fresh, stones: false);
     add("-stones", rules, LOST);
     let rules = with!(split, follow_ring: false);
     add("-follow_ring partition", rules, TWO);
+
     let rules = with!(later(kept), faults: 1, crashes: false, claims: 1, fresh_reads: false);
     add("-fresh_reads false alarm", rules, STALE);
     let rules = with!(deleted_elsewhere(), names_lapse: true);
     add("+names_lapse dissolved there", rules, LOST);
+
     let rules = with!(again(), versions_rise: false);
     add("-versions_rise again", rules, BOTH);
     let rules = with!(again(), join_stored: false);
@@ -212,6 +218,7 @@ pub(super) fn walks_without_one(table: &mut Table) {
         with!(one_fault_rules, copies: 3, faults: 2),
         WITHIN_FAULTS,
     );
+
     let split = ("partition", with!(whole, partitions: 1), QUIESCENT);
     let apart = ("views apart", views_apart(whole), QUIESCENT);
     let crash = (
@@ -223,6 +230,7 @@ pub(super) fn walks_without_one(table: &mut Table) {
         change(&mut rules);
         table.walk(&format!("NX {label} {events}"), rules, wanted);
     };
+
     add("-join_promises", one_fault, |rules| {
         rules.join_promises = false;
     });
@@ -232,11 +240,13 @@ pub(super) fn walks_without_one(table: &mut Table) {
     add("-contained", one_fault, |rules| rules.contained = false);
     add("-contained", split, |rules| rules.contained = false);
     add("-follow_ring", apart, |rules| rules.follow_ring = false);
+
     for events in [two_faults, crash] {
         add("-settled_compares", events, |rules| {
             rules.settled_compares = false;
         });
     }
+
     add("+names_lapse", crash, |rules| rules.names_lapse = true);
     add("-versions_rise", one_fault, |rules| {
         rules.versions_rise = false;

@@ -21,6 +21,7 @@ pub(super) fn draft(table: &mut Table) {
             table.search(&format!("A draft {policy} {name}"), rules, wanted);
         }
     }
+
     for (policy, rules) in under(&POLICIES[1..3], ended(Rules::draft())) {
         let name = format!("A draft {policy} BYE G3");
         table.search(&name, rules, Invariants::RESURRECTION);
@@ -86,6 +87,7 @@ pub(super) fn without_one(table: &mut Table) {
         add("-fence", with!(base, fence: false), CORE);
         add("-ballot_first", with!(base, ballot_first: false), CORE);
         add("-yield_drops", with!(base, yield_drops: false), ALL);
+
         let rules = with!(base, yield_drops: false, ack_names_ballot: false);
         add("-yield_drops -ack_names_ballot", rules, ALL);
         add("-lives restart", with!(restart(base), lives: false), CORE);
@@ -95,16 +97,19 @@ pub(super) fn without_one(table: &mut Table) {
             CORE,
         );
         add("-mark BYE+purge", with!(ended(base), mark: false), CORE);
+
         let rules = with!(base, activate_with_old: false);
         add("-activate_with_old", rules, CORE);
         add("-activate_with_old handoff", handoff(rules), CORE);
         let rules = with!(base, record_names_old: false, restarts: 1, changes: 1);
         add("-record_names_old change restart", rules, CORE);
         add("-promise_aborts", with!(base, promise_aborts: false), CORE);
+
         let rules = with!(change(base), joint_change: false);
         add("-joint_change change", rules, CORE);
         add("-fresh_acks", with!(base, fresh_acks: false), ALL);
         add("-epoch_below", with!(base, epoch_below: false), CORE);
+
         let rules = with!(handoff(base), handoff_fences: false, invitation: false);
         add("-handoff_fences handoff", rules, CORE);
         add("+timeout_sends", with!(base, timeout_sends: true), CORE);
@@ -115,6 +120,7 @@ pub(super) fn without_one(table: &mut Table) {
             with!(base, claim_from_copy: false),
             CORE,
         );
+
         let rules = with!(change_missed(base), await_asked: false);
         add("-await_asked change missed", rules, CORE);
         let rules = with!(returning(base), positional: false);

@@ -37,6 +37,7 @@ pub(super) fn specified(table: &mut Table) {
             add(&format!("{policy} {event}"), rules, ALL);
         }
     }
+
     add("two members, stalls", two_members(), ALL);
     add("two members, isolated", isolated(two_members()), ALL);
     // Starts after a stall and runs to a quiescent state, with no further faults.

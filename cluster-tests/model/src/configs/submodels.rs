@@ -19,6 +19,7 @@ pub(super) fn setups(table: &mut Table) {
     let three = of(3, 3, 1);
     let young = with!(three, young: 1 << 2);
     let [four_split, five_split] = [4, 5].map(|nodes| with!(of(nodes, 3, 0), partition: true));
+
     add("kept nodes=2 copies=2 f=1", two);
     add("kept nodes=3 copies=2 f=1", of(3, 2, 1));
     add("kept nodes=3 copies=3 f=1", three);
@@ -27,6 +28,7 @@ pub(super) fn setups(table: &mut Table) {
     add("kept nodes=4 copies=3 partition", four_split);
     add("kept nodes=5 copies=3 partition", five_split);
     add("kept nodes=5 copies=3 f=2", of(5, 3, 2));
+
     let caller = with!(three, caller: true);
     add(
         "kept nodes=2 copies=2 f=1, caller",
@@ -78,6 +80,7 @@ pub(super) fn duplicate_invites(table: &mut Table) {
                 drop_held: true,
             };
             let not_mute = with!(kept, mute: false);
+
             for (label, rules) in [
                 ("kept", kept),
                 ("-grace -mute", with!(not_mute, grace: false)),
@@ -89,6 +92,7 @@ pub(super) fn duplicate_invites(table: &mut Table) {
                 let method = Method::Fork(rules);
                 table.add(&name, method, Rules::kept(), Invariants::ENDED_TOO);
             }
+
             if !short && nodes == 3 {
                 for (label, drop_held) in [("kept", true), ("-drop_held", false)] {
                     let name = format!("F {label} nodes={nodes} copies={copies} continues alone");
@@ -129,10 +133,12 @@ pub(super) fn early_adoptions(table: &mut Table) {
             wanted,
         );
     };
+
     let of = early_adoption::Rules::kept;
     for nodes in 2..=5 {
         add(&format!("kept nodes={nodes}"), of(nodes));
     }
+
     add("-wait", with!(of(3), wait: false));
     add("-majority", with!(of(3), majority: false));
     add("-closed_port", with!(of(3), closed_port: false));
@@ -148,6 +154,7 @@ pub(super) fn indirect_paths(table: &mut Table) {
         one_way: true,
         claims: true,
     };
+
     for (name, rules) in [
         ("G kept", kept),
         ("G -search", with!(kept, search: false)),
@@ -170,6 +177,7 @@ pub(super) fn stepping_aside(table: &mut Table) {
         retransmission: true,
         returns: true,
     };
+
     for (name, rules) in [
         ("Y kept", kept),
         ("Y -unready", with!(kept, unready: false)),
@@ -188,6 +196,7 @@ pub(super) fn first_records(table: &mut Table) {
         arbitrate: true,
         expire: true,
     };
+
     for (name, rules) in [
         ("U kept", kept),
         ("U -contact", with!(kept, contact: false)),
@@ -207,6 +216,7 @@ pub(super) fn room_hosts(table: &mut Table) {
         stays: true,
         in_use: true,
     };
+
     for (name, rules) in [
         ("V room kept", kept),
         ("V room -same_order", with!(kept, same_order: false)),
@@ -233,6 +243,7 @@ pub(super) fn stream_hosts(table: &mut Table) {
         periodic: true,
         early_end: true,
     };
+
     for (name, rules) in [
         ("V kept", kept),
         ("V -verify_end", with!(kept, verify_end: false)),
@@ -263,6 +274,7 @@ pub(super) fn divergences(table: &mut Table) {
         own_report: true,
         queued_request: true,
     };
+
     for (name, rules) in [
         ("P kept", kept),
         ("P -initiative", with!(kept, initiative: false)),

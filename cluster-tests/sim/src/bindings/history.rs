@@ -59,6 +59,7 @@ impl RegisterHistory {
         all.sort_unstable();
         all.dedup();
         all.retain(|number| Some(*number) != contact);
+
         all
     }
 
@@ -80,10 +81,12 @@ impl RegisterHistory {
         let ([] | [_]) = listed else {
             return Some(format!("contacts {listed:?} at once"));
         };
+
         let contact = listed.first().copied();
         if last.is_none() && contact.is_none() {
             return None;
         }
+
         let expired = |register: &SentRegister| {
             let expires = register.expires * MIN_EXPIRY_FRACTION.0 / MIN_EXPIRY_FRACTION.1;
             contact.is_none() && now.since(register.sent_at) >= expires

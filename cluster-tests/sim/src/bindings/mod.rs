@@ -86,6 +86,7 @@ impl Workload for Registrations {
             let line = first_line(message);
             format!("phone {index} <- {line} {contacts:?} from {}", name(node))
         });
+
         if message.status() == Some(200) {
             self.check_bindings(env, index, message);
         }
@@ -96,6 +97,7 @@ impl Workload for Registrations {
         if env.nodes.live().next().is_none() {
             return;
         }
+
         let index = index_of(to);
         let was_done = self.uas[index].is_done();
         self.run_ua(env, index, |ua, cx| ua.on_response(&message, cx));
@@ -138,6 +140,7 @@ impl Registrations {
         let Some(desired) = ua.desired.as_mut() else {
             return;
         };
+
         let brief = env.rng.random_range(0..8) == 0;
         let contact = desired.contact;
         let expires = if brief { 5 } else { 600 };
@@ -183,6 +186,7 @@ impl Registrations {
         let contacts = message.values(HeaderName::Contact);
         let uris = Vec::from_iter(contacts.filter_map(|contact| contact.split(['<', '>']).nth(1)));
         let uas = self.uas.iter().enumerate();
+
         for (nth, ua) in uas.filter(|(_, ua)| ua.user == requester.user) {
             let listed: Vec<u32> = uris.iter().filter_map(|uri| ua.number_of(uri)).collect();
             let own_cseq = (nth == index).then_some(cseq);

@@ -106,6 +106,7 @@ impl RegisteringUa {
         let cseq = self.ua.call().cseq;
         let now = cx.now;
         self.pending = Some((no, now + FAILOVER_AFTER));
+
         if self.digest.is_some()
             && let Some(desired) = self.desired
         {
@@ -126,6 +127,7 @@ impl RegisteringUa {
                 content = content.header("Contact", self.contact(number, desired.expires));
             }
         }
+
         let signed = SignedRequest {
             method: "REGISTER",
             uri: &call.target,
@@ -135,6 +137,7 @@ impl RegisteringUa {
             let cnonce = format!("{}-{}", call.call_id, call.cseq);
             content.headers.extend(digest.show(&signed, &cnonce));
         }
+
         content
     }
 
@@ -145,6 +148,7 @@ impl RegisteringUa {
             self.since = cx.now;
             return self.send_register(cx);
         };
+
         if cx.now.since(self.since) > ATTEMPT_TIMEOUT {
             self.ua.agent.abandon(cx.clock(), no);
             self.pending = None;
@@ -172,6 +176,7 @@ impl RegisteringUa {
         let Some(no) = self.ua.on_response(response, cx) else {
             return;
         };
+
         let name = &self.ua.call().call_id;
         match response.status().unwrap_or(0) {
             ..200 => {}

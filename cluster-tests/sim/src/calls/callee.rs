@@ -65,6 +65,7 @@ impl Callee {
             1 => schedule.push((decides, CalleeAction::Decline)),
             _ => schedule.push((decides, CalleeAction::Answer)),
         }
+
         schedule.extend(duration.map(|duration| (decides + duration, CalleeAction::HangUp)));
         schedule.reverse();
         Self {
@@ -117,6 +118,7 @@ impl Callee {
                 CalleeAction::HangUp => self.hang_up(cx),
             }
         }
+
         for timeout in self.ua.on_timer(cx) {
             match timeout {
                 Timeout::Response(_) => self.hang_up(cx), // RFC 3261 13.3.1.4
@@ -170,10 +172,12 @@ impl Callee {
             );
             return 481;
         }
+
         let is_new = self.remote.is_new(request);
         if is_new && self.lossy && request.cseq_number() <= self.remote.highest {
             return 500; // RFC 3261 12.2.2
         }
+
         // The order matters only while established, since a second BYE may arrive after the end.
         if is_new
             && let Some(violation) = self.remote.record(request, cx.now)
@@ -184,6 +188,7 @@ impl Callee {
                 format!("{violation} at the callee"),
             );
         }
+
         if *method == Method::Bye {
             self.reject(487, cx); // RFC 3261 15.1.2, if it is still ringing
             self.terminate(cx);

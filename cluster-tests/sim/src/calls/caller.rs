@@ -105,6 +105,7 @@ impl Caller {
         };
         let mut at = start + random_ms(rng, 400..2_500);
         let mut steps = Vec::new();
+
         for _ in 0..rng.random_range(0..5) {
             let method = match rng.random_range(0..5) {
                 0 | 1 => Method::Info,
@@ -115,12 +116,14 @@ impl Caller {
             steps.insert(0, (at, method));
             at += random_ms(rng, 5..3_000);
         }
+
         if rng.random_range(0..6) == 0 {
             at = plan.audit_time() + random_ms(rng, 100..3_000);
         }
         if end == CallEnding::AppTimer {
             at = plan.audit_time() + plan.skewed_timer() + BYE_TIMEOUT;
         }
+
         Self {
             state: CallerState::Waiting,
             end,
@@ -212,6 +215,7 @@ impl Caller {
             }
             CallerState::Inviting | CallerState::Unanswered => {}
         }
+
         None
     }
 
@@ -223,6 +227,7 @@ impl Caller {
             self.has_signalled = true;
             return Some(FollowUp::Signal(cx.pick_node(), key));
         }
+
         self.send(Method::Bye, cx);
         // The owner crashed and no request has triggered a takeover, so its timers never fired.
         (self.end == CallEnding::AppTimer).then_some(FollowUp::ByeMissing)
@@ -238,10 +243,12 @@ impl Caller {
         if !matches!(timeout, Timeout::Request(no) if self.current == Some(no)) {
             return;
         }
+
         self.current = None;
         if self.state == CallerState::Established && !self.is_response_lost {
             cx.report(Invariant::AnsweredKept, self.ua.describe(timeout));
         }
+
         // After the end, no response is as good as a 481.
         if self.state != CallerState::Terminated {
             self.state = CallerState::Unanswered;
@@ -271,12 +278,14 @@ impl Caller {
         if !self.ua.on_request(request, from, cx) || *method == Method::Ack {
             return;
         }
+
         if self.remote.is_new(request) {
             if let Some(violation) = self.remote.record(request, cx.now) {
                 cx.report(Invariant::RealTimeOrder, violation);
             }
             self.byes += usize::from(*method == Method::Bye);
         }
+
         self.ua.reply(request, from, 200, &content(method), cx);
         if *method == Method::Bye && self.state == CallerState::Established {
             self.terminate(cx.now);
@@ -295,11 +304,13 @@ impl Caller {
             .ua
             .on_response(response, cx)
             .filter(|no| self.current == Some(*no))?;
+
         if let (Some(known), Some(tag)) = (self.remote_tag(), response.to_tag())
             && known != tag
         {
             cx.report(Invariant::OneTag, format!("To tag changed in a {status}"));
         }
+
         if status < 200 {
             let is_first = self.ua.agent.exchange(no).provisional.len() == 1;
             if self.end == CallEnding::Cancel && self.state == CallerState::Inviting && is_first {
@@ -307,6 +318,7 @@ impl Caller {
             }
             return None;
         }
+
         self.current = None;
         let ok = status < 300;
         if ok && *response.method() == Method::Invite {
@@ -316,6 +328,7 @@ impl Caller {
                 self.ua.agent.poll_send();
             }
         }
+
         match (self.state, response.method()) {
             (CallerState::Inviting, _) if ok => {
                 let call_id = self.ua.call().call_id.as_bytes();
@@ -344,6 +357,7 @@ impl Caller {
             }
             _ => {}
         }
+
         None
     }
 
@@ -353,12 +367,14 @@ impl Caller {
         if matches!(self.state, CallerState::Inviting | CallerState::Established) {
             return Some(format!("stuck: {:?}", self.state));
         }
+
         let calm = plan.loss == 0 && !plan.has_crashes() && plan.budget == FaultBudget::Within;
         // A node that stalls until it is declared down rejoins as a new incarnation, and may never
         // answer a call that was ringing there. No guarantee applies before the answer.
         if !calm || plan.may_rejoin() {
             return None;
         }
+
         // The callee may have declined.
         let intended = self.end == CallEnding::Cancel || plan.b2bua;
         if self.state == CallerState::Unanswered && !intended {
@@ -383,5 +399,6 @@ fn draw_probes(plan: &Plan, rng: &mut Rng) -> Vec<Duration> {
         // Send enough probes that one arrives when the paused node resumes.
         probes.extend([plan.faults_end_at / 4; 4]);
     }
+
     probes
 }

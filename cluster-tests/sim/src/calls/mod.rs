@@ -66,6 +66,7 @@ impl Workload for Calls {
             }
             return;
         }
+
         let caller = &self.callers[index];
         if !env.is_due(caller.next_deadline()) && caller.state != CallerState::Waiting {
             return;
@@ -92,6 +93,7 @@ impl Workload for Calls {
         if Host::Callees.has(to) {
             return self.deliver_to_callee(env, index, from, message);
         }
+
         env.log(|| {
             format!(
                 "phone {index} <- {} from {}",
@@ -99,6 +101,7 @@ impl Workload for Calls {
                 name(from)
             )
         });
+
         let sealer = env.sealer.clone();
         if !message.is_request() {
             return self.run_caller(env, index, |ua, cx| ua.on_response(&message, &sealer, cx));
@@ -106,6 +109,7 @@ impl Workload for Calls {
         if *message.method() == Method::Options && message.to_tag().is_none() {
             return env.send_to_node(to, from, &plain_response(&message, 200));
         }
+
         if *message.method() == Method::Bye {
             check_bye_timing(env, index, &self.callers[index]);
         }
@@ -121,6 +125,7 @@ impl Workload for Calls {
         else {
             return;
         };
+
         let expected = format!("infos: {},", self.callers[index].infos);
         let state = detail.app_state;
         if !state.contains(&expected) {
@@ -166,6 +171,7 @@ impl Workload for Calls {
                 );
             }
         }
+
         for (index, ua) in self.callers.iter().enumerate() {
             if let Some(violation) = ua.check_served(&env.plan)
                 && !is_lost(env, ua)
@@ -175,6 +181,7 @@ impl Workload for Calls {
                     format!("phone {index}: {violation}"),
                 );
             }
+
             env.exercise.calls += 1;
             env.exercise.answered += u64::from(ua.answered.is_some());
             env.rejected += ua.rejected;
@@ -195,12 +202,14 @@ impl Calls {
         let follow_up = handle(caller, &mut cx);
         let violations = cx.violations;
         let key = caller.key;
+
         for bytes in caller.ua.flush(env, format_args!("phone {index}")) {
             let is_split = env.net.is_split(env.plan.nodes, env.now);
             let is_probe = caller.state == CallerState::Terminated && !bytes.starts_with(b"SIP/");
             env.exercise.byes_in_a_split += u64::from(bytes.starts_with(b"BYE ") && is_split);
             env.exercise.late_probes += u64::from(is_probe);
         }
+
         let prefixed = |violation| format!("phone {index} {key:?}: {violation}");
         for (invariant, violation) in violations {
             env.report_for_leg(
@@ -209,6 +218,7 @@ impl Calls {
                 prefixed(violation),
             );
         }
+
         if let Some(violation) =
             follow_up.and_then(|follow_up| self.follow_up(env, index, follow_up))
         {
@@ -274,6 +284,7 @@ impl Calls {
         let holders = env.nodes.holdings(key);
         let ranks = holders.map(|(node, holding)| (holding.ballot, holding.owned, node));
         let highest = ranks.max();
+
         if let Some((_, true, node)) = highest
             && let Some(instance) = env.nodes.get_mut(node)
         {
@@ -296,6 +307,7 @@ impl Calls {
         {
             return self.run_callee(env, index, |ua, cx| ua.on_message(&message, from, cx));
         }
+
         if !message.is_request() || *message.method() == Method::Ack {
             return;
         }
@@ -304,6 +316,7 @@ impl Calls {
             let response = plain_response(&message, 481);
             return env.send_logged(format_args!("callee {caller}"), address, from, &response);
         }
+
         let index = self.callees.len();
         let hangs_up = self.callers[caller].end == CallEnding::AppTimer;
         let options = CalleeOptions {
@@ -330,6 +343,7 @@ impl Calls {
         let violations = cx.violations;
         let caller = callee.caller;
         callee.ua.flush(env, format_args!("callee {caller}"));
+
         for (invariant, violation) in violations {
             env.report_for_leg(
                 &callee.ua.call().call_id,
@@ -348,11 +362,13 @@ fn check_bye_timing(env: &mut Env, index: usize, ua: &Caller) {
     else {
         return;
     };
+
     env.exercise.timer_byes += 1;
     let plan = &env.plan;
     if plan.b2bua {
         return; // The callee hung up.
     }
+
     let early = outputs::bye_not_early(plan, invited, env.now);
     let history = ua.key.and_then(|key| env.checker.histories.get(&key));
     let late = history.filter(|_| plan.loss == 0 && plan.budget == FaultBudget::Within);

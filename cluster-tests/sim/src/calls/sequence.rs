@@ -39,6 +39,7 @@ impl RemoteSequence {
         self.last_at = now;
         let branch = request.branch().unwrap_or_default();
         self.branches.push(branch.to_owned());
+
         (cseq <= highest && !overtaken).then(|| format!("CSeq {cseq} after {highest}"))
     }
 }

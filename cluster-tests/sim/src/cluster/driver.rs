@@ -116,12 +116,14 @@ impl<'a> Driver<'a> {
                 shard.store_all();
             }
         }
+
         instance.join_others(node, env.plan.nodes, env.now);
         env.exercise.restarts += u64::from(slot.incarnations > 0);
         slot.incarnations += 1;
         slot.instance = Some(instance);
         slot.metadata = setup.metadata;
         env.log(|| format!("{} starts as {me:?}", name(node)));
+
         for (other, member) in self.env.nodes.others(node) {
             self.schedule_link(me, member, 5_000..40_000);
             self.exchange_metadata((node, me), (other, member), METADATA_US);
@@ -168,6 +170,7 @@ impl<'a> Driver<'a> {
         if env.net.is_cut(node, dead_node, env.now) {
             return env.push(env.now + PORT_CHECK_INTERVAL, Event::PortCheck(at, dead));
         }
+
         for shard in 0..env.plan.shards {
             self.deliver(node, me, Inbound::Shard(shard, Input::Refused(dead_member)));
         }
@@ -191,6 +194,7 @@ impl<'a> Driver<'a> {
         let Some(me) = self.env.nodes.member(node) else {
             return;
         };
+
         let draining = published.draining;
         let store = &published.night;
         self.env.log(|| {
@@ -199,10 +203,12 @@ impl<'a> Driver<'a> {
                 name(node)
             )
         });
+
         if let Some(instance) = self.env.nodes.get_mut(node) {
             instance.membership.set_metadata(me, published);
         }
         self.drain(node);
+
         for other in self.env.nodes.others(node) {
             let at = self.after_us(METADATA_US);
             self.send_metadata((node, me), other, at);
@@ -215,11 +221,13 @@ impl<'a> Driver<'a> {
         if env.virtual_ip.is_none() && env.anycast.is_none() {
             return;
         }
+
         let ready = env.ready_nodes();
         let now = env.now;
         if let Some(anycast) = &mut env.anycast {
             anycast.check(&ready, now);
         }
+
         let holder = env.virtual_ip.as_mut().and_then(|ip| ip.check(&ready, now));
         env.push(now + HEALTH_CHECK_INTERVAL, Event::CheckHealth);
         if let Some((node, me)) = holder.and_then(|node| Some((node, env.nodes.member(node)?))) {
@@ -249,11 +257,13 @@ impl<'a> Driver<'a> {
         let (Some(a), Some(b)) = (nodes.node_of(one), nodes.node_of(other)) else {
             return;
         };
+
         let there = nodes.session(a, other);
         let here = nodes.session(b, one);
         if there.is_some() && there == here {
             return;
         }
+
         let is_paused = |node| {
             nodes
                 .get(node)
@@ -262,6 +272,7 @@ impl<'a> Driver<'a> {
         if self.env.net.is_cut(a, b, now) || is_paused(a) || is_paused(b) {
             return self.schedule_link(one, other, REDIAL_US);
         }
+
         // End half-open sessions first.
         for (node, member, session) in [(a, other, there), (b, one, here)] {
             if let Some(session) = session {
@@ -269,6 +280,7 @@ impl<'a> Driver<'a> {
                 self.drain(node);
             }
         }
+
         let session = self.env.nodes.new_session(one, other);
         for (node, me, member, peer) in [(a, one, other, b), (b, other, one, a)] {
             if let Some(instance) = self.env.nodes.get_mut(node) {
@@ -323,6 +335,7 @@ impl<'a> Driver<'a> {
         {
             return;
         }
+
         let Some(instance) = self.env.nodes.member_mut(node, member) else {
             return;
         };
@@ -333,6 +346,7 @@ impl<'a> Driver<'a> {
             }
             return;
         }
+
         let slow = instance.slow.filter(|(_, until)| now < *until);
         let due = slow
             .map_or(now, |(delay, _)| now + delay)
@@ -362,6 +376,7 @@ impl<'a> Driver<'a> {
             instance.backlog.push_back(inbound);
             return false;
         }
+
         if let Inbound::Tick = inbound {
             instance.tick = None;
         }
@@ -370,12 +385,14 @@ impl<'a> Driver<'a> {
         {
             return false; // The frame's session has ended.
         }
+
         if let Inbound::Shard(_, Input::Sip { bytes, .. }) = &inbound {
             self.env.on_received(node, bytes);
         }
         if let Inbound::Shard(_, Input::Frame { bytes, .. }) = &inbound {
             self.env.nodes.on_frame(member, bytes);
         }
+
         if let Some(instance) = self.env.nodes.get_mut(node) {
             instance.handle(inbound, self.env.now);
         }
@@ -391,6 +408,7 @@ impl<'a> Driver<'a> {
         else {
             return;
         };
+
         instance.paused = None;
         instance.tick = None;
         let idle = now.since(instance.paused_at) > IDLE;
@@ -401,11 +419,13 @@ impl<'a> Driver<'a> {
         {
             backlog.retain(|inbound| !matches!(inbound, Inbound::Shard(_, Input::Sip { .. })));
         }
+
         self.env.log(|| format!("{} resumes", name(node)));
         if (now.as_nanos() / 1_000).is_multiple_of(2) {
             // The node paused in the middle of an iteration, after checking its timers.
             self.drain(node);
         }
+
         // The runtime fires due timers and reads a batch of inputs before it executes outputs.
         self.process(node, member, Inbound::Tick);
         if idle && let Some(instance) = self.env.nodes.get(node) {
@@ -416,6 +436,7 @@ impl<'a> Driver<'a> {
                 self.schedule_link(me, other, RELINK_US);
             }
         }
+
         let batch = self.env.rng.random_range(1..=64);
         for (place, inbound) in backlog.into_iter().enumerate() {
             if self.process(node, member, inbound) && place % batch == 0 {
@@ -471,18 +492,21 @@ impl<'a> Driver<'a> {
         let now = self.env.now;
         let nodes = &mut self.env.nodes;
         let ours = nodes.all[node].metadata.clone();
+
         nodes.all[node].incarnations = me.incarnation.number;
         let instance = nodes.get_mut(node).expect("the node runs");
         instance.me = me;
         instance.tick = None;
         instance.membership.set_metadata(me, ours);
         instance.notify_shards(&Input::Renamed(me), now);
+
         for (member, session) in std::mem::take(&mut instance.links) {
             if let Some(other) = nodes.node_of(member) {
                 nodes.end_link(other, old, session, now);
                 nodes.end_link(node, member, session, now);
             }
         }
+
         for (other, member) in nodes.others(node) {
             self.schedule_link(me, member, RELINK_US);
             self.exchange_metadata((node, me), (other, member), 60_000..400_000);
@@ -494,11 +518,13 @@ impl<'a> Driver<'a> {
         if let Output::Frame { to, bytes } = output {
             return self.send_frame(node, me, to, &bytes);
         }
+
         let env = &mut *self.env;
         let workload = &mut *self.workload;
         let Some(output) = workload.intercept(env, node, output) else {
             return;
         };
+
         match output {
             Output::Sip { flow, bytes } => {
                 let message = env.check_emission(node, &bytes);
@@ -565,6 +591,7 @@ impl<'a> Driver<'a> {
         let (address, frame) =
             wire::decode(bytes, wire::VERSION).expect("a node's own frame can be read");
         env.exercise.count_frame(&frame);
+
         if !env.plan.is_replay {
             env.check_frame(node, me, &frame);
         }
@@ -572,10 +599,12 @@ impl<'a> Driver<'a> {
         else {
             return;
         };
+
         let ordered = wire::peek(bytes).is_ok_and(|header| header.is_lane());
         bytes.hash(&mut env.trace);
         let (first, duplicate) = env.net.frame(node, target, ordered, env.now, &mut env.rng);
         env.exercise.doubled += u64::from(duplicate.is_some());
+
         for at in [first].into_iter().chain(duplicate) {
             let input = Input::Frame {
                 from: me,

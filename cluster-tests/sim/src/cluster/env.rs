@@ -99,6 +99,7 @@ impl Env {
         if let Some(virtual_ip) = &mut virtual_ip {
             virtual_ip.is_restless = plan.is_address_restless;
         }
+
         Self {
             sabotage,
             now: Instant::START,
@@ -248,6 +249,7 @@ impl Env {
         if !self.reaches_endpoints(node) {
             return;
         }
+
         for at in self.net.datagram(self.now, &mut self.rng) {
             if let Some(member) = self.nodes.member(node) {
                 let shard = self.rng.random_range(0..self.plan.shards);
@@ -296,6 +298,7 @@ impl Env {
         if !self.reaches_endpoints(node) {
             return false;
         }
+
         let arrivals = self.net.datagram(self.now, &mut self.rng);
         for at in &arrivals {
             self.push(*at, Event::ToUa(node, to, Box::new(message.clone())));
@@ -350,6 +353,7 @@ impl Env {
         let (Some(key), Some(instance)) = (self.call_of(&message), self.nodes.get(node)) else {
             return message;
         };
+
         let holding = self.nodes.holding(node, key);
         if let Some(owner) = holding.as_ref().filter(|holding| holding.owned) {
             self.log(|| {
@@ -362,10 +366,12 @@ impl Env {
                 )
             });
         }
+
         if !self.reaches_endpoints(node) {
             self.checker.on_lost_emission(key, &message);
             return message;
         }
+
         let checker = &mut self.checker;
         let now = self.now;
         let state = instance.probe_leg(key, &message);
@@ -375,6 +381,7 @@ impl Env {
             holding: holding.as_ref(),
             leg: state.as_ref(),
         };
+
         let elsewhere = || self.nodes.probe_others(node, key, &message, now);
         let replayed = checker.on_emission(key, &message, emitter, now, elsewhere);
         // In a combined run, the endpoint checker judges the final responses to an INVITE.

@@ -87,15 +87,18 @@ fn pause(env: &mut Env, node: usize, span: Duration) {
     let Some(instance) = env.nodes.get_mut(node) else {
         return;
     };
+
     if instance.paused.is_none() {
         instance.paused_at = now;
     }
     let until = instance.paused.unwrap_or(now).max(now + span);
     instance.paused = Some(until);
+
     let me = instance.me;
     let links = instance.links.clone();
     env.exercise.pauses += 1;
     env.push(until, Event::Resume(node, me));
+
     if until > now + IDLE {
         for (member, session) in links {
             env.push(now + IDLE, Event::LinkDown(member, me, session));
@@ -124,10 +127,12 @@ fn crash(driver: &mut Driver<'_>, node: usize, restart_after: Option<Duration>, 
     let Some(instance) = env.nodes.all[node].instance.take() else {
         return;
     };
+
     env.exercise.crashes += 1;
     env.exercise.lost_setups += driver.workload.ringing_at(node) as u64;
     env.net
         .on_crash(instance.me, env.plan.nodes, now, &mut env.rng);
+
     for (member, session) in &instance.links {
         env.push(now + IDLE, Event::LinkDown(*member, instance.me, *session));
         if host == HostState::Up
@@ -157,6 +162,7 @@ fn cut(env: &mut Env, from: u32, to: u32, span: Duration) {
     if span <= IDLE {
         return;
     }
+
     for (node, me) in Vec::from_iter(env.nodes.live()) {
         for (other, member) in env.nodes.others(node) {
             let is_cut = from >> node & 1 == 1 && to >> other & 1 == 1;
@@ -178,6 +184,7 @@ pub(super) fn end_all(driver: &mut Driver<'_>) {
         let Some(instance) = driver.env.nodes.get_mut(node) else {
             continue;
         };
+
         instance.slow = None;
         instance.paused = instance.paused.and(Some(driver.env.now));
         let me = instance.me;

@@ -55,6 +55,7 @@ impl Nodes {
                 ..Node::default()
             }
         };
+
         Self {
             all: (0..plan.nodes).map(node).collect(),
             crashed: Vec::new(),
@@ -176,6 +177,7 @@ impl Nodes {
         if !found.is_empty() {
             return found;
         }
+
         // A successor may send what a crashed owner had replicated to it, before it has a replica.
         let me = self.get(node).map(|own| own.me);
         let inherited = me.and_then(|me| self.received.get(&(me, key)));

@@ -29,6 +29,7 @@ pub(super) fn begin(env: &mut Env, node: usize, setup: &mut NodeSetup) {
     if env.nodes.all[node].store.is_none() {
         return;
     }
+
     let now = env.now;
     let first_tick = env.after_us(1_000..250_000);
     let others = env.nodes.live().map(|(other, _)| other);
@@ -37,6 +38,7 @@ pub(super) fn begin(env: &mut Env, node: usize, setup: &mut NodeSetup) {
     let known = others.map(|instance| instance.membership.highest_incarnation(&name(node)));
     let known = known.max();
     let store = env.nodes.all[node].store.as_mut().expect("checked above");
+
     store.recovery = Recovery::default();
     store.recovery.joined_at = known.map(|_| now + Duration::from_millis(100));
     store.read(now);
@@ -54,6 +56,7 @@ pub(super) fn tick(driver: &mut Driver<'_>, node: usize, boot: u32) {
     let Some(instance) = instance.filter(|instance| instance.me.incarnation.boot == boot) else {
         return;
     };
+
     if instance.paused.is_none() {
         if let Some(state) = advance(driver.env, node) {
             driver.publish(node, |metadata| metadata.night = state);
@@ -76,6 +79,7 @@ fn advance(env: &mut Env, node: usize) -> Option<ColdStartState> {
     if !store.read(now) {
         return Some(ColdStartState::store_unread());
     }
+
     let (_, until) = store.recovery.unloaded.as_ref()?;
     let last = store.unloaded_head().members;
     let view = instance.membership.view();
@@ -85,12 +89,14 @@ fn advance(env: &mut Env, node: usize) -> Option<ColdStartState> {
     if now < *until && !(has_met && (is_complete || !waits)) {
         return None;
     }
+
     let evidence = evidence(env, node);
     let mutation = env.plan.stores.as_ref()?.mutation;
     let (store, instance) = env.nodes.store_mut(node)?;
     let loaded = store.load(instance, &evidence, mutation, now);
     store.write(instance, now);
     store.write_head(instance, now);
+
     for is_outdated in loaded {
         env.count("records loaded", 1);
         env.count("records outdated", is_outdated.into());
@@ -106,10 +112,12 @@ fn evidence(env: &Env, node: usize) -> Evidence {
     let (Some(own), Some(instance)) = (store_of(node), env.nodes.get(node)) else {
         return evidence;
     };
+
     for (other, member) in env.nodes.live() {
         let Some(store) = store_of(other) else {
             continue;
         };
+
         let report = store.recovery.activity.report(store.wall(now));
         if other == node {
             evidence.add_own(member.node, report);
@@ -117,6 +125,7 @@ fn evidence(env: &Env, node: usize) -> Evidence {
             evidence.add(member.node, report, own.wall(now));
         }
     }
+
     evidence
 }
 
@@ -126,6 +135,7 @@ pub(super) fn begin_durable_write(env: &mut Env, node: usize, me: MemberId) -> b
     if !env.plan.stores.iter().any(|stores| stores.is_synchronous) {
         return false;
     }
+
     let now = env.now;
     let progress = env.nodes.store_mut(node);
     let progress = progress.map(|(store, instance)| store.begin_durable_write(instance, now));
@@ -134,6 +144,7 @@ pub(super) fn begin_durable_write(env: &mut Env, node: usize, me: MemberId) -> b
         let at = env.after_us(if is_slow { SLOW_FLUSH_US } else { FLUSH_US });
         env.push(at, Event::Flushed(node, me.incarnation.boot));
     }
+
     progress == Some(WriteProgress::Ended)
 }
 

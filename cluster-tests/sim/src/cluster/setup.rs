@@ -55,6 +55,7 @@ impl NodeSetup {
         let skew = rng.random_range(0..=plan.skew_ppm * 2);
         let number = env.nodes.all[node].incarnations + 1;
         let boot = rng.random();
+
         // Rule 1: the simulator chooses the incarnation, in place of the runtime.
         let reuse = env.sabotage.breaks(Break::SameIncarnation);
         let (number, boot) = if reuse { (1, 1) } else { (number, boot) };
@@ -65,6 +66,7 @@ impl NodeSetup {
             west if west != 0 && !is_edge => "east",
             _ => "",
         };
+
         let is_joining = plan.stores.is_some() || env.nodes.live().next().is_some();
         let apps = apps
             .shares(Quotas::default())
@@ -112,6 +114,7 @@ impl NodeSetup {
         let mut membership = Membership::new(self.identity.clone(), self.membership, rng, first);
         membership.sabotage(env.sabotage);
         membership.set_metadata(me, self.metadata.clone());
+
         let shard = |shard| {
             let mut shard = Shard::new(ShardConfig {
                 shard,
@@ -127,6 +130,7 @@ impl NodeSetup {
                 move_rate: self.move_rate,
             });
             shard.sabotage(env.sabotage);
+
             shard
         };
         let shards = (0..shards).map(shard).collect();

@@ -95,6 +95,7 @@ impl Store {
         if Some(now) < self.readable_at {
             return false;
         }
+
         let contents = Contents::parse(&self.list());
         let head = contents.head.clone().unwrap_or_default();
         self.recovery.activity.extend(&head.served);
@@ -124,6 +125,7 @@ impl Store {
         if !contents.records.is_empty() {
             self.recovery.activity.merge(evidence);
         }
+
         let view = instance.membership.view().clone();
         let verdict = contents.head.map(|head| head.members.judge(&view));
         let is_dropped = matches!(
@@ -134,6 +136,7 @@ impl Store {
         let mut outdated = Vec::new();
         let local = instance.local(now);
         let shards = instance.shard_count();
+
         for stored in &contents.records {
             let assessed = evidence.assess(stored, &view, wall);
             let assessed = match mutation {
@@ -150,12 +153,14 @@ impl Store {
                 None => assessed,
             };
             let Some(assessed) = assessed else { continue };
+
             outdated.push(assessed.outdated);
             pins.push(stored.pin(assessed.outdated));
             let shard = &mut instance.shards[usize::from(assessed.record.key.shard(shards))];
             shard.load_record(assessed, until.since(now), local);
         }
         self.recovery.pins = Some(pins);
+
         outdated
     }
 
@@ -175,11 +180,13 @@ impl Store {
         let local = instance.local(now);
         let shards = instance.shard_count();
         self.recovery.is_tracking &= !is_full;
+
         let earlier = self.recovery.flush.as_mut();
         let earlier = earlier.map(|(_, changes)| std::mem::take(changes));
         if !is_full && let Some(changes) = earlier {
             self.apply(changes);
         }
+
         if !self.recovery.is_tracking
             && !is_full
             && let Some(pins) = self.recovery.pins.as_mut().map(std::mem::take)
@@ -193,6 +200,7 @@ impl Store {
             self.recovery.is_tracking = true;
             self.recovery.head_due = None;
         }
+
         for shard in instance
             .shards
             .iter_mut()
@@ -214,6 +222,7 @@ impl Store {
         if self.recovery.flush.is_some() {
             return WriteProgress::Unchanged;
         }
+
         if !self.recovery.is_tracking {
             self.write(instance, now);
         }
@@ -223,6 +232,7 @@ impl Store {
         let mut changes = Vec::new();
         let waits = self.recovery.is_tracking;
         let has_failed = std::mem::replace(&mut self.recovery.waits, waits) && !waits;
+
         for (number, shard) in instance.shards.iter_mut().enumerate() {
             shard.wait_for_store(waits, local);
             if let Some(own) = shard.begin_durable_write(local) {
@@ -230,14 +240,17 @@ impl Store {
                 changes.extend(own.iter().map(|change| encode_change(change, wall)));
             }
         }
+
         if shards.is_empty() && !has_failed {
             return WriteProgress::Unchanged;
         }
+
         let is_needed = !changes.is_empty();
         self.recovery.flush = Some((shards, changes));
         if is_needed {
             return WriteProgress::Begun;
         }
+
         self.end_durable_write(instance, now);
         WriteProgress::Ended
     }
@@ -249,6 +262,7 @@ impl Store {
         if self.recovery.is_tracking {
             self.apply(changes);
         }
+
         let local = instance.local(now);
         for shard in shards {
             instance.shards[shard].end_durable_write(local);
@@ -261,6 +275,7 @@ impl Store {
         let view = instance.membership.view();
         let recovery = &mut self.recovery;
         recovery.activity.observe(view, instance.local(now), wall);
+
         let members = recovery.head.members.next(view);
         if recovery.is_tracking
             && (Some(now) >= recovery.head_due || members != recovery.head.members)

@@ -36,6 +36,7 @@ impl Schedule<'_> {
         ) {
             self.plan.budget = FaultBudget::Split;
         }
+
         let fault = match kind {
             FaultKind::Kill => return self.add_kill(node, at, span / 2),
             FaultKind::Flapping => return self.add_flapping(node, at),
@@ -55,6 +56,7 @@ impl Schedule<'_> {
             },
         };
         self.plan.faults.push((at, fault));
+
         at + span
     }
 
@@ -128,6 +130,7 @@ impl Schedule<'_> {
         let other = self.plan.members() & !one;
         let longest = [400, 2_000, 9_000][self.rng.random_range(0..3)];
         let until = at + random_ms(self.rng, 8_000..30_000);
+
         loop {
             let span = random_ms(self.rng, longest / 8..longest);
             let fault = match is_unplugged {
@@ -135,6 +138,7 @@ impl Schedule<'_> {
                 false => Fault::Partition { one, other, span },
             };
             self.plan.faults.push((at, fault));
+
             if at + span >= until {
                 return at + span;
             }
@@ -157,12 +161,14 @@ impl Schedule<'_> {
         let restarts_absent =
             (is_pair && !is_durable) || (is_unplugged && self.rng.random_range(0..5) == 0);
         let mut end = at;
+
         for node in indexes(if restarts_absent { one } else { other }) {
             let down = random_ms(self.rng, 100..2_000);
             end += random_ms(self.rng, REPAIR_MS);
             self.plan.faults.push((end, Fault::crash(node, Some(down))));
             end += down;
         }
+
         let span = end - at + random_ms(self.rng, 2_000..10_000);
         let fault = match is_unplugged {
             true => Fault::Unplug { node, span },
@@ -186,6 +192,7 @@ impl Schedule<'_> {
         let faults = faults.into_iter();
         let faults = faults.map(|(at, fault)| (at, Fault::Store { node, fault }));
         self.plan.faults.extend(faults);
+
         at + longer
     }
 
@@ -195,6 +202,7 @@ impl Schedule<'_> {
         self.plan.faults.push((at, Fault::crash(node, Some(down))));
         let end = self.damage_store(node, at, down);
         let others = self.plan.members() & !(1 << node);
+
         if self.rng.random() {
             // In a pair, the other member has the only intact copies and must stay reachable.
             let other = self.member_of(others | 1 << node);
@@ -202,6 +210,7 @@ impl Schedule<'_> {
             let span = end - start;
             self.plan.faults.push((start, Fault::Unplug { node, span }));
         }
+
         end
     }
 
@@ -218,6 +227,7 @@ impl Schedule<'_> {
                 },
             ));
         }
+
         match self.rng.random() {
             true => {
                 self.plan.budget = FaultBudget::Beyond;

@@ -243,6 +243,7 @@ impl Selection {
         {
             return Err("--one-fault has three nodes, with a virtual IP or anycast");
         }
+
         match self.topology.is_none_or(|topology| self.fits(topology)) {
             true => Ok(()),
             false => Err("edge addressing needs sites-edge, and a bridge needs three nodes"),
@@ -276,6 +277,7 @@ impl Combination {
             }
             .fits(topology)
         });
+
         let fault = draw(rng, |fault| {
             let fault = Some(fault);
             Selection { fault, ..fixed }.fits(topology)
@@ -311,6 +313,7 @@ pub(crate) fn plan(seed: u64, fixed: Selection) -> Plan {
     let mut plan = draw_plan(seed, fixed.with_one_fault(rng));
     plan.is_one_fault = true;
     plan.is_address_restless = false;
+
     // Anycast leads to every node that is ready, so one that is cut off must not return.
     plan.needs_majority = rng.random_ratio(1, 4) || plan.addressing == Addressing::Anycast;
     if rng.random() {
@@ -325,6 +328,7 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
     let selected = BY_REMAINDER
         .iter()
         .find(|(remainder, _)| seed % 12 == *remainder);
+
     if fixed.workload.is_none()
         && let Some((_, workload)) = selected
     {
@@ -332,6 +336,7 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
     } else if fixed.workload.is_none() && seed % SPEECH_MODULUS == SPEECH_REMAINDER {
         combination.workload = WorkloadKind::Speech;
     }
+
     let (nodes, west, edges) = match combination.topology {
         Topology::Two => (2, 0, 0),
         Topology::Three => (3, 0, 0),
@@ -374,6 +379,7 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
             ),
         ..Plan::calm(seed)
     };
+
     match combination.workload {
         WorkloadKind::Answer => plan.when = ReplicateFrom::Confirmed,
         WorkloadKind::B2bua | WorkloadKind::Registrar => plan.b2bua = true,
@@ -385,6 +391,7 @@ fn draw_plan(seed: u64, fixed: Selection) -> Plan {
         | WorkloadKind::Speech
         | WorkloadKind::Twiml => {}
     }
+
     let needs_stores = matches!(combination.fault, FaultKind::Store | FaultKind::PowerCut);
     plan.stores = (rng.random_range(0..5) == 0 || needs_stores).then(|| StorePlan {
         is_synchronous: rng.random::<bool>() || combination.fault == FaultKind::PowerCut,

@@ -60,6 +60,7 @@ impl Observation {
             };
             self.record(now, observer::Event::Cdr(cdr));
         }
+
         cdrs.len() as u64
     }
 
@@ -94,6 +95,7 @@ pub(crate) fn on_fault(env: &mut Env, fault: Fault) {
         _ if sides.len() > 1 => observer::Fault::Split(sides),
         _ => observer::Fault::Other,
     };
+
     record_fault(env, kind, fault.span());
     if matches!(fault, Fault::PowerCut { .. })
         && env.nodes.live().all(|(node, _)| env.plan.is_edge(node))
@@ -129,6 +131,7 @@ pub(crate) fn apply(env: &mut Env, report: Report) {
         env.checker
             .report(Instant::START + violation.at, invariant, description);
     }
+
     for (exemption, count) in report.exemptions {
         *env.checker.exemptions.entry(exemption).or_default() += count as u64;
     }

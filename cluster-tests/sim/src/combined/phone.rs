@@ -120,6 +120,7 @@ impl Phone {
             next: None,
         };
         self.step(&mut step);
+
         if let Some(next) = step
             .next
             .filter(|at| self.timer.is_none_or(|set| *at < set))
@@ -127,6 +128,7 @@ impl Phone {
             self.timer = Some(next);
             env.push(next, Event::UaTimer(index));
         }
+
         while let Some(out) = self.agent.poll_send() {
             let message = Message::parse(out.bytes).expect("a UA's own message can be parsed");
             let to = remote_target(&message).unwrap_or(out.to);
@@ -141,16 +143,19 @@ impl Phone {
         if step.is_due(self.script.registers_at) {
             self.register(step);
         }
+
         if step.is_due(self.script.calls_at) {
             self.script.calls_at = None;
             let uri = format!("sip:{}@{DOMAIN}", self.user);
             self.agent
                 .invite(step.clock(), step.entry, &uri, AckRule::Source);
         }
+
         let is_request_due = step.is_due(self.script.requests.last().copied());
         if is_request_due {
             self.script.requests.pop();
         }
+
         step.is_due(self.script.requests.last().copied());
         for no in (0..self.agent.calls().len()).map(CallNo) {
             match self.agent.call(no).state {
@@ -225,6 +230,7 @@ impl Phone {
             }
             return;
         }
+
         let pending = self
             .requests(no)
             .filter(|request| request.outcome.is_none());
@@ -234,6 +240,7 @@ impl Phone {
         let is_hanging_up = self
             .requests(no)
             .any(|request| request.method == Method::Bye);
+
         if is_hanging_up || step.is_due(self.script.hangs_up_at) {
             if pending.is_none() || step.is_due(pending.map(|at| at + HANG_UP_DELAY)) {
                 self.hang_up(no, step);
@@ -256,6 +263,7 @@ impl Phone {
             let again = Instant::START + last.sent_at + RETRY * 8;
             last.status() == Some(503) && byes.len() < BYES_MAX && step.is_due(Some(again))
         });
+
         if may_send {
             self.agent
                 .request(step.clock(), no, Method::Bye, step.entry);

@@ -63,6 +63,7 @@ impl Workload for Phones {
         if !is_registrar {
             return apps;
         }
+
         let users = apps::users((0..plan.calls).map(user), PASSWORD);
         apps.users(users.into())
             .registrar(RegistrarRules::default())
@@ -82,6 +83,7 @@ impl Workload for Phones {
             if self.kind != WorkloadKind::Registrar {
                 callee.registers_at = None;
             }
+
             for (host, script) in [(Host::Callers, caller), (Host::Callees, callee)] {
                 let index = self.all.len();
                 let address = host.address(call);
@@ -114,6 +116,7 @@ impl Workload for Phones {
             env.sealer.open_tag(call.call_id.as_bytes(), tag)
         });
         let is_held = |key: &CallId| env.nodes.has_live_call(*key);
+
         locators
             .map(|locator| locator.call)
             .filter(is_held)

@@ -48,6 +48,7 @@ pub(crate) fn draw(plan: &Plan, rng: &mut Rng) -> [Script; 2] {
         5..=7 => near_transition(plan, rng),
         _ => between(first_fault, last, rng),
     };
+
     let ring_ms = [100, 2_000, 2_000, 12_000][rng.random_range(0..4)];
     let ring = random_ms(rng, 0..ring_ms);
     let answer = calls_at + ring;
@@ -60,6 +61,7 @@ pub(crate) fn draw(plan: &Plan, rng: &mut Rng) -> [Script; 2] {
     } else {
         200
     };
+
     let hangs_up_at = match rng.random_range(0..10) {
         0..=4 => plan.audit_time() + random_ms(rng, 1_500..3_000),
         5 => near_transition(plan, rng),
@@ -77,6 +79,7 @@ pub(crate) fn draw(plan: &Plan, rng: &mut Rng) -> [Script; 2] {
             ..Script::default()
         },
     ];
+
     let party = usize::from(plan.b2bua && rng.random());
     scripts[party].hangs_up_at = Some(hangs_up_at.max(answer + Duration::from_millis(200)));
     for script in &mut scripts {
@@ -102,6 +105,7 @@ fn draw_requests(plan: &Plan, answer: Instant, rng: &mut Rng) -> Vec<Instant> {
         _ => {}
     }
     requests.sort_by(|one, other| other.cmp(one));
+
     requests
 }
 

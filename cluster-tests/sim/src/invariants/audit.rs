@@ -50,6 +50,7 @@ impl Audit {
             let first = owner.ballot.owner;
             return Some(format!("has two owners, {first:?} and {other:?}"));
         }
+
         if !owner.old.is_empty() {
             let old = &owner.old;
             return Some(format!("is still changing its replicas from {old:?}"));
@@ -58,6 +59,7 @@ impl Audit {
         if self.live_members(owner).count() + 1 < self.copies.min(self.nodes) {
             return Some(format!("has only {:?} listed", owner.members));
         }
+
         let missing = self.live_members(owner).find(|member| {
             !self.holders(key).any(|(holder, holding)| {
                 // Compare with the committed version, since later ones may be in flight.
@@ -76,24 +78,28 @@ impl Audit {
         let live = BTreeSet::from_iter(live);
         let owned =
             self.total(|gauges| gauges.calls_owned + gauges.registrations + gauges.shared_records);
+
         if owned != live.len() as u64 {
             let live = live.len();
             violations.push(format!(
                 "gauges report {owned} calls and users are owned, {live} are alive"
             ));
         }
+
         let copies = self.total(|gauges| gauges.calls_replica);
         // Anti-entropy removes stale replicas of ended calls within about a minute. The check
         // for leaked state verifies that it does.
         let stale = self.records().filter(|(.., holding)| !holding.ended);
         let stale = stale.filter(|(key, ..)| !key.is_name() && !live.contains(key));
         let due = self.expected_replicas() + stale.count() as u64;
+
         if copies != due {
             let strays: Vec<_> = self.strays().collect();
             violations.push(format!(
                 "gauges report {copies} copies, {due} are due; no record lists {strays:?}"
             ));
         }
+
         violations
     }
 

@@ -198,10 +198,12 @@ impl Checker {
         let epoch = emission.owner().map_or(0, |owner| owner.ballot.epoch);
         let replayed = !fresh && epoch > history.epoch();
         let is_forgotten = self.may_forget(&history, epoch, at);
+
         history.record(&emission);
         if emission.owner().is_some() && self.may_be_split(at) {
             history.served_by.insert(member.node);
         }
+
         self.histories.insert(key, history);
         let call_id = message.call_id();
         self.keys.entry(call_id.to_owned()).or_default().insert(key);
@@ -216,6 +218,7 @@ impl Checker {
             let violation = format!("{key:?} {} of {call_id}: {violation}", first_line(message));
             self.report_unless(exemption, at, invariant, violation);
         }
+
         replayed
     }
 
@@ -244,12 +247,14 @@ impl Checker {
         else {
             return false;
         };
+
         let (counted, increased_at) = self.degraded.entry(emitter).or_insert((0, Instant::START));
         if probe.degraded_total > *counted {
             self.degraded_total += probe.degraded_total - *counted;
             *counted = probe.degraded_total;
             *increased_at = at;
         }
+
         *increased_at == at || probe.holding.alone
     }
 
@@ -266,6 +271,7 @@ impl Checker {
         if let PromiseRecord::Known(record) = &promise.record {
             raise(&mut self.shown, (ballot.owner, key), record.ballot);
         }
+
         // The promise ends the sender's own claim, so discard what that claim has seen.
         let shown = self.shown.remove(&(from, key));
         if let Some(violation) = promises::check_promise(promise, holding, owner, shown) {
@@ -281,6 +287,7 @@ impl Checker {
         if claim.key.is_name() && last.is_some_and(|last| at.since(last) >= T1_X64) {
             self.promised.remove(&(from, claim.key));
         }
+
         if let Some(violation) = promises::check_claim(claim, from, &self.promised) {
             self.report(
                 at,
@@ -365,11 +372,13 @@ fn message_hash(message: &Message) -> u64 {
         message.bytes().hash(&mut hash);
         return hash.finish();
     }
+
     (message.status(), message.body()).hash(&mut hash);
     for field in message.fields() {
         if field.name != HeaderName::Contact {
             (field.name_text, field.value).hash(&mut hash);
         }
     }
+
     hash.finish()
 }

@@ -18,11 +18,13 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
     if epoch < history.epoch() {
         return None;
     }
+
     if let Some((state, leg)) = emission.leg.zip(history.leg(emission)) {
         let known = &state.probe;
         if leg.confirmed && !known.confirmed {
             return Some(format!("epoch {epoch} does not know of the answer"));
         }
+
         // Rule 22: if another leg's UA has hung up at a cut-off owner, that state ends this leg.
         let is_superseded = state.has_ended && history.legs.len() > 1;
         if known.remote_seq < Some(leg.answered) && leg.answered > 0 && !is_superseded {
@@ -32,6 +34,7 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
                 "epoch {epoch} knows request {known:?}, {answered} was answered"
             ));
         }
+
         let sent = leg.requests.keys().next_back().copied().unwrap_or(0);
         if known.local_seq < sent && !state.has_ended {
             let known = known.local_seq;
@@ -40,6 +43,7 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
             ));
         }
     }
+
     let (ballot, version) = history.committed;
     if ballot < holding.ballot && holding.version < version {
         let known = holding.version;
@@ -48,6 +52,7 @@ pub(super) fn contains_history(emission: &Emission<'_>, history: &CallHistory) -
             "epoch {epoch} has version {known}, {version} of epoch {from} was committed"
         ));
     }
+
     None
 }
 
@@ -70,6 +75,7 @@ pub(super) fn check_replicated(
     if !emission.fresh || is_repeated || late || emission.degraded {
         return None;
     }
+
     let others = elsewhere();
     let is_bye = emission.message.is_request() && *emission.message.method() == Method::Bye;
     // The BYE for a late 2xx belongs to a cancelled leg, which no record has any more.
@@ -162,6 +168,7 @@ pub(super) fn one_tag(message: &Message, tags: &mut BTreeMap<String, String>) ->
     if *message.method() != Method::Invite || !(200..300).contains(&message.status()?) {
         return None;
     }
+
     let branch = message.branch()?;
     let tag = message.to_tag()?;
     let first = tags.entry(branch.to_owned());

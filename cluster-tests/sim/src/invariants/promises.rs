@@ -26,6 +26,7 @@ pub(super) fn check_promise(
     if shown.is_some_and(|shown| shown > record.ballot && shown.owner == promise.ballot.owner) {
         return None; // Its own claim revealed that the claimant is already the owner.
     }
+
     let still_owns = owner.is_some_and(|own| own.owned && own.ballot == record.ballot);
     let holding = holding?;
     let owner = record.ballot.owner;

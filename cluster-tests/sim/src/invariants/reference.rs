@@ -59,6 +59,7 @@ impl Emission<'_> {
                 ends: *message.method() == Method::Bye,
             });
         }
+
         match (message.status().unwrap_or(0), message.method()) {
             (200..300, Method::Bye) => Some(VisibleEvent::Ended),
             (200..300, Method::Cancel) => None,
@@ -160,12 +161,14 @@ impl CallHistory {
         let Some(owner) = emission.owner() else {
             return;
         };
+
         let ballot = owner.ballot;
         let event = emission.event();
         let emitter = (ballot.owner, emission.at);
         self.emitters.entry(ballot.epoch).or_insert(emitter);
         self.degraded |= emission.degraded;
         self.committed = self.committed.max((ballot, owner.committed));
+
         let leg = self.legs.entry(dialog_of(emission.message)).or_default();
         match event {
             Some(VisibleEvent::Answered { number, confirms }) => {
@@ -178,6 +181,7 @@ impl CallHistory {
                 if *emission.message.method() == Method::Cancel {
                     leg.cancelled = emission.message.branch().map(str::to_owned);
                 }
+
                 leg.requests.entry(number).or_insert_with(|| SentRequest {
                     at: emission.at,
                     branch: emission.message.branch().unwrap_or_default().to_owned(),

@@ -21,6 +21,7 @@ pub(super) fn menu(delivery: &Delivery<'_>) -> Value {
     let record = json!({"record": {"name": event["leg"], "scope": "leg"}});
     let has_leg = |name: &str| event["legs"].get(name).is_some();
     let may_dial = is_bridged(call) && has_leg("caller") && !has_leg("desk");
+
     match event["event"].as_str().unwrap_or_default() {
         "incoming" => {
             json!([{"play": "prompt"}, {"shared": {"name": "last", "value": call, "ttl_s": 5}}])

@@ -38,11 +38,13 @@ impl Bot {
             }
             self.close_if(env, |_, old| old.call == new.call);
         }
+
         self.last_number += 1;
         let connection = self.last_number;
         env.log(|| format!("the bot accepts stream {} of {:?}", new.token, new.call));
         env.exercise.bot_connections += 1;
         self.connections.insert(connection, new);
+
         let event = Event::BotConnected {
             call_id,
             connection,

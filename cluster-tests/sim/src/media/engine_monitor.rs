@@ -54,6 +54,7 @@ impl EngineMonitor {
             self.up.take_if(|_| now >= self.responded_at + DEAD_AFTER);
             return;
         }
+
         self.responded_at = now;
         let holding = |call: &CallId| env.nodes.holding(process.node, *call);
         let lost: BTreeSet<CallId> = if self.up.replace(engines.live) != Some(engines.live) {
@@ -70,6 +71,7 @@ impl EngineMonitor {
         } else {
             return;
         };
+
         for call in Vec::from_iter(lost.into_iter().filter(|call| holding(call).is_some())) {
             process.signal(env, call, MediaEvent::Lost {}.signal_body());
         }

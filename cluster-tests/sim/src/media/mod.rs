@@ -84,6 +84,7 @@ impl MediaCalls {
         let (key, body) = twiml.update(choice, ask)?;
         let body = body.into();
         Driver::new(env, self).ask(node, key, ask, ControlRequest::Signal { key, body });
+
         Some(())
     }
 
@@ -94,6 +95,7 @@ impl MediaCalls {
         let phones = &self.phones;
         let engines = &self.tasks.engines;
         let calls = &self.checks.calls;
+
         self.streams.on_tick(env, |key, token| {
             let caller = calls.get(&key).map(|call| &phones.parties(*call)[0]);
             let first = caller.and_then(|phone| phone.agent.calls().first());
@@ -111,6 +113,7 @@ impl MediaCalls {
             let Some(actual) = path(engines, key, dialog) else {
                 return Err("the caller sends to a port that no engine has".to_owned());
             };
+
             match self.kind {
                 WorkloadKind::Streams => check_stream(&actual, &self.streams.bot.streams_of(key)),
                 WorkloadKind::Speech => self.speech.check_progress(key, env.now),
@@ -124,6 +127,7 @@ impl MediaCalls {
                 _ => check_bridge(phones, engines, key, call, &actual),
             }
         });
+
         if self.kind == WorkloadKind::Rooms {
             let attached =
                 self.checks
@@ -161,6 +165,7 @@ fn check_side_stream(call: usize, audio: &LineAudio, connected: &[u64]) -> Resul
         }
         _ => false,
     };
+
     if !is_right {
         return Err(format!(
             "its line has {audio:?}, and the bot has {connected:?}"
@@ -197,6 +202,7 @@ fn check_seat(
         is_muted: seat.participant.is_muted,
         coaches: seat.participant.coaches.is_some(),
     };
+
     let speakers = room
         .seats
         .values()
@@ -219,6 +225,7 @@ fn check_seat(
     if !is_right {
         return Err(format!("it has {seat:?} in {room:?}"));
     }
+
     Ok(())
 }
 
@@ -244,6 +251,7 @@ fn check_bridge(
         true => *actual == to(callee) && returning == [Some(to(caller))],
         false => *actual == AudioPath::Unconnected,
     };
+
     if !is_right {
         return Err(format!(
             "the caller's audio goes to {actual:?}, and that of the callee to {returning:?}"
@@ -352,12 +360,14 @@ impl Workload for MediaCalls {
             .streams
             .hosted()
             .filter(|(key, _)| !env.nodes.has_live_call(*key));
+
         for (key, token) in Vec::from_iter(leaked) {
             env.report(
                 Invariant::OneStream,
                 format!("{key:?}: stream {token} is left"),
             );
         }
+
         self.webhook.finish(env);
         if env.exercise.media_steps == 0
             || self.kind == WorkloadKind::Streams && env.exercise.bot_connections == 0

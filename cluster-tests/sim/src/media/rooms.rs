@@ -128,6 +128,7 @@ impl RoomHosts {
             rooms.update(kept, seat.version, &seat.participant);
             return Ok((host, kept));
         }
+
         rooms.join(APP, (token, seat.clone()), (token, true), ms(env))?;
         Ok((host, token))
     }
@@ -150,6 +151,7 @@ impl RoomHosts {
             ..exit
         };
         let mut outcome = None::<Vec<u64>>;
+
         for host in candidates(env, node, &exit.room) {
             let is_served = self.serves(env, host, &exit.room);
             let rooms = self.hosts.entry(host).or_default();
@@ -200,10 +202,12 @@ impl RoomHosts {
                 *next = env.now + MOVE_INTERVAL;
                 room.request_move(ms(env));
             }
+
             if std::mem::take(&mut room.effects).signals {
                 signalled.extend(room.seats.keys());
             }
         }
+
         signalled
     }
 
@@ -229,6 +233,7 @@ impl RoomHosts {
                 && (node == other || !env.net.is_cut(node, other, env.now))
                 && is_alive_for(env, node, other)
         });
+
         self.whole_since = is_whole.then(|| self.whole_since.unwrap_or(env.now));
         let mut hosts = BTreeMap::<_, Vec<_>>::new();
         for (host, room, _) in self
@@ -240,6 +245,7 @@ impl RoomHosts {
                 .or_default()
                 .push(name(host.node));
         }
+
         hosts.retain(|_, all| all.len() > 1);
         self.diverged.extend(hosts.keys().cloned());
         env.exercise.split_rooms += hosts.len() as u64;

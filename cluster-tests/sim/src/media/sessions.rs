@@ -120,6 +120,7 @@ impl SessionChecks {
             let has_port =
                 |engines: &_| dialog.is_some_and(|dialog| path(engines, key, dialog).is_some());
             let had_port = has_port(&tasks.engines);
+
             tasks.run(env, streams, process, run);
             if had_port && !has_port(&tasks.engines) {
                 self.closed.push((env.now, process.node, key));
@@ -155,6 +156,7 @@ impl SessionChecks {
         if env.now + SETTLED_FOR < env.plan.audit_time() || env.exercise.books > 0 {
             return;
         }
+
         let mut settled = std::mem::take(&mut self.settled);
         for (key, call, dialog) in self.open_calls(phones) {
             if settled.get(&key) != Some(&None) {

@@ -76,6 +76,7 @@ impl Listener {
         {
             **remaining = SENTENCE;
         }
+
         let has_speech = sentence.is_some_and(|remaining| *remaining > 0);
         self.quiet = if has_speech { 0 } else { self.quiet + 1 };
 
@@ -120,6 +121,7 @@ impl SpeechChecks {
             self.saved.insert((key, upload.number));
             self.uploaded.insert(key);
         }
+
         if run.task.name != DELIVER_EVENT || !env.reaches_endpoints(node) {
             return;
         }
@@ -144,6 +146,7 @@ impl SpeechChecks {
             "over" => is_right = self.transcribed.contains(&key) || !self.uploaded.contains(&key),
             _ => {}
         }
+
         if !is_right {
             let violation = format!(
                 "{key:?}: speech is missing at {} {}",

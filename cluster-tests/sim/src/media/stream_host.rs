@@ -97,6 +97,7 @@ impl HostedStream {
         let has_audio = leg.has_rtp || leg.has_ended && *sentence > 0;
         let has_outage = listener.on_network(env.reaches_endpoints(self.host.node));
         listener.on_tick((has_audio && !has_outage).then_some(sentence));
+
         let has_changed = std::mem::replace(reported, listener.stage.clone()) != *reported;
         self.status.phase = match reported {
             SpeechStage::Done(_) => StreamPhase::Closed,
@@ -129,6 +130,7 @@ impl HostedStream {
         if leg.has_rtp && is_plugged {
             self.reporter.on_rtp(age);
         }
+
         let silent_for = env.now.since(self.contact_at);
         match (self.connection, &self.status.phase) {
             (Some(number), _) if is_plugged && !bot.connections.contains_key(&number) => {

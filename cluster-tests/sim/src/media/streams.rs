@@ -119,6 +119,7 @@ impl Streams {
         self.hosted.retain(|token, stream| {
             !stream.is_seat || self.rooms.status(stream.host, *token).is_some()
         });
+
         for remaining in self.sentences.values_mut() {
             *remaining = remaining.saturating_sub(1);
         }
@@ -138,12 +139,14 @@ impl Streams {
                 false => stream.on_tick(env, &mut self.bot, leg),
             }
         }
+
         let plugged = Vec::from_iter((0..env.plan.nodes).map(|node| env.reaches_endpoints(node)));
         self.bot.close_if(env, |number, connection| {
             let stream = self.hosted.get(&connection.token);
             plugged[connection.node]
                 && stream.is_none_or(|stream| stream.connection != Some(number))
         });
+
         for owner in 0..env.plan.nodes {
             // A stall of the owner does not count against a host.
             let is_stalled =
@@ -192,6 +195,7 @@ impl Streams {
             }
             release.is_none()
         });
+
         let is_final = matches!(
             outcome,
             Ok(())
@@ -199,6 +203,7 @@ impl Streams {
                     | SignalError::Ended
                     | SignalError::Refused(SignalRejection::Forbidden))
         );
+
         self.watches.retain(|_, watch| {
             let is_response = *watch == Watch::Reporting(Some(ask));
             if is_response {
@@ -224,6 +229,7 @@ impl StreamHosts for Client<'_> {
         let host = self.owner;
         let is_resumed = streams.handles.values().any(|handle| handle.call == call);
         self.env.exercise.streams_resumed += u64::from(is_resumed);
+
         let token = streams.handles.len() as u64 + 1;
         streams.handles.insert(token, Handle { call, line, host });
         let stream = HostedStream::new(call, line, token, host, self.env.now);
@@ -237,6 +243,7 @@ impl StreamHosts for Client<'_> {
             .hosted
             .get_mut(&token)
             .expect("a located stream");
+
         if stream
             .listener
             .iter()
@@ -260,6 +267,7 @@ impl StreamHosts for Client<'_> {
         let stream = self.streams.hosted.get_mut(&token)?;
         stream.is_started = true;
         self.streams.report.speech = stream.listener.as_ref().map(|(_, stage)| stage.clone());
+
         if stream.is_seat {
             let (phase, report) = self.streams.rooms.status(stream.host, token)?;
             stream.status.phase = phase;
@@ -278,6 +286,7 @@ impl StreamHosts for Client<'_> {
         let line = seat.line;
         let new = streams.handles.len() as u64 + 1;
         let (host, token) = streams.rooms.join(self.env, self.owner, &seat, new, kept)?;
+
         if token == new {
             self.env.exercise.streams_resumed += u64::from(seat.participant.state.id != 0);
             streams.handles.insert(token, Handle { call, line, host });
@@ -285,6 +294,7 @@ impl StreamHosts for Client<'_> {
             stream.is_seat = true;
             streams.hosted.insert(token, stream);
         }
+
         Ok(token)
     }
 

@@ -80,6 +80,7 @@ impl MediaTasks {
         let process = Process::at(env, node).expect("the node has an output");
         let at = env.after_us(100..1_000_000);
         process.finish_task(env, at, run, Ok(result.expect("plain data").into()));
+
         true
     }
 
@@ -89,11 +90,13 @@ impl MediaTasks {
             env.exercise.engine_deaths += 1;
             self.engines.live += 1;
         }
+
         self.queued.retain(|(_, process, _)| process.is_alive(env));
         self.monitors.retain(|process, _| process.is_alive(env));
         for (process, monitor) in &mut self.monitors {
             monitor.on_tick(env, *process, &self.engines);
         }
+
         for process in (0..env.plan.nodes).filter_map(|node| Process::at(env, node)) {
             let new = || EngineMonitor::new(self.engines.live, env.now);
             self.monitors.entry(process).or_insert_with(new);
@@ -141,20 +144,24 @@ impl MediaTasks {
             Some(_) => &mut self.engines,
             None => &mut unreachable,
         };
+
         if monitor.up.is_some()
             && env.checker.may_be_split(env.now)
             && let Some(member) = env.nodes.member(process.node)
         {
             env.checker.on_served(run.key, member);
         }
+
         match monitor.up {
             Some(_) => self.left_to_sweep.remove(&run.key),
             None => self.left_to_sweep.insert(run.key),
         };
+
         let highest = self.epochs.entry(run.key).or_default();
         if run.epoch < *highest && monitor.up.is_some() {
             self.stale.insert(run.key);
         }
+
         *highest = run.epoch.max(*highest);
         engines.set_time(env.now);
         let response = match run.task.name == MEDIA_STEP {
@@ -166,6 +173,7 @@ impl MediaTasks {
         } else {
             monitor.own.remove(&run.key);
         }
+
         env.exercise.media_steps += 1;
         env.exercise.media_moves += u64::from(matches!(response.done, StepResult::Moved(_)));
         env.log(|| format!("{} runs {}", name(process.node), describe(&run, &response)));
@@ -187,6 +195,7 @@ fn describe(run: &TaskRun, response: &MediaResponse) -> String {
     let key = run.key;
     let epoch = run.epoch;
     let request = request.expect("a request");
+
     format!(
         "{request:.40} of {key:?} at epoch {epoch}: {:?}",
         response.done

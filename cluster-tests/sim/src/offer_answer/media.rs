@@ -100,6 +100,7 @@ impl OfferAnswer {
         let Some(port) = self.offered.take() else {
             return self.answer(body, false, cx);
         };
+
         self.local_port = port;
         if let Err(violation) = self.apply_remote(body) {
             cx.report(Invariant::SameMedia, violation);
@@ -120,11 +121,13 @@ impl OfferAnswer {
         });
         let port = port.ok_or_else(|| format!("no description: {text:?}"))?;
         let version = version(sdp).ok_or("a description without an origin")?;
+
         // RFC 3264 8: a UA ignores an SDP whose version it already has.
         let known = self.remote_sdp.is_some_and(|(last, _)| last == version);
         if known && self.remote_sdp != Some((version, port)) {
             return Err(format!("another description of the same version: {text:?}"));
         }
+
         self.remote_sdp = Some((version, port));
         self.remote_port = port;
         Ok(())

@@ -41,6 +41,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
     let is_sent = rng.random_range(0..2) == 0;
     let crashes = rng.random_range(0..6) > 0;
     let crash = crashes.then_some((nth, is_sent, restart_after));
+
     Plan {
         b2bua: true,
         offer_answer: Some(OfferAnswerPlan { pairs: 10, crash }),
@@ -118,6 +119,7 @@ impl Workload for Negotiations {
             let media = media.unwrap_or_default();
             format!("{to} {known} <- {line} {media} from {}", name(from))
         });
+
         match (known, message.is_request(), message.method()) {
             (Some(index), ..) => self.run_ua(env, index, |ua, cx| match message.is_request() {
                 true => ua.on_request(&message, from, cx),
@@ -171,6 +173,7 @@ impl Negotiations {
             ua.is_superseded = !ua.is_caller();
             base += 1_000;
         }
+
         let ua = Ua::callee(pair, index, &invite, node, &env.ua_context());
         let ua = MediaUa::callee(pair, profile, base, ua, invite, env.now);
         env.set_ua_timer(index, ua.next_deadline());
@@ -190,11 +193,13 @@ impl Negotiations {
         let violations = cx.violations;
         let pair = party.pair;
         let from = party.ua.address;
+
         env.set_ua_timer(index, party.next_deadline());
         party.ua.flush(env, format_args!("{from} {index}"));
         if party.is_superseded {
             return;
         }
+
         for (invariant, violation) in violations {
             env.report(
                 invariant,
@@ -214,6 +219,7 @@ fn sdp_mismatch(caller: &MediaUa, callee: &MediaUa) -> Option<String> {
     if has_arrived(from_caller) && has_arrived(from_callee) {
         return None;
     }
+
     Some(format!(
         "SDP as sent and received: caller {from_caller:?}, callee {from_callee:?}"
     ))

@@ -64,6 +64,7 @@ impl UaProfile {
             _ => RingStyle::Announced,
         };
         let mut steps = Vec::new();
+
         for _ in 0..rng.random_range(0..4) {
             let step = match rng.random_range(0..8) {
                 0..=2 => Step::Reinvite,
@@ -73,6 +74,7 @@ impl UaProfile {
             };
             steps.push((random_ms(rng, 100..9_000), step));
         }
+
         Self {
             reliable: rng.random_range(0..2) == 0,
             update: rng.random_range(0..2) == 0,

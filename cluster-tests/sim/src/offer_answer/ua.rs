@@ -136,6 +136,7 @@ impl MediaUa {
                 Action::Step(..) | Action::PickUp => self.schedule_at(now + RETRY_DELAY, action),
             }
         }
+
         for timeout in self.ua.on_timer(cx) {
             // The sender of a rejected INVITE may have crashed.
             if !matches!(timeout, Timeout::Response(300..)) {
@@ -171,6 +172,7 @@ impl MediaUa {
         };
         let offer = offers.then(|| self.media.offer());
         let mut content = self.content(&method, offer);
+
         if self.profile.reliable && method != Method::Info {
             content = content.header("Supported", "100rel");
         }
@@ -193,6 +195,7 @@ impl MediaUa {
         let Some(no) = self.ua.on_response(response, cx) else {
             return;
         };
+
         self.learn_allow(response);
         match response.status().unwrap_or(0) {
             101..200 if self.ua.state() == DialogState::Early => self.on_progress(response, cx),
@@ -210,11 +213,13 @@ impl MediaUa {
         if !self.profile.reliable {
             return cx.report(SameMedia, "a reliable response to a phone that knows none");
         }
+
         let rseq = response.header(HeaderName::RSeq);
         let rseq = rseq.and_then(|text| text.parse().ok()).unwrap_or(0);
         if rseq <= self.rseq {
             return; // A retransmission.
         }
+
         self.rseq = rseq;
         let answer = match self.media.is_agreed() {
             true => None,
@@ -248,6 +253,7 @@ impl MediaUa {
             Step::Invite if !media.is_agreed() => answer = media.answer(body, false, cx),
             _ => {} // Already negotiated.
         }
+
         if *response.method() == Method::Invite {
             self.ua.ack(no, answer);
         }
@@ -259,6 +265,7 @@ impl MediaUa {
         if !matches!(step, Step::Info | Step::Prack) {
             self.media.on_rejected();
         }
+
         let early = self.ua.state() == DialogState::Early;
         match status {
             // RFC 3261 12.2.2: a later request of ours overtook it.
@@ -290,6 +297,7 @@ impl MediaUa {
         let Some(invite) = &self.invite else {
             return;
         };
+
         let offer = invite.body();
         let reliable = self.profile.reliable && invite.lists(HeaderName::Supported, "100rel");
         let sdp = match self.profile.rings {
@@ -307,6 +315,7 @@ impl MediaUa {
         };
         let status = if sdp.is_some() { 183 } else { 180 };
         let mut content = self.content(&Method::Invite, sdp);
+
         content.to_tag = self.announcer.as_ref().map(|(tag, _)| tag.clone());
         if reliable && content.sdp.is_some() {
             content = content.header("Require", "100rel").header("RSeq", "1");
@@ -318,6 +327,7 @@ impl MediaUa {
         let Some(invite) = &self.invite else {
             return;
         };
+
         let change = self.profile.rings == RingStyle::Preview;
         let sdp = match self.early {
             true => None, // RFC 6337 3.1.1: already negotiated.
@@ -336,6 +346,7 @@ impl MediaUa {
         if *method == Method::Ack {
             return self.on_ack(request, cx);
         }
+
         let (status, content) = match self.process_request(request, cx) {
             Ok(sdp) => (200, self.content(method, sdp)),
             Err(status) => (status, Content::default()),
@@ -344,6 +355,7 @@ impl MediaUa {
             // The peer has received the previous 2xx.
             self.ua.agent.stop_responses(|status, _| status >= 200);
         }
+
         self.ua.reply(request, from, status, &content, cx);
         if *method == Method::Bye {
             self.terminate(cx);
@@ -370,6 +382,7 @@ impl MediaUa {
         {
             return Ok(media.on_body(body, cx));
         }
+
         if request.to_tag() != Some(&self.ua.call().local_tag)
             || self.ua.state() == DialogState::Terminated
         {
@@ -378,6 +391,7 @@ impl MediaUa {
         if request.cseq_number() < self.remote_seq {
             return Err(500);
         }
+
         self.remote_seq = request.cseq_number();
         self.learn_allow(request);
         let change = self.profile.changes_sdp;

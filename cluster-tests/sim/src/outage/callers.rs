@@ -119,12 +119,14 @@ impl Caller {
         let node = ready_node(env);
         let clock = now.since(Instant::START);
         let sends_early = env.rng.random_range(0..16) == 0;
+
         self.agent.on_time(clock);
         let last = self.requests.map(|(_, last)| self.agent.exchange(last));
         let is_idle = last.is_none_or(|last| last.outcome.is_some());
         self.is_confirmed |= last.is_some_and(|last| {
             last.status() == Some(200) && Instant::START + last.sent_at >= settled_at
         });
+
         if is_idle && let Some(node) = node {
             let node = env.plan.addressing.address(node);
             let is_up = self.state() == Some(CallState::Answered);
@@ -148,6 +150,7 @@ impl Caller {
                 }
                 _ => None,
             };
+
             if let Some(request) = request {
                 let first = self.requests.map_or(request, |(first, _)| first);
                 self.requests = Some((first, request));
@@ -188,6 +191,7 @@ impl Caller {
                 .is_some_and(|key| observed.effects.contains_key(&(key, effect)))
         };
         let is_bound = self.registration(observed).is_some();
+
         match (self.script, self.state()) {
             _ if self.lost_all_copies => None,
             // Bindings expire by the clock if no other clock contradicts it.
@@ -239,6 +243,7 @@ impl Workload for Callers {
         for fault in self.outage.faults.iter().flatten() {
             env.count(fault.name(), 1);
         }
+
         let cut_ms = as_millis(self.outage.cuts[0].0);
         for index in 0..CALLERS {
             // Every second call begins early, so that stale stores have it.
@@ -272,6 +277,7 @@ impl Workload for Callers {
                 self.observed.registered.clear();
             }
             self.list_registrations(env);
+
             let is_clean = |caller: &Caller| {
                 caller
                     .violation(&self.outage, &self.observed, now)
@@ -286,6 +292,7 @@ impl Workload for Callers {
         let Some(index) = (0..CALLERS).find(|index| address(*index) == to) else {
             return;
         };
+
         env.log(|| {
             format!(
                 "caller {index} <- {} from {}",
@@ -293,6 +300,7 @@ impl Workload for Callers {
                 name(from)
             )
         });
+
         let is_probe = message.is_request() && *message.method() == Method::Options;
         env.count("probes", is_probe.into());
         // Nodes that have all lost their stores cannot know that other nodes are to come back.
@@ -302,15 +310,18 @@ impl Workload for Callers {
                 Some(NodeFault::Unreadable | NodeFault::Torn)
             )
         };
+
         let caller = &mut self.all[index];
         let clock = env.now.since(Instant::START);
         caller.lost_all_copies |= message.status() == Some(481)
             && env.nodes.live().count() < env.plan.nodes
             && env.nodes.live().all(has_lost_store);
+
         let source = env.plan.addressing.address(from);
         caller
             .agent
             .on_datagram(clock, source, message.bytes().clone());
+
         let call = caller.agent.calls().first();
         if let Some(call) = call.filter(|call| call.was_answered() && caller.key.is_none()) {
             let tag = call.remote_tag.as_deref().unwrap_or_default();
@@ -355,6 +366,7 @@ impl Workload for Callers {
         } else if self.crashes.last() != Some(&env.now) {
             return;
         }
+
         let stores = env.nodes.all.iter().flat_map(|node| &node.store);
         let stored = stores.flat_map(|store| Contents::parse(&store.list()).records);
         // A named record exists before it has a binding.
@@ -379,6 +391,7 @@ impl Workload for Callers {
                 let violation = format!("caller {index} {violation}: {key:?}, {state:?}");
                 env.report(Invariant::AnsweredKept, violation);
             }
+
             env.count("calls confirmed", caller.is_confirmed.into());
             env.count("callers without any copy", caller.lost_all_copies.into());
             let timed_out = state == Some(CallState::Ended(End::Lost(408)));
@@ -414,6 +427,7 @@ impl Callers {
         let Some(before) = self.observed.effects.insert((key, effect), env.now) else {
             return;
         };
+
         // A task runs at least once (rule 24): its completion may not have been written yet.
         if self
             .crashes

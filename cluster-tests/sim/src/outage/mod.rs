@@ -47,6 +47,7 @@ pub fn run_with(
     if verbose {
         log::eprintln_line(&format!("{outage:#?}\n{plan:#?}"));
     }
+
     let callers = Box::new(Callers::new(outage));
     let run = || World::with_workload(plan, callers, Sabotage::default(), verbose).run();
     let (run, errors) = log::guard(verbose, run);
@@ -61,5 +62,6 @@ pub fn run_with(
         outcome.counts.insert("moves of the virtual IP", moves);
     }
     outcome.violations.extend(errors);
+
     outcome
 }

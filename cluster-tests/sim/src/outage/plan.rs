@@ -111,6 +111,7 @@ impl Outage {
         for _ in 0..[0, 1, 1, 1, 1, 1, 2, 2, 3][rng.random_range(0..9)] {
             faults[rng.random_range(0..nodes)] = Some(NodeFault::draw(at, rng));
         }
+
         let mut cuts = Vec::new();
         for _ in 0..[1, 1, 2, 2, 3][rng.random_range(0..5)] {
             let downtime = random_ms(rng, 500..25_000);
@@ -118,6 +119,7 @@ impl Outage {
             let uptime_max = [1_500, 4_000, 20_000][rng.random_range(0..3)];
             at = at + downtime + random_ms(rng, 100..uptime_max);
         }
+
         let outage = Self { faults, cuts };
         let mut plan = Plan {
             budget: FaultBudget::Beyond,
@@ -132,11 +134,13 @@ impl Outage {
             recovery_time: SETTLE + CHECK_TIME,
             ..Plan::calm(seed)
         };
+
         let mut stores = StorePlan {
             is_synchronous: rng.random(),
             mutation,
             ..StorePlan::default()
         };
+
         for node in 0..nodes {
             let faults = outage.schedule(node, rng).into_iter();
             plan.faults
@@ -150,6 +154,7 @@ impl Outage {
             }
         }
         plan.stores = Some(stores);
+
         (outage, plan)
     }
 
@@ -202,6 +207,7 @@ impl Outage {
             faults.push(power_cut(at, Some(down)));
             faults.extend(damage.map(|fault| store(at, fault)));
         }
+
         faults
     }
 

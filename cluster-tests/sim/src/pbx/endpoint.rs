@@ -38,6 +38,7 @@ impl Dialog {
             .header(remote)
             .unwrap_or_default()
             .clone_into(&mut self.remote);
+
         let contact = message.contact().expect("a dialog needs a Contact");
         contact.uri.as_str().clone_into(&mut self.target);
         let routes = message.values(HeaderName::RecordRoute);
@@ -98,6 +99,7 @@ impl Endpoint {
         let clock = env.now.since(Instant::START);
         let number = self.agent.send_request(clock, to, &request);
         self.run(env);
+
         number
     }
 
@@ -132,6 +134,7 @@ impl Endpoint {
             self.agent
                 .on_datagram(clock, source, message.bytes().clone());
         }
+
         message.is_request()
     }
 

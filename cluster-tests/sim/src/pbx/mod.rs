@@ -83,6 +83,7 @@ fn dial_plan() -> DialPlan {
         early: None,
         wish: PlacementRule::default(),
     };
+
     let servers = addresses
         .iter()
         .map(|address| format!("sip:{address}"))
@@ -112,6 +113,7 @@ fn dial_plan() -> DialPlan {
         }],
         ..Routes::default()
     };
+
     let options = [0, 1].map(|at| {
         let mut options = RouteOptions::default();
         options.is_proxy = true;
@@ -176,6 +178,7 @@ impl PbxSite {
         if !first.is_up {
             return;
         }
+
         for phone in self
             .phones
             .iter()
@@ -192,6 +195,7 @@ impl PbxSite {
             if !server.is_up {
                 continue;
             }
+
             for dialog in server.subscriptions.clone().values() {
                 server.notify(env, dialog, LAST_STATE);
             }
@@ -199,6 +203,7 @@ impl PbxSite {
                 if server.refused.contains(user) {
                     continue;
                 }
+
                 let Some(target) = server.bindings.get(user).cloned() else {
                     env.report(Invariant::BindingsKept, format!("server{at} lacks {user}"));
                     continue;
@@ -207,6 +212,7 @@ impl PbxSite {
                     target,
                     ..Dialog::default()
                 };
+
                 if is_reachable(env, &contact) {
                     let number = server.qualify(env, user, contact.target);
                     self.qualified.push((at, user.clone(), number));
@@ -237,6 +243,7 @@ impl PbxSite {
                 .servers
                 .iter()
                 .find_map(|server| server.subscriptions.get(call_id));
+
             if dialog.is_none_or(|dialog| is_reachable(env, dialog)) {
                 let violation = format!(
                     "{call_id}, accepted at {:?}, is silent",
@@ -248,6 +255,7 @@ impl PbxSite {
                     .any(|server| !server.is_up && server.subscriptions.contains_key(call_id))
                     || self.forgotten.contains(call_id);
                 let exemption = unstored(&env.plan, phone.subscribed_at).filter(|_| has_failed);
+
                 env.checker.report_unless(
                     exemption,
                     env.now,
@@ -272,6 +280,7 @@ impl Workload for PbxSite {
             };
             self.phones.push(Phone::new(index, starts_at));
         }
+
         self.servers = vec![Server::new(0), Server::new(1)];
         self.outage = Outage::draw(env);
 
@@ -292,10 +301,12 @@ impl Workload for PbxSite {
         if self.audit_due.take_if(|at| *at <= env.now).is_some() {
             self.audit(env);
         }
+
         self.reports.on_tick(env);
         for phone in &mut self.phones {
             phone.run(env);
         }
+
         for server in self.servers.iter_mut().filter(|server| server.is_up) {
             server.endpoint.run(env);
         }
@@ -343,6 +354,7 @@ impl Workload for PbxSite {
             .flat_map(|node| &mut node.instance)
             .flat_map(|instance| instance.summaries(now));
         let counted: u64 = shards.map(|summary| summary.subscriptions).sum();
+
         // A server may have accepted a SUBSCRIBE that its phone has given up.
         let accepted: usize = self
             .servers

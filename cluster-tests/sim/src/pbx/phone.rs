@@ -67,6 +67,7 @@ impl Attempt {
         let Outcome::Answered(response) = outcome else {
             return None;
         };
+
         if let Some(challenge) = response.message.header(HeaderName::WwwAuthenticate) {
             self.credentials = format!("{challenge}, username=\"{}\"", endpoint.label);
             self.due = Some(now);
@@ -169,6 +170,7 @@ impl Phone {
             self.register.expires = "0";
             self.register.due = Some(env.now);
         }
+
         if env.is_due(self.register.due) {
             let call_id = format!("register-{}-{}", self.endpoint.label, self.restarts);
             let dialog = self.new_dialog(call_id, format!("sip:{DOMAIN}"));
@@ -208,6 +210,7 @@ impl Phone {
         if self.subscribe.poll(&self.endpoint, env.now).is_some() {
             self.subscribed_at = env.now;
         }
+
         if env.is_due(self.subscribe.due) {
             self.subscriptions += 1;
             let call_id = format!("subscribe-{label}-{}", self.subscriptions);
@@ -233,6 +236,7 @@ impl Phone {
         if is_notify && request.call_id() != self.subscription.call_id {
             return self.endpoint.respond(env, node, request, 481, &[]);
         }
+
         let state = request.header(HeaderName::SubscriptionState);
         if state.is_some_and(|state| state.starts_with("terminated")) {
             self.subscribe.pending = None;

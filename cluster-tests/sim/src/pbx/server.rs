@@ -41,6 +41,7 @@ impl Server {
         let credentials = request.header(HeaderName::Authorization);
         // The node has removed its mark, and any credentials for the other server.
         let is_valid = |value: &str| value.starts_with(&challenge) && !value.contains("opaque");
+
         if *method == Method::Options {
             // One with a user stands for a call.
             let callee = request.uri().ok().and_then(|uri| uri.user);
@@ -67,6 +68,7 @@ impl Server {
                 local: format!("{resource};tag={}", self.endpoint.label),
                 ..Dialog::default()
             };
+
             dialog.establish(request);
             if self
                 .subscriptions
@@ -87,6 +89,7 @@ impl Server {
         if self.refused.contains(user) {
             return self.endpoint.respond(env, node, request, 403, &[]);
         }
+
         self.endpoint
             .respond(env, node, request, 200, &[("Expires", EXPIRES)]);
 
@@ -94,6 +97,7 @@ impl Server {
         if request.cseq_number() < *latest {
             return;
         }
+
         *latest = request.cseq_number();
         if request.expires() == Some(0) {
             self.bindings.remove(user);

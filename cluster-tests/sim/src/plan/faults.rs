@@ -73,11 +73,13 @@ impl Plan {
                 // Often the paused node resumes before the crashed node's successor has taken over.
                 let close = rng.random_range(0..2) == 0;
                 let before = ms(rng, 0, if close { 1_000 } else { 7_000 });
+
                 // Wait until the paused node has been declared down and its calls taken over.
                 // Otherwise two faults would overlap.
                 let after = span
                     .saturating_sub(before)
                     .max(Duration::from_millis(3_500));
+
                 if rng.random_range(0..2) == 0 {
                     // The paused node's replacement is not among the ring's replicas.
                     self.trigger = Some(first_trigger(at + after, rng));
@@ -228,6 +230,7 @@ fn first_trigger(from: Duration, rng: &mut Rng) -> CrashTrigger {
         let sender = rng.random_range(0..4) == 0;
         return CrashTrigger { sender, ..trigger };
     }
+
     trigger
 }
 
@@ -251,6 +254,7 @@ fn draw_trigger(frame: TriggerFrame, within: u32, from: Duration, rng: &mut Rng)
     } else {
         300
     };
+
     CrashTrigger {
         from,
         frame,

@@ -453,6 +453,7 @@ impl Plan {
             (_, 2) => (3, AckPolicy::All),
             _ => (2, AckPolicy::All),
         };
+
         // Two of four nodes are not a majority and would take nothing over.
         let fewest = if kind == Kind::TwoCrashes { 5 } else { 3 };
         let lossy = rng.random_range(0..3) == 0;
@@ -473,10 +474,12 @@ impl Plan {
             check_residue: rng.random_range(0..12) == 0,
             ..Self::calm(seed)
         };
+
         if rng.random_range(0..5) == 0 {
             plan.old_wire = rng.random_range(1..=plan.all_nodes());
         }
         plan.draw_faults(&mut rng);
+
         let ends = plan.faults.iter().map(|(at, fault)| *at + fault.span());
         let trigger_end = plan.trigger.map_or(Duration::ZERO, |trigger| {
             (trigger.from + TRIGGER_WINDOW).max(Duration::from_secs(10))
@@ -485,6 +488,7 @@ impl Plan {
             .chain([Plan::CALLS_WITHIN, trigger_end])
             .max()
             .expect("not empty");
+
         plan
     }
 
@@ -562,6 +566,7 @@ impl Plan {
             Fault::Loss { .. } => true,
             _ => false,
         };
+
         match self.budget {
             FaultBudget::Within => false,
             FaultBudget::Beyond => true,

@@ -18,6 +18,7 @@ pub(crate) fn plan(seed: u64, ack: AckPolicy) -> Plan {
     let west = (1 << lost) - 1;
     let east = (1 << nodes) - 1 - west;
     let at = random_ms(&mut rng, 1_000..7_000);
+
     // Without a majority nothing is taken over and the audit would fail, so the site must return.
     let after = random_ms(&mut rng, 2_000..5_000);
     let restart_after = (2 * lost >= nodes || rng.random()).then_some(after);
@@ -29,6 +30,7 @@ pub(crate) fn plan(seed: u64, ack: AckPolicy) -> Plan {
         span: faults_end_at,
     };
     let slow_links = [(west, east), (east, west)].map(|direction| (Duration::ZERO, far(direction)));
+
     // The link between the sites fails just before the crash, losing the frames in flight. If that
     // took longer than `silence`, the owner would continue degraded (rule 32) and lose calls under
     // either policy.
@@ -41,6 +43,7 @@ pub(crate) fn plan(seed: u64, ack: AckPolicy) -> Plan {
     let link_cut = (at - before, cut);
     let crashes = (0..lost).map(|node| (at, Fault::crash(node, restart_after)));
     let faults = slow_links.into_iter().chain([link_cut]).chain(crashes);
+
     Plan {
         kind: Kind::TwoCrashes,
         budget: FaultBudget::Within,

@@ -69,6 +69,7 @@ fn dial_plan() -> DialPlan {
         early: None,
         wish: PlacementRule::default(),
     };
+
     let peer = |host: Host, rules| Peer {
         rules,
         sources: vec![host.address(0).ip().into()],
@@ -90,6 +91,7 @@ fn dial_plan() -> DialPlan {
     };
     let mut options = FarmOptions::default();
     options.redial = true;
+
     DialPlan::new(routes).with_farms(vec![options])
 }
 
@@ -109,11 +111,13 @@ impl Farm {
         for server in &mut self.servers {
             server.on_tick(env);
         }
+
         self.reports.on_tick(env);
         self.tasks.on_tick(env);
         let callers = &self.callers;
         let servers = &self.servers;
         let engines = is_relayed(&env.plan).then_some(&self.tasks.engines);
+
         self.checks.check_closed_ports(env, callers);
         self.checks
             .check_settled(env, callers, |key, call, dialog| {
@@ -131,12 +135,14 @@ impl Farm {
                 };
                 let expected = [media_address(&server.phone), caller].map(AudioPath::Endpoint);
                 let actual = [dialog, leg].map(destination);
+
                 if actual != expected.map(Some) {
                     return Err(format!(
                         "the caller and {} send to {actual:?}",
                         server.phone.address
                     ));
                 }
+
                 Ok(())
             });
     }
@@ -226,6 +232,7 @@ impl Workload for Farm {
         if run.task.name == PORT_CHECK_TASK {
             return self.check_port(env, node, run);
         }
+
         assert!(
             MediaEngines::executes(run),
             "unexpected task {}",
@@ -262,6 +269,7 @@ impl Workload for Farm {
             );
             env.report(Invariant::OneServer, violation);
         }
+
         if env.exercise.answered == 0 || env.exercise.server_failures == 0 {
             env.report(
                 Invariant::Exercised,

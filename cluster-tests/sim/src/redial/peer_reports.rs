@@ -57,6 +57,7 @@ impl PeerReports {
                     received.insert(*from, (member, reports.clone()));
                 }
             }
+
             let instance = env.nodes.get(to.process.node).expect("it is running");
             let me = instance.me;
             let view = instance.membership.view();

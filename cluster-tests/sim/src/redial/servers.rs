@@ -71,6 +71,7 @@ impl Server {
             let longest = [100, 10_000, 45_000][env.rng.random_range(0..3)];
             let returns_at = (at + random_ms(&mut env.rng, 0..longest)).min(last);
             let health = [Health::Killed, Health::Unreachable][env.rng.random_range(0..2)];
+
             changes.extend(
                 env.rng
                     .random_bool(0.75)
@@ -78,6 +79,7 @@ impl Server {
             );
             changes.push((at, health));
         }
+
         Self {
             index,
             phone: new_phone(env, index, &format!("server{index}")),
@@ -91,16 +93,19 @@ impl Server {
         let Some((_, health)) = self.changes.pop_if(|(at, _)| *at <= env.now) else {
             return;
         };
+
         env.log(|| format!("server{} is {health:?}", self.index));
         self.health = health;
         if health == Health::Up {
             return self.step(env);
         }
+
         env.exercise.server_failures += 1;
         let calls = self.phone.agent.calls().iter();
         for call in calls.filter(|call| !matches!(call.state, CallState::Ended(_))) {
             record_failure(env, &call.call_id);
         }
+
         if health == Health::Killed {
             self.phone = new_phone(env, self.index, &format!("restarted{}", self.index));
         }
@@ -119,6 +124,7 @@ impl Server {
         if !is_probe || self.health != Health::Up {
             return;
         }
+
         let call_id = message.call_id();
         let cseq = message.cseq_number();
         let (latest_cseq, transmissions) = self.probes.entry(call_id.to_owned()).or_default();
@@ -128,6 +134,7 @@ impl Server {
             1
         };
         *latest_cseq = cseq;
+
         if *transmissions == PROBE_TRANSMISSIONS {
             env.exercise.probes_lost += 1;
             record_failure(env, call_id);

@@ -104,6 +104,7 @@ impl EventLog {
         if let Some(same) = same.filter(|same| same != received) {
             return Some(format!("one id for {same:?} and {received:?}"));
         }
+
         let (before, _) =
             before.filter(|(before, at)| *at >= linear_from && !received.follows(before))?;
         Some(format!("{received:?} comes after {before:?}"))

@@ -93,10 +93,12 @@ impl Customer {
             self.attempts += 1;
             return may_retry.then(|| self.originate_request(sealer));
         }
+
         if !self.is_originated && self.agent.calls().is_empty() {
             self.agent
                 .invite(clock, node, "sip:menu@example.com", AckRule::Source);
         }
+
         let (no, call) = self
             .first()
             .filter(|(_, call)| call.state == CallState::Answered)?;
@@ -108,6 +110,7 @@ impl Customer {
             true => Some(Method::Bye),
             false => (call.cseq < DIGITS_MAX).then_some(Method::Info),
         };
+
         let is_idle = self
             .agent
             .exchanges()
@@ -116,6 +119,7 @@ impl Customer {
         if is_idle && let Some(method) = method {
             self.agent.request(clock, no, method, node);
         }
+
         self.key = Some(key);
         self.attempts += u32::from(signals);
         let signal = json!({"app": APP, "signal_id": self.signals.to_string(), "body": {}});

@@ -75,6 +75,7 @@ impl Workload for Customers {
         let repeats = env.rng.random_range(0..20) == 0 && env.plan.budget == FaultBudget::Within;
         let customer = &mut self.all[index];
         customer.agent.on_time(env.now.since(Instant::START));
+
         let request = customer.step(&env.sealer, env.plan.addressing.address(0), env.now);
         let repeats = repeats && customer.is_originated;
         let late = || repeats.then(|| customer.originate_request(&env.sealer));
@@ -84,6 +85,7 @@ impl Workload for Customers {
                 self.send_control_request(env, index, signals, request.clone());
             }
         }
+
         send_from(env, index, &mut self.all[index]);
         let busy =
             |customer: &Customer| !self.is_over(customer) || customer.open_dialog().is_some();
@@ -95,6 +97,7 @@ impl Workload for Customers {
         let line = first_line(&message);
         let call = message.call_id();
         env.log(|| format!("customer {index} <- {line} of {call} from {}", name(from)));
+
         let customer = &mut self.all[index];
         let clock = env.now.since(Instant::START);
         let bytes = message.bytes().clone();
@@ -135,12 +138,14 @@ impl Workload for Customers {
                 let open = customer.open_dialog();
                 violations.extend(open.map(|call| format!("{} hangs", call.call_id)));
             }
+
             let last = customer
                 .key
                 .and_then(|key| self.webhook.event_log.last.get(&key));
             if within && let Some((last, _)) = last {
                 violations.extend(customer.compare(last));
             }
+
             for violation in violations {
                 let violation = format!("customer {index} {:?}: {violation}", customer.key);
                 env.report(Invariant::AcceptedTold, violation);

@@ -99,6 +99,7 @@ impl TwimlServer {
         };
         let mut interpreter = Interpreter::new(&settings, &|_| 0, event, now);
         let mut verdict = Ok(());
+
         if let Some((request, token)) = interpreter.request() {
             verdict = self.check_series(key, &request);
             if *self
@@ -112,6 +113,7 @@ impl TwimlServer {
                     request.target.url
                 )));
             }
+
             let body = document(&request).into_bytes();
             interpreter.on_reply(
                 Ok(Reply {
@@ -122,6 +124,7 @@ impl TwimlServer {
                 now,
             );
         }
+
         match interpreter.finish() {
             Ok(response) => (DeliveryOutcome::Answered(response), verdict),
             Err(reason) => (
@@ -194,6 +197,7 @@ impl TwimlServer {
         let Ok(number) = param(&request, "SequenceNumber").parse() else {
             return Ok(());
         };
+
         let sid = param(&request, "CallSid");
         let is_last = !param(&request, "CallDuration").is_empty();
         match self

@@ -115,11 +115,13 @@ impl Webhook {
         {
             env.checker.on_served(run.key, member);
         }
+
         if let Some(Err(violation)) = &verdict {
             report_fault(env, run.key, violation);
         }
         let at = env.after_us(100..300_000);
         let process = Process::at(env, node).expect("the node has an output");
+
         process.finish_task(
             env,
             at,
@@ -143,6 +145,7 @@ impl Webhook {
             recordings: media,
         };
         let router = |_: &Message, _: Source<'_>| Err::<Route, _>(Reply::new(404));
+
         Remote::new(settings, Arc::new(router))
             .twiml(self.twiml.is_some())
             .recogniser(self.has_recogniser)
@@ -168,6 +171,7 @@ impl Webhook {
         if run.task.name == SEND_CALLBACK {
             return self.on_callback(env, node, run);
         }
+
         let delivery: EventDelivery = postcard::from_bytes(&run.task.payload).expect("an event");
         let (verdict, delay) = if env.reaches_endpoints(node) {
             let verdict = self.receive(env, node, run, &delivery, script);
@@ -207,6 +211,7 @@ impl Webhook {
                     delivery.event
                 )
             });
+
             let (outcome, verdict) =
                 twiml.respond(key, body, env.now.since(Instant::START).as_millis() as u64);
             match verdict {
@@ -221,15 +226,18 @@ impl Webhook {
             env.exercise.questions += 1;
             return Some(outcome);
         }
+
         let received = ReceivedEvent::from_json(body);
         let event = &received.event;
         env.log(|| format!("{} asks {key:?} {event} at epoch {epoch}", name(node)));
         env.exercise.questions += 1;
+
         let log = &mut self.event_log;
         let linear_from = linear_from(&env.plan);
         if let Some(violation) = log.record(key, delivery, &received, linear_from, env.now) {
             report_fault(env, key, &violation);
         }
+
         let is_down = self.outage.iter().any(|span| span.contains(&env.now));
         match env.rng.random_range(0..20) {
             0 => None,
@@ -239,6 +247,7 @@ impl Webhook {
                 if event == "over" {
                     self.over.push(key);
                 }
+
                 let nonce = env.rng.random();
                 let delivery = Delivery { body, event, nonce };
                 let state =

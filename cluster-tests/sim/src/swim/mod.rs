@@ -108,6 +108,7 @@ pub fn run(plan: SwimPlan) -> SwimOutcome {
     let before = net.traffic();
     let quiet = period * plan.quiet_periods;
     net.run_for(quiet);
+
     let after = net.traffic();
     let each = |sent: u64| sent as f64 / plan.members as f64 / quiet.as_secs_f64();
     let false_downs = net.false_downs(began, &[]);
@@ -150,11 +151,13 @@ fn measure_detection(
     let mut dead: Vec<MemberId> = Vec::new();
     // Crash the last nodes, since the first are seeds.
     let crashes = plan.crashes.min(plan.members / 2);
+
     for (turn, nth) in (0..plan.members).rev().take(crashes).enumerate() {
         // Vary the offset within the probe period.
         net.run_for(period * CRASH_SHIFTS[turn % CRASH_SHIFTS.len()] / 100);
         let member = net.member(nth)?;
         dead.push(member);
+
         let at = net.now();
         net.crash(nth);
         let others = plan.members - dead.len();
@@ -164,12 +167,14 @@ fn measure_detection(
                 break;
             }
         }
+
         let detected = net.detection_times(member, at);
         if detected.len() < others {
             return None;
         }
         found.push((detected[0], detected[others / 2], detected[others - 1]));
     }
+
     let earliest = found.iter().map(|(first, ..)| *first).min()?;
     let latest = found.iter().map(|(.., last)| *last).max()?;
     let mut medians: Vec<Duration> = found.iter().map(|(_, median, _)| *median).collect();

@@ -102,6 +102,7 @@ impl SwimNetwork {
             traffic: Traffic::default(),
             rng: seeded(seed, 0, 0),
         };
+
         for nth in 0..count {
             net.start(nth);
             net.run_for(START_SPACING);
@@ -122,6 +123,7 @@ impl SwimNetwork {
         let id = me.member().node;
         let mut membership = Membership::new(me, self.config, fork(&mut self.rng), self.now);
         let seeds: Vec<SocketAddr> = (0..SEEDS).map(addr).collect();
+
         membership.join(&seeds, self.now);
         self.nodes.push(Node {
             id,
@@ -173,9 +175,11 @@ impl SwimNetwork {
             self.events.push(until, event);
             return;
         }
+
         let Some(membership) = &mut node.membership else {
             return;
         };
+
         match event {
             Event::Datagram(_, from, bytes) => membership.handle_gossip(from, &bytes, now),
             Event::Timer(_) => {
@@ -201,6 +205,7 @@ impl SwimNetwork {
                 MembershipEffect::Renamed(_) => self.nodes[nth].rejoins += 1,
             }
         }
+
         let node = &mut self.nodes[nth];
         let due = node.membership.as_ref().and_then(Membership::next_deadline);
         if let Some(due) = due
@@ -217,6 +222,7 @@ impl SwimNetwork {
         if self.rng.random_ratio(self.loss_percent, 100) {
             return;
         }
+
         let (shortest, longest) = self.delay;
         let nanos = self
             .rng
