@@ -46,10 +46,13 @@ fn build() -> PathBuf {
     // The test's location below TARGET/PROFILE depends on the cargo version, but `examples` is
     // always directly in it.
     let test = std::env::current_exe().expect("a test knows its own path");
-    let mut above = test.ancestors().skip(1);
-    let profile_dir = above.find(|dir| dir.join("examples").is_dir());
-    let profile_dir = profile_dir.expect("the test binary is in the target directory");
+    let profile_dir = test
+        .ancestors()
+        .skip(1)
+        .find(|dir| dir.join("examples").is_dir())
+        .expect("the test binary is in the target directory");
     let target_dir = ancestor(profile_dir, 1);
+
     let mut cargo = build_command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
         .args([
@@ -69,6 +72,7 @@ fn build() -> PathBuf {
     if let Some(profile) = profile_dir.file_name().filter(|name| *name != "debug") {
         cargo.arg("--profile").arg(profile);
     }
+
     let status = cargo.status().expect("cargo runs");
     assert!(status.success(), "the callring binary does not build");
     profile_dir.join("callring")

@@ -18,6 +18,7 @@ const RETRANSMIT_MS: [u64; 11] = [
 ];
 /// The maximum number of requests in flight at once.
 const PENDING_MAX: u32 = 4_000;
+/// The largest backlog of due requests, as a time. It limits the burst after a stall.
 const LATE_MAX: Duration = Duration::from_millis(100);
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 const ALLOW: &str = "INVITE, ACK, BYE, CANCEL, OPTIONS, INFO, UPDATE";
@@ -68,17 +69,20 @@ pub struct BatchOutcome {
 }
 
 impl fmt::Display for BatchOutcome {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rejected: u32 = self.rejected.values().sum();
         write!(
-            to,
+            f,
             "answered={} refused={rejected} unanswered={} seconds={:.3}",
             self.answered,
             self.unanswered,
             self.took.as_secs_f64()
         )?;
-        let mut rejected = self.rejected.iter();
-        rejected.try_for_each(|(status, count)| write!(to, " status_{status}={count}"))
+
+        for (status, count) in &self.rejected {
+            write!(f, " status_{status}={count}")?;
+        }
+        Ok(())
     }
 }
 
@@ -86,7 +90,7 @@ impl fmt::Display for BatchOutcome {
 #[derive(Debug)]
 pub struct BulkCaller {
     socket: UdpSocket,
-    me: SocketAddr,
+    local: SocketAddr,
     /// Makes the Call-IDs differ from those of other processes.
     seed: String,
     calls: Vec<Call>,
@@ -115,7 +119,7 @@ impl BulkCaller {
         let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES);
         socket.set_read_timeout(Some(Duration::from_millis(1)))?;
         Ok(Self {
-            me: socket.local_addr()?,
+            local: socket.local_addr()?,
             socket,
             seed: std::process::id().to_string(),
             calls: Vec::new(),
@@ -160,6 +164,7 @@ impl BulkCaller {
         let index_of = |node: &SocketAddr| self.target_index(&format!("sip:{node}"), *node);
         let targets: Vec<u16> = targets.iter().map(index_of).collect();
         let mut targets = targets.iter().cycle();
+
         self.run_batch(rate, |caller| {
             let BatchOutcome {
                 answered,
@@ -171,6 +176,7 @@ impl BulkCaller {
             if answered + caller.pending >= count || failed >= count {
                 return None;
             }
+
             caller.calls.push(Call {
                 tag: "".into(),
                 target: *targets.next().expect("a node to call"),
@@ -213,6 +219,7 @@ impl BulkCaller {
         let gap = Duration::from_secs(1) / rate.max(1);
         let mut due = started;
         self.outcome = BatchOutcome::default();
+
         loop {
             let now = Instant::now();
             // After falling behind, do not catch up with a burst.
@@ -225,6 +232,7 @@ impl BulkCaller {
                     self.outcome.took = started.elapsed();
                     return Ok(std::mem::take(&mut self.outcome));
                 };
+
                 self.calls[at].cseq += 1;
                 self.calls[at].pending = true;
                 self.pending += 1;
@@ -253,9 +261,11 @@ impl BulkCaller {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
+
         let now = Instant::now();
         for sent in 0..RETRANSMIT_MS.len() {
-            while let Some((_, at, cseq)) = self.retransmits[sent].pop_front_if(|due| due.0 <= now)
+            while let Some((_, at, cseq)) =
+                self.retransmits[sent].pop_front_if(|(due, ..)| *due <= now)
             {
                 if !self.is_pending(at, cseq) {
                     continue;
@@ -283,9 +293,14 @@ impl BulkCaller {
     /// Returns the index of a message's call, which is the first part of its Call-ID.
     fn find(&self, message: &Message) -> Option<usize> {
         let (number, rest) = message.call_id().split_once('-')?;
-        let ours = rest.split_once('@')?.0 == self.seed;
-        let number = number.parse().ok().filter(|_| ours);
-        number.filter(|number| *number < self.calls.len())
+        let (seed, _) = rest.split_once('@')?;
+        if seed != self.seed {
+            return None;
+        }
+        number
+            .parse()
+            .ok()
+            .filter(|number| *number < self.calls.len())
     }
 
     fn on_message(&mut self, message: &Message, source: SocketAddr) -> io::Result<()> {
@@ -302,6 +317,7 @@ impl BulkCaller {
                 if let Some(at) = at {
                     self.on_request(at, message);
                 }
+
                 let mut response =
                     ResponseBuilder::new(message, if at.is_some() { 200 } else { 481 });
                 if matches!(message.method(), Method::Invite | Method::Update) {
@@ -312,6 +328,7 @@ impl BulkCaller {
                 if *message.method() == Method::Invite || !message.body().is_empty() {
                     response = response.body(SDP_TYPE, SDP.as_bytes());
                 }
+
                 let response = response.build().map_err(io::Error::other)?;
                 self.socket.send_to(&response, source).map(|_| ())
             }
@@ -324,6 +341,7 @@ impl BulkCaller {
             self.calls[at].state = State::Ended;
             self.hung_up += 1;
         }
+
         let target = self.contact_of(message);
         if let Some(target) = target.filter(|target| *target != self.calls[at].target) {
             self.calls[at].target = target;
@@ -332,26 +350,26 @@ impl BulkCaller {
     }
 
     fn on_final_response(&mut self, at: usize, message: &Message, status: u16) -> io::Result<()> {
-        let invite = *message.method() == Method::Invite;
-        let first = self.is_pending(at, message.cseq_number());
-        if first {
+        let is_invite = *message.method() == Method::Invite;
+        if self.is_pending(at, message.cseq_number()) {
             self.complete(at);
             if status < 300 {
                 self.outcome.answered += 1;
             } else {
                 *self.outcome.rejected.entry(status).or_default() += 1;
             }
-            if invite && status < 300 {
+            if is_invite && status < 300 {
                 let target = self.contact_of(message);
                 let call = &mut self.calls[at];
                 call.tag = message.to_tag().unwrap_or_default().into();
                 call.target = target.unwrap_or(call.target);
                 call.state = State::Established;
-            } else if invite || status == 481 {
+            } else if is_invite || status == 481 {
                 self.calls[at].state = State::Ended;
             }
         }
-        if !invite {
+
+        if !is_invite {
             return Ok(());
         }
         // RFC 3261 17.1.1.3: the ACK for a non-2xx response is part of the INVITE transaction,
@@ -361,7 +379,7 @@ impl BulkCaller {
             _ => self.branch(at),
         };
         let tag = message.to_tag().unwrap_or_default().to_owned();
-        self.write(at, Method::Ack, (&branch, &tag))
+        self.write(at, Method::Ack, &branch, &tag)
     }
 
     /// Sends or retransmits the call's pending request. `sent` is the number of earlier
@@ -371,37 +389,41 @@ impl BulkCaller {
         #[expect(clippy::indexing_slicing, reason = "one place for each repetition")]
         let due = Instant::now() + Duration::from_millis(RETRANSMIT_MS[sent]);
         self.retransmits[sent].push_back((due, at, call.cseq));
+
         let method = match call.state {
             State::Calling => Method::Invite,
             State::Established | State::Ended => Method::Info,
         };
         let tag = call.tag.clone();
-        self.write(at, method, (&self.branch(at), &tag))
+        self.write(at, method, &self.branch(at), &tag)
     }
 
-    fn write(&self, at: usize, method: Method, (branch, tag): (&str, &str)) -> io::Result<()> {
+    fn write(&self, at: usize, method: Method, branch: &str, tag: &str) -> io::Result<()> {
         let call = &self.calls[at];
         let target = &self.targets[usize::from(call.target)];
         let to = match tag {
             "" => TO.to_owned(),
             tag => format!("{TO};tag={tag}"),
         };
-        let invite = method == Method::Invite;
+
+        let is_invite = method == Method::Invite;
         let mut request = RequestBuilder::new(method, &*target.uri)
-            .via(Transport::Udp, self.me.to_string(), branch)
-            .from(format!("<sip:{at}@{}>;tag={at}", self.me))
+            .via(Transport::Udp, self.local.to_string(), branch)
+            .from(format!("<sip:{at}@{}>;tag={at}", self.local))
             .to(to)
-            .call_id(format!("{at}-{}@{}", self.seed, self.me.ip()))
+            .call_id(format!("{at}-{}@{}", self.seed, self.local.ip()))
             .cseq(call.cseq);
-        if invite {
+        if is_invite {
             request = request.contact(self.contact()).header("Allow", ALLOW);
             request = request.body(SDP_TYPE, SDP.as_bytes());
         }
+
         let request = request.build().map_err(io::Error::other)?;
-        let proxy = at.checked_rem(self.proxies.len());
-        let proxy = proxy.filter(|_| call.state == State::Established);
-        let next = proxy.map_or(target.address, |at| self.proxies[at]);
-        self.socket.send_to(&request, next).map(|_| ())
+        let destination = match at.checked_rem(self.proxies.len()) {
+            Some(proxy) if call.state == State::Established => self.proxies[proxy],
+            _ => target.address,
+        };
+        self.socket.send_to(&request, destination).map(|_| ())
     }
 
     fn branch(&self, at: usize) -> String {
@@ -409,7 +431,7 @@ impl BulkCaller {
     }
 
     fn contact(&self) -> String {
-        format!("<sip:crowd@{}>", self.me)
+        format!("<sip:crowd@{}>", self.local)
     }
 
     /// Returns the index of the remote target in a message's Contact.

@@ -17,8 +17,9 @@ pub fn make_with(dir: &Path, host: &str, rsa: Option<u16>) -> PathBuf {
         Some(bits) => ("rsa", format!("rsa_keygen_bits:{bits}")),
         None => ("ec", "ec_paramgen_curve:P-256".into()),
     };
+
     std::fs::create_dir_all(dir).expect("a directory");
-    let made = Command::new("openssl")
+    let status = Command::new("openssl")
         .args(["req", "-x509", "-newkey", kind, "-nodes", "-days", "2"])
         .args(["-pkeyopt", &option])
         .args(["-subj", &format!("/CN={host}")])
@@ -28,6 +29,6 @@ pub fn make_with(dir: &Path, host: &str, rsa: Option<u16>) -> PathBuf {
         .current_dir(dir)
         .stderr(Stdio::null())
         .status();
-    assert!(made.expect("this test needs openssl").success());
+    assert!(status.expect("this test needs openssl").success());
     dir.join("sip")
 }

@@ -26,6 +26,7 @@ pub fn registrar_table(files: &Path, users: &[&str]) -> String {
         let secret = Hash::Md5.secret(user, "example.com", PASSWORD);
         format!("{user}:example.com:{secret}\n")
     };
+
     fs::write(&list, users.iter().map(line).collect::<String>()).expect("a file");
     fs::set_permissions(&list, Permissions::from_mode(0o600)).expect("the mode is set");
     format!("[registrar]\ndomains = [\"example.com\"]\nusers = {list:?}\n")

@@ -26,6 +26,7 @@ impl Kamailio {
         let list = dir.join("nodes");
         let lines: String = nodes.iter().map(|node| format!("1 sip:{node}\n")).collect();
         fs::write(&list, lines).expect("a file");
+
         let defines = [
             ("PROXY", at.to_string()),
             ("BOB", format!("\"{bob}\"")),
@@ -50,10 +51,11 @@ impl Kamailio {
             command.arg("-A").arg(format!("{name}={value}"));
         }
         command.arg("-w").arg(dir).arg("-Y").arg(dir);
+
         let log = dir.join("kamailio.log");
         let proxy = Self(Program::start(command.stdin(Stdio::null()), log));
-        let answers = responds_to_options(at, START_TIMEOUT);
-        assert!(answers, "Kamailio is not up: {}", proxy.output());
+        let responds = responds_to_options(at, START_TIMEOUT);
+        assert!(responds, "Kamailio is not up: {}", proxy.output());
         proxy
     }
 

@@ -117,9 +117,10 @@ impl ManualUa {
     /// Returns the most recent message with this summary, and its source.
     #[must_use]
     pub fn latest(&self, wanted: &str) -> &(SocketAddr, Message) {
-        let mut received = self.received.iter();
-        let latest = received.rfind(|(_, message)| summary(message) == wanted);
-        latest.unwrap_or_else(|| panic!("no {wanted} in {:?}", self.summaries()))
+        self.received
+            .iter()
+            .rfind(|(_, message)| summary(message) == wanted)
+            .unwrap_or_else(|| panic!("no {wanted} in {:?}", self.summaries()))
     }
 
     /// Responds to the most recent request with this method, at its source address, and returns
@@ -136,6 +137,7 @@ impl ManualUa {
         if !sdp.is_empty() {
             response = response.body("application/sdp", sdp.as_bytes());
         }
+
         let response = response.build().expect("a response");
         self.send(*source, &String::from_utf8_lossy(&response));
         request.clone()
@@ -190,6 +192,7 @@ impl ManualUa {
             if Instant::now() > until {
                 return false;
             }
+
             let Ok((length, source)) = self.socket.recv_from(&mut buffer) else {
                 continue;
             };
@@ -220,14 +223,19 @@ impl ManualUa {
     /// Returns the summaries of the received messages, in order.
     #[must_use]
     pub fn summaries(&self) -> Vec<String> {
-        self.received.iter().map(|(_, one)| summary(one)).collect()
+        self.received
+            .iter()
+            .map(|(_, message)| summary(message))
+            .collect()
     }
 
     /// Counts the received messages with this summary.
     #[must_use]
     pub fn count(&self, wanted: &str) -> usize {
-        let messages = self.received.iter();
-        messages.filter(|(_, one)| summary(one) == wanted).count()
+        self.received
+            .iter()
+            .filter(|(_, message)| summary(message) == wanted)
+            .count()
     }
 
     /// Returns the distinct To tags in responses to INVITE.
@@ -239,6 +247,7 @@ impl ManualUa {
         let mut tags: Vec<String> = invites
             .filter_map(|(_, message)| message.to_tag().map(str::to_owned))
             .collect();
+
         tags.sort();
         tags.dedup();
         tags

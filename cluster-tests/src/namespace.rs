@@ -23,6 +23,7 @@ pub fn isolated(body: impl FnOnce()) {
         body();
         return;
     }
+
     for tool in ["unshare", "ip", "nft"] {
         let found = Command::new(tool).arg("--version").output();
         assert!(
@@ -31,30 +32,35 @@ pub fn isolated(body: impl FnOnce()) {
              cluster-tests/setup.sh"
         );
     }
+
     // The test harness gives a test's thread the test's full name.
     let thread = std::thread::current();
     let name = thread.name().filter(|name| name.contains("::"));
     let name = name.expect("`isolated` is called on the thread of a test");
+
     // Hold the machine lock on behalf of the child process's cluster.
     let mut lock = Some(crate::util::lock_machine());
+
     let test = std::env::current_exe().expect("a test knows its own path");
-    let user = if rustix::process::geteuid().is_root() {
+    let user_options = if rustix::process::geteuid().is_root() {
         &[][..]
     } else {
         &["--user", "--map-root-user"][..]
     };
+
     let marker = format!("callring-{}-{}", std::process::id(), name.replace(':', "-"));
     let marker = std::env::temp_dir().join(marker);
-    let mut inside = Command::new("unshare")
-        .args(user)
+    let mut child = Command::new("unshare")
+        .args(user_options)
         .args(["--net", "--"])
         .arg(test)
         .args(["--exact", name, "--nocapture", "--test-threads", "1"])
         .env(INSIDE, &marker)
         .spawn()
         .expect("unshare runs");
+
     let status = loop {
-        if let Some(status) = inside.try_wait().expect("a child process") {
+        if let Some(status) = child.try_wait().expect("a child process") {
             break status;
         }
         if marker.exists() {
@@ -64,6 +70,7 @@ pub fn isolated(body: impl FnOnce()) {
     };
     drop(lock);
     let _ = std::fs::remove_file(&marker); // Most tests never create it.
+
     assert!(
         status.success(),
         "{name} failed in its namespace ({status}); without root, the system must allow user \
@@ -106,7 +113,8 @@ pub fn add_nat(inside: &str, outside: &str) {
 pub fn cut(a: SocketAddr, b: SocketAddr) {
     add_cut_chain();
     for (from, to) in [(a, b), (b, a)] {
-        let (from, to) = (from.port(), to.port());
+        let from = from.port();
+        let to = to.port();
         nft(&format!(
             "add rule inet cut in udp sport {from} udp dport {to} drop"
         ));

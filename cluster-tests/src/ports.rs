@@ -17,12 +17,13 @@ static NEXT: AtomicU16 = AtomicU16::new(0);
 pub fn free() -> SocketAddr {
     // Concurrent test processes start at different offsets.
     let offset = u16::try_from(std::process::id() % u32::from(COUNT)).unwrap_or_default();
-    let mut tries = (0..COUNT).map(|_| {
+    let mut candidates = (0..COUNT).map(|_| {
         let step = NEXT.fetch_add(1, Ordering::Relaxed) % COUNT;
         SocketAddr::from((Ipv4Addr::LOCALHOST, FIRST + (offset + step) % COUNT))
     });
+
     let is_free = |at: &SocketAddr| UdpSocket::bind(at).is_ok() && TcpListener::bind(at).is_ok();
-    tries.find(is_free).expect("a port is free")
+    candidates.find(is_free).expect("a port is free")
 }
 
 #[cfg(test)]

@@ -45,13 +45,15 @@ fn expand(text: &str) -> String {
         let Some(reference) = line.trim().strip_prefix('@') else {
             return format!("{line}\n");
         };
+
         let values = Vec::from_iter(reference.split(' '));
         let fragments = include_str!("../tests/sipp/fragments.txt").split("\n== ");
         let (names, body) = fragments
-            .filter_map(|one| one.split_once('\n'))
+            .filter_map(|fragment| fragment.split_once('\n'))
             .map(|(head, body)| (Vec::from_iter(head.split(' ')), body))
             .find(|(names, _)| (names[0], names.len()) == (values[0], values.len()))
             .unwrap_or_else(|| panic!("fragments.txt has nothing that matches {line}"));
+
         let pairs = names.into_iter().zip(values).skip(1);
         expand(&pairs.fold(body.to_owned(), |text, (name, value)| {
             text.replace(name, value)
@@ -81,7 +83,8 @@ impl Sipp {
     /// Starts SIPp as a UAC that places `rate` calls per second, with its files in `dir`.
     #[must_use]
     pub fn start(to: SocketAddr, calls: u32, rate: u32, dir: &Path) -> Self {
-        let (to, rate) = (to.to_string(), rate.to_string());
+        let to = to.to_string();
+        let rate = rate.to_string();
         let extra = [&to, "-s", "answer", "-r", &rate, "-recv_timeout", "3000"];
         Self::run("setup", calls, &extra, dir)
     }
@@ -101,6 +104,7 @@ impl Sipp {
     fn run(scenario: &str, calls: u32, extra: &[&str], dir: &Path) -> Self {
         let local = ports::free();
         let log = dir.join(format!("{scenario}.log"));
+
         let mut command = sipp(calls, dir);
         command
             .args(extra)
@@ -109,6 +113,7 @@ impl Sipp {
         command.args(["-p", &local.port().to_string(), "-l", &calls.to_string()]);
         command.args(["-timer_resol", "1", "-buff_size", "4000000"]);
         command.args(["-trace_logs", "-log_file"]).arg(&log);
+
         let program = Program::spawn(&mut command, log.clone());
         Self {
             program,
@@ -143,7 +148,8 @@ impl Sipp {
 /// # Errors
 /// SIPp's error log, if a call failed.
 pub fn play(scenario: &str, to: SocketAddr, calls: u32, dir: &Path) -> Result<(), String> {
-    let (mut command, file) = (sipp(calls, dir), format!("sipp/{scenario}"));
+    let file = format!("sipp/{scenario}");
+    let mut command = sipp(calls, dir);
     command
         .args(["-s", "answer", "-sf"])
         .arg(scenario_file(&file, dir));
@@ -151,16 +157,12 @@ pub fn play(scenario: &str, to: SocketAddr, calls: u32, dir: &Path) -> Result<()
 }
 
 /// Runs SIPp's built-in UAC over TCP, with one connection for all calls if `shared` and one per
-/// call otherwise. Each call lasts `for_ms`.
+/// call otherwise. `load` is the number of calls and the duration of each in milliseconds.
 ///
 /// # Errors
 /// SIPp's error log, if a call failed.
-pub fn over_tcp(
-    to: SocketAddr,
-    (calls, for_ms): (u32, u32),
-    shared: bool,
-    dir: &Path,
-) -> Result<(), String> {
+pub fn over_tcp(to: SocketAddr, load: (u32, u32), shared: bool, dir: &Path) -> Result<(), String> {
+    let (calls, for_ms) = load;
     let mut command = sipp(calls, dir);
     command.args(["-sn", "uac", "-t", if shared { "t1" } else { "tn" }]);
     // The default number of sockets exceeds an ordinary user's open file limit.
@@ -197,11 +199,12 @@ pub fn between(
 /// The side that failed, with both error logs.
 pub fn between_over(
     scenario: ScenarioPair,
-    [to, callee]: [SocketAddr; 2],
+    ends: [SocketAddr; 2],
     calls: u32,
     dir: &Path,
     transport: &str,
 ) -> Result<(), String> {
+    let [to, callee] = ends;
     let start = |role: &str, file: &str, extra: &[&str]| {
         let mut command = sipp(calls, dir);
         match scenario {
@@ -211,15 +214,18 @@ pub fn between_over(
         command.arg("-timeout_error").args(extra);
         start_checked(&mut command, dir.join(format!("{role}.errors")))
     };
-    let (to, port) = (to.to_string(), callee.port().to_string());
+
+    let to = to.to_string();
+    let port = callee.port().to_string();
     let uas = start("uas", "sipp/callee", &["-p", &port, "-t", transport]);
     let pace = [&to, "-s", "bob", "-r", "20", "-d", "500"];
-    let mut ends = [start("uac", "sipp/joined", &pace), uas];
+
+    let mut programs = [start("uac", "sipp/joined", &pace), uas];
     for (at, role) in ["uac", "uas"].into_iter().enumerate() {
-        let status = ends[at].child.wait().expect("SIPp is waited for");
+        let status = programs[at].child.wait().expect("SIPp is waited for");
         if !status.success() {
             // The other side's log often shows the cause.
-            let [uac, uas] = ends.each_ref().map(Program::output);
+            let [uac, uas] = programs.each_ref().map(Program::output);
             return Err(format!("{role}: {status}\nuac: {uac}\nuas: {uas}"));
         }
     }
@@ -233,9 +239,13 @@ fn dialog(line: &str) -> Option<AdoptedDialog> {
     if fields.next()? != "ANSWERED" {
         return None;
     }
+
     let call_id = fields.next()?.to_owned();
     let mut header = || Some(fields.next()?.split_once(':')?.1.trim().to_owned());
-    let (local, remote, contact) = (header()?, header()?, header()?);
+    let local = header()?;
+    let remote = header()?;
+    let contact = header()?;
+
     let target = NameAddr::parse(&contact).ok()?.uri.as_str().to_owned();
     Some(AdoptedDialog {
         call_id,

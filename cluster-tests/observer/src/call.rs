@@ -47,30 +47,44 @@ impl<'a> Dialog<'a> {
         let is_caller = invite.is_none_or(|invite| invite.from_endpoint);
         let answered = match invite {
             // A caller whose INVITE has timed out takes no later answer.
-            Some(invite) if is_caller && invite.result(now).is_some_and(|it| it.1 >= 300) => None,
+            Some(invite)
+                if is_caller && invite.result(now).is_some_and(|(_, status)| status >= 300) =>
+            {
+                None
+            }
             Some(invite) => invite.succeeded(),
             None => transactions.first().map(|first| first.request.sent),
         };
+
         let rejection = invite.filter(|_| answered.is_none()).and_then(|invite| {
             let sent = invite.outcome().map(|(at, response)| (at, response.status));
             let (at, status) = if is_caller { invite.result(now) } else { sent }?;
             Some((at, EndCause::Rejected(status)))
         });
+
         // An endpoint that was only unreachable keeps its dialog, which the cluster may use again.
         let is_used_after = |at: Duration| {
-            let mut later = transactions.iter().filter(|one| one.request.sent > at);
-            later.any(|one| {
-                !matches!(one.method, Method::Bye | Method::Cancel | Method::Options)
-                    && one.succeeded().is_some()
+            transactions.iter().any(|transaction| {
+                transaction.request.sent > at
+                    && !matches!(
+                        transaction.method,
+                        Method::Bye | Method::Cancel | Method::Options
+                    )
+                    && transaction.succeeded().is_some()
             })
         };
         let failure = leg.failures.iter().copied().find(|at| !is_used_after(*at));
         let failure = failure.map(|at| (at, EndCause::EndpointFailed));
-        let ends = transactions.iter().filter_map(|one| end_by(one, now));
-        let ends = ends.filter(|(at, _)| answered.is_some_and(|answered| answered <= *at));
-        let ends = ends.chain(rejection).chain(failure);
+
         // A BYE that follows a failed request at once is not the cause of the end.
-        let end = ends.min_by_key(|(at, cause)| (*at, *cause != EndCause::Lost));
+        let end = transactions
+            .iter()
+            .filter_map(|transaction| end_by(transaction, now))
+            .filter(|(at, _)| answered.is_some_and(|answered| answered <= *at))
+            .chain(rejection)
+            .chain(failure)
+            .min_by_key(|(at, cause)| (*at, *cause != EndCause::Lost));
+
         Self {
             is_caller,
             invite,
@@ -86,7 +100,9 @@ impl<'a> Dialog<'a> {
 
     /// When the dialog ended, if it ended for this cause.
     pub(crate) fn ended_by(&self, cause: EndCause) -> Option<Duration> {
-        self.end.filter(|end| end.1 == cause).map(|(at, _)| at)
+        self.end
+            .filter(|(_, actual)| *actual == cause)
+            .map(|(at, _)| at)
     }
 
     /// The transactions with this sender and method.
@@ -95,8 +111,12 @@ impl<'a> Dialog<'a> {
         from_endpoint: bool,
         method: Method,
     ) -> impl Iterator<Item = &'a Transaction> {
-        let all = self.transactions.iter().copied();
-        all.filter(move |one| one.from_endpoint == from_endpoint && one.method == method)
+        self.transactions
+            .iter()
+            .copied()
+            .filter(move |transaction| {
+                transaction.from_endpoint == from_endpoint && transaction.method == method
+            })
     }
 
     pub(crate) const fn party(&self) -> &'static str {
@@ -133,13 +153,21 @@ fn dialogs_of(leg: &Leg, now: Duration) -> Vec<Dialog<'_>> {
             }
         }
     }
-    if !leg.transactions.iter().any(|one| one.is_initial) {
+
+    if !leg
+        .transactions
+        .iter()
+        .any(|transaction| transaction.is_initial)
+    {
         // Only a request of the endpoint with a To tag shows that it regards a dialog as confirmed.
-        let mut sent = leg.transactions.iter().filter(|one| one.from_endpoint);
-        let first = sent.find(|one| !one.cluster_tag.is_empty());
+        let first = leg
+            .transactions
+            .iter()
+            .find(|transaction| transaction.from_endpoint && !transaction.cluster_tag.is_empty());
         let transactions = first.and_then(|first| by_tag.remove(first.cluster_tag.as_str()));
         return Vec::from_iter(transactions.map(|all| Dialog::new(leg, None, all, now)));
     }
+
     let dialogs = invites.into_iter().map(|(tag, invite)| {
         let answer = invite.outcome().filter(|_| invite.from_endpoint);
         let tag = answer.map_or(tag, |(_, response)| response.to_tag.as_str());
@@ -166,11 +194,18 @@ impl<'a> Call<'a> {
     /// Returns `None` if the legs have no dialog, as is the case for a registration.
     pub(crate) fn new(legs: Vec<&'a Leg>, now: Duration) -> Option<Self> {
         let dialogs: Vec<_> = legs.iter().flat_map(|leg| dialogs_of(leg, now)).collect();
-        dialogs.first()?;
+        if dialogs.is_empty() {
+            return None;
+        }
+
         let transactions = || legs.iter().flat_map(|leg| &leg.transactions);
-        let began = transactions().map(|one| one.request.sent).min()?;
-        let cancels =
-            transactions().filter(|one| one.from_endpoint && one.method == Method::Cancel);
+        let began = transactions()
+            .map(|transaction| transaction.request.sent)
+            .min()?;
+
+        let cancels = transactions().filter(|transaction| {
+            transaction.from_endpoint && transaction.method == Method::Cancel
+        });
         let has_independent_legs = legs.iter().any(|leg| leg.is_independent);
         let deciding = dialogs
             .iter()
@@ -184,6 +219,7 @@ impl<'a> Call<'a> {
             .chain(hangups)
             .chain(legs.iter().filter_map(|leg| leg.hangup_requested))
             .min();
+
         let mut contacts: Vec<_> = legs.iter().flat_map(|leg| leg.contacts()).collect();
         contacts.sort_unstable();
         Some(Self {
@@ -202,8 +238,9 @@ impl<'a> Call<'a> {
 
     /// The dialogs that must end together.
     pub(crate) fn coupled(&self) -> impl Iterator<Item = &Dialog<'a>> {
-        let dialogs = self.dialogs.iter();
-        dialogs.filter(|dialog| dialog.is_caller || !self.has_independent_legs)
+        self.dialogs
+            .iter()
+            .filter(|dialog| dialog.is_caller || !self.has_independent_legs)
     }
 
     pub(crate) fn callees(&self) -> impl Iterator<Item = &Dialog<'a>> {
@@ -229,8 +266,10 @@ impl<'a> Call<'a> {
 
     /// When the last dialog ended, or `None` if one has not.
     pub(crate) fn ended(&self) -> Option<Duration> {
-        let mut ends = self.dialogs.iter().map(Dialog::ended);
-        ends.try_fold(Duration::ZERO, |last, end| Some(last.max(end?)))
+        self.dialogs
+            .iter()
+            .map(Dialog::ended)
+            .try_fold(Duration::ZERO, |last, end| Some(last.max(end?)))
     }
 
     pub(crate) fn is_released_by(&self, at: Duration) -> bool {
@@ -250,6 +289,7 @@ impl<'a> Call<'a> {
         if !matches!(period.fault, Fault::Split(_)) {
             return false;
         }
+
         let first = self.contacts.partition_point(|(at, _)| *at < period.began);
         let contacts = self.contacts[first..].iter();
         // Until the nodes have reconnected, only a new request counts for a node that was
@@ -257,13 +297,17 @@ impl<'a> Call<'a> {
         let contacts = contacts.take_while(|(at, _)| *at <= period.reconnected());
         let contacts =
             contacts.filter(|(at, node)| *at <= period.ended || period.reached.contains(node));
+
         let requests = self.legs.iter().flat_map(|leg| &leg.transactions);
-        let late = requests.filter(|one| {
+        let late = requests.filter(|transaction| {
             let span = period.ended..=period.reconnected();
-            one.from_endpoint && one.method != Method::Ack && span.contains(&one.request.sent)
+            transaction.from_endpoint
+                && transaction.method != Method::Ack
+                && span.contains(&transaction.request.sent)
         });
+
         let nodes = contacts.map(|(_, node)| *node);
-        let nodes = nodes.chain(late.filter_map(|one| one.request.node));
+        let nodes = nodes.chain(late.filter_map(|transaction| transaction.request.node));
         let mut sides = nodes.filter_map(|node| period.side_of(node));
         let side = sides.next();
         sides.any(|other| Some(other) != side)
@@ -279,19 +323,23 @@ impl<'a> Call<'a> {
             reply.received.is_some_and(|at| span.contains(&at))
                 && (differ(sent.node, reply.node) || differ(sent.last_node, reply.last_node))
         };
+
         self.legs.iter().any(|leg| {
             let acks = || {
                 leg.transactions
                     .iter()
-                    .filter(|one| one.method == Method::Ack)
+                    .filter(|transaction| transaction.method == Method::Ack)
             };
-            leg.transactions.iter().any(|one| {
-                let mut responses = one.responses.iter().map(|response| &response.times);
-                responses.any(|response| match one.from_endpoint {
-                    false => crosses(&one.request, response),
-                    true => acks().any(|ack| {
-                        ack.from_endpoint && ack.cseq == one.cseq && crosses(response, &ack.request)
-                    }),
+            leg.transactions.iter().any(|transaction| {
+                transaction.responses.iter().any(|response| {
+                    if !transaction.from_endpoint {
+                        return crosses(&transaction.request, &response.times);
+                    }
+                    acks().any(|ack| {
+                        ack.from_endpoint
+                            && ack.cseq == transaction.cseq
+                            && crosses(&response.times, &ack.request)
+                    })
                 })
             })
         })
@@ -304,6 +352,7 @@ impl<'a> Call<'a> {
             lines.push((self.began, format!("leg {number} is {}", leg.call_id)));
             describe_leg(number, leg, &mut lines);
         }
+
         let last = lines.iter().map(|(at, _)| *at).max().unwrap_or_default();
         for period in faults.affecting(self.began, last) {
             lines.push((period.began, format!("FAULT {:?}", period.fault)));
@@ -311,11 +360,13 @@ impl<'a> Call<'a> {
                 lines.push((period.ended, format!("END OF {:?}", period.fault)));
             }
         }
+
         lines.sort_by_key(|(at, _)| *at);
-        lines.iter().fold(String::new(), |mut text, (at, line)| {
+        let mut text = String::new();
+        for (at, line) in &lines {
             let _ = writeln!(text, "  {:9.3} {line}", at.as_secs_f64());
-            text
-        })
+        }
+        text
     }
 }
 
@@ -331,12 +382,14 @@ fn describe_leg(number: char, leg: &Leg, lines: &mut Vec<(Duration, String)>) {
             Tap::EndpointReceived(Some(node)) => format!("<- node {node}"),
             Tap::EndpointReceived(None) => "<-".to_owned(),
         };
+
         let status = entry.status.map(|status| format!("{status} to "));
-        let (method, cseq) = (&transaction.method, transaction.cseq);
+        let Transaction { method, cseq, .. } = transaction;
         let text = format!(
             "{number} {path}: {}{method} {cseq}",
             status.unwrap_or_default()
         );
+
         let key = (entry.transaction, entry.status);
         if matches!(entry.tap, Tap::EndpointSent | Tap::NodeSent(_)) {
             in_flight.insert(key, lines.len());
@@ -346,22 +399,31 @@ fn describe_leg(number: char, leg: &Leg, lines: &mut Vec<(Duration, String)>) {
         }
         lines.push((entry.at, text));
     }
+
     for (at, cdr) in &leg.cdrs {
-        let (id, revision, billable) = (&cdr.id, cdr.revision, cdr.billable);
+        let Cdr {
+            id,
+            revision,
+            billable,
+            ..
+        } = cdr;
         let text = format!(
             "CDR {id} revision {revision}: {billable:?}, {}",
             cdr.outcome
         );
         lines.push((*at, text));
     }
+
     for (opened, closed) in &leg.connections {
         lines.push((*opened, "a bot connection opens".to_owned()));
-        lines.extend(closed.map(|at| (at, "a bot connection closes".to_owned())));
+        if let Some(at) = closed {
+            lines.push((*at, "a bot connection closes".to_owned()));
+        }
     }
-    lines.extend((leg.hangup_requested).map(|at| (at, "a hang-up is requested".to_owned())));
-    lines.extend(
-        leg.failures
-            .iter()
-            .map(|at| (*at, format!("the endpoint of {number} fails"))),
-    );
+    if let Some(at) = leg.hangup_requested {
+        lines.push((at, "a hang-up is requested".to_owned()));
+    }
+    for at in &leg.failures {
+        lines.push((*at, format!("the endpoint of {number} fails")));
+    }
 }

@@ -65,12 +65,14 @@ impl Period {
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     periods: Vec<Period>,
+    /// The index in `periods` of each active fault, by its ID.
     active: HashMap<u64, usize>,
 }
 
 impl Faults {
     pub(crate) fn begin(&mut self, at: Duration, id: u64, fault: Fault) {
         self.end(at, id);
+
         let index = self.periods.len();
         self.active.insert(id, index);
         self.periods.push(Period {
@@ -100,6 +102,7 @@ impl Faults {
         let earlier = self.periods.partition_point(|period| period.began < from);
         let last = earlier.checked_sub(1).map(|index| &self.periods[index]);
         let first = last.map_or(0, |period| period.oldest_active);
+
         self.periods[first..]
             .iter()
             .take_while(move |period| period.began <= to)
@@ -125,7 +128,7 @@ impl Faults {
 
     /// Whether no fault was active in the [`RECOVERY_TIME`] before `at`.
     pub(crate) fn is_calm(&self, at: Duration) -> bool {
-        let mut recent = self.during(at.saturating_sub(RECOVERY_TIME), at);
-        recent.all(|period| at.saturating_sub(period.ended) >= RECOVERY_TIME)
+        self.during(at.saturating_sub(RECOVERY_TIME), at)
+            .all(|period| at.saturating_sub(period.ended) >= RECOVERY_TIME)
     }
 }

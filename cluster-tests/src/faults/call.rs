@@ -76,7 +76,7 @@ impl Party {
 
     fn is_waiting(&self, now: Duration) -> bool {
         let request = self.request.map(|request| self.agent.exchange(request));
-        request.is_some_and(|it| it.outcome.is_none() && now < it.sent_at + PATIENCE)
+        request.is_some_and(|request| request.outcome.is_none() && now < request.sent_at + PATIENCE)
     }
 
     /// Whether the party has nothing more to send or to wait for.
@@ -103,6 +103,7 @@ impl Party {
         let cseq = call.cseq + 1;
         let branch = format!("z9hG4bK{}i{cseq}", call.local_tag);
         let body = format!("Signal=5\r\nDuration={}\r\n", 100 + cseq);
+
         let info = RequestBuilder::new(Method::Info, call.target.as_str())
             .via(Transport::Udp, self.address.to_string(), &branch)
             .from(call.local.as_str())
@@ -119,6 +120,7 @@ impl Party {
         if self.answers_at.take_if(|at| *at <= now).is_some() {
             self.agent.respond(now, CALL, 200);
         }
+
         let Some(request) = self.request.filter(|_| !self.is_waiting(now)) else {
             return;
         };
@@ -160,7 +162,8 @@ impl Call {
     /// Sends the INVITE.
     pub(super) fn place(now: Duration, name: String, plan: CallPlan) -> Self {
         let address = Side::Caller.address();
-        let (ip, callee) = (address.ip(), format!("sip:{}@example.com", plan.callee));
+        let ip = address.ip();
+        let callee = format!("sip:{}@example.com", plan.callee);
         let branch = format!("z9hG4bK{name}");
         let sdp = format!(
             "v=0\r\no=phone 1 0 IN IP4 {ip}\r\ns=-\r\nc=IN IP4 {ip}\r\nt=0 0\r\n\
@@ -175,6 +178,7 @@ impl Call {
             .contact(format!("<sip:{name}@{address}>"))
             .header("Allow", "INVITE, ACK, BYE, CANCEL, OPTIONS, INFO, UPDATE")
             .body("application/sdp", sdp.into_bytes());
+
         let mut agent = Agent::new(address, &name);
         agent.set_strict();
         let caller = Party {
@@ -187,6 +191,7 @@ impl Call {
             answers_at: None,
             hung_up: None,
         };
+
         Self {
             name,
             plan,
@@ -206,6 +211,7 @@ impl Call {
         message: &Message,
     ) -> bool {
         self.last_message = now;
+
         let tag = if message.is_request() {
             message.from_tag()
         } else {
@@ -221,6 +227,7 @@ impl Call {
                 .on_datagram(now, source, message.bytes().clone());
             return true;
         }
+
         let address = Side::Callee.address();
         let mut agent = Agent::new(address, &format!("{}p{}", self.name, self.parties.len()));
         agent.set_strict();
@@ -231,6 +238,7 @@ impl Call {
         {
             return false;
         }
+
         agent.respond(now, CALL, 180);
         self.parties.push(Party {
             side: Side::Callee,
@@ -247,15 +255,20 @@ impl Call {
 
     /// Fires the timers of the parties, and sends the next request if it is due.
     pub(super) fn on_time(&mut self, now: Duration, rng: &mut ChaCha8Rng) {
-        self.parties.iter_mut().for_each(|party| party.on_time(now));
+        for party in &mut self.parties {
+            party.on_time(now);
+        }
         if !self.is_connected() || self.parties.iter().any(|party| party.is_waiting(now)) {
             return;
         }
+
         let order = self.orders.pop_front();
         if let Some((side, method)) = order.or_else(|| self.planned_request(now, rng)) {
-            let mut parties = self.parties.iter_mut();
-            let party = parties.find(|party| party.side == side && party.is_in_call());
-            party.expect("the call is connected").send(now, method);
+            self.parties
+                .iter_mut()
+                .find(|party| party.side == side && party.is_in_call())
+                .expect("the call is connected")
+                .send(now, method);
         }
     }
 
@@ -264,10 +277,12 @@ impl Call {
         if self.plan.hold.is_some_and(|hold| answered + hold <= now) {
             return Some((Side::random(rng), Method::Bye));
         }
+
         let gap = self.plan.gap?;
         let draw = || now + gap.mul_f64(rng.random_range(0.2..1.8));
         self.next_request.get_or_insert_with(draw);
         self.next_request.take_if(|at| *at <= now)?;
+
         let method = if rng.random_ratio(1, 3) {
             Method::Invite
         } else {
@@ -278,8 +293,9 @@ impl Call {
 
     /// Returns the next datagram and the side that sends it.
     pub(super) fn poll_send(&mut self) -> Option<(Side, Outgoing)> {
-        let mut parties = self.parties.iter_mut();
-        parties.find_map(|party| Some((party.side, party.agent.poll_send()?)))
+        self.parties
+            .iter_mut()
+            .find_map(|party| Some((party.side, party.agent.poll_send()?)))
     }
 
     /// Whether the caller and a callee are in the call.

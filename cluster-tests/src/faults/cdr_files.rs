@@ -34,8 +34,12 @@ impl CdrFile {
             file.read_to_end(&mut self.rest)
                 .expect("a CDR file is read");
         }
-        let complete = self.rest.iter().rposition(|byte| *byte == b'\n');
-        let lines: Vec<u8> = self.rest.drain(..complete.map_or(0, |at| at + 1)).collect();
+
+        let last_newline = self.rest.iter().rposition(|byte| *byte == b'\n');
+        let lines: Vec<u8> = self
+            .rest
+            .drain(..last_newline.map_or(0, |at| at + 1))
+            .collect();
         let lines = String::from_utf8_lossy(&lines);
         lines.lines().filter_map(Cdr::from_json).collect()
     }

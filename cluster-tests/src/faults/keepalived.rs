@@ -18,7 +18,8 @@ pub(super) fn start_all(cluster: &TestCluster) -> Vec<Program> {
         start(switch.host(at), cluster.dir(), &cluster.name(at), priority)
     };
     let all: Vec<Program> = running.into_iter().map(start).collect();
-    let is_master = |one: &Program| one.count("Entering MASTER STATE") > 0;
+
+    let is_master = |program: &Program| program.count("Entering MASTER STATE") > 0;
     let has_master = eventually(TIMEOUT, || all.iter().any(is_master));
     assert!(
         has_master,
@@ -31,17 +32,17 @@ pub(super) fn start_all(cluster: &TestCluster) -> Vec<Program> {
 fn start(host: &Host, dir: &Path, node: &str, priority: usize) -> Program {
     let file = |kind| dir.join(format!("{node}-keepalived.{kind}"));
     let guide = include_str!("../../../docs/topology.md");
-    let mut blocks = guide
+    let config = guide
         .split("```text\n")
-        .filter_map(|rest| rest.split("```").next());
-    let config = blocks.find(|block| block.starts_with("global_defs"));
-    let config = config
+        .filter_map(|rest| rest.split("```").next())
+        .find(|block| block.starts_with("global_defs"))
         .expect("docs/topology.md has a keepalived.conf")
         .replace("script_user callring", "script_user root")
         .replace("priority 250", &format!("priority {priority}"))
         .replace("10.0.0.10/", &format!("{}/", Switch::VIRTUAL_IP))
         .replace(":8060/", &format!(":{ADMIN_PORT}/"));
     std::fs::write(file("conf"), config).expect("a configuration");
+
     let mut command = Command::new("keepalived");
     command.args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"]);
     for (option, kind) in [
@@ -51,6 +52,7 @@ fn start(host: &Host, dir: &Path, node: &str, priority: usize) -> Program {
     ] {
         command.arg(option).arg(file(kind));
     }
+
     // The health check must not use a proxy from the environment.
     let mut command = host.wrap(&command);
     command

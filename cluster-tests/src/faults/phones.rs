@@ -146,8 +146,10 @@ impl Phones {
 
     /// Places a call and returns its number.
     pub(super) fn place(&mut self, plan: CallPlan) -> usize {
-        let (number, name) = (self.placed, format!("c{}", self.placed));
+        let number = self.placed;
+        let name = format!("c{number}");
         self.placed += 1;
+
         self.by_call_id.insert(name.clone(), number);
         self.calls
             .insert(number, Call::place(self.now(), name, plan));
@@ -164,12 +166,14 @@ impl Phones {
             }
         }
         self.read_taps();
+
         let now = self.now();
         let Some(delay) = now.checked_sub(self.last_tick + TICK) else {
             return;
         };
         self.longest_delay = self.longest_delay.max(delay);
         self.last_tick = now;
+
         self.calls.retain(|_, call| !call.can_be_forgotten(now));
         for number in Vec::from_iter(self.calls.keys().copied()) {
             self.advance(number);
@@ -193,20 +197,20 @@ impl Phones {
 
     fn on_datagram(&mut self, side: Side, source: SocketAddr, bytes: Bytes) {
         self.read_taps();
-        let (now, tap) = (
-            self.now(),
-            Tap::EndpointReceived(self.senders.remove(&bytes)),
-        );
+        let now = self.now();
+        let tap = Tap::EndpointReceived(self.senders.remove(&bytes));
         let Ok(message) = Message::parse(bytes.clone()) else {
             return;
         };
         self.observer.record_message(now, tap, &message);
+
         let named = || by_from_user(&message).and_then(|name| self.by_call_id.get(&name));
         let number = self
             .by_call_id
             .get(message.call_id())
             .or_else(named)
             .copied();
+
         if let Some(number) = number
             && let Some(call) = self.calls.get_mut(&number)
             && call.on_message(now, source, &message)
@@ -217,12 +221,15 @@ impl Phones {
             // A user agent without calls responds with 481.
             let mut agent = Agent::new(side.address(), "unknown");
             agent.on_datagram(now, source, bytes);
-            agent
-                .poll_send()
-                .into_iter()
-                .for_each(|out| self.send(side, out));
+            if let Some(response) = agent.poll_send() {
+                self.send(side, response);
+            }
         } else {
-            for agent in self.registrations.iter_mut().flat_map(|it| &mut it.agent) {
+            for agent in self
+                .registrations
+                .iter_mut()
+                .flat_map(|registration| &mut registration.agent)
+            {
                 agent.on_datagram(now, source, bytes.clone());
             }
         }
@@ -254,22 +261,26 @@ impl Phones {
                 datagrams.extend(std::iter::from_fn(|| agent.poll_send()));
             }
         }
+
         for datagram in datagrams {
             self.send(Side::Callee, datagram);
         }
     }
 
     fn place_random_call(&mut self, elapsed: Duration) {
-        let (Some(rate), rng) = (self.rate, &mut self.rng) else {
+        let rng = &mut self.rng;
+        let Some(rate) = self.rate else {
             return;
         };
         if !rng.random_bool((rate.per_second * elapsed.as_secs_f64()).min(1.0)) {
             return;
         }
+
         let registered = USERS.choose(rng).filter(|_| rng.random_ratio(1, 3));
         let ring = [0, 0, 50, 500, 3_000, 8_000][rng.random_range(0..6)];
         // Some calls are idle, because a takeover without a request takes other paths.
         let gap = [None, Some(1_000), Some(4_000), Some(4_000)][rng.random_range(0..4)];
+
         let plan = CallPlan {
             callee: (*registered.unwrap_or(&"callee")).to_owned(),
             ring: Duration::from_millis(ring).min(rate.longest_hold / 4),
@@ -282,19 +293,19 @@ impl Phones {
         self.place(plan);
     }
 
-    fn send(&mut self, side: Side, Outgoing { to, bytes, .. }: Outgoing) {
+    fn send(&mut self, side: Side, datagram: Outgoing) {
+        let Outgoing { to, bytes, .. } = datagram;
         let route = &self.routes[side as usize];
         let is_routed = route.iter().any(|node| to.ip() == Switch::address(*node));
         let node = route.choose(&mut self.rng).filter(|_| !is_routed);
         let to = node.map_or(to, |node| (Switch::address(*node), SIP_PORT).into());
-        let (now, tap) = (self.now(), Tap::EndpointSent);
-        self.observer.record(
-            now,
-            Event::Sip {
-                tap,
-                bytes: bytes.clone(),
-            },
-        );
+
+        let event = Event::Sip {
+            tap: Tap::EndpointSent,
+            bytes: bytes.clone(),
+        };
+        self.observer.record(self.now(), event);
+
         // A datagram that cannot be sent counts as lost.
         let _ = self.sockets[side as usize].send_to(&bytes, to);
     }

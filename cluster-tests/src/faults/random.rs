@@ -110,6 +110,7 @@ pub fn run(options: &Options) -> Outcome {
     } else {
         Run::start(specs, Routing::Keepalived, options.seed)
     };
+
     run.start_traffic(options.rate, Duration::from_secs(60));
     let mut rng = ChaCha8Rng::seed_from_u64(options.seed);
     let until = Instant::now() + options.duration;
@@ -190,6 +191,7 @@ fn inject(
         FaultKind::Loss => run.impair(Fault::HeavyLoss, &links, Traffic::Fabric, 25),
         FaultKind::RestartInPartition => return restart_in_partition(run, group, time, rng),
     }
+
     run.hold(time);
     if !matches!(kind, FaultKind::Kill | FaultKind::Pause) {
         run.heal();
@@ -216,6 +218,7 @@ fn restart_in_partition(run: &mut Run, group: &[usize], time: Duration, rng: &mu
     let others = run.others(group);
     run.unplug(group);
     run.hold(time / 2);
+
     // An orderly restart needs another node to take the calls.
     let at = if others.len() > 1 && rng.random() {
         let at = *others.choose(rng).expect("another node");
@@ -225,6 +228,7 @@ fn restart_in_partition(run: &mut Run, group: &[usize], time: Duration, rng: &mu
         run.kill(group[0]);
         group[0]
     };
+
     run.restart(at);
     run.hold(time / 2);
     run.heal();

@@ -75,6 +75,7 @@ pub struct Run {
     cluster: TestCluster,
     nodes: usize,
     phones: Arc<Mutex<Phones>>,
+    /// The number of status requests in [`Run::hold`], which rotates them over the nodes.
     statuses: usize,
     problems: Vec<String>,
 }
@@ -112,6 +113,7 @@ impl Run {
             }
             cluster.spawn(spec);
         }
+
         cluster.wait_converged();
         let switch = cluster.network().switch();
         let is_ready = |at| cluster.admin(at).is_ready();
@@ -119,10 +121,12 @@ impl Run {
             eventually(TIMEOUT, || (0..nodes).all(is_ready)),
             "a node is not ready"
         );
+
         let keepalived = match routing {
             Routing::Keepalived => keepalived::start_all(&cluster),
             Routing::Anycast => Vec::new(),
         };
+
         let cdr_files = cdr_paths.into_iter().map(CdrFile::new).collect();
         let phones = Phones::new(switch, cdr_files, seed, is_one_fault);
         let phones = Arc::new(Mutex::new(phones));
@@ -143,10 +147,14 @@ impl Run {
             run.route(&run.others(&[]));
         }
         run.wait_recovered();
+
         let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let time = time.unwrap_or_default().saturating_sub(run.phones().now());
-        let (seconds, millis) = (time.as_secs(), time.subsec_millis());
-        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+        let millis = time.subsec_millis();
+        let seconds = time.as_secs();
+        let hour = seconds / 3600 % 24;
+        let minute = seconds / 60 % 60;
+        let second = seconds % 60;
         run.note(&format!(
             "times count from {hour:02}:{minute:02}:{second:02}.{millis:03} UTC"
         ));
@@ -242,23 +250,27 @@ impl Run {
         self.wait_calls(calls, "connect", |call, _| call.is_connected());
     }
 
-    fn wait_calls(&mut self, calls: &[usize], what: &str, wanted: fn(&Call, Duration) -> bool) {
+    fn wait_calls(&mut self, calls: &[usize], action: &str, wanted: fn(&Call, Duration) -> bool) {
         let holds = eventually(TIMEOUT, || {
             let phones = self.phones();
-            let mut calls = calls.iter().filter_map(|number| phones.calls.get(number));
-            calls.all(|call| wanted(call, phones.now()))
+            calls
+                .iter()
+                .filter_map(|number| phones.calls.get(number))
+                .all(|call| wanted(call, phones.now()))
         });
         self.expect(
             holds,
-            format!("some calls did not {what} within {TIMEOUT:?}"),
+            format!("some calls did not {action} within {TIMEOUT:?}"),
         );
     }
 
     /// Makes the parties send INFOs and re-INVITEs at this mean interval, or stop sending them.
     pub fn set_gap(&self, calls: &[usize], gap: Option<Duration>) {
         let mut phones = self.phones();
-        for (_, call) in phones.calls.iter_mut().filter(|(it, _)| calls.contains(it)) {
-            call.plan.gap = gap;
+        for (number, call) in &mut phones.calls {
+            if calls.contains(number) {
+                call.plan.gap = gap;
+            }
         }
     }
 
@@ -365,10 +377,17 @@ impl Run {
         let Some(status) = self.cluster.admin(at).status() else {
             return Some(format!("node {at} returns no status"));
         };
-        let (ok, alive) = (status.verdict == Verdict::Ok, status.members_alive);
+
+        let ok = status.verdict == Verdict::Ok;
+        let alive = status.members_alive;
         self.phones().record(Event::Status { ok });
-        let is_whole = ok && alive == self.nodes;
-        (!is_whole).then(|| format!("node {at} counts {alive} members: {:?}", status.advice))
+        if ok && alive == self.nodes {
+            return None;
+        }
+        Some(format!(
+            "node {at} counts {alive} members: {:?}",
+            status.advice
+        ))
     }
 
     /// Waits until the status of every node is ok. It is a problem if that takes longer than
@@ -389,6 +408,7 @@ impl Run {
     pub fn finish(mut self) -> Outcome {
         self.wait_recovered();
         self.phones().rate = None;
+
         let calls = Vec::from_iter(self.phones().calls.keys().copied());
         self.note("use and end the remaining calls");
         self.order(&calls, |number| {
@@ -398,6 +418,7 @@ impl Run {
                 .chain([(Side::BOTH[number % 2], Method::Bye)])
                 .collect()
         });
+
         let until = Instant::now() + 3 * RECOVERY_TIME;
         let report = loop {
             self.record_status(0);
@@ -410,9 +431,11 @@ impl Run {
             }
             std::thread::sleep(STATUS_INTERVAL);
         };
+
         self.expect(report.undecided == 0, "some checks stayed undecided");
         self.expect(report.answered > 0, "no call was answered");
         self.problems.extend(self.cluster.faults());
+
         let longest_delay = self.phones().longest_delay;
         let outcome = Outcome {
             report,
@@ -449,12 +472,13 @@ fn record_fault(phones: &Weak<Mutex<Phones>>, event: Event) {
 fn drive(phones: &Weak<Mutex<Phones>>) {
     let sockets = phones
         .upgrade()
-        .and_then(|it| Some(it.lock().ok()?.sockets()));
+        .and_then(|phones| Some(phones.lock().ok()?.sockets()));
     let Some(sockets) = sockets else { return };
     let timeout = Timespec {
         tv_sec: 0,
         tv_nsec: 10_000_000,
     };
+
     while let Some(phones) = phones.upgrade() {
         let mut descriptors = sockets
             .each_ref()

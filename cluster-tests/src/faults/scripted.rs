@@ -53,9 +53,12 @@ fn start(nodes: usize) -> Run {
 
 /// The owner and epoch of each live call that a node lists, by Call-ID.
 fn ballots(run: &Run, at: usize) -> BTreeMap<String, (String, u32)> {
-    let calls = run.cluster().admin(at).calls().into_iter();
-    let live = calls.filter(|call| call.state != CallState::Ending);
-    live.map(|call| (call.call_id, (call.owner, call.epoch)))
+    run.cluster()
+        .admin(at)
+        .calls()
+        .into_iter()
+        .filter(|call| call.state != CallState::Ending)
+        .map(|call| (call.call_id, (call.owner, call.epoch)))
         .collect()
 }
 
@@ -65,8 +68,10 @@ pub fn unplugged_owner() -> Outcome {
     let mut run = start(3);
     // Among equal epochs, the node with the highest ID wins.
     run.route(&[2]);
-    let (busy, ending) = (run.connect(6), run.connect(6));
+    let busy = run.connect(6);
+    let ending = run.connect(6);
     let ringing = run.ring(8, seconds(3));
+
     run.unplug(&[2]);
     run.route(&[0, 1]);
     run.hold(seconds(2));
@@ -74,6 +79,7 @@ pub fn unplugged_owner() -> Outcome {
     run.hang_up(&ending);
     run.wait_connected(&ringing);
     run.hold(seconds(10));
+
     run.set_gap(&busy, None);
     run.hold(seconds(2));
     run.heal();
@@ -87,6 +93,7 @@ pub fn idle_node_of_two() -> Outcome {
     let busy = run.connect(6);
     run.connect(6);
     run.ring(8, seconds(3));
+
     run.unplug(&[1]);
     run.set_gap(&busy, BUSY);
     run.hold(LONG_FAULT);
@@ -107,12 +114,15 @@ pub fn healthy_members() -> Outcome {
         let healthy = members.into_iter().filter(|member| member.name != "n3");
         BTreeMap::from_iter(healthy.map(|member| (member.name, member.incarnation)))
     };
+
     let mut run = start(3);
     run.route(&[0, 1]);
     let calls = run.connect(12);
     run.set_gap(&calls, Some(seconds(1)));
+
     run.unplug(&[2]);
     run.hold(LONG_FAULT);
+
     let before = (incarnations(&run), ballots(&run, 0));
     run.heal();
     run.wait_recovered();
@@ -129,18 +139,21 @@ pub fn restarts_before_heal() -> Outcome {
     run.route(&[0]);
     let ending = run.connect(10);
     run.connect(4);
+
     run.unplug(&[0]);
     run.route(&[1, 2]);
     run.hold(seconds(3));
     run.hang_up(&ending);
     // The transactions of the ended calls time out.
     run.hold(seconds(38));
+
     for (at, other) in [(1, 2), (2, 1)] {
         run.route(&[other]);
         run.stop(at);
         run.restart(at);
         run.hold(seconds(4));
     }
+
     run.heal();
     run.finish()
 }
@@ -156,14 +169,17 @@ pub fn minority_of_five() -> Outcome {
     let mut run = Run::start(spec.times(5), Routing::Anycast, 1);
     // A new cluster rebalances its calls once, and those handovers would overlap with the fault.
     run.hold(seconds(8));
+
     run.route(&[3]);
     let calls = run.connect(70);
     run.wait_recovered();
+
     run.unplug(&[3, 4]);
     run.route(&[0, 1, 2]);
     let before = ballots(&run, 3);
     run.hold(LONG_FAULT);
     let after = ballots(&run, 3);
+
     let moved = after
         .iter()
         .filter(|(call, ballot)| before.get(*call) != Some(ballot))
@@ -173,6 +189,7 @@ pub fn minority_of_five() -> Outcome {
         moved == 0,
         format!("the minority gave {moved} idle calls a new ballot"),
     );
+
     run.set_gap(&calls[..10], BUSY);
     run.hold(seconds(7));
     run.set_gap(&calls, None);
@@ -193,9 +210,12 @@ pub fn link_between_sites() -> Outcome {
     let members = ["west", "west", "east", "east"].map(node);
     let specs = members.into_iter().chain([node("north").edge()]).collect();
     let mut run = Run::start(specs, Routing::Anycast, 1);
-    let (west, east) = ([0, 1], [2, 3]);
+
+    let west = [0, 1];
+    let east = [2, 3];
     run.route(&west);
     let calls = run.connect(12);
+
     run.impair(
         Fault::Other,
         &links_between(&west, &east),
@@ -205,11 +225,13 @@ pub fn link_between_sites() -> Outcome {
     run.route_sides(&west[..1], &east[..1]);
     run.hold(seconds(2));
     run.callees_send(&calls, &Method::Info);
+
     let listed = west.iter().chain(&east).flat_map(|at| ballots(&run, *at));
     let sites = listed.map(|(call, (owner, _))| (call, matches!(&*owner, "n1" | "n2")));
     let owners = BTreeSet::from_iter(sites).len();
     let problem = format!("{} calls have {owners} owners", calls.len());
     run.expect(owners == calls.len(), problem);
+
     run.callers_send(&calls[..8], &Method::Bye);
     run.hold(seconds(10));
     run.heal();
@@ -222,12 +244,14 @@ pub fn held_invite() -> Outcome {
     let mut run = start(3);
     run.partition(&[0], Traffic::Fabric);
     run.hold(seconds(1));
+
     for _ in 0..10 {
         run.route(&[0]);
         run.dial(1, &CallPlan::default());
         run.route(&[1, 2]);
         run.hold(Duration::from_millis(700));
     }
+
     run.route(&[0, 1, 2]);
     run.hold(seconds(8));
     run.heal();
@@ -254,6 +278,7 @@ pub fn invite_at_kill() -> Outcome {
         hold: Some(seconds(1)),
         ..CallPlan::default()
     };
+
     for at in [0, 1, 2, 0, 1, 2] {
         run.route(&[at]);
         run.dial(20, &plan);
@@ -273,11 +298,13 @@ pub fn paused_replica() -> Outcome {
     let mut run = start(3);
     run.route(&[0]);
     let calls = run.connect(15);
+
     run.pause(1);
     run.callers_send(&calls, &Method::Invite);
     run.hold(seconds(4));
     run.resume(1);
     run.wait_recovered();
+
     run.kill(0);
     run.route(&[1, 2]);
     run.hold(seconds(3));

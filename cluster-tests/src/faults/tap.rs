@@ -49,6 +49,7 @@ impl NodeTap {
         sockopt::set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES)
             .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, BUFFER_BYTES))
             .expect("a receive buffer");
+
         Self {
             node,
             socket,
@@ -63,20 +64,23 @@ impl NodeTap {
         let mut messages = Vec::new();
         match self.state {
             ProcessState::Running => {
-                messages.extend(self.unread.drain(..).map(|it| (received, it)));
+                messages.extend(self.unread.drain(..).map(|bytes| (received, bytes)));
             }
             ProcessState::Paused => {}
             ProcessState::Dead => self.unread.clear(),
         }
-        let (own, endpoints) = (Switch::address(self.node), Switch::ENDPOINTS);
-        let (own, endpoints) = (Switch::mac(own), Switch::mac(endpoints));
+
+        let own = Switch::mac(Switch::address(self.node));
+        let endpoints = Switch::mac(Switch::ENDPOINTS);
         let mut buffer = [0; 2048];
         while let Ok((length, _)) = recv(&self.socket, &mut buffer[..], RecvFlags::empty()) {
             let frame = &buffer[..length];
             let Some(payload) = udp_payload(frame) else {
                 continue;
             };
-            let (to, from) = (&frame[..6], &frame[6..12]);
+
+            let to = &frame[..6];
+            let from = &frame[6..12];
             if from == own && to == endpoints {
                 messages.push((Tap::NodeSent(self.node), Bytes::copy_from_slice(payload)));
             } else if from == endpoints && to == own {
@@ -96,6 +100,10 @@ impl NodeTap {
 fn udp_payload(frame: &[u8]) -> Option<&[u8]> {
     let (ethernet, packet) = frame.split_at_checked(14)?;
     let is_udp = ethernet[12..] == [0x08, 0x00] && *packet.get(9)? == 17;
+    if !is_udp {
+        return None;
+    }
+
     let ip_header = usize::from(packet.first()? & 0x0f) * 4;
-    packet.get(ip_header + 8..).filter(|_| is_udp)
+    packet.get(ip_header + 8..)
 }

@@ -96,6 +96,7 @@ struct LoadState {
     placed: Vec<PlacedCall>,
     /// The calls that the generator has yet to end, oldest first.
     to_end: VecDeque<PlacedCall>,
+    /// The round-robin position in `targets`. It also selects the call of each INFO.
     cursor: usize,
 }
 
@@ -123,6 +124,7 @@ impl CallLoad {
             }),
             stop: AtomicBool::new(false),
         });
+
         let inner = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("load".into());
         let thread = thread.spawn(move || inner.run()).expect("a thread");
@@ -149,6 +151,7 @@ impl CallLoad {
     pub fn remove_target(&self, dead: SocketAddr) -> usize {
         let mut state = self.shared.state();
         state.targets.retain(|target| *target != dead);
+
         let mut moved = 0;
         for phone in &self.shared.phones {
             if let Some(next) = state.next_target() {
@@ -182,7 +185,7 @@ impl CallLoad {
     pub fn held(&self) -> Vec<PlacedCall> {
         let mut placed = self.placed();
         let states: Vec<Vec<CallState>> = self.shared.phones.iter().map(states).collect();
-        placed.retain(|one| states[one.phone][one.call.0] == CallState::Answered);
+        placed.retain(|placed| states[placed.phone][placed.call.0] == CallState::Answered);
         placed
     }
 
@@ -229,11 +232,16 @@ impl CallLoad {
             let to = targets[n as usize % targets.len()];
             requests.push(self.request(call, method.clone(), to));
         }
+
         let until = Instant::now() + TIMEOUT;
-        for one in &requests {
-            let left = until.saturating_duration_since(Instant::now());
-            let _ = self.shared.phones[one.phone].wait(left, |agent| {
-                agent.exchange(one.exchange).outcome.as_ref().map(|_| ())
+        for request in &requests {
+            let remaining = until.saturating_duration_since(Instant::now());
+            let _ = self.shared.phones[request.phone].wait(remaining, |agent| {
+                agent
+                    .exchange(request.exchange)
+                    .outcome
+                    .as_ref()
+                    .map(|_| ())
             });
         }
         requests
@@ -268,6 +276,7 @@ impl Shared {
                 infos_per_s,
                 bye_after,
             } = state.pace;
+
             let now = Instant::now();
             let (calls, infos) = pacer.due(now, calls_per_s, infos_per_s);
             for _ in 0..calls {
@@ -279,6 +288,7 @@ impl Shared {
             if let Some(after) = bye_after {
                 self.end_old(&mut state, now, after);
             }
+
             drop(state);
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -288,6 +298,7 @@ impl Shared {
         let Some(target) = state.next_target() else {
             return;
         };
+
         let phone = state.placed.len() % self.phones.len();
         let (call, _) = self.phones[phone].invite(target, AckRule::Source);
         let placed = PlacedCall {
@@ -305,6 +316,7 @@ impl Shared {
         let Some(target) = state.next_target() else {
             return;
         };
+
         let count = state.to_end.len();
         let Some(pick) = state.cursor.wrapping_mul(7_919).checked_rem(count) else {
             return;
@@ -323,6 +335,7 @@ impl Shared {
             let Some(target) = state.next_target() else {
                 return;
             };
+
             match self.phones[call.phone].look(|agent| agent.call(call.call).state) {
                 CallState::Answered => {
                     let _ = self.phones[call.phone].request(call.call, Method::Bye, target);
@@ -360,15 +373,16 @@ impl Pacer {
     }
 
     fn due(&mut self, now: Instant, calls_per_s: u32, infos_per_s: u32) -> (u32, u32) {
-        let passed = now
+        let elapsed = now
             .saturating_duration_since(self.last)
             .as_secs_f64()
             .min(1.0);
         self.last = now;
-        let take = |debt: &mut f64, rate: u32| {
-            *debt += passed * f64::from(rate);
-            let whole = debt.trunc();
-            *debt -= whole;
+
+        let take = |carried: &mut f64, rate: u32| {
+            *carried += elapsed * f64::from(rate);
+            let whole = carried.trunc();
+            *carried -= whole;
             // At most a second's worth.
             (0..=rate).rfind(|n| f64::from(*n) <= whole).unwrap_or(0)
         };

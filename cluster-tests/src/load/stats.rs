@@ -66,21 +66,23 @@ pub struct RequestStats {
 impl fmt::Display for RequestStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            latencies: figures,
-            retransmitted: repeated,
+            latencies,
+            retransmitted,
             failed,
         } = self;
-        let count = figures.count();
+        let count = latencies.count();
         write!(
             f,
-            "{figures} of {count}; {repeated} repeated, {failed} failed"
+            "{latencies} of {count}; {retransmitted} repeated, {failed} failed"
         )
     }
 }
 
 impl RequestStats {
     fn of<'a>(exchanges: impl Iterator<Item = &'a ClientTransaction> + Clone) -> Self {
-        let ok = |one: &&ClientTransaction| one.status().is_some_and(|status| status < 300);
+        let succeeded =
+            |exchange: &ClientTransaction| exchange.status().is_some_and(|status| status < 300);
+
         Self {
             latencies: exchanges
                 .clone()
@@ -88,10 +90,10 @@ impl RequestStats {
                 .collect(),
             retransmitted: exchanges
                 .clone()
-                .filter(|one| one.transmissions > 1)
+                .filter(|exchange| exchange.transmissions > 1)
                 .count(),
             failed: exchanges
-                .filter(|one| one.outcome.is_some() && !ok(one))
+                .filter(|exchange| exchange.outcome.is_some() && !succeeded(exchange))
                 .count(),
         }
     }
@@ -110,28 +112,30 @@ impl CallLoad {
                     stats.count(call);
                 }
                 exchanges.extend(agent.exchanges().iter().cloned());
-                for rejected in agent
-                    .exchanges()
-                    .iter()
-                    .filter(|one| one.cseq == 1 && one.status().is_some_and(|status| status >= 300))
-                {
-                    let sent = epoch + rejected.sent_at;
-                    stats
-                        .rejections
-                        .push((sent, rejected.took().unwrap_or_default()));
+
+                for exchange in agent.exchanges() {
+                    let is_rejected = exchange.status().is_some_and(|status| status >= 300);
+                    if exchange.cseq == 1 && is_rejected {
+                        let sent = epoch + exchange.sent_at;
+                        let latency = exchange.took().unwrap_or_default();
+                        stats.rejections.push((sent, latency));
+                    }
                 }
                 stats.count_unexpected(agent);
             });
         }
-        let of = |method: Method, starts: bool| {
-            let chosen = exchanges.iter();
-            RequestStats::of(chosen.filter(move |one| {
-                one.method == method && (one.cseq == 1) == starts && one.outcome.is_some()
-            }))
+
+        let completed = |method: Method| {
+            exchanges
+                .iter()
+                .filter(move |exchange| exchange.method == method && exchange.outcome.is_some())
         };
-        stats.setup = of(Method::Invite, true);
-        stats.byes = of(Method::Bye, false);
-        stats.infos = of(Method::Info, false);
+        let is_initial = |exchange: &&ClientTransaction| exchange.cseq == 1;
+        let is_in_dialog = |exchange: &&ClientTransaction| exchange.cseq != 1;
+
+        stats.setup = RequestStats::of(completed(Method::Invite).filter(is_initial));
+        stats.byes = RequestStats::of(completed(Method::Bye).filter(is_in_dialog));
+        stats.infos = RequestStats::of(completed(Method::Info).filter(is_in_dialog));
         stats
     }
 
@@ -140,12 +144,15 @@ impl CallLoad {
     pub fn request_stats(&self, requests: &[SentRequest]) -> RequestStats {
         let exchanges: Vec<ClientTransaction> = requests
             .iter()
-            .map(|one| self.phones()[one.phone].exchange(one.exchange))
+            .map(|request| self.phones()[request.phone].exchange(request.exchange))
             .collect();
-        let mut times = RequestStats::of(exchanges.iter());
-        let unanswered = exchanges.iter().filter(|one| one.outcome.is_none());
-        times.failed += unanswered.count();
-        times
+
+        let mut stats = RequestStats::of(exchanges.iter());
+        let unanswered = exchanges
+            .iter()
+            .filter(|exchange| exchange.outcome.is_none());
+        stats.failed += unanswered.count();
+        stats
     }
 
     /// Returns the latency, send time and Call-ID of the `count` slowest requests.
@@ -157,13 +164,14 @@ impl CallLoad {
     ) -> Vec<(Duration, Duration, String)> {
         let mut all: Vec<_> = requests
             .iter()
-            .map(|one| {
-                let phone = &self.phones()[one.phone];
-                let exchange = phone.exchange(one.exchange);
+            .map(|request| {
+                let phone = &self.phones()[request.phone];
+                let exchange = phone.exchange(request.exchange);
                 let took = exchange.took().unwrap_or(Duration::MAX);
                 (took, exchange.sent_at, phone.call(exchange.call).call_id)
             })
             .collect();
+
         all.sort_by_key(|(took, ..)| std::cmp::Reverse(*took));
         all.truncate(count);
         all
@@ -185,6 +193,7 @@ impl LoadStats {
             CallState::Ended(End::Unreachable) => self.unreachable += 1,
             CallState::Ended(End::Lost(_)) => self.lost.push(call.call_id.clone()),
         }
+
         let mut byes = 0;
         for bye in call.incoming_with(&Method::Bye) {
             byes += 1;
@@ -242,21 +251,24 @@ impl fmt::Display for LoadStats {
             ended_here,
             ended_there,
             lost,
-            double_byes: twice,
-            bye_retransmits: bye_repeats,
+            double_byes,
+            bye_retransmits,
             unexpected,
             ..
         } = self;
-        let (lost, twice) = (lost.len(), twice.len());
+        let lost = lost.len();
+        let double_byes = double_byes.len();
+
         write!(
             f,
             "{placed} calls, {answered} answered, {ended_here} ended by the phone, \
              {ended_there} by \
              the application, {held} held, {pending} pending; LOST {lost}, refused {rejected:?}, \
-             unreachable {unreachable}, hung up twice {twice}, BYEs repeated {bye_repeats}, odd \
-             answers {unexpected:?}\nset-up {}",
+             unreachable {unreachable}, hung up twice {double_byes}, BYEs repeated \
+             {bye_retransmits}, odd answers {unexpected:?}\nset-up {}",
             self.setup
         )?;
+
         for (name, times) in [("BYE", &self.byes), ("INFO", &self.infos)] {
             if times.latencies.count() + times.failed > 0 {
                 write!(f, "\n{name} {times}")?;

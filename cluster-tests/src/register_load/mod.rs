@@ -141,20 +141,21 @@ impl RegisterLoad {
     /// otherwise UDP.
     #[must_use]
     pub fn start(phones: usize, certificate: Option<&Path>) -> Self {
-        let each = certificate.map_or(phones.max(1), |_| CONNECTIONS_MAX);
+        let per_worker = certificate.map_or(phones.max(1), |_| CONNECTIONS_MAX);
         let start = |first: usize| {
             let mut command = Command::new(std::env::current_exe().expect("this program"));
             command.arg(WORKER).stdin(Stdio::piped());
             let mut child = command.stdout(Stdio::piped()).spawn().expect("a worker");
+
             let reports = BufReader::new(child.stdout.take().expect("a pipe"));
             let mut process = Process { child, reports };
             process.send(&WorkerConfig {
-                phones: first..phones.min(first + each),
+                phones: first..phones.min(first + per_worker),
                 certificate: certificate.map(Path::to_owned),
             });
             process
         };
-        Self((0..phones).step_by(each).map(start).collect())
+        Self((0..phones).step_by(per_worker).map(start).collect())
     }
 
     /// Moves the workers to the idle scheduling class, because real phones would not compete with
@@ -172,8 +173,11 @@ impl RegisterLoad {
 
     /// Runs a batch, calls `meanwhile` while it is in progress, and returns the combined results.
     pub fn run(&mut self, batch: &RegisterBatch, meanwhile: impl FnOnce()) -> RegisterOutcome {
-        self.0.iter_mut().for_each(|process| process.send(batch));
+        for process in &mut self.0 {
+            process.send(batch);
+        }
         meanwhile();
+
         let mut outcome = RegisterOutcome::default();
         for process in &mut self.0 {
             let mut line = String::new();

@@ -37,7 +37,7 @@ struct Connection {
     target: SocketAddr,
     stream: TcpStream,
     tls: ClientConnection,
-    assembler: StreamFramer,
+    framer: StreamFramer,
 }
 
 impl Connection {
@@ -55,11 +55,13 @@ impl Connection {
             if self.tls.read_tls(&mut self.stream)? == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
+
             let state = self.tls.process_new_packets().map_err(io::Error::other)?;
             let mut text = vec![0; state.plaintext_bytes_to_read()];
             self.tls.reader().read_exact(&mut text)?;
-            self.assembler.push(&text, Instant::START);
-            while let Some(framed) = self.assembler.poll().map_err(io::Error::other)? {
+            self.framer.push(&text, Instant::START);
+
+            while let Some(framed) = self.framer.poll().map_err(io::Error::other)? {
                 if let Framed::Message(bytes) = framed {
                     events.push(SocketEvent::Message(bytes));
                 }
@@ -127,19 +129,26 @@ impl Sockets {
             }
             return Ok(("UDP", self.udp[&address].local_addr()?));
         };
-        if self.connections.get(&phone).map(|one| one.target) != Some(target) {
+
+        if self
+            .connections
+            .get(&phone)
+            .map(|connection| connection.target)
+            != Some(target)
+        {
             let stream = TcpStream::from(self.bind(SocketType::STREAM, address)?);
             stream.set_nodelay(true)?;
             // The result arrives as an epoll event.
             let _ = rustix::net::connect(&stream, &target);
             let events = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
             epoll::add(&self.epoll, &stream, token(phone), events)?;
+
             let name = HOST.try_into().map_err(io::Error::other)?;
             let connection = Connection {
                 target,
                 stream,
                 tls: ClientConnection::new(config, name).map_err(io::Error::other)?,
-                assembler: StreamFramer::new(Instant::START),
+                framer: StreamFramer::new(Instant::START),
             };
             self.connections.insert(phone, Box::new(connection));
         }
@@ -163,9 +172,11 @@ impl Sockets {
 
     /// Returns the pending events without blocking.
     pub(super) fn poll(&mut self) -> io::Result<Vec<SocketEvent>> {
-        let (mut events, mut received) = (Vec::with_capacity(EVENTS), Vec::new());
+        let mut events = Vec::with_capacity(EVENTS);
         let at_once = Timespec::default();
         epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&at_once))?;
+
+        let mut received = Vec::new();
         let mut datagram = [0; 4_096];
         for event in events {
             let number = usize::try_from({ event.data }.u64()).map_err(io::Error::other)?;

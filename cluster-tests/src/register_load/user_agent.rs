@@ -48,10 +48,12 @@ pub(super) struct RegisterUa {
 }
 
 impl RegisterUa {
-    /// Prepares for a new action. With `cold`, forgets the cached challenge.
-    pub(super) fn begin(&mut self, action: RegisterAction, cold: bool) {
+    /// Prepares for a new action. With `fresh`, forgets the cached challenge.
+    pub(super) fn begin(&mut self, action: RegisterAction, fresh: bool) {
         self.contact += u32::from(action == RegisterAction::Change);
-        self.digest.take_if(|_| cold);
+        if fresh {
+            self.digest = None;
+        }
     }
 
     /// Builds the next REGISTER.
@@ -59,11 +61,14 @@ impl RegisterUa {
         &mut self,
         number: usize,
         action: RegisterAction,
-        via: (&str, SocketAddr),
+        transport: &str,
+        local: SocketAddr,
     ) -> String {
         self.cseq += 1;
-        let (user, cseq, (transport, local)) = (user(number), self.cseq, via);
+        let cseq = self.cseq;
+        let user = user(number);
         let branch = format!("z9hG4bK{number}-{cseq}");
+
         let mut text = format!(
             "REGISTER sip:example.com SIP/2.0\r\n\
              Via: SIP/2.0/{transport} {local};branch={branch};rport\r\nMax-Forwards: 70\r\n\
@@ -71,6 +76,7 @@ impl RegisterUa {
              Call-ID: {number:032x}\r\nCSeq: {cseq} REGISTER\r\n\
              User-Agent: Desk Phone 96.86.0.1\r\n"
         );
+
         if action != RegisterAction::Query {
             text += &format!(
                 "Contact: <sip:{user}-{}@{local};transport={transport}>;expires=3600;\
@@ -78,31 +84,31 @@ impl RegisterUa {
                 self.contact
             );
         }
-        let digest = self.digest.iter_mut();
-        for (name, value) in digest.flat_map(|digest| digest.show(&SIGNED, &branch)) {
-            text += &format!("{name}: {value}\r\n");
+
+        if let Some(digest) = &mut self.digest {
+            for (name, value) in digest.show(&SIGNED, &branch) {
+                text += &format!("{name}: {value}\r\n");
+            }
         }
         text + "Content-Length: 0\r\n\r\n"
     }
 
     pub(super) fn on_response(&mut self, number: usize, response: &Message) -> RegisterResult {
-        match response
-            .status()
-            .filter(|_| response.cseq_number() == self.cseq)
-        {
+        if response.cseq_number() != self.cseq {
+            return RegisterResult::Ignored;
+        }
+
+        match response.status() {
             None | Some(..200) => RegisterResult::Ignored,
             Some(200) => {
                 let own = format!("<sip:{}-{}@", user(number), self.contact);
                 let listed = response.values(HeaderName::Contact);
-                RegisterResult::Listed(listed.map(|one| one.starts_with(&own)).eq([true]))
+                RegisterResult::Listed(listed.map(|contact| contact.starts_with(&own)).eq([true]))
             }
             Some(status) => {
                 let login = Login::new(&user(number), PASSWORD).expect("a plain name");
-                match self
-                    .digest
-                    .insert(DigestClient::new(Arc::new(login)))
-                    .hear(response)
-                {
+                let digest = self.digest.insert(DigestClient::new(Arc::new(login)));
+                match digest.hear(response) {
                     ChallengeOutcome::Asked => RegisterResult::Challenged,
                     _ => RegisterResult::Rejected(status),
                 }

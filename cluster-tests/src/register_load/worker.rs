@@ -27,6 +27,7 @@ pub fn run_worker() -> io::Result<()> {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files)?;
+
     let mut lines = io::stdin().lines();
     let config: WorkerConfig =
         serde_json::from_str(&lines.next().transpose()?.unwrap_or_default())?;
@@ -34,9 +35,12 @@ pub fn run_worker() -> io::Result<()> {
     let mut phones: Vec<RegisterUa> = (0..config.phones.end)
         .map(|_| RegisterUa::default())
         .collect();
+
     for line in lines {
         let mut batch: RegisterBatch = serde_json::from_str(&line?)?;
-        batch.phones.retain(|(one, _)| config.phones.contains(one));
+        batch
+            .phones
+            .retain(|(number, _)| config.phones.contains(number));
         let round = BatchRun {
             sockets: &mut sockets,
             phones: &mut phones,
@@ -73,21 +77,25 @@ struct BatchRun<'a> {
 
 impl BatchRun<'_> {
     fn run(mut self) -> io::Result<RegisterOutcome> {
-        let (start, batch) = (Instant::now(), self.batch);
+        let start = Instant::now();
+        let batch = self.batch;
         let step = batch.period / u32::try_from(batch.phones.len().max(1)).unwrap_or(u32::MAX);
         let mut waiting = batch
             .phones
             .iter()
             .zip((0..).map(|n| start + step * n))
             .peekable();
+
         while (waiting.peek().is_some() || !self.pending.is_empty())
             && start.elapsed() < batch.period + GIVE_UP
         {
             let events = self.sockets.poll()?;
-            let (now, mut idle) = (Instant::now(), events.is_empty());
-            events
-                .into_iter()
-                .try_for_each(|one| self.on_event(one, now))?;
+            let now = Instant::now();
+            let mut idle = events.is_empty();
+            for event in events {
+                self.on_event(event, now)?;
+            }
+
             for _ in 0..SENDS_PER_POLL {
                 if let Some((&(number, target), started)) = waiting.next_if(|(_, at)| *at <= now) {
                     self.begin(number, target, started);
@@ -130,11 +138,10 @@ impl BatchRun<'_> {
 
     /// Sends a user agent's new request or retransmits its outstanding one. Fails over on timeout.
     fn send(&mut self, number: usize, now: Instant) -> io::Result<()> {
-        let (batch, pending) = (
-            self.batch,
-            self.pending.get_mut(&number).expect("a request"),
-        );
+        let batch = self.batch;
+        let pending = self.pending.get_mut(&number).expect("a request");
         let target = batch.targets[pending.target % batch.targets.len()];
+
         let (text, since) = match &mut pending.request {
             Some((_, since)) if now >= *since + batch.timeout => {
                 self.fail_over(number, now);
@@ -145,13 +152,12 @@ impl BatchRun<'_> {
                 request
             }
             none => {
-                let via = self.sockets.open(number, target)?;
-                none.insert((
-                    self.phones[number].next_request(number, batch.action, via),
-                    now,
-                ))
+                let (transport, local) = self.sockets.open(number, target)?;
+                let text = self.phones[number].next_request(number, batch.action, transport, local);
+                none.insert((text, now))
             }
         };
+
         self.sockets.send(number, target, text);
         let mut next = *since + batch.timeout;
         if !self.sockets.is_tls() {
@@ -164,7 +170,8 @@ impl BatchRun<'_> {
     /// Switches a user agent to the next node.
     fn fail_over(&mut self, number: usize, now: Instant) {
         if let Some(pending) = self.pending.get_mut(&number) {
-            (pending.target, pending.request) = (pending.target + 1, None);
+            pending.target += 1;
+            pending.request = None;
             self.outcome.failed += 1;
             self.sockets.close(number);
             self.set_deadline(number, now + T1);
@@ -179,10 +186,14 @@ impl BatchRun<'_> {
                 return Ok(());
             }
         };
-        let pending = number_of(&response).and_then(|one| Some((one, self.pending.get_mut(&one)?)));
-        let Some((number, pending)) = pending else {
+
+        let Some(number) = number_of(&response) else {
             return Ok(());
         };
+        let Some(pending) = self.pending.get_mut(&number) else {
+            return Ok(());
+        };
+
         match self.phones[number].on_response(number, &response) {
             RegisterResult::Ignored => return Ok(()),
             RegisterResult::Challenged => {
@@ -192,12 +203,15 @@ impl BatchRun<'_> {
             }
             RegisterResult::Listed(matches) => {
                 self.outcome.took.push(now - pending.started);
-                self.outcome.unknown.extend((!matches).then_some(number));
+                if !matches {
+                    self.outcome.unknown.push(number);
+                }
             }
             RegisterResult::Rejected(status) => {
                 *self.outcome.refused.entry(status).or_default() += 1;
             }
         }
+
         self.due.remove(&(pending.deadline, number));
         self.pending.remove(&number);
         Ok(())

@@ -31,6 +31,13 @@ pub struct CallComparison {
     pub ladder: Vec<String>,
 }
 
+/// The run in which a message was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Origin {
+    Capture,
+    Replay,
+}
+
 /// The captured and replayed messages of one call.
 #[derive(Debug, Default)]
 pub(super) struct ReplayTrace {
@@ -40,7 +47,8 @@ pub(super) struct ReplayTrace {
     expected: Vec<(TimedMessage, Option<TimedMessage>)>,
     /// Messages sent in the replay that have no match in the capture.
     extra: Vec<TimedMessage>,
-    seen: HashSet<(bool, String)>,
+    /// The fingerprints of all messages so far, to recognise retransmissions.
+    seen: HashSet<(Origin, String)>,
     ladder: Vec<String>,
 }
 
@@ -61,12 +69,14 @@ fn kind(message: &Message) -> String {
 
 /// Returns a key that a message shares with its retransmissions.
 fn fingerprint(message: &Message) -> String {
-    let (id, number) = (message.call_id(), message.cseq_number());
-    let more = match message.is_request() {
-        true => message.to_tag(),
-        false => message.header_named("RSeq"),
+    let id = message.call_id();
+    let number = message.cseq_number();
+    let detail = if message.is_request() {
+        message.to_tag()
+    } else {
+        message.header_named("RSeq")
     };
-    format!("{} {id} {number} {more:?}", kind(message))
+    format!("{} {id} {number} {detail:?}", kind(message))
 }
 
 fn nonce(message: &Message) -> Option<&str> {
@@ -74,13 +84,13 @@ fn nonce(message: &Message) -> Option<&str> {
 }
 
 impl ReplayTrace {
-    fn is_new(&mut self, is_replay: bool, message: &Message) -> bool {
-        message.status() != Some(100) && self.seen.insert((is_replay, fingerprint(message)))
+    fn is_new(&mut self, origin: Origin, message: &Message) -> bool {
+        message.status() != Some(100) && self.seen.insert((origin, fingerprint(message)))
     }
 
     /// Adds a captured message that the replay is expected to send.
     pub(super) fn expect(&mut self, sip: TimedMessage) {
-        if self.is_new(false, &sip.message) {
+        if self.is_new(Origin::Capture, &sip.message) {
             self.expected.push((sip, None));
         }
     }
@@ -93,36 +103,40 @@ impl ReplayTrace {
     }
 
     /// Adds a replay event to the ladder.
-    pub(super) fn note(&mut self, at: Instant, member: &str, what: &str) {
+    pub(super) fn note(&mut self, at: Instant, member: &str, text: &str) {
         self.ladder
-            .push(format!("{:>10}  {member} {what}", seconds(at)));
+            .push(format!("{:>10}  {member} {text}", seconds(at)));
     }
 
     /// Adds a message to the ladder.
-    pub(super) fn note_message(&mut self, (member, arrow): (&str, &str), sip: &TimedMessage) {
-        let what = format!("{arrow} {}  {}", sip.flow.remote, kind(&sip.message));
-        self.note(sip.at, member, &what);
+    pub(super) fn note_message(&mut self, member: &str, arrow: &str, sip: &TimedMessage) {
+        let text = format!("{arrow} {}  {}", sip.flow.remote, kind(&sip.message));
+        self.note(sip.at, member, &text);
     }
 
     /// Matches a message sent in the replay to a captured one, and learns the identifiers that
     /// differ.
     pub(super) fn on_sent(&mut self, ids: &mut IdMap, sent: TimedMessage) {
         let message = &sent.message;
-        let is_new = self.is_new(true, message);
+        if !self.is_new(Origin::Replay, message) {
+            return;
+        }
+
         let fits = |(captured, matched): &&mut (TimedMessage, Option<TimedMessage>)| {
             let captured = &captured.message;
-            is_new
-                && matched.is_none()
+            matched.is_none()
                 && kind(captured) == kind(message)
                 && ids.may_match(captured.call_id(), message.call_id())
                 && (captured.is_request() || captured.cseq_number() == message.cseq_number())
         };
         let fitting = self.expected.iter_mut().filter(fits);
         let Some((captured, matched)) =
-            fitting.min_by_key(|one| one.0.flow.remote != sent.flow.remote)
+            fitting.min_by_key(|(captured, _)| captured.flow.remote != sent.flow.remote)
         else {
-            return self.extra.extend(is_new.then_some(sent));
+            self.extra.push(sent);
+            return;
         };
+
         let captured = &captured.message;
         ids.learn_call_id(captured.call_id(), message.call_id());
         if captured.is_request() {
@@ -139,8 +153,12 @@ impl ReplayTrace {
     /// `end` are ignored, because the capture does not cover that time.
     pub(super) fn compare(self, end: Instant) -> Option<CallComparison> {
         let describe = |sip: &TimedMessage| {
-            let (at, what, to) = (seconds(sip.at), kind(&sip.message), sip.flow.remote);
-            format!("{what} to {to} at {at}")
+            format!(
+                "{} to {} at {}",
+                kind(&sip.message),
+                sip.flow.remote,
+                seconds(sip.at)
+            )
         };
         let missing = self
             .expected
@@ -148,6 +166,7 @@ impl ReplayTrace {
             .find(|(_, replayed)| replayed.is_none());
         let missing = missing.map(|(captured, _)| describe(captured));
         let extra = self.extra.iter().find(|sip| sip.at < end).map(describe);
+
         let differs = match (missing, extra) {
             (None, None) => None,
             (Some(captured), None) => Some(format!("{captured} was captured, but not replayed")),
@@ -156,6 +175,7 @@ impl ReplayTrace {
                 Some(format!("captured {captured}, but replayed {replayed}"))
             }
         };
+
         Some(CallComparison {
             title: self.title?,
             differs,

@@ -62,7 +62,16 @@ pub(super) struct ExternalWorld {
     open: HashSet<FlowId>,
 }
 
-fn read(line: &CaptureEvent) -> Option<(bool, u64, TimedMessage)> {
+/// A SIP message of the capture that belongs to a call.
+struct CapturedMessage {
+    /// Whether a member sent it, as opposed to receiving it.
+    sent: bool,
+    /// The ring position of its call.
+    position: u64,
+    sip: TimedMessage,
+}
+
+fn parse_message(line: &CaptureEvent) -> Option<CapturedMessage> {
     let CaptureEventKind::Sip {
         sent,
         position,
@@ -72,12 +81,17 @@ fn read(line: &CaptureEvent) -> Option<(bool, u64, TimedMessage)> {
     else {
         return None;
     };
+
     let sip = TimedMessage {
         at: time(line.at_us),
         flow: flow.clone(),
         message: Message::parse(text.bytes()).ok()?,
     };
-    Some((*sent, (*position)?, sip))
+    Some(CapturedMessage {
+        sent: *sent,
+        position: (*position)?,
+        sip,
+    })
 }
 
 fn is_initial_request(message: &Message) -> bool {
@@ -88,7 +102,7 @@ fn is_initial_request(message: &Message) -> bool {
 /// Returns the latest entry at or before `now`, or else the first entry.
 fn nearest<T>(all: &BTreeMap<Instant, T>, now: Instant) -> Option<&T> {
     let latest = all.range(..=now).next_back();
-    latest.or(all.first_key_value()).map(|(_, one)| one)
+    latest.or(all.first_key_value()).map(|(_, value)| value)
 }
 
 impl ExternalWorld {
@@ -105,11 +119,12 @@ impl ExternalWorld {
             zone: HashMap::new(),
             open: HashSet::new(),
         };
+
         let mut requests = HashMap::new();
         for line in &capture.lines {
             let at = time(line.at_us);
-            if let Some((sent, position, sip)) = read(line) {
-                world.survey(&mut requests, (sent, position), sip);
+            if let Some(captured) = parse_message(line) {
+                world.survey(&mut requests, captured);
             } else if let CaptureEventKind::Dns { question, reply } = &line.what {
                 let replies = world.zone.entry(question.clone()).or_default();
                 replies.insert(at, reply.clone());
@@ -123,6 +138,7 @@ impl ExternalWorld {
                 world.positions.insert(position, position);
             }
         }
+
         for (request, status) in requests.into_values() {
             let key = (request.message.method().to_string(), request.flow.remote);
             if !matches!(status, Some(401 | 407)) {
@@ -140,24 +156,35 @@ impl ExternalWorld {
     fn survey(
         &mut self,
         requests: &mut HashMap<String, (TimedMessage, Option<u16>)>,
-        (sent, position): (bool, u64),
-        sip: TimedMessage,
+        captured: CapturedMessage,
     ) {
+        let CapturedMessage {
+            sent,
+            position,
+            sip,
+        } = captured;
         let message = sip.message.clone();
-        let (branch, status) = (message.branch().unwrap_or_default(), message.status());
+        let branch = message.branch().unwrap_or_default();
+        let status = message.status();
         let trace = &mut self.calls.entry(position).or_default().trace;
+
         if sent {
             if matches!(status, Some(401 | 407)) {
                 self.accepted.remove(branch);
             }
+
             // A 480 shows that the callee exists but is not registered. A 403 shows that another
             // sender used an existing user's name.
-            if let (Some(480), Ok(one), _) | (Some(403), _, Ok(one)) =
+            if let (Some(480), Ok(party), _) | (Some(403), _, Ok(party)) =
                 (status, message.to(), message.from())
             {
-                let user = one.uri.user.map(|user| format!("{user}:{}", one.uri.host));
+                let user = party
+                    .uri
+                    .user
+                    .map(|user| format!("{user}:{}", party.uri.host));
                 self.known_users.extend(user);
             }
+
             if is_initial_request(&message) && trace.title.is_none() {
                 requests.entry(branch.into()).or_insert((sip, None));
             } else if trace.title.is_some() {
@@ -165,21 +192,28 @@ impl ExternalWorld {
             }
             return;
         }
-        if let Some((_, response)) = requests.get_mut(branch).filter(|_| status >= Some(200)) {
+
+        if status >= Some(200)
+            && let Some((_, response)) = requests.get_mut(branch)
+        {
             *response = status;
         }
-        if let Some(credentials) =
-            credentials_of(&message).filter(|_| *message.method() != Method::Ack)
+        if *message.method() != Method::Ack
+            && let Some(credentials) = credentials_of(&message)
         {
             self.accepted.insert(branch.into(), credentials.into());
         }
+
         if is_initial_request(&message) && trace.title.is_none() {
-            let (method, id) = (message.method(), message.call_id());
-            let (at, from) = (seconds(sip.at), sip.flow.remote);
+            let method = message.method();
+            let id = message.call_id();
+            let at = seconds(sip.at);
+            let from = sip.flow.remote;
             trace.title = Some(format!("{at} {method} from {from}, Call-ID {id}"));
-            let aimed = Some(position).filter(|_| method.may_begin());
-            let now = self.ids.choose_call_id(&self.sealer, id, aimed);
-            self.positions.insert(now, position);
+
+            let near = method.may_begin().then_some(position);
+            let replay_position = self.ids.choose_call_id(&self.sealer, id, near);
+            self.positions.insert(replay_position, position);
         }
     }
 
@@ -187,25 +221,28 @@ impl ExternalWorld {
     pub(super) fn users(&self, domains: &[String]) -> String {
         let line = |credentials: &String| {
             let params = parameters(credentials);
-            let (user, realm) = (
-                params.get("username")?.split('@').next()?,
-                params.get("realm")?,
-            );
+            let user = params.get("username")?.split('@').next()?;
+            let realm = params.get("realm")?;
             let secret = hash_of(&params).secret(user, realm, PASSWORD);
             Some(format!("{user}:{realm}:{secret}\n"))
         };
+
         let mut lines: BTreeSet<String> = self.accepted.values().filter_map(line).collect();
         for (user, host) in self
             .known_users
             .iter()
             .filter_map(|user| user.split_once(':'))
         {
-            let domain = domains.iter().find(|one| *one == host).or(domains.first());
+            let domain = domains
+                .iter()
+                .find(|domain| *domain == host)
+                .or(domains.first());
             let name = format!("{user}:{}:", domain.map_or(host, String::as_str));
             if !lines.iter().any(|line| line.starts_with(&name)) {
                 lines.insert(format!("{name}{}\n", "0".repeat(32)));
             }
         }
+
         // One invalid line would make the whole file fail to load.
         lines.retain(|line| Users::read(line, domains).is_ok());
         lines.into_iter().collect()
@@ -222,7 +259,7 @@ impl ExternalWorld {
             (CaptureEventKind::Sip { flow, text, .. }, None) => {
                 self.deliver_sip(nodes, flow, text.bytes());
             }
-            (CaptureEventKind::Closed { flow, why }, _) => self.close(nodes, flow, *why),
+            (CaptureEventKind::Closed { flow, why: cause }, _) => self.close(nodes, flow, *cause),
             (_, Some(position)) => {
                 let call = self.calls.get_mut(&position);
                 if let Some(call) = call.filter(|call| call.trace.title.is_some()) {
@@ -245,13 +282,16 @@ impl ExternalWorld {
             for line in std::mem::take(&mut call.waiting) {
                 let at = time(line.at_us);
                 let may_wait = now < at + WAIT_MAX;
-                let lacks =
-                    |(captured, now): (&TimedMessage, Option<_>)| captured.at < at && now.is_none();
-                is_held_up |= may_wait && call.trace.pairs().any(lacks);
+                let is_awaited = |(captured, replayed): (&TimedMessage, Option<_>)| {
+                    captured.at < at && replayed.is_none()
+                };
+                is_held_up |= may_wait && call.trace.pairs().any(is_awaited);
+
                 if is_held_up || self.try_deliver(nodes, &mut call, &line).is_none() {
-                    is_held_up |= may_wait;
-                    self.due
-                        .extend(may_wait.then_some((at + WAIT_MAX, position)));
+                    if may_wait {
+                        is_held_up = true;
+                        self.due.insert((at + WAIT_MAX, position));
+                    }
                     call.waiting.push(line);
                 }
             }
@@ -266,7 +306,8 @@ impl ExternalWorld {
         call: &mut ReplayedCall,
         line: &CaptureEvent,
     ) -> Option<()> {
-        let (now, member) = (nodes.now(), &line.member);
+        let now = nodes.now();
+        let member = &line.member;
         let (key, request) = match &line.what {
             CaptureEventKind::Task {
                 call: captured,
@@ -276,27 +317,32 @@ impl ExternalWorld {
             } => {
                 let (member, run) = call.runs.remove(number)?;
                 self.ids.learn_key(captured, run.key);
-                let sip = outcome.clone();
-                let outcome = sip.map(|text| self.ids.replace_keys(&text.bytes()).into());
-                let what = outcome
+
+                let outcome = outcome
+                    .clone()
+                    .map(|text| self.ids.replace_keys(&text.bytes()).into());
+                let result = outcome
                     .as_ref()
                     .map_or_else(ToString::to_string, |_| "done".into());
                 call.trace
-                    .note(now, &member, &format!("task {}: {what}", run.task.name));
+                    .note(now, &member, &format!("task {}: {result}", run.task.name));
                 finish_task(nodes, &member, &run, outcome);
                 return Some(());
             }
             CaptureEventKind::Signal { body, .. } => {
-                let (key, body) = (call.key?, self.ids.replace_keys(&body.bytes()).into());
+                let key = call.key?;
+                let body = self.ids.replace_keys(&body.bytes()).into();
                 call.trace.note(now, member, "signal");
                 (key, ControlRequest::Signal { key, body })
             }
             CaptureEventKind::Order { call, app, body } => {
-                let (key, app, order) = (call.parse().ok()?, app.clone(), body.bytes());
+                let key = call.parse().ok()?;
+                let app = app.clone();
+                let order = body.bytes();
                 (key, ControlRequest::BeginOnce { key, app, order })
             }
             _ => {
-                let (.., captured) = read(line)?;
+                let captured = parse_message(line)?.sip;
                 let (flow, bytes) = self.translate(&call.trace, &captured)?;
                 let sip = TimedMessage {
                     at: now,
@@ -304,11 +350,12 @@ impl ExternalWorld {
                     ..captured
                 };
                 call.trace
-                    .note_message((nodes.name_of(&sip.flow), "<-"), &sip);
+                    .note_message(nodes.name_of(&sip.flow), "<-", &sip);
                 self.deliver_sip(nodes, &sip.flow, bytes);
                 return Some(());
             }
         };
+
         let input = Input::Ask {
             ask: line.at_us + 1,
             request,
@@ -319,54 +366,83 @@ impl ExternalWorld {
 
     /// Rewrites a user agent's message with the replay's identifiers and returns it with its flow.
     /// Returns `None` if those identifiers are not known yet.
-    fn translate(
-        &self,
-        trace: &ReplayTrace,
-        TimedMessage { flow, message, .. }: &TimedMessage,
-    ) -> Option<(Flow, Bytes)> {
+    fn translate(&self, trace: &ReplayTrace, sip: &TimedMessage) -> Option<(Flow, Bytes)> {
+        if sip.message.is_request() {
+            Some((
+                sip.flow.clone(),
+                self.translate_request(trace, &sip.message)?,
+            ))
+        } else {
+            self.translate_response(trace, sip)
+        }
+    }
+
+    fn translate_request(&self, trace: &ReplayTrace, request: &Message) -> Option<Bytes> {
+        let is_member_tag = |tag: &str| {
+            trace.pairs().any(|(captured, _)| {
+                [captured.message.to_tag(), captured.message.from_tag()].contains(&Some(tag))
+            })
+        };
+        if let Some(tag) = request.to_tag()
+            && is_member_tag(tag)
+            && !self.ids.contains(tag)
+        {
+            return None;
+        }
+
+        // Translate the `RSeq` in `RAck` (RFC 3262 7.2).
+        let translate_rack = |name: &str, value: &str| {
+            if name != "rack" {
+                return None;
+            }
+            let (number, rest) = value.split_once(' ')?;
+            let (_, replayed) = trace
+                .pairs()
+                .find(|(captured, _)| captured.message.header_named("RSeq") == Some(number))?;
+            Some(format!(
+                "{} {rest}",
+                replayed?.message.header_named("RSeq")?
+            ))
+        };
+
         let is_authenticated = self
             .accepted
-            .contains_key(message.branch().unwrap_or_default());
-        if message.is_request() {
-            let is_ours = |tag: &&str| {
-                let has = |one: &Message| [one.to_tag(), one.from_tag()].contains(&Some(tag));
-                trace.pairs().any(|(captured, _)| has(&captured.message))
-            };
-            let ours = message.to_tag().filter(is_ours);
-            ours.is_none_or(|tag| self.ids.contains(tag))
-                .then_some(())?;
-            // Translate the `RSeq` in `RAck` (RFC 3262 7.2).
-            let acknowledged = |name: &str, value: &str| {
-                let (number, rest) = value.split_once(' ').filter(|_| name == "rack")?;
-                let mut pairs = trace.pairs();
-                let (_, now) =
-                    pairs.find(|one| one.0.message.header_named("RSeq") == Some(number))?;
-                Some(format!("{} {rest}", now?.message.header_named("RSeq")?))
-            };
-            return Some((
-                flow.clone(),
-                self.ids.rewrite((message, is_authenticated), acknowledged),
-            ));
-        }
-        let is_request = |(captured, _): &(&TimedMessage, Option<&TimedMessage>)| {
-            let captured = &captured.message;
-            captured.is_request()
-                && captured.call_id() == message.call_id()
-                && captured.cseq() == message.cseq()
-        };
-        let (captured, now) = trace.pairs().find(is_request)?;
-        let (now, mut is_first) = (now?, true);
-        let answers = |name: &str, _: &str| match name {
-            "cseq" => now.message.header_named("CSeq").map(str::to_owned),
-            "via" | "v" if std::mem::take(&mut is_first) => {
-                now.message.header_named("Via").map(str::to_owned)
+            .contains_key(request.branch().unwrap_or_default());
+        Some(self.ids.rewrite(request, is_authenticated, translate_rack))
+    }
+
+    /// Gives a response the `CSeq` and top Via of the replayed request. It takes that request's
+    /// flow if the request used another member or destination than in the capture.
+    fn translate_response(&self, trace: &ReplayTrace, sip: &TimedMessage) -> Option<(Flow, Bytes)> {
+        let response = &sip.message;
+        let (captured, replayed) = trace.pairs().find(|(captured, _)| {
+            captured.message.is_request()
+                && captured.message.call_id() == response.call_id()
+                && captured.message.cseq() == response.cseq()
+        })?;
+        let replayed = replayed?;
+
+        let mut is_top_via = true;
+        let copy_from_request = |name: &str, _: &str| match name {
+            "cseq" => replayed.message.header_named("CSeq").map(str::to_owned),
+            "via" | "v" if is_top_via => {
+                is_top_via = false;
+                replayed.message.header_named("Via").map(str::to_owned)
             }
             _ => None,
         };
-        let is_same =
-            (captured.flow.ingress, captured.flow.remote) == (now.flow.ingress, now.flow.remote);
-        let flow = if is_same { flow } else { &now.flow };
-        Some((flow.clone(), self.ids.rewrite((message, false), answers)))
+
+        let is_same_path = captured.flow.ingress == replayed.flow.ingress
+            && captured.flow.remote == replayed.flow.remote;
+        let flow = if is_same_path {
+            &sip.flow
+        } else {
+            &replayed.flow
+        };
+        Some((
+            flow.clone(),
+            self.ids.rewrite(response, false, copy_from_request),
+        ))
     }
 
     fn deliver_sip(&mut self, nodes: &mut ReplayCluster, flow: &Flow, bytes: Bytes) {
@@ -383,10 +459,10 @@ impl ExternalWorld {
         flow
     }
 
-    fn close(&mut self, nodes: &mut ReplayCluster, flow: &Flow, why: FlowEnd) {
+    fn close(&mut self, nodes: &mut ReplayCluster, flow: &Flow, cause: FlowEnd) {
         let flow = nodes.current_flow(flow.clone());
         if flow.id().is_some_and(|id| self.open.remove(&id)) {
-            nodes.deliver_on_flow(&flow.clone(), Input::Ended { flow, why });
+            nodes.deliver_on_flow(&flow.clone(), Input::Ended { flow, why: cause });
         }
     }
 
@@ -399,15 +475,12 @@ impl ExternalWorld {
                     self.connect(nodes, &flow);
                 }
                 if let Ok(message) = Message::parse(bytes) {
-                    self.on_sip_output(
-                        nodes,
-                        &member,
-                        TimedMessage {
-                            at: now,
-                            flow,
-                            message,
-                        },
-                    );
+                    let sip = TimedMessage {
+                        at: now,
+                        flow,
+                        message,
+                    };
+                    self.on_sip_output(nodes, &member, sip);
                 }
             }
             Output::Close { flow, .. } => self.close(nodes, &flow, FlowEnd::Ours),
@@ -444,9 +517,10 @@ impl ExternalWorld {
         let open = |tag: Option<&str>| self.sealer.open_tag(message.call_id().as_bytes(), tag?);
         let key = open(message.to_tag()).or_else(|| open(message.from_tag()));
         let position = position_of(&self.sealer, message);
+
         let mut ids = std::mem::take(&mut self.ids);
-        if let Some(call) = self.call_at(position, key.map(|one| one.call), sip.at) {
-            call.trace.note_message((member, "->"), &sip);
+        if let Some(call) = self.call_at(position, key.map(|tag| tag.call), sip.at) {
+            call.trace.note_message(member, "->", &sip);
             call.trace.on_sent(&mut ids, sip);
         } else if is_initial_request(message) {
             let answers = self
@@ -467,10 +541,9 @@ impl ExternalWorld {
     /// Returns the comparison of each call, in order of their start, and the number of skipped
     /// calls.
     pub(super) fn compare(self, end: Instant) -> (Vec<CallComparison>, usize) {
-        let (all, end) = (
-            self.calls.len(),
-            Instant::START + end.since(Instant::START + END_MARGIN),
-        );
+        let all = self.calls.len();
+        let end = Instant::START + end.since(Instant::START + END_MARGIN);
+
         let calls = self.calls.into_values();
         let mut calls: Vec<_> = calls.filter_map(|call| call.trace.compare(end)).collect();
         calls.sort_by_key(|call| (call.title.find('.'), call.title.clone()));

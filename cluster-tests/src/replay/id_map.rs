@@ -33,10 +33,15 @@ pub(super) struct IdMap {
 /// Parses the parameters of a digest challenge or of credentials, removing their quotes.
 pub(super) fn parameters(value: &str) -> HashMap<String, &str> {
     let value = value.trim().split_once(' ').unwrap_or_default().1;
-    let pairs = value.split(',').filter_map(|pair| pair.split_once('='));
-    let pairs = pairs.map(|(name, value)| (name.trim(), value.trim().trim_matches('"')));
-    pairs
-        .map(|(name, value)| (name.to_ascii_lowercase(), value))
+    value
+        .split(',')
+        .filter_map(|pair| pair.split_once('='))
+        .map(|(name, value)| {
+            (
+                name.trim().to_ascii_lowercase(),
+                value.trim().trim_matches('"'),
+            )
+        })
         .collect()
 }
 
@@ -90,15 +95,16 @@ impl IdMap {
         near: Option<u64>,
     ) -> u64 {
         let mut replayed = captured.as_bytes().to_vec();
-        let is_off =
+        let is_too_far =
             |position: u64| near.is_some_and(|at| (at ^ position).leading_zeros() < POSITION_BITS);
         for count in 0_u32.. {
-            if !is_off(sealer.position(&replayed)) {
+            if !is_too_far(sealer.position(&replayed)) {
                 break;
             }
             replayed.clear();
             write!(replayed, "{count:x}x{captured}").expect("writing to a Vec cannot fail");
         }
+
         self.learn_call_id(captured, &String::from_utf8_lossy(&replayed));
         sealer.position(&replayed)
     }
@@ -127,10 +133,16 @@ impl IdMap {
     fn replace_tokens(&self, mut rest: &[u8]) -> Vec<u8> {
         let mut text = Vec::with_capacity(rest.len());
         while let Some(first) = rest.first() {
-            let token = rest.iter().take_while(|byte| byte.is_ascii_alphanumeric());
-            let length = if *first == b'%' { 3 } else { token.count() };
-            let token;
-            (token, rest) = rest.split_at(length.clamp(1, rest.len()));
+            let length = if *first == b'%' {
+                3
+            } else {
+                rest.iter()
+                    .take_while(|byte| byte.is_ascii_alphanumeric())
+                    .count()
+            };
+            let (token, remainder) = rest.split_at(length.clamp(1, rest.len()));
+            rest = remainder;
+
             let replayed = self
                 .tokens
                 .get(&*String::from_utf8_lossy(token).to_ascii_lowercase());
@@ -144,26 +156,30 @@ impl IdMap {
     /// it is valid.
     pub(super) fn rewrite(
         &self,
-        (message, is_authenticated): (&Message, bool),
+        message: &Message,
+        is_authenticated: bool,
         mut change: impl FnMut(&str, &str) -> Option<String>,
     ) -> Bytes {
         let bytes = message.bytes();
         let end = bytes.windows(4).position(|four| four == b"\r\n\r\n");
         let (head, body) = bytes.split_at(end.unwrap_or(bytes.len()));
         let head = String::from_utf8_lossy(head);
-        let line = |line: &str| {
+
+        let rewrite_line = |line: &str| {
             let (name, value) = line.split_once(':').unwrap_or((line, ""));
             let lower = name.trim().to_ascii_lowercase();
             let changed =
                 change(&lower, value.trim()).or_else(|| self.replace_call_id(&lower, value.trim()));
             let line = changed.map_or_else(|| line.to_owned(), |value| format!("{name}: {value}"));
             let line = String::from_utf8_lossy(&self.replace_tokens(line.as_bytes())).into_owned();
-            match is_authenticated && lower.ends_with("authorization") {
-                true => recompute_digest(&line, message.method().as_str()).unwrap_or(line),
-                false => line,
+            if is_authenticated && lower.ends_with("authorization") {
+                recompute_digest(&line, message.method().as_str()).unwrap_or(line)
+            } else {
+                line
             }
         };
-        let lines: Vec<String> = head.split("\r\n").map(line).collect();
+
+        let lines: Vec<String> = head.split("\r\n").map(rewrite_line).collect();
         [lines.join("\r\n").as_bytes(), body].concat().into()
     }
 
@@ -172,28 +188,34 @@ impl IdMap {
         if name == "call-id" || name == "i" {
             return self.call_ids.get(value).cloned();
         }
+        if !DIALOG_FIELDS.contains(&name) {
+            return None;
+        }
+
+        // The Call-ID either starts the value, or is escaped in a header of a URI.
         let escaped = |id: &str| format!("={}%3B", id.replace('@', "%40"));
-        let mut all = self
-            .call_ids
-            .iter()
-            .take_while(|_| DIALOG_FIELDS.contains(&name));
-        all.find_map(
-            |(captured, replayed)| match value.strip_prefix(captured.as_str()) {
-                Some(rest) if rest.starts_with(';') => Some(format!("{replayed}{rest}")),
-                _ => (value.split_once(&escaped(captured)))
-                    .map(|(before, behind)| format!("{before}{}{behind}", escaped(replayed))),
-            },
-        )
+        self.call_ids.iter().find_map(|(captured, replayed)| {
+            if let Some(rest) = value.strip_prefix(captured.as_str())
+                && rest.starts_with(';')
+            {
+                return Some(format!("{replayed}{rest}"));
+            }
+            let (before, after) = value.split_once(&escaped(captured))?;
+            Some(format!("{before}{}{after}", escaped(replayed)))
+        })
     }
 }
 
 /// Recomputes the `response` parameter of an authorization header line (RFC 7616 3.4.1).
 fn recompute_digest(line: &str, method: &str) -> Option<String> {
     let params = parameters(line.split_once(':')?.1);
-    let (hash, part) = (hash_of(&params), |name: &str| params.get(name).copied());
+    let hash = hash_of(&params);
+    let part = |name: &str| params.get(name).copied();
+
     let user = part("username")?.split('@').next()?;
     let secret = hash.secret(user, part("realm")?, PASSWORD);
     let ha2 = hash.of(&[method.as_bytes(), part("uri")?.as_bytes()]);
+
     let counted = ["nc", "cnonce", "qop"].into_iter().filter_map(part);
     let parts = [&*secret, part("nonce")?].into_iter().chain(counted);
     let parts: Vec<&[u8]> = parts.chain([&*ha2]).map(str::as_bytes).collect();

@@ -64,9 +64,12 @@ pub(super) fn read(
     capture: &Capture,
     users: Users<'_>,
 ) -> Result<(Vec<String>, Vec<MemberEvent>), String> {
-    let (mut names, mut ending, mut events) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    let mut leaving = BTreeSet::new();
+    let mut events = Vec::new();
     for (index, line) in capture.lines.iter().enumerate() {
-        let (name, at) = (&line.member, time(line.at_us));
+        let name = &line.member;
+        let at = time(line.at_us);
         let (at, change) = match &line.what {
             CaptureEventKind::Member(member) => {
                 let started = line.at_us.checked_sub(member.up_us);
@@ -86,19 +89,21 @@ pub(super) fn read(
             ),
             CaptureEventKind::Refused(node) => (at, MemberChange::Refused(*node)),
             CaptureEventKind::Ends => {
-                ending.insert(name);
+                leaving.insert(name);
                 continue;
             }
-            CaptureEventKind::Silent if ending.remove(name) => (at + GRACE, MemberChange::Leaves),
+            CaptureEventKind::Silent if leaving.remove(name) => (at + GRACE, MemberChange::Leaves),
             CaptureEventKind::Silent => match classify_silence(line, &capture.lines[index..]) {
                 Some(change) => (at + GRACE, change),
                 None => continue,
             },
             _ => continue,
         };
+
         let member = name.clone();
         events.push(MemberEvent { at, member, change });
     }
+
     if names.is_empty() {
         return Err("the capture names no member".into());
     }
@@ -113,6 +118,7 @@ fn classify_silence(silent: &CaptureEvent, later: &[CaptureEvent]) -> Option<Mem
     let Some(back) = own().find(|line| matches!(line.what, CaptureEventKind::Back)) else {
         return Some(MemberChange::Dies);
     };
+
     let meanwhile = || own().take_while(|line| line.at_us < back.at_us + SHORT_SILENCE_US);
     let is_new = |line: &CaptureEvent| match &line.what {
         CaptureEventKind::Member(member) => member.up_us < line.at_us - silent.at_us,
@@ -121,6 +127,7 @@ fn classify_silence(silent: &CaptureEvent, later: &[CaptureEvent]) -> Option<Mem
     if meanwhile().any(is_new) {
         return Some(MemberChange::Dies);
     }
+
     let stalled = meanwhile().any(|line| matches!(line.what, CaptureEventKind::Stood(_)));
     let is_long = back.at_us - silent.at_us > SHORT_SILENCE_US;
     (!stalled && is_long).then_some(MemberChange::CutOffUntil(time(back.at_us)))
@@ -128,12 +135,15 @@ fn classify_silence(silent: &CaptureEvent, later: &[CaptureEvent]) -> Option<Mem
 
 fn setup(member: &Member, users: Users<'_>) -> Result<MemberSetup, String> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
-    let (process, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    let process = std::process::id();
+    let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let files = std::env::temp_dir().join(format!("callring-replay-{process}-{count}"));
+
     fs::create_dir(&files).map_err(|error| format!("{}: {error}", files.display()))?;
-    let made = configure(&member.config, users, &files);
+    let configured = configure(&member.config, users, &files);
     let _ = fs::remove_dir_all(&files); // Best effort: the files hold no secrets.
-    let (config, apps) = made?;
+    let (config, apps) = configured?;
+
     Ok(MemberSetup {
         id: member.id,
         config,
@@ -146,16 +156,18 @@ fn configure(text: &str, users: Users<'_>, files: &Path) -> Result<(Config, Apps
     let [list, password] = [USERS_FILE, PASSWORD_FILE].map(|mark| files.join(mark));
     let text = text.replace(USERS_FILE, &list.to_string_lossy());
     let text = text.replace(PASSWORD_FILE, &password.to_string_lossy());
+
     let file = Some(("its configuration", text.as_str()));
     let config = Config::load(file, &Env::default(), &Flags::default());
     let config = config.map_err(|problems| problems.to_string())?;
+
     let users = config.app.users.as_ref().map(|file| users(&file.domains));
     for (path, content) in [(list, &*users.unwrap_or_default()), (password, PASSWORD)] {
-        let written = fs::write(&path, content);
-        let written =
-            written.and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o600)));
-        written.map_err(|error| format!("{}: {error}", path.display()))?;
+        fs::write(&path, content)
+            .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o600)))
+            .map_err(|error| format!("{}: {error}", path.display()))?;
     }
+
     let apps = config.apps()?;
     Ok((config, apps))
 }
@@ -163,7 +175,7 @@ fn configure(text: &str, users: Users<'_>, files: &Path) -> Result<(Config, Apps
 /// Describes the member events and the gaps in the capture, for the report.
 pub(super) fn notes(capture: &Capture, events: &[MemberEvent]) -> Vec<String> {
     let describe = |MemberEvent { at, member, change }: &MemberEvent| {
-        let what = match change {
+        let description = match change {
             MemberChange::Starts(setup) if *at == Instant::START => {
                 return Some(format!("{member} ran callring {}", setup.meta.version));
             }
@@ -175,19 +187,23 @@ pub(super) fn notes(capture: &Capture, events: &[MemberEvent]) -> Vec<String> {
             MemberChange::Dies => "dies; the last messages that it received are missing".to_owned(),
             MemberChange::Advertises(_) | MemberChange::Refused(_) => return None,
         };
-        Some(format!("at {} {member} {what}", seconds(*at)))
+        Some(format!("at {} {member} {description}", seconds(*at)))
     };
+
     let lost = |line: &CaptureEvent| match line.what {
         CaptureEventKind::Lost(count) => {
-            let (at, member) = (seconds(time(line.at_us)), &line.member);
+            let at = seconds(time(line.at_us));
+            let member = &line.member;
             Some(format!(
                 "before {at} {count} messages of {member} were not captured"
             ))
         }
         _ => None,
     };
-    let events = events.iter().filter_map(describe);
+
     events
+        .iter()
+        .filter_map(describe)
         .chain(capture.lines.iter().filter_map(lost))
         .collect()
 }

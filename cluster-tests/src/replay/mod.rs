@@ -57,13 +57,15 @@ impl ReplayReport {
 
 impl fmt::Display for ReplayReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (all, other) = (self.calls.len(), self.differing().count());
-        let (skipped, errors) = (self.skipped, self.errors.len());
+        let all = self.calls.len();
+        let different = self.differing().count();
+        let same = all - different;
+        let skipped = self.skipped;
+        let errors = self.errors.len();
         write!(
             f,
-            "{all} calls replayed, {} as captured, {other} different; {skipped} left out; \
-             {errors} errors",
-            all - other
+            "{all} calls replayed, {same} as captured, {different} different; {skipped} left out; \
+             {errors} errors"
         )
     }
 }
@@ -79,19 +81,24 @@ pub fn run(capture: &Capture, seed: u64, verbose: bool) -> Result<ReplayReport, 
     let (members, events) = members::read(capture, &|domains| world.users(domains))?;
     let mut nodes = ReplayCluster::new(members, seed);
     let mut notes = members::notes(capture, &events);
+
     let play = AssertUnwindSafe(|| play(capture, events, &mut nodes, &mut world));
     let (played, mut errors) = log::capture(verbose, || catch_unwind(play));
     if let Err(panic) = played {
         let at = comparison::seconds(nodes.now());
         errors.push(format!("at {at} {}", describe_panic(&*panic)));
     }
+
     let (calls, skipped) = world.compare(time(capture.lasted_us));
     if calls.is_empty() && errors.is_empty() {
         return Err("no call or registration begins in the capture".into());
     }
-    notes.extend((skipped > 0).then(|| {
-        "left out: calls begun before the capture, and the nodes' OPTIONS and REGISTERs".into()
-    }));
+    if skipped > 0 {
+        notes.push(
+            "left out: calls begun before the capture, and the nodes' OPTIONS and REGISTERs".into(),
+        );
+    }
+
     Ok(ReplayReport {
         calls,
         skipped,
@@ -109,6 +116,7 @@ fn play(
     let end = time(capture.lasted_us) + DRAIN_PERIOD;
     let mut lines = capture.lines.iter().peekable();
     let mut events = events.into_iter().peekable();
+
     while nodes.now() < end {
         let line = lines.peek().map(|line| time(line.at_us));
         let due = [line, events.peek().map(|event| event.at), world.next_due()];
@@ -117,6 +125,7 @@ fn play(
             world.on_output(nodes, member, output);
             continue;
         }
+
         while let Some(event) = events.next_if(|event| event.at <= until) {
             nodes.apply(event);
         }

@@ -44,11 +44,15 @@ impl ReplayCluster {
         self.names.iter().position(|name| NodeId::of(name) == node)
     }
 
-    /// Delivers `input` to one shard of a member. `which` selects the shard, given the number of
-    /// shards.
-    pub(super) fn deliver(&mut self, member: &str, which: impl FnOnce(u16) -> u16, input: Input) {
+    /// Delivers `input` to one shard of a member. `select_shard` receives the number of shards.
+    pub(super) fn deliver(
+        &mut self,
+        member: &str,
+        select_shard: impl FnOnce(u16) -> u16,
+        input: Input,
+    ) {
         if let Some(node) = self.index_of(NodeId::of(member)) {
-            let shard = which(self.cluster.shards(node));
+            let shard = select_shard(self.cluster.shards(node));
             self.cluster.deliver(node, shard, input);
         }
     }
@@ -68,12 +72,12 @@ impl ReplayCluster {
 
     /// Delivers `input` to the shard that handles `flow`.
     pub(super) fn deliver_on_flow(&mut self, flow: &Flow, input: Input) {
-        let which = |shards| match &flow.connection {
+        let select_shard = |shards| match &flow.connection {
             Some(connection) => connection.shard(shards),
             None => flow.remote.port() % shards,
         };
         let member = self.name_of(flow).to_owned();
-        self.deliver(&member, which, input);
+        self.deliver(&member, select_shard, input);
     }
 
     /// Returns the name of the member that `flow` ends at.
@@ -103,6 +107,7 @@ impl ReplayCluster {
             if until < next_epoch {
                 return None;
             }
+
             self.nonce_epoch += 1;
             for node in 0..self.names.len() {
                 self.broadcast(node, &Input::Era(self.nonce_epoch));
@@ -110,15 +115,18 @@ impl ReplayCluster {
         }
     }
 
-    pub(super) fn apply(&mut self, MemberEvent { member, change, .. }: MemberEvent) {
-        let (Some(node), now) = (self.index_of(NodeId::of(&member)), self.now()) else {
+    pub(super) fn apply(&mut self, event: MemberEvent) {
+        let MemberEvent { member, change, .. } = event;
+        let Some(node) = self.index_of(NodeId::of(&member)) else {
             return;
         };
+
+        let now = self.now();
         match change {
             MemberChange::Starts(setup) => {
                 self.started_as[node] = Some(setup.id);
                 self.cluster
-                    .start(node, node_setup((node, &member), *setup, now));
+                    .start(node, node_setup(node, &member, *setup, now));
                 self.broadcast(node, &Input::Era(self.nonce_epoch));
             }
             MemberChange::Advertises(meta) => self.cluster.publish(node, supported(*meta)),
@@ -127,15 +135,17 @@ impl ReplayCluster {
                 self.cluster.inject(Fault::Pause { node, span });
             }
             MemberChange::CutOffUntil(until) => {
-                let (one, other, span) = (1 << node, !(1 << node), until.since(now));
-                self.cluster.inject(Fault::Partition { one, other, span });
+                self.cluster.inject(Fault::Partition {
+                    one: 1 << node,
+                    other: !(1 << node),
+                    span: until.since(now),
+                });
             }
             MemberChange::Dies => {
                 // The capture shows whether the others found its port closed.
-                let restart_after = None;
                 self.cluster.inject(Fault::PowerCut {
                     node,
-                    restart_after,
+                    restart_after: None,
                 });
             }
             MemberChange::Leaves => self.cluster.leave(node, LEAVE_FLUSH),
@@ -160,14 +170,16 @@ fn supported(meta: Metadata) -> Metadata {
 }
 
 /// Builds the settings that the real runtime would have used.
-fn node_setup((node, name): (usize, &str), setup: MemberSetup, now: Instant) -> NodeSetup {
-    let (config, metadata) = (setup.config, supported(setup.meta));
-    let listener = |(one, url): (&callring::SipListener, &Arc<str>)| Listener {
-        transport: one.transport,
+fn node_setup(node: usize, name: &str, setup: MemberSetup, now: Instant) -> NodeSetup {
+    let config = setup.config;
+    let metadata = supported(setup.meta);
+    let listener = |(sip, url): (&callring::SipListener, &Arc<str>)| Listener {
+        transport: sip.transport,
         advertise: url.rsplit("://").next().unwrap_or_default().into(),
-        scope: one.scope,
+        scope: sip.scope,
     };
-    let preset = config.cluster.as_ref().map(|one| one.membership);
+    let preset = config.cluster.as_ref().map(|cluster| cluster.membership);
+
     NodeSetup {
         identity: Identity {
             name: name.into(),

@@ -31,6 +31,7 @@ pub fn route(invite: &Message, source: Source<'_>) -> Result<Plan, Reply> {
         ],
         _ => return Err(Reply::new(404)),
     };
+
     Ok(Plan {
         targets,
         ring_timeout: SECOND * 20,
@@ -60,6 +61,7 @@ pub struct B2buaFixture {
     pub tasks: Vec<TaskRun>,
     /// The latest peer reports that the shard sent to other members.
     pub peer_reports: PeerReportMap,
+    /// The number of sent messages that earlier summaries have covered.
     summarised: usize,
 }
 
@@ -107,6 +109,7 @@ impl B2buaFixture {
     pub fn advance(&mut self, span: Duration) -> String {
         self.world.advance(span);
         self.collect();
+
         let lines = self.world.sent[self.summarised..].iter().map(|sent| {
             let party = match sent.to.to_string().as_str() {
                 CALLER => "caller",
@@ -158,6 +161,7 @@ impl B2buaFixture {
         } else {
             self.world.tag_of("c")
         };
+
         let request = request(method, "c", cseq, &branch, extra);
         request.from("\"A\" <sip:a@192.0.2.9>").tag("a").to_tag(tag)
     }
@@ -193,13 +197,17 @@ impl B2buaFixture {
 
     /// All messages sent to `address`.
     pub fn sent_to(&self, address: &str) -> Vec<Message> {
-        let sent = self.world.sent.iter().filter(|one| is_to(one, address));
-        sent.map(|one| one.message.clone()).collect()
+        self.world
+            .sent
+            .iter()
+            .filter(|sent| is_to(sent, address))
+            .map(|sent| sent.message.clone())
+            .collect()
     }
 
     /// The latest request with this method that was sent to `address`.
     pub fn last_request(&self, address: &str, method: &Method) -> Message {
-        let fits = |one: &&Sent| is_to(one, address) && one.label() == method.as_str();
+        let fits = |sent: &&Sent| is_to(sent, address) && sent.label() == method.as_str();
         let found = self.world.sent.iter().rfind(fits);
         found.expect("the message was sent").message.clone()
     }
@@ -254,8 +262,10 @@ impl B2buaFixture {
     /// Runs until the call has ended, and returns its CDR. The file sink must be enabled.
     pub fn cdr(&mut self) -> Cdr {
         self.advance(SECOND * 200);
-        let mut runs = self.tasks.iter();
-        let run = runs.rfind(|run| run.task.name == CdrSink::File.function());
+        let run = self
+            .tasks
+            .iter()
+            .rfind(|run| run.task.name == CdrSink::File.function());
         let payload = &run.expect("the call has ended").task.payload;
         let [aged]: [AgedCdr; 1] = serde_json::from_slice(payload).expect("one CDR");
         aged.cdr

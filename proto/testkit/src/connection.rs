@@ -40,9 +40,16 @@ impl UaConnection {
     }
 
     /// Connects with this transport and TLS identity.
-    pub fn open(world: &mut World, node: usize, seed: u8, by: Transport, id: TlsIdentity) -> Self {
-        let flow = accepted_flow(world.flow(node, CALLER), seed.into(), by, id);
+    pub fn open(
+        world: &mut World,
+        node: usize,
+        seed: u8,
+        transport: Transport,
+        identity: TlsIdentity,
+    ) -> Self {
+        let flow = accepted_flow(world.flow(node, CALLER), seed.into(), transport, identity);
         world.input(node, Input::Opened(flow.clone()));
+
         Self {
             node,
             flow,
@@ -59,6 +66,7 @@ impl UaConnection {
             let (piece, later) = rest.split_at(self.cuts.random_range(1..=rest.len()));
             rest = later;
             self.framer.push(piece, world.now);
+
             while let Some(framed) = self.framer.poll().expect("well framed") {
                 if let Framed::Message(bytes) = framed {
                     let flow = self.flow.clone();
@@ -77,7 +85,13 @@ impl UaConnection {
 
     /// Closes the connection from the UA's side.
     pub fn close(&self, world: &mut World) {
-        let (flow, why) = (self.flow.clone(), FlowEnd::Closed);
-        world.input(self.node, Input::Ended { flow, why });
+        let flow = self.flow.clone();
+        world.input(
+            self.node,
+            Input::Ended {
+                flow,
+                why: FlowEnd::Closed,
+            },
+        );
     }
 }

@@ -14,14 +14,16 @@ impl Zone {
     }
 
     fn records(&self, owner: &Name, types: &[&str]) -> Vec<Record> {
-        let own = self.0.iter().filter(|words| name(&words[0]) == *owner);
-        let own = own.filter(|words| types.contains(&words[1].as_str()));
-        own.map(|words| Record {
-            owner: owner.clone(),
-            ttl: 60,
-            data: data(&words[1], &words[2..]),
-        })
-        .collect()
+        self.0
+            .iter()
+            .filter(|words| name(&words[0]) == *owner)
+            .filter(|words| types.contains(&words[1].as_str()))
+            .map(|words| Record {
+                owner: owner.clone(),
+                ttl: 60,
+                data: data(&words[1], &words[2..]),
+            })
+            .collect()
     }
 
     /// Responds like a recursive resolver: follows CNAMEs and adds glue for SRV targets.
@@ -29,10 +31,15 @@ impl Zone {
         let mut owner = query.name.clone();
         let mut answer = Vec::new();
         for _ in 0..20 {
-            let mut lost = self.0.iter().filter(|words| words[1] == "lost");
-            if lost.any(|words| words[0] == "*" || name(&words[0]) == owner) {
+            let is_lost = self
+                .0
+                .iter()
+                .filter(|words| words[1] == "lost")
+                .any(|words| words[0] == "*" || name(&words[0]) == owner);
+            if is_lost {
                 return None;
             }
+
             answer.extend(self.records(&owner, &[query.kind.as_str()]));
             let alias = self.records(&owner, &["CNAME"]);
             answer.extend(alias.clone());
@@ -41,12 +48,14 @@ impl Zone {
                 _ => break,
             }
         }
+
         let mut additional = Vec::new();
         for record in &answer {
             if let RecordData::Srv(srv) = &record.data {
                 additional.extend(self.records(&srv.target, &["GLUE"]));
             }
         }
+
         Some(Reply::Said {
             answer,
             additional,

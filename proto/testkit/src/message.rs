@@ -37,6 +37,7 @@ pub struct Request {
 pub fn request(method: &str, call: &str, cseq: u32, branch: &str, extra: &str) -> Request {
     let tagged = extra.strip_prefix("To-tag: ");
     let (tag, extra) = tagged.map_or(("", extra), |rest| rest.split_once('\n').expect("a line"));
+
     Request {
         method: method.to_owned(),
         uri: "sip:ivr@192.0.2.1".to_owned(),
@@ -62,6 +63,7 @@ impl Request {
             let value = received.header(name).expect("a mandatory header");
             value.split_once(";tag=").map_or(value, |(rest, _)| rest)
         };
+
         let branch = format!("callee{cseq}{method}");
         request(method, received.call_id(), cseq, &branch, "")
             .uri("sip:192.0.2.1")
@@ -141,7 +143,10 @@ impl Request {
             "" => String::new(),
             _ => [before, value, after].concat(),
         };
-        let (method, uri, cseq) = (&self.method, &self.uri, self.cseq);
+
+        let Self {
+            method, uri, cseq, ..
+        } = self;
         let lines = [
             format!("{method} {uri} SIP/2.0"),
             format!(
@@ -169,7 +174,9 @@ impl Request {
 
 impl fmt::Display for Request {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (head, length, body) = (self.head(), self.body.len(), &self.body);
+        let head = self.head();
+        let body = &self.body;
+        let length = body.len();
         write!(out, "{head}Content-Length: {length}\r\n\r\n{body}")
     }
 }
@@ -185,6 +192,7 @@ pub fn response(request: &Message, status: u16, extra: &str, body: &str) -> Byte
             (name, value) => builder = builder.header(name, value),
         }
     }
+
     if !body.is_empty() {
         builder = builder.body(kind, body.as_bytes());
     }
@@ -196,12 +204,15 @@ pub fn crlf(text: impl fmt::Display) -> String {
     text.to_string().replace("\r\n", "\n").replace('\n', "\r\n")
 }
 
-/// The header line with which a [`request`] meets a digest challenge.
-pub fn authorization(challenge: &Message, method: &str, (user, password): (&str, &str)) -> String {
+/// The header line with which a [`request`] responds to a digest challenge. `credentials` is a user
+/// name and its password.
+pub fn authorization(challenge: &Message, method: &str, credentials: (&str, &str)) -> String {
+    let (user, password) = credentials;
     let login = Login::new(user, password).expect("a valid user name");
     let mut client = DigestClient::new(Arc::new(login));
     let outcome = client.hear(challenge);
     assert_eq!(outcome, ChallengeOutcome::Asked, "{challenge:?}");
+
     let signed = SignedRequest {
         method,
         uri: "sip:ivr@192.0.2.1",

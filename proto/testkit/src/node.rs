@@ -117,14 +117,16 @@ pub fn cluster_config(
     let urls = own.unwrap_or_else(|| vec![format!("udp://{}", address(index)).into()]);
     let listener = |url: &Arc<str>| {
         let (scheme, advertise) = url.split_once("://").expect("a URL");
-        let all = [Transport::Udp, Transport::Tcp, Transport::Tls];
-        let transport = all.into_iter().find(|one| one.uri_name() == scheme);
+        let transport = [Transport::Udp, Transport::Tcp, Transport::Tls]
+            .into_iter()
+            .find(|transport| transport.uri_name() == scheme);
         Listener {
             transport: transport.expect("a known transport"),
             advertise: advertise.into(),
             scope,
         }
     };
+
     ShardConfig {
         listeners: urls.iter().map(listener).collect(),
         replication: replication.clone(),

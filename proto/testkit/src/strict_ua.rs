@@ -40,14 +40,17 @@ fn clock(world: &World) -> Duration {
 impl StrictUa {
     /// Continues the call after the responses sent so far, which the test has handled.
     pub fn new(world: &World) -> Self {
-        let (now, node) = (clock(world), address(0).parse().unwrap());
+        let now = clock(world);
+        let node = address(0).parse().unwrap();
         let mut agent = Agent::new(CALLER.parse().unwrap(), "ua");
         agent.set_strict();
         agent.send_request(now, node, &request("INVITE", "c", 1, "i", "").parsed());
+
         for sent in world.sent.iter().filter(|sent| !sent.message.is_request()) {
             agent.on_datagram(now, node, sent.message.bytes().clone());
         }
         while agent.poll_send().is_some() {}
+
         Self {
             node: 0,
             drops_input: false,
@@ -65,7 +68,8 @@ impl StrictUa {
     /// Sends an in-dialog request and retransmits it until it gets a response.
     pub fn send(&mut self, world: &mut World, method: &str, extra: &str, body: &str) {
         self.cseq += 1;
-        let (branch, headers) = (format!("ua{}", self.cseq), world.tag_line() + extra);
+        let branch = format!("ua{}", self.cseq);
+        let headers = world.tag_line() + extra;
         let request = request(method, "c", self.cseq, &branch, &headers).sdp(body);
         self.start(world, &request, [method, extra, body]);
     }
@@ -78,8 +82,9 @@ impl StrictUa {
 
     fn start(&mut self, world: &mut World, request: &Request, arguments: [&str; 3]) {
         let to = address(self.node).parse().unwrap();
-        let no = self.agent.send_request(clock(world), to, &request.parsed());
-        self.pending.push((no, arguments.map(str::to_owned)));
+        let transaction = self.agent.send_request(clock(world), to, &request.parsed());
+        self.pending
+            .push((transaction, arguments.map(str::to_owned)));
         self.flush(world);
     }
 
@@ -100,10 +105,12 @@ impl StrictUa {
                     self.receive(world, sent.node, &sent.message);
                 }
             }
+
             // A later arrival must not erase a violation.
             self.violations = self.violations(world);
             self.agent.on_time(clock(world));
             self.flush(world);
+
             if let Some(due) = self.retries.iter().position(|(at, _)| *at <= world.now) {
                 let (_, [method, extra, body]) = self.retries.remove(due);
                 self.send(world, &method, &extra, &body);
@@ -112,10 +119,15 @@ impl StrictUa {
     }
 
     fn receive(&mut self, world: &mut World, node: usize, message: &Message) {
-        let (was_over, known) = (self.is_over(), self.agent.call(CALL).incoming.len());
-        let (source, bytes) = (address(node).parse().unwrap(), message.bytes().clone());
-        let call = self.agent.on_datagram(clock(world), source, bytes);
+        let was_over = self.is_over();
+        let known = self.agent.call(CALL).incoming.len();
+
+        let source = address(node).parse().unwrap();
+        let call = self
+            .agent
+            .on_datagram(clock(world), source, message.bytes().clone());
         self.flush(world);
+
         let fault = match self.agent.call(CALL).incoming.get(known) {
             _ if !message.is_request() => self.check_response(world.now, message, was_over),
             _ if call.is_none() => Some("matches no dialog"),
@@ -131,7 +143,7 @@ impl StrictUa {
         &mut self,
         request: &Message,
         status: u16,
-        over: bool,
+        was_over: bool,
     ) -> Option<&'static str> {
         let is_next = request.cseq_number() > self.remote_cseq;
         self.remote_cseq = self.remote_cseq.max(request.cseq_number());
@@ -139,25 +151,34 @@ impl StrictUa {
             Method::Ack => is_next.then_some("acknowledges no INVITE"),
             _ if !is_next => Some("is out of order"),
             Method::Bye => None,
-            _ if over => Some("follows the end of the call"),
+            _ if was_over => Some("follows the end of the call"),
             _ => (status == 500).then_some("precedes an ACK"),
         }
     }
 
     /// Checks a response if it completes a pending request.
-    fn check_response(&mut self, now: Instant, got: &Message, over: bool) -> Option<&'static str> {
-        let is_done = |(no, _): &(TransactionNo, _)| self.agent.exchange(*no).status().is_some();
+    fn check_response(
+        &mut self,
+        now: Instant,
+        response: &Message,
+        was_over: bool,
+    ) -> Option<&'static str> {
+        let is_done = |(transaction, _): &(TransactionNo, _)| {
+            self.agent.exchange(*transaction).status().is_some()
+        };
         let (_, arguments) = self.pending.remove(self.pending.iter().position(is_done)?);
-        let status = got.status()?;
-        self.finals.push(format!("{status} {}", got.method()));
+        let status = response.status()?;
+        self.finals.push(format!("{status} {}", response.method()));
+
         match status {
             200..=299 | 487 => None,
-            481 if over => None,
+            481 if was_over => None,
             // A temporary rejection (RFC 3261 14.1, 14.2, RFC 3311 5.1).
-            491 | 500 if matches!(got.method(), Method::Invite | Method::Update) => {
+            491 | 500 if matches!(response.method(), Method::Invite | Method::Update) => {
                 self.retries.push((now + SECOND, arguments));
-                let lacks = status == 500 && got.header(HeaderName::RetryAfter).is_none();
-                lacks.then_some("has no Retry-After")
+                let lacks_retry_after =
+                    status == 500 && response.header(HeaderName::RetryAfter).is_none();
+                lacks_retry_after.then_some("has no Retry-After")
             }
             _ => Some("is unexpected"),
         }
@@ -173,26 +194,34 @@ impl StrictUa {
     }
 
     pub fn has_received(&self, method: &str) -> bool {
-        let mut incoming = self.agent.call(CALL).incoming.iter();
-        incoming.any(|one| one.method.as_str() == method)
+        self.agent
+            .call(CALL)
+            .incoming
+            .iter()
+            .any(|request| request.method.as_str() == method)
     }
 
     /// The violations so far, including responses and ACKs that are overdue.
     pub fn violations(&self, world: &World) -> Vec<String> {
         let overdue = |since: Duration| since + TRANSACTION_TIMEOUT <= clock(world);
         let mut found = self.violations.clone();
-        for (no, _) in &self.pending {
-            let one = self.agent.exchange(*no);
-            if overdue(one.sent_at) {
-                found.push(format!("{} {} got no response", one.method, one.cseq));
+        for (transaction, _) in &self.pending {
+            let request = self.agent.exchange(*transaction);
+            if overdue(request.sent_at) {
+                found.push(format!(
+                    "{} {} got no response",
+                    request.method, request.cseq
+                ));
             }
         }
+
         let call = self.agent.call(CALL);
-        for one in call.incoming_with(&Method::Invite) {
-            if one.answered == 200 && overdue(one.at) && !call.has_ack(one.cseq) {
-                found.push(format!("the 200 to INVITE {} got no ACK", one.cseq));
+        for invite in call.incoming_with(&Method::Invite) {
+            if invite.answered == 200 && overdue(invite.at) && !call.has_ack(invite.cseq) {
+                found.push(format!("the 200 to INVITE {} got no ACK", invite.cseq));
             }
         }
+
         found.sort();
         found.dedup();
         found

@@ -76,8 +76,10 @@ impl ShardFixture {
     }
 
     pub fn bytes(&mut self, bytes: Bytes) -> String {
-        let (flow, before) = (self.flow.clone(), self.world.sent.len());
+        let flow = self.flow.clone();
+        let before = self.world.sent.len();
         self.world.input(0, Input::Sip { flow, bytes });
+
         let new = self.world.sent[before..].iter().map(|sent| &sent.message);
         let responses = new.filter(|message| !message.is_request());
         if let Some(tag) = responses.rev().find_map(Message::to_tag) {

@@ -17,36 +17,45 @@ use crate::report::Check;
 /// How far the billed time may be from the observed time.
 const TOLERANCE: Duration = Duration::from_secs(1);
 
+/// The range in which an event of the cluster must have happened.
+#[derive(Clone, Copy)]
+struct TimeRange {
+    earliest: Duration,
+    latest: Duration,
+}
+
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
     let latest = latest_revisions(judge, call);
     let Some((at, cdr)) = latest.iter().max_by_key(|(_, cdr)| cdr.billable) else {
         // An INVITE that is rejected before a call starts has no CDR.
         let has_started = call.answered().is_some() || call.callees().next().is_some();
-        if let Some(ended) = call.ended().filter(|_| has_started)
+        if has_started
+            && let Some(ended) = call.ended()
             && !call.has_failed_endpoint()
         {
             judge.fail_if_recovered(call, Check::CdrMissing, (ended, None), "no CDR");
         }
         return;
     };
+
     if latest.len() > 1 {
         let billed = latest.iter().filter(|(_, cdr)| !cdr.billable.is_zero());
-        let early = early_failure(judge, call).filter(|_| billed.count() <= 1);
+        let early = if billed.count() <= 1 {
+            early_failure(judge, call)
+        } else {
+            None
+        };
+        let answered = call.answered().unwrap_or(*at);
+        let both_served = judge.both_sides_served(call, call.began, answered);
         let failure = Failure {
             check: Check::CdrsConflict,
             at: latest.iter().map(|(at, _)| *at).max().unwrap_or(*at),
             text: format!("the call has {} CDRs with different ids", latest.len()),
-            exemption: judge.both_sides_served(call, call.began, call.answered().unwrap_or(*at)),
+            exemption: early.or(both_served),
         };
-        let exemption = early.or(failure.exemption);
-        judge.fail(
-            call,
-            Failure {
-                exemption,
-                ..failure
-            },
-        );
+        judge.fail(call, failure);
     }
+
     check_billed_time(judge, call, *at, cdr);
 }
 
@@ -61,6 +70,7 @@ fn latest_revisions<'a>(judge: &mut Judge<'_>, call: &Call<'a>) -> Vec<&'a (Dura
         if known.1.revision < cdr.revision {
             *known = copy;
         }
+
         let both_served = judge.both_sides_served(call, call.began, *at);
         let differs = (first.billable, &first.outcome) != (cdr.billable, &cdr.outcome);
         let corrects =
@@ -83,6 +93,7 @@ fn latest_revisions<'a>(judge: &mut Judge<'_>, call: &Call<'a>) -> Vec<&'a (Dura
         } else {
             continue;
         };
+
         let failure = Failure {
             check: Check::CdrsConflict,
             at: *at,
@@ -120,20 +131,22 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
         // Another check has judged an end without a cause.
         (Some(_), None) => return,
         (Some(answer), Some(end)) => {
-            let shortest = end.0.saturating_sub(answer.1);
-            let longest = end.1.saturating_sub(answer.0);
+            let shortest = end.earliest.saturating_sub(answer.latest);
+            let longest = end.latest.saturating_sub(answer.earliest);
             if shortest <= billed + TOLERANCE && billed <= longest.saturating_add(TOLERANCE) {
                 return;
             }
             format!("a call of {shortest:.3?} to {longest:.3?} is billed for {billed:?}")
         }
     };
+
     // A correction may still be on its way.
     let may_be_corrected = judge.both_sides_served(call, call.began, at).is_some();
     if may_be_corrected && !judge.faults.recovered_between(at, judge.now) {
         judge.report.undecided += 1;
         return;
     }
+
     let is_delayed = has_delayed_bye(judge, call, billed);
     // One side has accepted the CANCEL, and the other has sent the answer afterwards.
     let is_cancelled =
@@ -141,18 +154,22 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
     // One side has received the callee's BYE, and the other has gone on serving the caller.
     let caller = call
         .caller()
-        .and_then(|one| Some(one.ended()?.saturating_sub(one.answered?)));
+        .and_then(|caller| Some(caller.ended()?.saturating_sub(caller.answered?)));
     let is_callers_time = caller.is_some_and(|span| span.abs_diff(billed) <= TOLERANCE);
     let crossed = judge.both_sides_served(call, call.began, at);
-    let crossed = crossed.filter(|_| is_cancelled || is_callers_time);
+
+    let exemption = if is_delayed {
+        Some(Exemption::HangUpDelayed)
+    } else if crossed.is_some() && (is_cancelled || is_callers_time) {
+        crossed
+    } else {
+        judge.misrouted(call, call.began, at)
+    };
     let failure = Failure {
         check: Check::BilledTimeWrong,
         at: at.max(call.ended().unwrap_or_default()),
         text,
-        exemption: is_delayed
-            .then_some(Exemption::HangUpDelayed)
-            .or(crossed)
-            .or_else(|| judge.misrouted(call, call.began, at)),
+        exemption,
     };
     judge.fail(call, failure);
 }
@@ -162,70 +179,89 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
 fn has_delayed_bye(judge: &Judge<'_>, call: &Call<'_>, billed: Duration) -> bool {
     let mut byes = call
         .parties()
-        .flat_map(|one| one.requests(true, Method::Bye));
+        .flat_map(|party| party.requests(true, Method::Bye));
     byes.any(|bye| {
         let (Some(at), Some(node)) = (bye.request.received, bye.request.node) else {
             return false;
         };
-        let times = bye
+
+        let responded = bye
             .responses
             .iter()
-            .find(|one| one.is_success())
-            .map(|one| one.times.sent);
-        let until_response = times.zip(call.answered());
+            .find(|response| response.is_success())
+            .map(|response| response.times.sent);
+        let until_response = responded.zip(call.answered());
         let until_response = until_response.map(|(end, answer)| end.saturating_sub(answer));
+
         // While a link flaps, a node needs longer to find the member silent to which it forwards.
         let splits = judge
             .faults
             .affecting(at, at)
             .filter(|period| period.side_of(node).is_some());
         let is_flapping = splits.count() > 1;
-        let mut periods = judge.faults.affecting(at, at);
-        periods.any(|period| {
+        let was_owner_unreachable = judge.faults.affecting(at, at).any(|period| {
             (is_flapping && at <= period.ended)
                 || (period.cuts_off(node) && at <= period.reconnected())
                 || (period.fault == Fault::PowerCut && at <= period.ended)
-        }) && until_response.is_some_and(|span| {
-            billed <= span + TOLERANCE && span <= billed + TOLERANCE + RECONNECT_TIME
-        })
+        });
+
+        was_owner_unreachable
+            && until_response.is_some_and(|span| {
+                billed <= span + TOLERANCE && span <= billed + TOLERANCE + RECONNECT_TIME
+            })
     })
 }
 
 /// The earliest and the latest time at which the cluster can have answered the call. They differ if
 /// a fault delayed the 2xx after the owner had accepted the call.
-fn answer_times(judge: &Judge<'_>, call: &Call<'_>) -> Option<(Duration, Duration)> {
+fn answer_times(judge: &Judge<'_>, call: &Call<'_>) -> Option<TimeRange> {
     let invite = call.parties().next()?.invite?;
-    let answer = invite.responses.iter().find(|one| one.is_success())?.times;
+    let answer = invite
+        .responses
+        .iter()
+        .find(|response| response.is_success())?
+        .times;
     if !invite.from_endpoint {
-        return Some((answer.sent, answer.received.unwrap_or(answer.sent)));
+        return Some(TimeRange {
+            earliest: answer.sent,
+            latest: answer.received.unwrap_or(answer.sent),
+        });
     }
+
     let accepted = call.callee().and_then(|callee| callee.answered);
     // An application can answer before it dials.
     let accepted = accepted.filter(|at| *at <= answer.sent);
-    let earliest = match judge.is_disturbed(call.began, answer.sent) {
-        true => accepted.unwrap_or(call.began),
-        false => answer.sent,
+    let earliest = if judge.is_disturbed(call.began, answer.sent) {
+        accepted.unwrap_or(call.began)
+    } else {
+        answer.sent
     };
-    let received = answer.received.filter(|_| earliest != answer.sent);
-    Some((earliest, received.unwrap_or(answer.sent)))
+    let latest = match answer.received {
+        Some(received) if earliest != answer.sent => received,
+        _ => answer.sent,
+    };
+    Some(TimeRange { earliest, latest })
 }
 
 /// The earliest and the latest time at which the cluster can have ended the call on request. They
 /// differ if the first node that received the BYE did not respond to it.
-fn end_times(call: &Call<'_>) -> Option<(Duration, Duration)> {
+fn end_times(call: &Call<'_>) -> Option<TimeRange> {
     let released = call.released?;
     let first_end = call.parties().filter_map(Dialog::ended).min();
     if first_end.is_some_and(|ended| ended < released) {
         return None;
     }
+
     let hung_up = call
         .parties()
-        .filter(|it| it.ended_by(EndCause::HungUp).is_some());
+        .filter(|party| party.ended_by(EndCause::HungUp).is_some());
     let byes = hung_up.flat_map(|party| party.requests(true, Method::Bye));
-    let (mut earliest, mut latest) = (None::<Duration>, None::<Duration>);
+    let mut earliest: Option<Duration> = None;
+    let mut latest: Option<Duration> = None;
     for bye in byes {
-        // While a BYE reaches no node, a 481 can tell the cluster that the party has hung up.
-        let (sent, received) = (bye.request.sent, bye.request.received);
+        // While a BYE reaches no node, the cluster can learn of the hang-up from a 481.
+        let sent = bye.request.sent;
+        let received = bye.request.received;
         let first = received.filter(|at| *at <= sent + TOLERANCE);
         let first = first.unwrap_or(sent);
         earliest = Some(earliest.map_or(first, |known| known.min(first)));
@@ -234,17 +270,20 @@ fn end_times(call: &Call<'_>) -> Option<(Duration, Duration)> {
             latest = Some(latest.map_or(last, |known| known.min(last)));
         }
     }
+
     let is_requested = call.legs.iter().any(|leg| leg.hangup_requested.is_some());
-    let earliest = earliest.filter(|_| !is_requested && !call.has_failed_endpoint());
-    let parties = call.parties();
-    let notified = parties.filter_map(|party| party.ended_by(EndCause::ByeReceived));
+    if is_requested || call.has_failed_endpoint() {
+        earliest = None;
+    }
+
+    let notified = call
+        .parties()
+        .filter_map(|party| party.ended_by(EndCause::ByeReceived));
     let latest = latest
         .into_iter()
         .chain(notified)
         .min()
         .unwrap_or(Duration::MAX);
-    Some((
-        earliest.filter(|at| *at <= latest).unwrap_or(released),
-        latest,
-    ))
+    let earliest = earliest.filter(|at| *at <= latest).unwrap_or(released);
+    Some(TimeRange { earliest, latest })
 }

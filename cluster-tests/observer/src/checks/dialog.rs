@@ -33,6 +33,7 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
             }
         }
     }
+
     for dialog in &call.dialogs {
         check_cseq(judge, call, dialog);
         check_acks(judge, call, dialog);
@@ -52,14 +53,20 @@ fn failed_requests(
     let mut failures = Vec::new();
     let mut rejections: HashMap<&Method, (Duration, usize)> = HashMap::new();
     let relayed = rejections_by_others(call, dialog);
-    for request in dialog.transactions.iter().filter(|one| is_due(dialog, one)) {
+    for request in dialog
+        .transactions
+        .iter()
+        .filter(|request| is_due(dialog, request))
+    {
         judge.report.requests += 1;
-        let (sent, method) = (request.request.sent, &request.method);
+        let sent = request.request.sent;
+        let method = &request.method;
         let Some((at, status)) = request.result(judge.now) else {
             judge.report.undecided += usize::from(dialog.end.is_none() || *method == Method::Bye);
             continue;
         };
-        let response = request.outcome().filter(|outcome| outcome.0 == at);
+
+        let response = request.outcome().filter(|(received, _)| *received == at);
         let response = response.map(|(_, response)| response);
         let has_retry_after = response.is_some_and(|response| response.has_retry_after);
         let failed = if status == 491 || status == 500 && has_retry_after {
@@ -78,6 +85,7 @@ fn failed_requests(
         if !failed || is_overtaken(call, dialog, request, at, status) {
             continue;
         }
+
         let result = response.map_or("timed out".to_owned(), |_| format!("got {status}"));
         let failure = Failure {
             check: if status == 481 {
@@ -93,12 +101,13 @@ fn failed_requests(
             ),
             exemption: request_exemption(judge, call, request, at),
         };
-        let mut byes = dialog.requests(true, Method::Bye);
+
         let gave_up = matches!(status, 408 | 481) || *method == Method::Bye;
-        failures.push((
-            failure,
-            gave_up && byes.all(|bye| bye.succeeded().is_none()),
-        ));
+        let ends_dialog = gave_up
+            && dialog
+                .requests(true, Method::Bye)
+                .all(|bye| bye.succeeded().is_none());
+        failures.push((failure, ends_dialog));
     }
     failures
 }
@@ -128,17 +137,21 @@ fn is_overtaken(
     if request.method != Method::Bye || call.released != Some(request.request.sent) {
         return call.is_released_by(at);
     }
-    let mut others = call
+
+    let crossed = call
         .parties()
-        .filter(|one| one.is_caller != dialog.is_caller);
-    let crossed = others.any(|other| other.ended_by(EndCause::HungUp).is_some_and(|it| it <= at));
+        .filter(|party| party.is_caller != dialog.is_caller)
+        .filter_map(|party| party.ended_by(EndCause::HungUp))
+        .any(|hung_up| hung_up <= at);
     // While the BYE reached no node, the endpoint's own 481 may have ended the call.
-    let mut received = dialog.transactions.iter().filter(|one| !one.from_endpoint);
-    let has_denied = received.any(|one| {
-        one.outcome().is_some_and(|(sent, it)| {
-            it.status == 481 && sent < request.request.received.unwrap_or(at)
-        })
-    });
+    let has_denied = dialog
+        .transactions
+        .iter()
+        .filter(|transaction| !transaction.from_endpoint)
+        .filter_map(|transaction| transaction.outcome())
+        .any(|(sent, response)| {
+            response.status == 481 && sent < request.request.received.unwrap_or(at)
+        });
     // The 200 to an earlier transmission of the BYE may have been lost with its node.
     status == 481 && (crossed || has_denied || request.arrivals > 1)
 }
@@ -153,9 +166,11 @@ fn rejections_by_others<'a>(
     let others = call
         .dialogs
         .iter()
-        .filter(|one| one.is_caller != dialog.is_caller);
+        .filter(|other| other.is_caller != dialog.is_caller);
     for request in others.flat_map(|other| &other.transactions) {
-        if let Some((at, response)) = request.outcome().filter(|_| !request.from_endpoint) {
+        if !request.from_endpoint
+            && let Some((at, response)) = request.outcome()
+        {
             let key = (&request.method, response.status);
             rejections.entry(key).or_default().push(at);
         }
@@ -172,7 +187,9 @@ pub(super) fn request_exemption(
     at: Duration,
 ) -> Option<Exemption> {
     let sent = request.request.sent;
-    let is_unanswered = request.outcome().is_none_or(|outcome| outcome.0 > at);
+    let is_unanswered = request
+        .outcome()
+        .is_none_or(|(responded, _)| responded > at);
     // The node that received the first copy may have failed before it could respond.
     let is_lost = request.arrivals == 0
         || (request.is_last_copy_lost && request.outcome().is_none())
@@ -182,6 +199,7 @@ pub(super) fn request_exemption(
     if judge.taps_nodes && is_lost && judge.is_disturbed(sent, at) {
         return Some(Exemption::RequestReachedNoNode);
     }
+
     // Only a request that a node had accepted before the cut may fail.
     let accepted = request.request.received.unwrap_or(sent);
     if judge.power_cut(accepted, accepted).is_none()
@@ -189,35 +207,49 @@ pub(super) fn request_exemption(
     {
         return Some(exemption);
     }
-    let unavailable = request.outcome().filter(|outcome| outcome.1.status == 503);
+
+    let unavailable = request
+        .outcome()
+        .filter(|(_, response)| response.status == 503);
     if let Some(node) = unavailable.and_then(|(_, response)| response.times.node)
-        && judge.faults.affecting(sent, at).any(|it| it.cuts_off(node))
+        && judge
+            .faults
+            .affecting(sent, at)
+            .any(|period| period.cuts_off(node))
     {
         return Some(Exemption::CutOffMemberResponds503);
     }
+
     let last = request.last_received.unwrap_or(accepted);
     let is_cut_off = |node| {
-        let mut periods = judge.faults.affecting(last, last);
-        periods.any(|it| it.cuts_off(node) && last <= it.reconnected())
+        judge
+            .faults
+            .affecting(last, last)
+            .any(|period| period.cuts_off(node) && last <= period.reconnected())
     };
     if is_unanswered && request.request.last_node.is_some_and(is_cut_off) {
         return Some(Exemption::NodeReachedNoOwner);
     }
+
     // The cluster has relayed the request, and no copy of it or of its response got through.
     let mut relayed = call.legs.iter().flat_map(|leg| &leg.transactions);
-    let is_lost = |one: &Transaction| {
-        let mut arrivals = one.responses.iter().filter_map(|it| it.times.received);
-        !one.from_endpoint
-            && one.method == request.method
-            && (sent..at).contains(&one.request.sent)
+    let is_lost = |copy: &Transaction| {
+        let mut arrivals = copy
+            .responses
+            .iter()
+            .filter_map(|response| response.times.received);
+        !copy.from_endpoint
+            && copy.method == request.method
+            && (sent..at).contains(&copy.request.sent)
             && arrivals.all(|arrival| arrival > at)
     };
     let is_timeout = request
         .outcome()
-        .is_some_and(|outcome| outcome.1.status == 504);
+        .is_some_and(|(_, response)| response.status == 504);
     if is_timeout && judge.taps_nodes && judge.is_disturbed(sent, at) && relayed.any(is_lost) {
         return Some(Exemption::RequestReachedNoNode);
     }
+
     // A 481 ends the dialog, but a call that both sides serve must outlast the heal.
     let served = judge.both_sides_served(call, sent, at);
     match request.result(at) {
@@ -229,17 +261,21 @@ pub(super) fn request_exemption(
 fn check_cseq(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
     let all = dialog.invite.iter().chain(&dialog.transactions);
     let mut arrivals: Vec<(Duration, &Transaction)> = all
-        .filter(|one| !one.from_endpoint && !matches!(one.method, Method::Ack | Method::Cancel))
-        .filter_map(|one| Some((one.request.received?, *one)))
+        .filter(|request| {
+            !request.from_endpoint && !matches!(request.method, Method::Ack | Method::Cancel)
+        })
+        .filter_map(|request| Some((request.request.received?, *request)))
         .filter(|(at, _)| dialog.ended().is_none_or(|ended| *at <= ended))
         .collect();
     arrivals.sort_by_key(|(at, _)| *at);
+
     let mut highest: Option<&Transaction> = None;
     for (at, request) in arrivals {
         let Some(previous) = highest.filter(|highest| request.cseq <= highest.cseq) else {
             highest = Some(request);
             continue;
         };
+
         let was_sent_first = request.request.sent <= previous.request.sent + FABRIC_JITTER;
         let is_reordered = was_sent_first && request.cseq < previous.cseq;
         if is_reordered && request.request.node == previous.request.node {
@@ -249,8 +285,10 @@ fn check_cseq(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
             && request.request.node == previous.request.node
             && request.request.sent <= previous.request.sent + FABRIC_DELAY
             && judge.faults.during(at, at).next().is_some();
-        let (party, method) = (dialog.party(), &request.method);
-        let (cseq, previous) = (request.cseq, previous.cseq);
+
+        let party = dialog.party();
+        let Transaction { method, cseq, .. } = request;
+        let previous = previous.cseq;
         let fenced = is_reordered.then_some(Exemption::FencedRetransmission);
         let fenced = fenced.or(was_delayed.then_some(Exemption::RequestOvertaken));
         let failure = Failure {
@@ -272,12 +310,13 @@ fn check_acks(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
         .into_iter()
         .chain(dialog.requests(false, Method::Invite))
     {
-        let unacknowledged = invite
-            .succeeded()
-            .filter(|_| !acknowledged.contains(&invite.cseq));
-        let Some(sent) = unacknowledged else {
+        if acknowledged.contains(&invite.cseq) {
+            continue;
+        }
+        let Some(sent) = invite.succeeded() else {
             continue;
         };
+
         // An endpoint stops retransmitting its 2xx when the dialog ends.
         let at = sent + TRANSACTION_TIMEOUT;
         if dialog.ended().is_some_and(|ended| ended < at) {
@@ -287,23 +326,29 @@ fn check_acks(judge: &mut Judge<'_>, call: &Call<'_>, dialog: &Dialog<'_>) {
             judge.report.undecided += 1;
             continue;
         }
-        let (party, cseq) = (dialog.party(), invite.cseq);
-        let mut responses = invite.responses.iter();
-        let is_lost = judge.taps_nodes && responses.all(|one| one.times.received.is_none());
+
+        let party = dialog.party();
+        let cseq = invite.cseq;
+        let is_lost = judge.taps_nodes
+            && invite
+                .responses
+                .iter()
+                .all(|response| response.times.received.is_none());
         // The response has reached a node that was cut off until the timeout. Either it arrived
         // only at the heal, or that side may have no copy of the call.
-        let waits_for_heal = invite.responses.iter().any(|one| {
-            let arrival = one.times.received.zip(one.times.node);
+        let waits_for_heal = invite.responses.iter().any(|response| {
+            let arrival = response.times.received.zip(response.times.node);
             arrival.is_some_and(|(arrival, node)| {
-                let stayed = one.is_success() && one.times.last_node == Some(node);
-                judge.faults.affecting(sent, sent).any(|it| {
-                    let has_no_copy = stayed && it.may_separate_from_all_copies(node);
-                    it.cuts_off(node)
-                        && at <= it.reconnected()
-                        && (it.ended <= arrival || has_no_copy)
+                let stayed = response.is_success() && response.times.last_node == Some(node);
+                judge.faults.affecting(sent, sent).any(|period| {
+                    let has_no_copy = stayed && period.may_separate_from_all_copies(node);
+                    period.cuts_off(node)
+                        && at <= period.reconnected()
+                        && (period.ended <= arrival || has_no_copy)
                 })
             })
         });
+
         let failure = Failure {
             check: Check::AckMissing,
             at,
@@ -331,10 +376,12 @@ fn check_infos(judge: &mut Judge<'_>, call: &Call<'_>, from_caller: bool) {
             }
         }
     }
+
     for (sent, received) in by_body.into_values() {
         let Some(from) = sent.first().map(|info| info.request.sent) else {
             continue;
         };
+
         let confirmed: Vec<_> = sent.iter().filter_map(|info| info.succeeded()).collect();
         let at = received.iter().chain(&confirmed).max().copied();
         let at = at.unwrap_or(from);
@@ -347,12 +394,15 @@ fn check_infos(judge: &mut Judge<'_>, call: &Call<'_>, from_caller: bool) {
         } else {
             continue;
         };
-        let (sent, confirmed, received) = (sent.len(), confirmed.len(), received.len());
+
         let failure = Failure {
             check: Check::InfoMiscounted,
             at,
             text: format!(
-                "of equal INFOs, {sent} sent, {confirmed} confirmed, {received} received"
+                "of equal INFOs, {} sent, {} confirmed, {} received",
+                sent.len(),
+                confirmed.len(),
+                received.len()
             ),
             exemption,
         };

@@ -29,23 +29,27 @@ fn check_cause(judge: &mut Judge<'_>, call: &Call<'_>) {
         && (redials || !call.is_released_by(at))
     {
         // An endpoint rejects the cluster's offers with 491 while its own re-INVITE is pending.
-        let mut offers = party.requests(true, Method::Invite);
-        let is_offer_lost = offers.any(|offer| {
+        let is_offer_lost = party.requests(true, Method::Invite).any(|offer| {
             let is_pending = offer.request.sent <= at && offer.result(at).is_none();
             is_pending
                 && request_exemption(judge, call, offer, at)
                     == Some(Exemption::RequestReachedNoNode)
         });
         let lost_offer = is_offer_lost.then_some(Exemption::RequestReachedNoNode);
-        let mut displacements = call.legs.iter().flat_map(|leg| &leg.displacements);
-        let is_displaced = displacements.any(|then| {
-            *then <= at
-                && judge.is_disturbed(*then, *then)
-                && !judge.faults.recovered_between(*then, at)
-        });
+
+        let is_displaced = call
+            .legs
+            .iter()
+            .flat_map(|leg| &leg.displacements)
+            .any(|then| {
+                *then <= at
+                    && judge.is_disturbed(*then, *then)
+                    && !judge.faults.recovered_between(*then, at)
+            });
         let has_two_hosts = call.legs.iter().any(|leg| leg.connections.len() > 1)
             && judge.both_sides_served(call, at, at).is_some();
         let displaced = (is_displaced || has_two_hosts).then_some(Exemption::BotKeptFormerHost);
+
         let failure = Failure {
             check: Check::CallDropped,
             at,
@@ -64,6 +68,7 @@ fn check_legs(judge: &mut Judge<'_>, call: &Call<'_>) {
     let Some(first_end) = ends.map(|(at, _)| at).chain(requests).min() else {
         return;
     };
+
     for dialog in call.coupled() {
         let invited = dialog.invite.map(|invite| invite.request.sent);
         let since = first_end.max(invited.unwrap_or_default());
@@ -84,6 +89,7 @@ fn check_list(judge: &mut Judge<'_>, call: &Call<'_>, is_listed: bool) {
         ),
         _ => return,
     };
+
     if judge.faults.is_calm(judge.now) {
         judge.fail_if_recovered(call, Check::ListDisagrees, (since, None), text);
     } else {
@@ -101,9 +107,11 @@ fn check_bot_connections(judge: &mut Judge<'_>, call: &Call<'_>) {
     if changes.is_empty() {
         return;
     }
+
     let ended = call.ended();
     changes.extend(ended.map(|at| (at, 0)));
     changes.sort_unstable();
+
     let mut open = 0;
     for (index, (since, change)) in changes.iter().enumerate() {
         open += change;

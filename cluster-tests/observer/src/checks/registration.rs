@@ -22,7 +22,8 @@ impl<'a> Bindings<'a> {
         for request in legs.iter().flat_map(|leg| &leg.transactions) {
             // A challenge leaves the bindings unchanged.
             let outcome = request.outcome();
-            let is_challenged = outcome.is_some_and(|(_, it)| matches!(it.status, 401 | 407));
+            let is_challenged =
+                outcome.is_some_and(|(_, response)| matches!(response.status, 401 | 407));
             if let Some(user) = request.to_user.as_deref()
                 && request.from_endpoint
                 && request.method == Method::Register
@@ -31,6 +32,7 @@ impl<'a> Bindings<'a> {
                 by_user.entry(user).or_default().push(request);
             }
         }
+
         for requests in by_user.values_mut() {
             requests.sort_by_key(|request| request.request.sent);
         }
@@ -42,6 +44,7 @@ impl<'a> Bindings<'a> {
         let requests = self.0.get(user)?;
         let count = requests.partition_point(|request| request.request.sent <= to);
         let register = requests[count.checked_sub(1)?];
+
         let (confirmed, response) = register.outcome()?;
         let lifetime = Duration::from_secs(response.expires?.into());
         let covers = confirmed <= from && to < register.request.sent + lifetime;
@@ -51,13 +54,20 @@ impl<'a> Bindings<'a> {
 
 pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, bindings: &Bindings<'_>) {
     let invite = call.caller().and_then(|caller| caller.invite);
-    if let Some(invite) = invite.filter(|_| call.callees().next().is_none())
+    if let Some(invite) = invite
+        && call.callees().next().is_none()
         && let Some((at, status @ (404 | 410 | 480))) = invite.result(judge.now)
         && let Some(user) = &invite.to_user
         && let Some(register) = bindings.covering(user, call.began, at)
     {
         let registered = register.request.sent;
-        let nodes = [register, invite].map(|one| one.outcome().and_then(|it| it.1.times.node));
+        let responder = |request: &Transaction| {
+            request
+                .outcome()
+                .and_then(|(_, response)| response.times.node)
+        };
+        let nodes = [register, invite].map(responder);
+
         let is_on_other_side = judge.faults.affecting(call.began, at).any(|period| {
             let sides = nodes.map(|node| period.side_of(node?));
             // The response leaves through the node that has the virtual IP by then.
@@ -67,6 +77,7 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, bindings: &Bindings<
             Some(period.began) <= register.succeeded() && is_apart
         });
         let split = is_on_other_side.then_some(Exemption::BothSidesServed);
+
         let faults = judge.faults;
         // With three nodes or fewer, each has a copy unless it has restarted.
         let may_lack_copy = faults.affecting(call.began, at).any(|period| {
@@ -76,12 +87,15 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>, bindings: &Bindings<
                 && call.began <= period.reconnected()
                 && (is_large || others.any(|other| matches!(other.fault, Fault::Kill)))
         });
-        let split = split.or(may_lack_copy.then_some(Exemption::RegistrationOutOfReach));
+        let out_of_reach = may_lack_copy.then_some(Exemption::RegistrationOutOfReach);
+
         let failure = Failure {
             check: Check::RegistrationLost,
             at,
             text: format!("the INVITE got {status}, but {user} registered at {registered:.3?}"),
-            exemption: split.or_else(|| judge.state_lost(registered, at)),
+            exemption: split
+                .or(out_of_reach)
+                .or_else(|| judge.state_lost(registered, at)),
         };
         judge.fail(call, failure);
     }

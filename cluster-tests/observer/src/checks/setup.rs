@@ -45,17 +45,18 @@ pub(super) fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>) {
         }
         return;
     };
+
     // A callee that never answers, or that rejects the call, explains any status. A callee that
     // was cancelled does not explain a 5xx.
     let explains = |cause| match cause {
         Some((_, EndCause::Rejected(487))) | None => status == 408,
         Some((_, cause)) => matches!(cause, EndCause::Rejected(_)),
     };
-    let mut callees = call.callees();
-    let is_explained = call.callee().is_none() && callees.any(|callee| explains(callee.end));
+    let is_explained = call.callee().is_none() && call.callees().any(|callee| explains(callee.end));
     if !matches!(status, 408 | 500..600) || is_explained || call.is_released_by(at) {
         return;
     }
+
     let faults: Vec<_> = judge.faults.affecting(call.began, at).collect();
     let is_one_kill = matches!(faults[..], [period] if period.fault == Fault::Kill);
     let last_copy = invite.request.sent + LAST_RETRANSMISSION;
@@ -63,11 +64,13 @@ pub(super) fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>) {
         judge.taps_nodes && at > last_copy && invite.last_received <= invite.request.received;
     let is_retransmitting =
         invite.provisional.is_none_or(|first| first > at) && !has_sent_all_in_vain;
-    let mut invites = call
+    let has_not_rung = call
         .callees()
-        .filter_map(|callee| callee.invite?.request.received);
-    let may_fail_early = invites.all(|rang| rang > at) && !(is_one_kill && is_retransmitting);
+        .filter_map(|callee| callee.invite?.request.received)
+        .all(|rang| rang > at);
+    let may_fail_early = has_not_rung && !(is_one_kill && is_retransmitting);
     let early = early_failure(judge, call).filter(|_| may_fail_early);
+
     let result = invite.outcome().map(|_| format!("got {status}"));
     let failure = Failure {
         check: Check::SetupFailed,
@@ -79,15 +82,24 @@ pub(super) fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>) {
 }
 
 fn check_final_responses(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transaction) {
-    let Some((_, answer)) = invite.outcome().filter(|outcome| outcome.1.is_success()) else {
+    let Some((_, answer)) = invite
+        .outcome()
+        .filter(|(_, response)| response.is_success())
+    else {
         return;
     };
+
     for response in &invite.responses {
         let is_other = (response.status, &response.to_tag) != (answer.status, &answer.to_tag);
-        let Some(at) = response.times.received.filter(|_| is_other) else {
+        if !is_other {
+            continue;
+        }
+        let Some(at) = response.times.received else {
             continue;
         };
-        let (status, tag) = (response.status, &response.to_tag);
+
+        let status = response.status;
+        let tag = &response.to_tag;
         // The other side may respond through the same address before it has learned of the answer.
         let sent = response.times.sent;
         let is_unaware = judge
@@ -98,6 +110,7 @@ fn check_final_responses(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transa
                     && (period.ended..=period.reconnected()).contains(&sent)
             });
         let unaware = is_unaware.then_some(Exemption::BothSidesServed);
+
         let failure = Failure {
             check: Check::SecondFinalResponse,
             at,
@@ -111,16 +124,22 @@ fn check_final_responses(judge: &mut Judge<'_>, call: &Call<'_>, invite: &Transa
 fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
     // A leg whose 2xx has reached no node may be cancelled and dialled again.
     let answers = call.callees().filter_map(|callee| {
-        let mut responses = callee.invite?.responses.iter();
-        match judge.taps_nodes {
-            true => responses.find(|one| one.is_success())?.times.received,
-            false => callee.answered,
+        let invite = callee.invite?;
+        if !judge.taps_nodes {
+            return callee.answered;
         }
+        invite
+            .responses
+            .iter()
+            .find(|response| response.is_success())?
+            .times
+            .received
     });
     let first_answer = answers.min();
     let Some(connected) = first_answer.zip(call.answered()).map(|(a, b)| a.max(b)) else {
         return;
     };
+
     let failures = call
         .legs
         .iter()
@@ -130,20 +149,28 @@ fn check_ringing(judge: &mut Judge<'_>, call: &Call<'_>) {
         let is_new_leg = invite.is_initial && !invite.from_endpoint;
         let sent = invite.request.sent;
         let is_late = connected < sent && sent < redial_from;
-        let Some(at) = invite.request.received.filter(|_| is_new_leg && is_late) else {
+        if !is_new_leg || !is_late {
+            continue;
+        }
+        let Some(at) = invite.request.received else {
             continue;
         };
+
         // A server is redialled if every copy of a probe, or of its response, was lost.
         let mut probes = call
             .callees()
-            .flat_map(|one| one.requests(false, Method::Options));
+            .flat_map(|callee| callee.requests(false, Method::Options));
         let is_probe_lost = probes.any(|probe| {
-            let mut arrivals = probe.responses.iter().filter_map(|one| one.times.received);
+            let mut arrivals = probe
+                .responses
+                .iter()
+                .filter_map(|response| response.times.received);
             probe.request.sent < sent
                 && arrivals.all(|arrival| arrival > sent)
                 && judge.is_disturbed(probe.request.sent, sent)
         });
         let lost_probe = (is_probe_lost && judge.taps_nodes).then_some(Exemption::ProbeLost);
+
         let failure = Failure {
             check: Check::CalleeRingsAgain,
             at,

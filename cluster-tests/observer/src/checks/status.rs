@@ -11,11 +11,14 @@ use crate::report::{Check, Violation};
 pub(crate) fn check_statuses(judge: &mut Judge<'_>, statuses: &[(Duration, bool)]) {
     let mut was_wrong = false;
     for &(at, ok) in statuses {
-        let mut active = judge.faults.during(at, at);
-        let overdue = active.find(|it| it.fault != Fault::Other && it.began + DETECTION_TIME <= at);
+        let overdue = judge
+            .faults
+            .during(at, at)
+            .find(|period| period.fault != Fault::Other && period.began + DETECTION_TIME <= at);
         let text = match overdue {
             Some(period) if ok => {
-                let (fault, began) = (&period.fault, period.began);
+                let fault = &period.fault;
+                let began = period.began;
                 Some(format!(
                     "the status is ok during {fault:?} since {began:.3?}"
                 ))
@@ -25,8 +28,10 @@ pub(crate) fn check_statuses(judge: &mut Judge<'_>, statuses: &[(Duration, bool)
             }
             _ => None,
         };
-        let is_new = !std::mem::replace(&mut was_wrong, text.is_some());
-        if let Some(text) = text.filter(|_| is_new) {
+
+        let is_new = !was_wrong;
+        was_wrong = text.is_some();
+        if is_new && let Some(text) = text {
             judge.report.violations.push(Violation {
                 check: Check::StatusWrong,
                 at,
@@ -36,5 +41,9 @@ pub(crate) fn check_statuses(judge: &mut Judge<'_>, statuses: &[(Duration, bool)
             });
         }
     }
-    judge.report.undecided += usize::from(!was_wrong && matches!(statuses, [.., (_, false)]));
+
+    // The cluster may still recover from a last verdict that is not ok.
+    if !was_wrong && matches!(statuses, [.., (_, false)]) {
+        judge.report.undecided += 1;
+    }
 }

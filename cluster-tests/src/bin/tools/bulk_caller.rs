@@ -14,10 +14,13 @@ use cluster_tests::bulk_caller::BulkCaller;
 fn execute(caller: &mut BulkCaller, command: &str) -> Result<String, Box<dyn Error>> {
     let words: Vec<&str> = command.split_whitespace().collect();
     match words[..] {
-        [what @ ("call" | "check"), count, rate, nodes] => {
+        [verb @ ("call" | "check"), count, rate, nodes] => {
             let nodes: Result<Vec<SocketAddr>, _> = nodes.split(',').map(str::parse).collect();
-            let (count, rate, nodes) = (count.parse()?, rate.parse()?, nodes?);
-            let outcome = match what {
+            let count = count.parse()?;
+            let rate = rate.parse()?;
+            let nodes = nodes?;
+
+            let outcome = match verb {
                 "call" => caller.call(count, rate, &nodes)?,
                 _ => caller.check(count, rate, &nodes)?,
             };
@@ -40,15 +43,17 @@ fn execute(caller: &mut BulkCaller, command: &str) -> Result<String, Box<dyn Err
 fn run() -> Result<(), Box<dyn Error>> {
     let address = std::env::args().nth(2).ok_or("usage: crowd ADDRESS")?;
     let mut caller = BulkCaller::bind(address.parse()?)?;
-    let (commands, next) = channel();
+
+    let (sender, commands) = channel();
     std::thread::spawn(move || {
-        let lines = std::io::stdin().lines();
-        lines
+        std::io::stdin()
+            .lines()
             .map_while(Result::ok)
-            .try_for_each(|line| commands.send(line))
+            .try_for_each(|line| sender.send(line))
     });
+
     loop {
-        match next.try_recv() {
+        match commands.try_recv() {
             Ok(command) => println!("{}", execute(&mut caller, &command)?),
             Err(TryRecvError::Empty) => caller.serve()?,
             Err(TryRecvError::Disconnected) => return Ok(()),

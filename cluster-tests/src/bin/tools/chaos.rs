@@ -29,11 +29,15 @@ fn full_size(name: &str) -> Option<(Experiment, Options)> {
         "join" => (chaos::join, [2_000, 200, 1, 60]),
         "partition" => (chaos::partition, [2_000, 100, 1, 60]),
         "sites" => (chaos::sites, [1_000, 200, 1, 60]),
-        "sites-one" => (|it| chaos::sites_with("one", it), [1_000, 200, 1, 60]),
+        "sites-one" => (
+            |options| chaos::sites_with("one", options),
+            [1_000, 200, 1, 60],
+        ),
         "siege" => (chaos::siege, [3_000, 100, 4, 10]),
         "soak" => (chaos::soak, [3_000, 100, 6, 300]),
         _ => return None,
     };
+
     let options = Options {
         calls,
         rate,
@@ -52,11 +56,13 @@ fn parse() -> Result<(String, Experiment, Options), String> {
     let name = args.next().ok_or("which experiment?")?;
     let (experiment, mut options) =
         full_size(&name).ok_or(format!("no experiment is called {name}"))?;
+
     while let Some(flag) = args.next() {
         if flag == "--lenient" {
             options.strict = false;
             continue;
         }
+
         let value = args.next().ok_or(format!("{flag} requires a number"))?;
         let number: u32 = value
             .parse()
@@ -88,6 +94,7 @@ pub(crate) fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     let started = Instant::now();
     let report = experiment(&options);
     println!(

@@ -24,9 +24,10 @@ fn number<T: FromStr>(flag: &str, value: &str) -> Result<T, String> {
 }
 
 fn kind(name: &str) -> Result<FaultKind, String> {
-    let mut kinds = FaultKind::ALL.into_iter();
-    let kind = kinds.find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name));
-    kind.ok_or(format!("no kind of fault is called {name}"))
+    FaultKind::ALL
+        .into_iter()
+        .find(|kind| format!("{kind:?}").eq_ignore_ascii_case(name))
+        .ok_or(format!("no kind of fault is called {name}"))
 }
 
 fn parse_options(arguments: &[String]) -> Result<Options, String> {
@@ -45,6 +46,7 @@ fn parse_options(arguments: &[String]) -> Result<Options, String> {
             other => return Err(format!("unknown argument {other}")),
         }
     }
+
     if !(2..=9).contains(&options.nodes) || !(0.1..=40.0).contains(&options.rate) {
         return Err("--nodes must be 2 to 9, and --rate 0.1 to 40".into());
     }
@@ -65,8 +67,10 @@ fn parse_options(arguments: &[String]) -> Result<Options, String> {
 }
 
 fn schedule(arguments: &[String]) -> Option<Schedule> {
-    let mut all = scripted::ALL.into_iter();
-    all.find_map(|(name, schedule)| (arguments == [name]).then_some(schedule))
+    scripted::ALL
+        .into_iter()
+        .find(|(name, _)| arguments == [*name])
+        .map(|(_, schedule)| schedule)
 }
 
 pub(crate) fn main() -> ExitCode {
@@ -82,6 +86,7 @@ pub(crate) fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     println!("{outcome:#}");
     ExitCode::from(u8::from(!outcome.is_clean()))
 }

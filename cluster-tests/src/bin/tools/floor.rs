@@ -10,6 +10,7 @@ const SDP: &str = "v=0\r\no=floor 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.
 fn response(request: &str, line: &str, contact: &str, body: &str) -> String {
     let mut text = String::with_capacity(1024);
     text.push_str(line);
+
     let copied = ["Via:", "From:", "To:", "Call-ID:", "CSeq:"];
     for field in request
         .split("\r\n")
@@ -24,6 +25,7 @@ fn response(request: &str, line: &str, contact: &str, body: &str) -> String {
             text.push_str("\r\n");
         }
     }
+
     text.push_str(contact);
     if !body.is_empty() {
         text.push_str("Content-Type: application/sdp\r\n");
@@ -37,6 +39,7 @@ pub(crate) fn main() -> io::Result<()> {
     let socket = UdpSocket::bind(&address)?;
     // Best effort: bursts overflow the default buffer.
     let _ = rustix::net::sockopt::set_socket_recv_buffer_size(&socket, 4 << 20);
+
     let contact = format!("Contact: <sip:{address}>\r\n");
     let mut buffer = [0; 4096];
     loop {
@@ -44,6 +47,7 @@ pub(crate) fn main() -> io::Result<()> {
         let Ok(request) = std::str::from_utf8(&buffer[..length]) else {
             continue;
         };
+
         let ok = "SIP/2.0 200 OK\r\n";
         if request.starts_with("INVITE ") {
             let ringing = response(request, "SIP/2.0 180 Ringing\r\n", &contact, "");

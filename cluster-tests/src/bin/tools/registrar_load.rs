@@ -27,8 +27,14 @@ const ALL: [Experiment; 7] = [
 
 /// Runs the selected experiments and returns whether all passed.
 fn run() -> Result<bool, Box<dyn Error>> {
-    let (mut phones, mut rate, mut rsa, mut binary) = (None, None, None, None);
-    let (mut kills, mut strict, mut chosen) = (20, true, Vec::new());
+    let mut phones = None;
+    let mut rate = None;
+    let mut rsa = None;
+    let mut binary = None;
+    let mut kills = 20;
+    let mut strict = true;
+    let mut chosen = Vec::new();
+
     let mut args = std::env::args().skip(2);
     while let Some(arg) = args.next() {
         let mut value = || args.next().ok_or(format!("{arg} requires a value"));
@@ -40,14 +46,16 @@ fn run() -> Result<bool, Box<dyn Error>> {
             "--binary" => binary = Some(value()?.into()),
             "--lenient" => strict = false,
             name => {
-                let known = ALL.into_iter().find(|one| one.0 == name);
+                let known = ALL.into_iter().find(|(candidate, ..)| *candidate == name);
                 chosen.push(known.ok_or(format!("unknown argument {name}"))?);
             }
         }
     }
+
     if chosen.is_empty() {
         chosen = ALL.to_vec();
     }
+
     let mut passed = true;
     for (name, experiment, full_phones, full_rate) in chosen {
         let size = Size {
@@ -59,6 +67,7 @@ fn run() -> Result<bool, Box<dyn Error>> {
             strict,
             binary: binary.clone(),
         };
+
         let report = experiment(&size);
         println!("\n{name}: {size:?}\n{report}");
         passed &= report.violations.is_empty();

@@ -31,10 +31,12 @@ impl Load {
         let frame = ms / FRAME_MS;
         let due = self.ports.iter().enumerate().skip((ms % FRAME_MS) as usize);
         for (number, to) in due.step_by(FRAME_MS as usize) {
-            let (mut packet, room) = (packet(frame, number as u64), number / self.size);
+            let room = number / self.size;
+            let mut packet = packet(frame, number as u64);
             for (at, sample) in packet[12..].iter_mut().enumerate() {
                 *sample = [0xfe, 0x7d, 0xfd, 0x7e][(at * 7 + number + frame as usize) % 4];
             }
+
             if number % self.size == 0 && (frame + room as u64).is_multiple_of(PULSE_FRAMES) {
                 packet[12..].fill(LOUD);
                 self.pulses[room] = measurement.on_sent(self.size as u64 - 1);
@@ -50,11 +52,18 @@ impl Load {
             let is_loud = packet[12..]
                 .iter()
                 .step_by(8)
-                .any(|one| from_ulaw(*one) > 16_000);
-            if let Some((room, last)) = self.listeners.get_mut(&source).filter(|_| is_loud)
-                && std::mem::replace(last, self.pulses[*room]) != self.pulses[*room]
-            {
-                measurement.on_received(self.pulses[*room]);
+                .any(|sample| from_ulaw(*sample) > 16_000);
+            if !is_loud {
+                continue;
+            }
+            let Some((room, last_pulse)) = self.listeners.get_mut(&source) else {
+                continue;
+            };
+
+            let pulse = self.pulses[*room];
+            if *last_pulse != pulse {
+                *last_pulse = pulse;
+                measurement.on_received(pulse);
             }
         }
     }
@@ -65,15 +74,16 @@ pub(crate) fn main() -> Outcome<()> {
     let [sip, local, calls, size] = &*arguments else {
         return Err("usage: tools rooms SIP LOCAL CALLS SIZE".into());
     };
-    let (local, calls, size): (_, usize, usize) = (
-        SocketAddr::new(local.parse()?, 0),
-        calls.parse()?,
-        size.parse()?,
-    );
-    let (phone, rtp) = (Phone::bind(local)?, UdpSocket::bind(local)?);
+    let local = SocketAddr::new(local.parse()?, 0);
+    let calls: usize = calls.parse()?;
+    let size: usize = size.parse()?;
+
+    let phone = Phone::bind(local)?;
+    let rtp = UdpSocket::bind(local)?;
     phone.set_rtp_port(rtp.local_addr()?.port());
     rtp.set_nonblocking(true)?;
     rustix::net::sockopt::set_socket_recv_buffer_size(&rtp, 4 << 20)?;
+
     let mut ports = Vec::new();
     for number in 0..calls {
         let (call, invite) = phone.invite_uri(
@@ -83,10 +93,11 @@ pub(crate) fn main() -> Outcome<()> {
         );
         let response = phone.wait_final(invite, Duration::from_secs(30));
         response
-            .filter(|one| one.status == 200)
+            .filter(|response| response.status == 200)
             .ok_or("a call was not answered")?;
         ports.push(audio_address(&phone.call(call).description)?);
     }
+
     let listeners = ports
         .iter()
         .enumerate()
@@ -99,9 +110,11 @@ pub(crate) fn main() -> Outcome<()> {
         listeners,
         pulses: vec![0; calls.div_ceil(size)],
     };
+
     Measurement::run(|due, measurement| {
-        due.into_iter()
-            .try_for_each(|ms| load.send(ms, measurement))?;
+        for ms in due {
+            load.send(ms, measurement)?;
+        }
         load.receive(measurement);
         Ok(())
     })

@@ -13,26 +13,35 @@ pub(crate) fn main() -> ExitCode {
 }
 
 fn replay(args: &cli::Args, file: &str) -> Result<ExitCode, String> {
-    let capture =
-        Capture::read(&std::fs::read_to_string(file).map_err(|reason| reason.to_string())?)?;
+    let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
+    let capture = Capture::read(&text)?;
     let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
     let all = cli::on_all_cores(&seeds, |seed| {
         cluster_tests::replay::run(&capture, *seed, args.verbose)
     });
+
     let mut is_same = true;
     for (seed, replayed) in seeds.into_iter().zip(all) {
         let replayed = replayed?;
-        for note in replayed.notes.iter().filter(|_| seed == args.from) {
-            println!("{note}");
-        }
-        let calls = replayed.calls.iter();
-        for call in calls.filter(|call| args.verbose || call.differs.is_some()) {
-            let verdict = call.differs.as_deref().unwrap_or("as captured");
-            println!("{}: {verdict}", call.title);
-            for line in call.ladder.iter().filter(|_| args.verbose) {
-                println!("{line}");
+        if seed == args.from {
+            for note in &replayed.notes {
+                println!("{note}");
             }
         }
+
+        for call in &replayed.calls {
+            if !args.verbose && call.differs.is_none() {
+                continue;
+            }
+            let verdict = call.differs.as_deref().unwrap_or("as captured");
+            println!("{}: {verdict}", call.title);
+            if args.verbose {
+                for line in &call.ladder {
+                    println!("{line}");
+                }
+            }
+        }
+
         for error in &replayed.errors {
             println!("error: {error}");
         }

@@ -51,10 +51,10 @@ impl Measurement {
 
         let mut next = 0;
         loop {
-            step(
-                std::mem::replace(&mut next, this.now() + 1)..next,
-                &mut this,
-            )?;
+            let first = next;
+            next = this.now() + 1;
+            step(first..next, &mut this)?;
+
             if this.now() > this.period.end.saturating_add(GRACE_MS) {
                 this.report();
             }
@@ -135,10 +135,11 @@ impl Load {
         let (call, invite) = phone.invite(sip, AckRule::Same);
         let response = phone.wait_final(invite, Duration::from_secs(30));
         response
-            .filter(|one| one.status == 200)
+            .filter(|response| response.status == 200)
             .ok_or("a call was not answered")?;
         self.engine_ports
             .push(audio_address(&phone.call(call).description)?);
+
         let config = WebSocketConfig::default().read_buffer_size(2_048);
         let socket = tungstenite::accept_with_config(bot.accept()?.0, Some(config))?;
         socket.get_ref().set_nodelay(true)?;
@@ -197,27 +198,34 @@ pub(crate) fn main() -> Outcome<()> {
     let [sip, bot, calls] = &*arguments else {
         return Err("usage: tools streams SIP BOT CALLS".into());
     };
+
     let bot = TcpListener::bind(bot)?;
     let local = SocketAddr::new(bot.local_addr()?.ip(), 0);
-    let (phone, rtp) = (Phone::bind(local)?, UdpSocket::bind(local)?);
+    let phone = Phone::bind(local)?;
+    let rtp = UdpSocket::bind(local)?;
     phone.set_rtp_port(rtp.local_addr()?.port());
     rtp.set_nonblocking(true)?;
     rustix::net::sockopt::set_socket_recv_buffer_size(&rtp, 4 << 20)?;
+
     let mut load = Load {
         rtp,
         engine_ports: Vec::new(),
         bots: Vec::new(),
     };
-    let (calls, poll) = (calls.parse()?, epoll::create(epoll::CreateFlags::CLOEXEC)?);
+    let calls = calls.parse()?;
+    let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     for at in 0..calls {
         load.add_call(&phone, sip.parse()?, &bot)?;
         let data = epoll::EventData::new_u64(at as u64);
         epoll::add(&poll, load.bots[at].get_ref(), data, epoll::EventFlags::IN)?;
     }
+
     let mut events = Vec::with_capacity(calls);
     Measurement::run(|due, measurement| {
-        due.into_iter()
-            .try_for_each(|ms| load.send(ms, measurement))?;
+        for ms in due {
+            load.send(ms, measurement)?;
+        }
+
         epoll::wait(
             &poll,
             spare_capacity(&mut events),

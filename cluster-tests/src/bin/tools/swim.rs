@@ -25,11 +25,12 @@ const SAFE_LOSS_PERCENT: u32 = 5;
 
 fn numbers<T: std::str::FromStr>(flag: &str, arg: Option<String>) -> Result<Vec<T>, String> {
     let arg = arg.ok_or(format!("{flag} requires numbers"))?;
-    let each = arg.split(',').map(|one| {
-        one.parse()
-            .map_err(|_| format!("{flag}: {one} is not a number"))
-    });
-    each.collect()
+    arg.split(',')
+        .map(|word| {
+            word.parse()
+                .map_err(|_| format!("{flag}: {word} is not a number"))
+        })
+        .collect()
 }
 
 fn parse() -> Result<Args, String> {
@@ -39,6 +40,7 @@ fn parse() -> Result<Args, String> {
         presets: swim::presets().into(),
         seed: 1,
     };
+
     let mut argv = std::env::args().skip(2);
     while let Some(flag) = argv.next() {
         match flag.as_str() {
@@ -67,10 +69,12 @@ pub(crate) fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+
     println!(
         "preset members loss  bytes/s datagrams/s  down after: first median   last  false Down  \
          over  renamed   took"
     );
+
     let mut violations = Vec::new();
     for preset in &args.presets {
         for &loss_percent in &args.loss {
@@ -85,11 +89,13 @@ pub(crate) fn main() -> ExitCode {
             }
         }
     }
+
     println!();
     for members in &args.members {
         let bytes = swim::metadata_bytes_per_second(*members);
         println!("metadata gossip besides, estimated: {members:>5} members {bytes:>9.0} bytes/s");
     }
+
     for violation in &violations {
         println!("{violation}");
     }
@@ -140,22 +146,23 @@ fn row(plan: SwimPlan, outcome: &SwimOutcome, started: Instant) -> String {
 /// suspicions are piggybacked, and their volume grows with the cluster until datagrams are full.
 fn check(plan: SwimPlan, outcome: &SwimOutcome, before: Option<&SwimOutcome>) -> Vec<String> {
     let mut violations = Vec::new();
-    let what = format!(
+    let run = format!(
         "{} with {} members at {} % loss",
         plan.preset.name, plan.members, plan.loss_percent
     );
+
     if !outcome.formed {
-        violations.push(format!("{what}: they never all met"));
+        violations.push(format!("{run}: they never all met"));
     }
     let grown = before.map(|before| outcome.bytes_per_second / before.bytes_per_second);
     if plan.loss_percent == 0 && grown.is_some_and(|grown| grown > GROWTH_MAX) {
-        violations.push(format!("{what}: bytes grow with members"));
+        violations.push(format!("{run}: bytes grow with members"));
     }
     if plan.loss_percent <= SAFE_LOSS_PERCENT && outcome.false_downs > 0 {
-        violations.push(format!("{what}: the living were called Down"));
+        violations.push(format!("{run}: the living were called Down"));
     }
     if plan.loss_percent <= SAFE_LOSS_PERCENT && outcome.detection.is_none() {
-        violations.push(format!("{what}: a death was not detected by all"));
+        violations.push(format!("{run}: a death was not detected by all"));
     }
     violations
 }

@@ -14,9 +14,9 @@ fn used() -> Usage {
 
 pub(crate) fn main() -> ExitCode {
     let calls = std::env::args().nth(2).and_then(|text| text.parse().ok());
-    for (number, what) in weigh(calls.unwrap_or(200_000), used) {
-        if what.contains(" the longest") || what.starts_with("us") {
-            println!("{number:>10.2} {what}");
+    for (number, label) in weigh(calls.unwrap_or(200_000), used) {
+        if label.contains(" the longest") || label.starts_with("us") {
+            println!("{number:>10.2} {label}");
         }
     }
     ExitCode::SUCCESS

@@ -60,7 +60,8 @@ impl Memo {
     fn tokens(&self, line: LineId, role: StreamRole) -> impl Iterator<Item = u64> {
         self.attached
             .values()
-            .filter_map(move |(to, token)| (to.line == line && to.role == role).then_some(*token))
+            .filter(move |(to, _)| to.line == line && to.role == role)
+            .map(|(_, token)| *token)
     }
 
     fn destination(&self, line: LineId) -> Option<Destination> {
@@ -87,6 +88,7 @@ impl MediaEngines {
             options,
             hosts,
         };
+
         // Queries are never cached, and streams are not on the engine.
         let done = step.query(&request.step);
         let is_cached = done.is_none()
@@ -94,9 +96,10 @@ impl MediaEngines {
                 request.step,
                 MediaStep::Stream(..) | MediaStep::CloseStream(_)
             );
-        if let Some(response) = step.engines.cached(run).filter(|_| is_cached) {
+        if is_cached && let Some(response) = step.engines.cached(run) {
             return response;
         }
+
         let done = done.or_else(|| step.execute(&request.step));
         let response = MediaResponse {
             memo: postcard::to_stdvec(&step.memo).expect("plain data"),
@@ -113,6 +116,7 @@ impl MediaEngines {
 struct StepRun<'a> {
     engines: &'a mut MediaEngines,
     call: CallId,
+    /// The task's epoch and the request's number.
     version: (u32, u32),
     memo: Memo,
     options: StepOptions,
@@ -127,8 +131,11 @@ impl StepRun<'_> {
         {
             self.hosts.close(token);
         }
-        let (live, is_new) = (self.engines.live, self.memo.lines.is_empty());
+
+        let live = self.engines.live;
+        let is_new = self.memo.lines.is_empty();
         let has_session = self.memo.engine == live && self.engines.has(self.call);
+
         match step {
             // The file of a failed engine is still there.
             MediaStep::Recorded(_) => {
@@ -148,8 +155,11 @@ impl StepRun<'_> {
 
     /// Returns whether the engine has the call's lines, and not others with the same IDs.
     fn lines_exist(&mut self) -> bool {
-        let mut lines = self.memo.lines.clone().into_iter();
-        lines.all(|(id, stored)| self.line(id).is_some_and(|line| line.port == stored.port))
+        self.memo
+            .lines
+            .clone()
+            .into_iter()
+            .all(|(id, stored)| self.line(id).is_some_and(|line| line.port == stored.port))
     }
 
     fn execute(&mut self, step: &MediaStep) -> Option<StepResult> {
@@ -214,9 +224,11 @@ impl StepRun<'_> {
             SILENCE => SILENCE_MS,
             _ => self.engines.prompt_ms,
         };
+
         let is_recorded = self.options.is_recorded;
         let audio = &mut self.line(id)?.audio;
-        (audio.prompt, audio.is_prompt_recorded) = (Some(name.to_owned()), is_recorded);
+        audio.prompt = Some(name.to_owned());
+        audio.is_prompt_recorded = is_recorded;
         Some(length - self.options.offset_ms % length)
     }
 
@@ -240,38 +252,41 @@ impl StepRun<'_> {
 
         let line = self.line(id)?;
         line.destination = destination;
-        (line.audio.listeners, line.audio.room_bot) = (listeners, room_bot);
+        line.audio.listeners = listeners;
+        line.audio.room_bot = room_bot;
         Some(())
     }
 
     /// Returns whether another owner has connected the line to other streams than its own.
     fn is_replaced(&mut self, id: LineId) -> bool {
         let has_stream = self.memo.attached.values().any(|(to, _)| to.line == id);
-        let expected = self.memo.destination(id).filter(|_| has_stream);
+        if !has_stream {
+            return false;
+        }
+        let Some(destination) = self.memo.destination(id) else {
+            return false;
+        };
+
         // On rtpengine, other listeners need another hop, which is then the line's destination.
         let listeners = Vec::from_iter(self.memo.tokens(id, StreamRole::Listener));
         let room_bot = self.memo.tokens(id, StreamRole::RoomBot).next();
-        let both = expected.zip(self.line(id));
-        both.is_some_and(
-            |(
-                expected,
-                Line {
-                    destination, audio, ..
-                },
-            )| {
-                *destination != expected
-                    || audio.listeners != listeners
-                    || audio.room_bot != room_bot
-            },
-        )
+        self.line(id).is_some_and(|line| {
+            line.destination != destination
+                || line.audio.listeners != listeners
+                || line.audio.room_bot != room_bot
+        })
     }
 
     /// Makes the next step of each of the line's streams open a new one, if it has several and they
     /// are replaced.
     fn forget_replaced(&mut self, line: LineId) {
-        let attached = self.memo.attached.iter();
-        let ids =
-            Vec::from_iter(attached.filter_map(|(id, (to, _))| (to.line == line).then_some(*id)));
+        let ids: Vec<_> = self
+            .memo
+            .attached
+            .iter()
+            .filter(|(_, (to, _))| to.line == line)
+            .map(|(id, _)| *id)
+            .collect();
         if ids.len() > 1 && self.is_replaced(line) {
             self.memo.streams.extend(ids.into_iter().map(|id| (id, 0)));
         }
@@ -280,7 +295,9 @@ impl StepRun<'_> {
     /// Creates or updates a line, with its endpoint's SDP if known. Returns the engine's SDP.
     fn negotiate(&mut self, id: LineId, sdp: Option<&str>) -> String {
         self.memo.engine = self.engines.live;
-        let (is_replaced, engines) = (self.is_replaced(id), &mut *self.engines);
+        let is_replaced = self.is_replaced(id);
+
+        let engines = &mut *self.engines;
         let session = engines.sessions.entry((engines.live, self.call));
         let line = session.or_default().lines.entry(id).or_insert_with(|| {
             engines.last_port += 2;
@@ -291,15 +308,19 @@ impl StepRun<'_> {
                 audio: LineAudio::default(),
             }
         });
+
         if let Some(sdp) = sdp {
             line.endpoint = Some(MediaAddress::of(sdp.as_bytes()));
         }
-        let (host, port) = (host_name(engines.live), line.port);
+
+        let host = host_name(engines.live);
+        let port = line.port;
         let new = StoredLine {
             port,
             ..StoredLine::default()
         };
         self.memo.lines.entry(id).or_insert(new);
+
         if !is_replaced {
             self.connect(id);
         }
@@ -336,8 +357,11 @@ impl StepRun<'_> {
         if previous == stream {
             return Some(());
         }
-        let mut changed = previous.into_iter().chain(stream);
-        changed.try_for_each(|(to, _)| self.connect(to.line))
+
+        for (to, _) in previous.into_iter().chain(stream) {
+            self.connect(to.line)?;
+        }
+        Some(())
     }
 
     /// Opens or resumes the stream with this ID if no host has it, and attaches it to its line.
@@ -346,6 +370,7 @@ impl StepRun<'_> {
         self.memo.lines.get(&attachment.line)?;
         let reclaims = wanted.reclaims && self.is_replaced(attachment.line);
         let known = self.memo.streams.get(&id).copied();
+
         let token = match (known, self.options.participant.clone()) {
             (_, Some(participant)) => {
                 let seat = Seat {
@@ -363,7 +388,7 @@ impl StepRun<'_> {
                         });
                     }
                 };
-                if let Some(previous) = known.filter(|one| *one != token) {
+                if let Some(previous) = known.filter(|known| *known != token) {
                     self.hosts.release(previous);
                 }
                 token
@@ -377,6 +402,7 @@ impl StepRun<'_> {
             }
             _ => self.hosts.open(id, &wanted.spec),
         };
+
         if let Some(speech) = &self.options.speech {
             let is_replacement = known.map_or(speech.is_renewed, |known| known != token);
             self.hosts.recognise(token, speech.number, is_replacement);
@@ -384,9 +410,11 @@ impl StepRun<'_> {
         if known.is_some_and(|known| known != token) {
             self.forget_replaced(attachment.line);
         }
+
         self.memo.streams.insert(id, token);
         let is_attached = attachment.role != StreamRole::Detached;
         self.attach(id, is_attached.then_some((attachment, token)))?;
+
         let mut status = self.hosts.update(token).unwrap_or_else(|| StreamStatus {
             token,
             ..StreamStatus::default()

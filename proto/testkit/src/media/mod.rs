@@ -35,8 +35,8 @@ impl MediaAddress {
     pub fn of(sdp: &[u8]) -> Self {
         let text = String::from_utf8_lossy(sdp);
         let word = |prefix| {
-            let mut lines = text.lines();
-            lines.find_map(|line| line.strip_prefix(prefix)?.split(' ').next())
+            text.lines()
+                .find_map(|line| line.strip_prefix(prefix)?.split(' ').next())
         };
         Self {
             host: word("c=IN IP4 ").unwrap_or_default().to_owned(),
@@ -144,8 +144,10 @@ impl MediaEngines {
 
     /// Returns the calls that have a session on the live engine.
     pub fn calls(&self) -> impl Iterator<Item = CallId> {
-        let sessions = self.sessions.keys();
-        sessions.filter_map(|(engine, call)| (*engine == self.live).then_some(*call))
+        self.sessions
+            .keys()
+            .filter(|(engine, _)| *engine == self.live)
+            .map(|(_, call)| *call)
     }
 
     #[must_use]
@@ -160,11 +162,13 @@ impl MediaEngines {
         if to.host != host_name(self.live) {
             return None;
         }
+
         let Some(line) = session.lines.values().find(|line| line.port == to.port) else {
             let relay = session.relays.get(&u8::try_from(to.port / 10).ok()?)?;
             let endpoint = relay.get(usize::from(to.port % 10))?;
             return Some(AudioPath::Endpoint(endpoint.clone()));
         };
+
         let partner = |id| session.lines.get(&id)?.endpoint.clone();
         Some(match line.destination {
             Destination::Line(id) => {

@@ -14,12 +14,16 @@ impl MediaEngines {
         if let Some(response) = self.cached(run) {
             return response;
         }
+
         let request: RelayRequest = postcard::from_bytes(&run.task.payload).expect("a request");
-        let (is_new, is_check) = (request.memo.is_empty(), request.deed == RelayOp::Attend);
-        let memo = match is_new && self.live != 0 {
-            true => vec![self.live, request.number as u8],
-            false => request.memo,
+        let is_new = request.memo.is_empty();
+        let is_check = request.deed == RelayOp::Attend;
+        let memo = if is_new && self.live != 0 {
+            vec![self.live, request.number as u8]
+        } else {
+            request.memo
         };
+
         let done = match (request.deed, &memo[..]) {
             (RelayOp::Free { others }, &[engine, relay]) => {
                 let is_shared = others.iter().any(|other| other.first() == Some(&engine));
@@ -36,6 +40,7 @@ impl MediaEngines {
             }
             _ => StepResult::Lost,
         };
+
         let response = MediaResponse { memo, done };
         if !is_check {
             self.cache(run, &response);
@@ -48,6 +53,7 @@ impl MediaEngines {
         if own.host == "bad" {
             return StepResult::Refused(own.host);
         }
+
         let side = usize::from(sdp.by == CallSide::Callee);
         let host = host_name(self.live) + if sdp.to_browser { "-web" } else { "" };
         let rewritten = sdp
@@ -61,6 +67,7 @@ impl MediaEngines {
                 &format!("audio {} ", own.port),
                 &format!("audio {relay}{side} "),
             );
+
         let session = self.sessions.entry((self.live, call)).or_default();
         session.relays.entry(relay).or_default()[side] = own;
         StepResult::Described(rewritten)
@@ -69,7 +76,10 @@ impl MediaEngines {
     /// Returns the hosts of the caller and the callee of each relay, by engine and then by age.
     #[must_use]
     pub fn relayed_hosts(&self) -> Vec<[&str; 2]> {
-        let relays = self.sessions.values().flat_map(|one| one.relays.values());
+        let relays = self
+            .sessions
+            .values()
+            .flat_map(|session| session.relays.values());
         let hosts = relays.map(|sides| sides.each_ref().map(|side| side.host.as_str()));
         hosts.collect()
     }

@@ -9,6 +9,9 @@ use callring_proto::app::{
 
 use super::{bridge, tasks};
 
+const ANSWER_TIMER: u16 = 1;
+const HANG_UP_TIMER: u16 = 2;
+
 /// Answers calls, at once unless a header requests otherwise.
 ///
 /// - `X-Ring`: ring for this many milliseconds first. With 0, ring and answer in one step.
@@ -57,21 +60,21 @@ pub(crate) fn answer(call: &mut Call<'_, AppState>) {
         return;
     };
     if let Some(after) = number(&invite, "X-Hang-Up") {
-        call.set_timer(2, Duration::from_millis(after.into()));
+        call.set_timer(HANG_UP_TIMER, Duration::from_millis(after.into()));
     }
-    call.respond(
-        id,
-        match number(&invite, "X-Refuse") {
-            Some(status) => Reply::new(status),
-            None => with_sdp(Reply::new(200), &invite),
-        },
-    );
+
+    let reply = match number(&invite, "X-Refuse") {
+        Some(status) => Reply::new(status),
+        None => with_sdp(Reply::new(200), &invite),
+    };
+    call.respond(id, reply);
 }
 
-fn ring(call: &mut Call<'_, AppState>, ring: u16) {
+fn ring(call: &mut Call<'_, AppState>, ring_ms: u16) {
     let Some((id, invite)) = call.open_invite() else {
         return;
     };
+
     let reliability = match invite.header_named("X-Reliable") {
         Some("wanted") => Reliability::Wanted,
         Some("needed") => Reliability::Needed,
@@ -85,9 +88,10 @@ fn ring(call: &mut Call<'_, AppState>, ring: u16) {
     if invite.header_named("X-Twice").is_some() {
         call.respond(id, Reply::new(183).reliably(reliability));
     }
-    match ring {
+
+    match ring_ms {
         0 => answer(call),
-        _ => call.set_timer(1, Duration::from_millis(ring.into())),
+        _ => call.set_timer(ANSWER_TIMER, Duration::from_millis(ring_ms.into())),
     }
 }
 
@@ -102,19 +106,16 @@ fn on_request(call: &mut Call<'_, AppState>, id: RequestId, message: &Message) {
     if message.header_named("X-Slow").is_some() {
         return;
     }
-    let reply = Reply::new(200);
-    let offers = matches!(
+
+    let may_offer = matches!(
         message.method(),
         Method::Invite | Method::Update | Method::Prack
     );
-    call.respond(
-        id,
-        if offers && !message.body().is_empty() {
-            with_sdp(reply, message)
-        } else {
-            reply
-        },
-    );
+    let mut reply = Reply::new(200);
+    if may_offer && !message.body().is_empty() {
+        reply = with_sdp(reply, message);
+    }
+    call.respond(id, reply);
 }
 
 fn subscribe(call: &mut Call<'_, AppState>, id: RequestId, message: &Message) {
@@ -124,6 +125,28 @@ fn subscribe(call: &mut Call<'_, AppState>, id: RequestId, message: &Message) {
     let status = number(message, "X-Refuse").unwrap_or(200);
     call.respond(id, Reply::new(status));
     call.publish("text/plain", "open");
+}
+
+fn on_signal(call: &mut Call<'_, AppState>, text: &str) {
+    if let Some(state) = text.strip_prefix("say ") {
+        return call.publish("text/plain", state.to_owned());
+    }
+    if text == "end" {
+        return call.hang_up();
+    }
+    if let Some(line) = text.strip_prefix("done ") {
+        let (refer, line) = line.split_once(' ').expect("a number");
+        return call.notify(refer.parse().expect("a number"), line, true);
+    }
+
+    let mut words = text.split_whitespace();
+    let method = words.next().unwrap_or_default();
+    let method = Method::from_bytes(method.as_bytes()).expect("a method");
+    let body = words.next().map(|stream| {
+        let stream = format!("{stream}\r\n");
+        ("application/sdp".to_owned(), sdp(b"", &stream).into())
+    });
+    call.request(method, Vec::new(), body);
 }
 
 impl App for ScriptedApp {
@@ -143,6 +166,7 @@ impl App for ScriptedApp {
         if !order.starts_with("sip:") {
             return Err(format!("what is {order}?").into());
         }
+
         let dial = Dial::new(order, "<sip:ivr@192.0.2.100>").offer(sdp(b"", ""));
         Ok((dial, (7, "ordered".to_owned())))
     }
@@ -175,6 +199,7 @@ impl App for ScriptedApp {
         if bridge::handle(call, &event) || tasks::handle(call, &event) {
             return;
         }
+
         match event {
             Event::Request {
                 id,
@@ -193,29 +218,9 @@ impl App for ScriptedApp {
                 call.state.0 += 1;
                 on_request(call, id, &message);
             }
-            Event::Timer(1) => answer(call),
-            Event::Timer(2) => call.hang_up(),
-            Event::Signal(body) => {
-                let text = String::from_utf8_lossy(&body).into_owned();
-                if let Some(state) = text.strip_prefix("say ") {
-                    return call.publish("text/plain", state.to_owned());
-                }
-                if text == "end" {
-                    return call.hang_up();
-                }
-                if let Some(line) = text.strip_prefix("done ") {
-                    let (refer, line) = line.split_once(' ').expect("a number");
-                    return call.notify(refer.parse().expect("a number"), line, true);
-                }
-                let mut words = text.split_whitespace();
-                let method = words.next().unwrap_or_default();
-                let method = Method::from_bytes(method.as_bytes()).expect("a method");
-                let body = words.next().map(|stream| {
-                    let stream = format!("{stream}\r\n");
-                    ("application/sdp".to_owned(), sdp(b"", &stream).into())
-                });
-                call.request(method, Vec::new(), body);
-            }
+            Event::Timer(ANSWER_TIMER) => answer(call),
+            Event::Timer(HANG_UP_TIMER) => call.hang_up(),
+            Event::Signal(body) => on_signal(call, &String::from_utf8_lossy(&body)),
             _ => {}
         }
     }

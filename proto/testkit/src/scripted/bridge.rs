@@ -39,6 +39,7 @@ pub(crate) fn handle(call: &mut Call<'_, AppState>, event: &Event) -> bool {
         call.dial(dial.header("X-From", message.call_id()));
         return true;
     }
+
     if call.state.0 & BRIDGED == 0 {
         return false;
     }
@@ -71,6 +72,7 @@ fn bridge(call: &mut Call<'_, AppState>, event: &Event) {
                 }
                 answer(call, 408, b""); // it rang with a dead Via address
             }
+
             let this = call.leg();
             let others: Vec<LegId> = call.legs().map(|(id, _)| id).collect();
             for leg in others.into_iter().filter(|leg| *leg != this) {
@@ -83,28 +85,31 @@ fn bridge(call: &mut Call<'_, AppState>, event: &Event) {
 
 /// Redials a leg that was lost with its owner, if the INVITE has `X-Again`.
 fn redial(call: &mut Call<'_, AppState>) -> bool {
-    let mut legs = call.legs();
-    let invite = legs
+    let invite = call
+        .legs()
         .find_map(|(_, leg)| leg.open_invite())
-        .map(|(_, one)| one);
-    drop(legs);
-    let invite = invite.filter(|one| one.header_named("X-Again").is_some());
-    let target = invite.as_ref().and_then(|one| one.header_named("X-Dial"));
+        .map(|(_, invite)| invite)
+        .filter(|invite| invite.header_named("X-Again").is_some());
+    let target = invite
+        .as_ref()
+        .and_then(|invite| invite.header_named("X-Dial"));
     let Some(target) = target else {
         return false;
     };
+
     call.dial(Dial::new(target, "<sip:us@192.0.2.1>"));
     true
 }
 
 /// Responds to the caller's INVITE if it is still pending.
 fn answer(call: &mut Call<'_, AppState>, status: u16, body: &[u8]) {
-    let mut legs = call.legs();
-    let caller = legs.find(|(_, leg)| leg.dialog().orientation == DialogRole::Uas);
+    let caller = call
+        .legs()
+        .find(|(_, leg)| leg.dialog().orientation == DialogRole::Uas);
     let Some((caller, _)) = caller else {
         return;
     };
-    drop(legs);
+
     let mut caller = call.at(caller);
     if let Some((id, _)) = caller.open_invite() {
         let mut reply = Reply::new(status);

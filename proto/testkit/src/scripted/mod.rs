@@ -57,15 +57,11 @@ impl App for CountingApp {
             *call.state += 1;
             let reply = Reply::new(200).header("X-Porter", &call.state.to_string());
             let user = call.source().user.unwrap_or("nobody");
-            let reply = reply.header("X-User", user);
-            let body = (*message.method() == Method::Invite).then_some("v=0\r\n");
-            call.respond(
-                id,
-                match body {
-                    Some(body) => reply.body("application/sdp", body),
-                    None => reply,
-                },
-            );
+            let mut reply = reply.header("X-User", user);
+            if *message.method() == Method::Invite {
+                reply = reply.body("application/sdp", "v=0\r\n");
+            }
+            call.respond(id, reply);
         }
     }
 }
@@ -91,16 +87,19 @@ struct Chooser;
 
 impl Choose for Chooser {
     fn peer<'a>(&'a self, source: Source<'a>) -> Option<&'a str> {
-        matches!(source.address, std::net::IpAddr::V4(one) if one.octets()[0] == 100)
+        matches!(source.address, std::net::IpAddr::V4(ip) if ip.octets()[0] == 100)
             .then_some("carrier")
     }
 
     fn choose(&self, request: &Message, source: Source<'_>) -> Result<AppSelection, u16> {
         let rejection = request.header_named("X-Turned-Away");
-        if let Some(status) = rejection.filter(|_| source.user.is_none()) {
+        if source.user.is_none()
+            && let Some(status) = rejection
+        {
             assert_ne!(status, "panic", "a choice that fails");
             return Err(status.parse().expect("a status"));
         }
+
         Ok(AppSelection {
             app: request.header_named("X-App").map(|name| match name {
                 "stubborn" => "stubborn",
@@ -123,7 +122,8 @@ impl Choose for Chooser {
 pub(crate) fn apps() -> Apps {
     let login = Login::new(LOGIN.0, LOGIN.1).expect("a plain name");
     let login = Arc::new(login);
-    let known = ["192.0.2.9", "192.0.2.20"].map(|one| one.parse().expect("an address"));
+    let known = ["192.0.2.9", "192.0.2.20"].map(|ip| ip.parse().expect("an address"));
+
     Apps::from(ScriptedApp)
         .with(CountingApp)
         .with(RedialApp)
