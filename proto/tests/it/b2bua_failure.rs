@@ -202,7 +202,7 @@ impl Fixture {
 /// The final response to the UA's BYE.
 fn bye_status(agent: &Agent, no: CallNo) -> Option<u16> {
     let mut exchanges = agent.exchanges().iter();
-    let bye = exchanges.find(|one| one.call == no && one.method == Method::Bye);
+    let bye = exchanges.find(|exchange| exchange.call == no && exchange.method == Method::Bye);
     bye?.status()
 }
 

@@ -161,7 +161,7 @@ fn retransmitted_invite_at_another_node_replays_200() {
 /// Answers an INVITE in a cluster of five while one member is away, for every such pair. Checks
 /// that a retransmission to any other node creates no second call.
 fn assert_single_call(answer: impl Fn(&mut World, usize, usize)) {
-    for (away, at) in (0..5).flat_map(|one| (0..5).map(move |other| (one, other))) {
+    for (away, at) in (0..5).flat_map(|away| (0..5).map(move |at| (away, at))) {
         for other in (0..5).filter(|other| *other != at && away != at) {
             let mut world = World::with_copies(5, 2);
             answer(&mut world, away, at);

@@ -31,7 +31,7 @@ impl Site {
             for task in std::mem::take(&mut self.world.tasks) {
                 let mut sinks = CdrSink::ALL.into_iter();
                 let sink = sinks
-                    .find(|one| one.function() == task.1.task.name)
+                    .find(|sink| sink.function() == task.1.task.name)
                     .unwrap();
                 if !self.world.live().contains(&task.0) {
                     continue;
@@ -51,7 +51,7 @@ impl Site {
     }
 
     fn at(&self, sink: CdrSink) -> Vec<&AgedCdr> {
-        let own = self.delivered.iter().filter(|(one, _)| *one == sink);
+        let own = self.delivered.iter().filter(|(target, _)| *target == sink);
         own.map(|(_, cdr)| cdr).collect()
     }
 

@@ -62,7 +62,9 @@ fn call_in(world: &mut World, conn: &mut UaConnection, contact: &str) {
 /// Sends the callee's BYE and returns what the nodes send.
 fn callee_hangs_up(world: &mut World) -> Vec<String> {
     let mut requests = world.sent.iter().map(|sent| &sent.message);
-    let invite = requests.find(|one| one.is_request()).expect("an INVITE");
+    let invite = requests
+        .find(|message| message.is_request())
+        .expect("an INVITE");
     let bye = Request::from_callee("192.0.2.20:5060", invite, "BYE", 7);
     let before = world.sent.len();
     world.packet_from("192.0.2.20:5060", 0, bye.tag("peer").contact("").bytes());
@@ -106,7 +108,7 @@ fn disconnected_caller_is_reached_at_its_contact() {
         conn.close(&mut world);
         world.advance(50 * MS);
         let sent = callee_hangs_up(&mut world);
-        let byes: Vec<&String> = sent.iter().filter(|one| one.starts_with("BYE")).collect();
+        let byes: Vec<&String> = sent.iter().filter(|line| line.starts_with("BYE")).collect();
         let back = back.map(|back| format!("BYE to {back} by {}", transport.uri_name()));
         assert_eq!(byes.first().copied(), back.as_ref(), "{contact}: {sent:?}");
         assert!(back.is_none() || last_request(&world, &Method::Bye).2.is_ours());

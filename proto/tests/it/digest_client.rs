@@ -63,7 +63,7 @@ fn has_credentials(request: &Message, nonce: &str, count: u32) -> bool {
     let params = value.trim_start_matches("Digest ").split(", ");
     let get = |name: &str| {
         let start = format!("{name}=");
-        let found = params.clone().find_map(|one| one.strip_prefix(&start));
+        let found = params.clone().find_map(|param| param.strip_prefix(&start));
         found.unwrap_or_default().trim_matches('"')
     };
     let (user, password) = LOGIN;
@@ -111,7 +111,10 @@ fn initial_invite_is_retried_with_credentials() {
     let [in_ack, in_invite] = [&ack, &last].map(|it| it.header(HeaderName::ProxyAuthorization));
     assert_eq!(in_ack, in_invite, "RFC 3261 13.2.2.4");
     assert_eq!(ack.cseq_number(), last.cseq_number());
-    let output = world.sent.iter().filter(|one| one.label() == "407 INVITE");
+    let output = world
+        .sent
+        .iter()
+        .filter(|sent| sent.label() == "407 INVITE");
     assert_eq!(output.count(), 0);
     world.assert_conforms();
 }

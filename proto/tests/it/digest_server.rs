@@ -114,7 +114,7 @@ fn replay(world: &mut World, field: &str, when: &str) {
         let before = world.sent.len();
         world.packet_from(attacker, node, text.tag(&branch).sent_by(attacker).bytes());
         world.advance(400 * MS);
-        let is_final = |one: &&Sent| one.to.port() == 6000 && one.message.status() > Some(100);
+        let is_final = |sent: &&Sent| sent.to.port() == 6000 && sent.message.status() > Some(100);
         let finals: Vec<_> = world.sent[before..].iter().filter(is_final).collect();
         assert_eq!(finals.len(), 1, "{branch}");
         assert!(

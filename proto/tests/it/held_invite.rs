@@ -144,7 +144,7 @@ fn minority_starts_no_call_from_a_copy_that_it_has_relayed() {
         world.advance(SECOND * 15);
         world.heal();
         world.advance(SECOND * 5);
-        world.sent.retain(|one| !one.message.is_request());
+        world.sent.retain(|sent| !sent.message.is_request());
         assert_eq!(world.tag_count(), 1, "{call} with node {other}");
     }
 }
@@ -309,7 +309,7 @@ fn minority_starts_no_call_while_its_links_flap() {
     let cut = |world: &mut World| {
         for (one, other) in [0, 1]
             .into_iter()
-            .flat_map(|one| (2..5).map(move |to| (one, to)))
+            .flat_map(|from| (2..5).map(move |to| (from, to)))
         {
             world.cut(one, other);
             world.cut(other, one);

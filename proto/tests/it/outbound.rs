@@ -308,7 +308,7 @@ fn one_member_connects_for_all() {
         std::mem::take(&mut senders)
     };
     let first = all(&mut world, &[(0, "a"), (1, "b"), (2, "c")]);
-    assert!(first.iter().all(|one| *one == first[0]), "{first:?}");
+    assert!(first.iter().all(|node| *node == first[0]), "{first:?}");
     let sent = respond(&mut world, &Method::Invite, 200);
     assert_eq!(sent[1], "ACK to 192.0.2.24:5060 by tcp");
     assert_eq!(last_request(&world, &Method::Ack).1, first[0]);
@@ -325,7 +325,7 @@ fn one_member_connects_for_all() {
 
     world.kill(first[0]);
     world.advance(10 * SECOND);
-    let others: Vec<usize> = (0..3).filter(|one| *one != first[0]).collect();
+    let others: Vec<usize> = (0..3).filter(|node| *node != first[0]).collect();
     let later = all(&mut world, &[(others[0], "d"), (others[1], "e")]);
     assert_eq!(later[0], later[1]);
     assert_ne!(later[0], first[0]);

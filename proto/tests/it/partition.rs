@@ -75,7 +75,7 @@ impl Site {
                 self.world.task_done(&task, Ok(receipt.into()));
             }
         }
-        sent.retain(|one| !one.is_empty());
+        sent.retain(|summary| !summary.is_empty());
         sent.join(", ")
     }
 
@@ -86,7 +86,7 @@ impl Site {
         for _ in 0..24 {
             let before = self.world.sent.len();
             self.run(500 * MS);
-            let is_probe = |one: &&Sent| one.node == 0 && one.label() == "OPTIONS";
+            let is_probe = |sent: &&Sent| sent.node == 0 && sent.label() == "OPTIONS";
             if let Some(probe) = self.world.sent[before..].iter().find(is_probe).cloned() {
                 self.world.respond_on_flow(&probe, 200, "", "");
             }
@@ -119,10 +119,10 @@ impl Site {
 
     /// Returns the revision and the billed seconds of each CDR.
     fn bills(&self) -> Vec<(u32, u32)> {
-        let bill = |one: &RevisedCdr| {
-            let cdr = &one.aged.cdr;
+        let bill = |revised: &RevisedCdr| {
+            let cdr = &revised.aged.cdr;
             let billed_ms = cdr.ended_ms - cdr.answered_ms.unwrap_or(cdr.ended_ms);
-            (one.revision, billed_ms / 1_000)
+            (revised.revision, billed_ms / 1_000)
         };
         self.cdrs.iter().map(bill).collect()
     }
@@ -336,10 +336,12 @@ fn both_sides_served_so_each_leg_gets_a_new_offer() {
     assert_eq!(site.caller_sends(1, "INFO", 3, ""), "200 INFO");
     site.world.heal();
     site.run(3 * SECOND);
-    let offers = site.world.sent.iter().filter(|one| {
-        one.label() == "INVITE" && one.message.to_tag().is_some() && !one.message.body().is_empty()
+    let offers = site.world.sent.iter().filter(|sent| {
+        sent.label() == "INVITE"
+            && sent.message.to_tag().is_some()
+            && !sent.message.body().is_empty()
     });
-    let mut offers: Vec<_> = offers.map(|one| one.message.call_id()).collect();
+    let mut offers: Vec<_> = offers.map(|sent| sent.message.call_id()).collect();
     offers.sort_unstable();
     offers.dedup();
     assert_eq!(offers.len(), 2, "{:?}", site.world.labels());
@@ -465,7 +467,12 @@ fn owner_that_sends_but_receives_nothing_from_the_majority_is_taken_over() {
     }
     site.caller_sends(majority[0], "INFO", 2, "");
     site.run(3 * SECOND);
-    assert!(site.world.owners().iter().any(|one| majority.contains(one)));
+    assert!(
+        site.world
+            .owners()
+            .iter()
+            .any(|owner| majority.contains(owner))
+    );
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl Fixture {
                 }
             }
         }
-        self.runs[before..].iter().map(|one| one.number).collect()
+        self.runs[before..].iter().map(|run| run.number).collect()
     }
 
     fn last(&self) -> ObservedRun {
@@ -206,7 +206,7 @@ fn run_with_faults(seed: u16) {
         let runs = fixture.advance(4 * EVERY).len();
         let mut latest = fixture.runs.iter().rev().take(runs);
         assert!(
-            runs >= 2 && latest.all(|one| !out.contains(&one.node)),
+            runs >= 2 && latest.all(|run| !out.contains(&run.node)),
             "{context}: {:?}",
             fixture.runs
         );
@@ -218,7 +218,7 @@ fn run_with_faults(seed: u16) {
             fixture.world.heal();
         }
         fixture.advance(4 * EVERY);
-        let most = fixture.runs.iter().map(|one| one.number).max().unwrap_or(0);
+        let most = fixture.runs.iter().map(|run| run.number).max().unwrap_or(0);
         let runs = fixture.advance(EVERY * 5 / 2);
         assert!(
             runs.len() < 4 && runs.starts_with(&[most + 1, most + 2]),

@@ -55,7 +55,7 @@ fn hang_up(world: &mut World, path: (&str, usize), call: &str) {
 
 fn count_responses(world: &World, to: &str, status: u16) -> usize {
     let to = to.parse().unwrap();
-    let fits = |one: &&Sent| one.to == to && one.message.status() == Some(status);
+    let fits = |sent: &&Sent| sent.to == to && sent.message.status() == Some(status);
     world.sent.iter().filter(fits).count()
 }
 
@@ -101,7 +101,7 @@ fn backlog_costs_only_the_new_calls_of_the_busiest_source() {
         send(&mut world, busiest, request("INVITE", &name, 1, &name, ""));
     }
     world.advance(5 * MS);
-    let [answered, rejected] = [200, 503].map(|one| count_responses(&world, ATTACKER, one));
+    let [answered, rejected] = [200, 503].map(|status| count_responses(&world, ATTACKER, status));
     assert!(
         rejected >= 48 && answered + rejected == 51,
         "{answered} {rejected}"

@@ -50,7 +50,7 @@ fn refer_outcome_is_notified_across_takeover() {
     let kind = ringing.content_type().unwrap_or_default();
     assert!(kind.starts_with("message/sipfrag"));
     let mut lines: Vec<Message> = world.sent.iter().map(|sent| sent.message.clone()).collect();
-    lines.retain(|one| one.is_request() && one.method().as_str() == "NOTIFY");
+    lines.retain(|message| message.is_request() && message.method().as_str() == "NOTIFY");
     let mut bodies: Vec<&[u8]> = lines.iter().map(Message::body).collect();
     bodies.sort_unstable();
     assert_eq!(

@@ -54,7 +54,7 @@ fn run(seed: u8) {
     let bye = world
         .sent
         .iter()
-        .position(|one| *one.message.method() == Method::Bye);
+        .position(|sent| *sent.message.method() == Method::Bye);
     if let Some(bye) = bye.filter(|bye| world.sent[*bye].message.is_request()) {
         let bye = world.sent[bye].message.clone();
         world.respond(rng.random_range(1..5), &bye, 200, "", "");
@@ -65,7 +65,13 @@ fn run(seed: u8) {
     world.thaw(0, (timers, batch), |waiting| shuffle(waiting, &mut rng));
     world.advance(SECOND * 4);
     for one in &world.sent[resumed..] {
-        let name = |one: &Message| (one.status(), one.cseq_number(), one.method().clone());
+        let name = |message: &Message| {
+            (
+                message.status(),
+                message.cseq_number(),
+                message.method().clone(),
+            )
+        };
         let mut before = world.sent[frozen..resumed].iter();
         let repeats = before.any(|before| name(&before.message) == name(&one.message));
         let first_bye = bye.is_none() && *one.message.method() == Method::Bye;

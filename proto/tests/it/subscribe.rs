@@ -109,7 +109,7 @@ fn s1_2_successor_refreshes_target_with_notify() {
     assert_eq!(world.advance(400 * MS), "NOTIFY");
     let successor = world.owners()[0];
     let after = respond(&mut world, successor, 200);
-    let contact = |one: &Message| field(one, HeaderName::Contact).to_owned();
+    let contact = |message: &Message| field(message, HeaderName::Contact).to_owned();
     assert_ne!(contact(&after), contact(&before));
     assert_eq!(after.body(), b"open");
     assert_eq!(world.advance(40 * SECOND), "");
@@ -172,7 +172,7 @@ fn copies_of_one_subscribe_at_three_nodes_are_one_subscription() {
         assert_eq!(world.owners().len(), 1, "one owner");
         let mut tags: Vec<String> = notifies(&world)
             .iter()
-            .map(|one| one.from_tag().unwrap_or_default().to_owned())
+            .map(|message| message.from_tag().unwrap_or_default().to_owned())
             .collect();
         tags.dedup();
         assert_eq!(tags.len(), 1, "{tags:?}");

@@ -196,7 +196,7 @@ fn sent_except_200(world: &mut World, span: Duration) -> String {
             own_contact(one);
         }
     }
-    let sent = sent.split(", ").filter(|one| *one != "200 INVITE");
+    let sent = sent.split(", ").filter(|label| *label != "200 INVITE");
     let mut sent: Vec<&str> = sent.collect();
     sent.dedup(); // retransmissions
     sent.join(", ")

@@ -293,7 +293,7 @@ fn a_2xx_behind_a_422_is_acknowledged_and_ended() {
     let again = world.latest("INVITE").message;
     assert_eq!(picks_up(&mut world, 0, &invite, "z", CONTACT), "ACK, BYE");
     let ended = ["ACK", "BYE"].map(|method| world.latest(method).message);
-    assert!(ended.iter().all(|one| one.to_tag() == Some("z")));
+    assert!(ended.iter().all(|message| message.to_tag() == Some("z")));
     world.respond(0, &ended[1], 200, "", "");
     let sent = picks_up(&mut world, 0, &again, "y", CONTACT);
     assert_eq!(sent, "ACK, 200 INVITE");
@@ -356,7 +356,7 @@ fn orphaned_ringing_leg_is_cancelled() {
     assert_has(&sent, &["CANCEL", "408 INVITE"]);
     let cancel = world.latest("CANCEL").message;
     assert_eq!(cancel.branch(), invite.branch());
-    let via = |one: &Message| one.top_via().map(|via| via.raw.to_owned()).unwrap();
+    let via = |message: &Message| message.top_via().map(|via| via.raw.to_owned()).unwrap();
     assert_eq!(
         via(&cancel),
         via(&invite),

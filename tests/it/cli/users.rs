@@ -101,7 +101,7 @@ fn edit_keeps_other_lines_the_mode_the_owner_and_links() {
     users(0, &format!("add bob --file {link}"), "b");
     let expected = format!("{}{rest}\n{}", alice("new"), line(Hash::Md5, "bob", "b"));
     assert_eq!(fs::read_to_string(&file).unwrap(), expected);
-    let access = |one: &fs::Metadata| (one.mode(), one.uid(), one.gid());
+    let access = |metadata: &fs::Metadata| (metadata.mode(), metadata.uid(), metadata.gid());
     assert_eq!(access(&fs::metadata(&file).unwrap()), access(&before));
     assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
 

@@ -22,7 +22,9 @@ fn assert_shown<'a>(mut show: Command, expected: impl IntoIterator<Item = &'a Va
     assert!(output.status.success(), "{}", stderr(&output));
     let shown: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
     for setting in expected {
-        let found = shown.iter().any(|one| difference(setting, one).is_none());
+        let found = shown
+            .iter()
+            .any(|candidate| difference(setting, candidate).is_none());
         assert!(found, "`config show` does not print {setting}");
     }
 }

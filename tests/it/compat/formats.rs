@@ -16,7 +16,7 @@ fn round_trip<T: Serialize + DeserializeOwned>(release: &str, name: &str) {
 
 #[test]
 fn admin_responses_round_trip() {
-    for release in RELEASES.into_iter().filter(|one| has_samples(one)) {
+    for release in RELEASES.into_iter().filter(|release| has_samples(release)) {
         round_trip::<api::CallResponse>(release, "admin/call");
         round_trip::<api::CallsResponse>(release, "admin/calls");
         round_trip::<api::Draining>(release, "admin/drain");

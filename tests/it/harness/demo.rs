@@ -27,7 +27,8 @@ pub(crate) fn run_demo(args: &[&str], result: &str) -> String {
     // Every node's command line names a configuration file in that directory.
     let place = temp.display().to_string();
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
-    let commands = processes.filter_map(|one| std::fs::read(one.path().join("cmdline")).ok());
+    let commands =
+        processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
     let left: Vec<_> = commands
         .map(|command| String::from_utf8_lossy(&command).replace('\0', " "))
         .filter(|command| command.contains(&place))

@@ -64,7 +64,7 @@ fn failures(node: &LoggingNode) -> Vec<String> {
     let client = Client::new(&node.ready.admin).unwrap();
     let response: Value = client.get("/v1/failures").unwrap();
     let all = response["failures"].as_array().unwrap().iter();
-    all.map(|one| one["reason"].as_str().unwrap().to_owned())
+    all.map(|failure| failure["reason"].as_str().unwrap().to_owned())
         .collect()
 }
 

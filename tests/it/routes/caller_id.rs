@@ -147,7 +147,7 @@ fn dry_run_reports_the_addresses_of_a_real_call() {
             (call.uri, call.headers) = ("ivr".to_owned(), vec![privacy.to_owned()]);
             (call.peer, call.from) = (Some("office".to_owned()), Some(from.to_owned()));
             let targets = dry_run(&trunks(&settings), &call).into_iter();
-            let reported: Vec<_> = targets.map(|one| [one.from, one.to]).collect();
+            let reported: Vec<_> = targets.map(|target| [target.from, target.to]).collect();
             assert_eq!(
                 reported,
                 dial_both(&settings, from, &format!("{privacy}\r\n"))

@@ -110,5 +110,5 @@ fn endpoints_notice_a_state_that_the_ballot_has_decided() {
     let sabotage = Sabotage::reverting(Revert::BallotDecidesState);
     let runs = (0..30).map(|seed| sim::run_scenario(scenario, seed, sabotage, false));
     let mut violations = runs.flat_map(|run| run.violations);
-    assert!(violations.any(|one| matches!(one.invariant, Invariant::Observed(_))));
+    assert!(violations.any(|violation| matches!(violation.invariant, Invariant::Observed(_))));
 }

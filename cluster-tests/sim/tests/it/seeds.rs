@@ -52,8 +52,10 @@ fn sixty_seeds_of_registrations_are_clean() {
     let mutated = Sabotage::breaking(Break::ReleaseBeforeAck);
     // Few seeds have their fault between a 200 and its replication. Seed 172 does.
     let runs = (172..600).map(|seed| sim::run_scenario(Scenario::Registered, seed, mutated, false));
-    let mut violated = runs.flat_map(|run| run.violations).map(|one| one.invariant);
-    let is_detected = violated.any(|one| one == Invariant::BindingsKept);
+    let mut violated = runs
+        .flat_map(|run| run.violations)
+        .map(|violation| violation.invariant);
+    let is_detected = violated.any(|invariant| invariant == Invariant::BindingsKept);
     assert!(is_detected, "a lost binding is not detected");
 }
 

@@ -28,8 +28,10 @@ fn anchors_name_a_heading() {
                     page => resolve(source.path, page),
                 };
                 let target =
-                    sources_ending_with(".md").find(|one| Some(one.path) == path.as_deref());
-                if !target.is_some_and(|target| anchors(target).any(|one| one == anchor)) {
+                    sources_ending_with(".md").find(|source| Some(source.path) == path.as_deref());
+                if !target
+                    .is_some_and(|target| anchors(target).any(|candidate| candidate == anchor))
+                {
                     let path = source.path;
                     findings.push(format!("{path}:{number}: no heading for {page}#{anchor}"));
                 }

@@ -70,7 +70,7 @@ fn route_header_policy_is_applied() {
     ] {
         assert_eq!(invite.header_named(name), expected, "{name}");
     }
-    let trunks = invite.fields().filter(|one| one.name_text == "X-Trunk");
+    let trunks = invite.fields().filter(|field| field.name_text == "X-Trunk");
     assert_eq!(trunks.count(), 1, "an added header replaces the original");
 }
 
@@ -268,7 +268,7 @@ fn in_dialog_requests_are_forwarded_once() {
     let hold = OFFER.replace("m=audio 4000", "m=audio 4002");
     assert_eq!(shard.caller("INVITE", 2, "", &hold), "INVITE to callee");
     let request = shard.last_request(CALLEE, &Method::Invite);
-    let port = |one: &Message| String::from_utf8_lossy(one.body()).contains("m=audio 4002");
+    let port = |message: &Message| String::from_utf8_lossy(message.body()).contains("m=audio 4002");
     assert!(port(&request) && request.to_tag() == Some("b"));
     // A retransmission is not forwarded.
     assert_eq!(shard.caller("INVITE", 2, "", &hold), "");

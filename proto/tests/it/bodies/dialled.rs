@@ -136,12 +136,17 @@ impl<'a> OutgoingCallDriver<'a> {
     }
 
     fn newest(&self, is: impl Fn(&Message) -> bool) -> Option<Message> {
-        let mut sent = self.sent.iter().rev().filter(|one| one.is_request());
-        sent.find(|one| is(one)).cloned()
+        let mut sent = self
+            .sent
+            .iter()
+            .rev()
+            .filter(|message| message.is_request());
+        sent.find(|request| is(request)).cloned()
     }
 
     fn respond_to_invite(&mut self) {
-        let initial = |one: &Message| *one.method() == Method::Invite && one.to_tag().is_none();
+        let initial =
+            |request: &Message| *request.method() == Method::Invite && request.to_tag().is_none();
         let invite = self.newest(initial).expect("the message was sent");
         let status = [100, 180, 183, 183, 200, 200, 302, 422, 486, 487][self.choices.below(10)];
         let tag = TAGS[self.choices.below(TAGS.len())];
@@ -169,7 +174,9 @@ impl<'a> OutgoingCallDriver<'a> {
             .any(|(_, leg)| leg.dialog().remote_tag == tag);
         let waits = self.call.legs().any(|(_, leg)| leg.awaits_answer());
         if status == 200 && disposition == ResponseDisposition::Taken && has_dialog && !waits {
-            let acked = |one: &Message| *one.method() == Method::Ack && one.to_tag() == Some(tag);
+            let acked = |request: &Message| {
+                *request.method() == Method::Ack && request.to_tag() == Some(tag)
+            };
             assert!(
                 self.newest(acked).is_some(),
                 "{answer:?}: {}",
@@ -189,9 +196,9 @@ impl<'a> OutgoingCallDriver<'a> {
     }
 
     fn respond_to_other(&mut self) {
-        let other = |one: &Message| {
-            let initial = *one.method() == Method::Invite && one.to_tag().is_none();
-            !initial && *one.method() != Method::Ack
+        let other = |request: &Message| {
+            let initial = *request.method() == Method::Invite && request.to_tag().is_none();
+            !initial && *request.method() != Method::Ack
         };
         let Some(req) = self.newest(other) else {
             return;
@@ -265,7 +272,8 @@ impl<'a> OutgoingCallDriver<'a> {
 
     /// An INVITE has one CANCEL, however often it is retransmitted (RFC 3261 9.1).
     fn check(&self) {
-        let is_cancel = |one: &&Message| one.is_request() && *one.method() == Method::Cancel;
+        let is_cancel =
+            |message: &&Message| message.is_request() && *message.method() == Method::Cancel;
         let cancels: Vec<&Message> = self.sent.iter().filter(is_cancel).collect();
         for one in &cancels {
             let mut same = cancels

@@ -159,7 +159,8 @@ impl<'a> IncomingLegDriver<'a> {
         ];
         let method = methods[self.choices.below(methods.len())];
         let rseq = self.sent.iter().rev();
-        let rseq = rseq.filter_map(|one| Some((one.header(HeaderName::RSeq)?, one.cseq_number())));
+        let rseq = rseq
+            .filter_map(|message| Some((message.header(HeaderName::RSeq)?, message.cseq_number())));
         let rack = rseq.map(|(rseq, cseq)| format!("RAck: {rseq} {cseq} INVITE\r\n"));
         let rack = rack.take(1).collect::<String>();
         let event = format!(
@@ -206,8 +207,12 @@ impl<'a> IncomingLegDriver<'a> {
 
     /// Makes the peer respond to our latest request or the one before it.
     fn peer_respond(&mut self) {
-        let req = self.sent.iter().rev().filter(|one| one.is_request());
-        let mut req = req.filter(|one| *one.method() != Method::Ack);
+        let req = self
+            .sent
+            .iter()
+            .rev()
+            .filter(|message| message.is_request());
+        let mut req = req.filter(|request| *request.method() != Method::Ack);
         let Some(req) = req.nth(self.choices.below(2)).cloned() else {
             return;
         };
@@ -249,8 +254,8 @@ impl<'a> IncomingLegDriver<'a> {
             4..=7 => self.app_respond(),
             8 => {
                 let invites = self.sent.iter().rev();
-                let mut oks = invites.filter(|one| one.status() == Some(200));
-                let ok = oks.find(|one| *one.method() == Method::Invite);
+                let mut oks = invites.filter(|message| message.status() == Some(200));
+                let ok = oks.find(|response| *response.method() == Method::Invite);
                 if let Some(number) = ok.map(Message::cseq_number) {
                     self.peer_request("ACK", number, "");
                 }

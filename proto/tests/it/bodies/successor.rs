@@ -166,6 +166,6 @@ pub(crate) fn bye_at_successor(state: Bytes, age_ms: u32) -> Vec<(u16, String)> 
         Output::Sip { bytes, .. } => Message::parse(bytes).ok(),
         _ => None,
     });
-    let label = |one: Message| (one.status().unwrap_or(0), one.method().to_string());
+    let label = |message: Message| (message.status().unwrap_or(0), message.method().to_string());
     sent.map(label).collect()
 }

@@ -182,7 +182,9 @@ impl<'a> Transaction<'a> {
 
     fn check(&mut self, was_over: bool, actions: &[Action]) {
         assert!(!was_over || actions.is_empty(), "{actions:?} after its end");
-        let ends = actions.iter().filter(|one| **one == Action::Terminated);
+        let ends = actions
+            .iter()
+            .filter(|action| **action == Action::Terminated);
         let over = self.machine.is_terminated();
         let invite = matches!(self.machine, Machine::InviteServer(_));
         assert_eq!(ends.count(), usize::from(over && !was_over), "{actions:?}");
@@ -223,9 +225,12 @@ impl<'a> Transaction<'a> {
     pub(crate) fn step(&mut self) {
         let (status, flag) = (STATUSES[self.choices.below(6)], self.choices.flag());
         match self.choices.below(8) {
-            0 | 1 => self.run(|one, now, actions| one.receive(status, flag, now, actions)),
-            2 | 3 => self.run(|one, now, actions| one.respond(status, now, actions)),
-            4 => self.run(|one, _, actions| one.on_transport_error(actions)),
+            0 | 1 => self
+                .run(|transaction, now, actions| transaction.receive(status, flag, now, actions)),
+            2 | 3 => {
+                self.run(|transaction, now, actions| transaction.respond(status, now, actions))
+            }
+            4 => self.run(|transaction, _, actions| transaction.on_transport_error(actions)),
             5 => self.advance_to_deadline(),
             6 => {
                 self.now += Duration::from_millis([1, 499, 5_000, 33_000][self.choices.below(4)]);
@@ -259,9 +264,9 @@ impl<'a> Transaction<'a> {
     /// Checks that the machine terminates without further input.
     pub(crate) fn finish(mut self) {
         if self.machine.is_ringing() {
-            self.run(|one, now, actions| {
-                one.respond(404, now, actions);
-                one.receive(404, false, now, actions);
+            self.run(|transaction, now, actions| {
+                transaction.respond(404, now, actions);
+                transaction.receive(404, false, now, actions);
             });
         }
         let until = self.now + END;

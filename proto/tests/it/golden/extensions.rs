@@ -102,7 +102,9 @@ fn state_of_a_named_record_is_never_an_envelope() {
 #[test]
 fn extended_records_match_golden_files() {
     let frames = frames_with(&extended(record()));
-    let encoded = frames.iter().map(|one| encode(ADDRESS, one, EXTENSIONS));
+    let encoded = frames
+        .iter()
+        .map(|frame| encode(ADDRESS, frame, EXTENSIONS));
     let encoded = encoded.map(|bytes| bytes.unwrap().to_vec());
     let encoded = encoded.chain(stored(extended(record())));
     let names = FILES.map(str::to_owned).into_iter();

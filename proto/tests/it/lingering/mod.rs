@@ -73,7 +73,7 @@ impl App for LoggingApp {
             }
             Event::Task { outcome, .. } => call
                 .state
-                .push(format!("{:?}", outcome.map(|one| one.len()))),
+                .push(format!("{:?}", outcome.map(|bytes| bytes.len()))),
             Event::Adopted => call.state.push("adopted".to_owned()),
             _ => {}
         }

@@ -80,7 +80,7 @@ fn two_owners_draw_different_numbers() {
         world.signal_call(node, key, "draw");
         detail_at(&mut world, node, key)
             .app_state
-            .replace(|one: char| !one.is_ascii_digit(), "")
+            .replace(|character: char| !character.is_ascii_digit(), "")
     });
     let drawn: Vec<_> = drawn.collect();
     assert_ne!(drawn[0], drawn[1]);

@@ -38,7 +38,7 @@ pub(super) fn cluster(targets: &[&str], configure: impl FnOnce(&mut PeerRules)) 
     let route = Route {
         redirects: Redirects::Pass,
         matches: Matches::default(),
-        to: targets.iter().map(|one| (*one).to_owned()).collect(),
+        to: targets.iter().map(|target| (*target).to_owned()).collect(),
         ring_timeout: 60 * SECOND,
         weights: Vec::new(),
         rules: HeaderPolicy::default(),

@@ -30,7 +30,12 @@ fn unvalidated_source_gets_no_retransmissions_except_2xx() {
             most,
             "{sent}"
         );
-        assert!(world.sent.iter().all(|one| one.to.to_string() == ATTACKER));
+        assert!(
+            world
+                .sent
+                .iter()
+                .all(|sent| sent.to.to_string() == ATTACKER)
+        );
         assert!(world.owners().is_empty());
     }
 }

@@ -65,6 +65,6 @@ fn replay_or_ack_from_elsewhere_does_not_redirect() {
         exchange(&mut world, (ATTACKER, 0), &ack);
         let sent = world.advance(SECOND);
         assert_eq!(sent, "200 INVITE", "it still waits for its ACK");
-        assert!(world.sent.iter().all(|one| one.to.to_string() == caller));
+        assert!(world.sent.iter().all(|sent| sent.to.to_string() == caller));
     }
 }

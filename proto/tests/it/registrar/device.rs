@@ -74,8 +74,8 @@ impl Device {
     /// The requests that were sent to it.
     pub(super) fn received(&self, world: &World) -> Vec<Message> {
         let uri = format!("sip:{}@", self.name);
-        let all = world.sent.iter().map(|one| &one.message);
-        all.filter(|one| one.request_uri().starts_with(&uri))
+        let all = world.sent.iter().map(|sent| &sent.message);
+        all.filter(|message| message.request_uri().starts_with(&uri))
             .cloned()
             .collect()
     }

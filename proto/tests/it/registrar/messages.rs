@@ -95,13 +95,13 @@ fn gruu_selects_one_binding() {
 fn successor_continues_the_same_transaction() {
     let (mut world, mut uas) = two_devices();
     let dead = super::owner(&mut world);
-    let ua = uas.iter_mut().find(|one| one.node != dead).unwrap();
+    let ua = uas.iter_mut().find(|ua| ua.node != dead).unwrap();
     send_message(&mut world, ua.node, (ALICE, 1));
     world.kill(dead);
     assert_eq!(ua.respond(&mut world, 200), "");
     let received = world.advance(500 * MS) + &send_message(&mut world, ua.node, (ALICE, 1));
     let got = ua.received(&world);
-    assert!(got.len() > 1 && got.iter().all(|one| one.bytes() == got[0].bytes()));
+    assert!(got.len() > 1 && got.iter().all(|message| message.bytes() == got[0].bytes()));
     let received = received + &ua.respond(&mut world, 200);
     assert!(received.contains("200 MESSAGE"), "{received}");
 }
@@ -125,7 +125,9 @@ fn unresponsive_ua_does_not_block_others() {
     world.packet_from("198.51.100.3:5060", 2, other.bytes());
     world.advance(30 * MS);
     let got = desk.received(&world);
-    let is_there = got.iter().any(|one| one.call_id().starts_with("other"));
+    let is_there = got
+        .iter()
+        .any(|message| message.call_id().starts_with("other"));
     assert!(is_there, "the limit is per sender");
 }
 
@@ -142,7 +144,7 @@ fn disconnected_ua_gets_push_then_message() {
     assert_eq!(sent, "");
     let reasons: Vec<_> = serve(&mut world, Some(""))
         .iter()
-        .map(|one| one["reason"].clone())
+        .map(|failure| failure["reason"].clone())
         .collect();
     assert_eq!(reasons, ["message"]);
     ua.conn = Some(UaConnection::tcp(&mut world, 1, 2));

@@ -41,8 +41,8 @@ fn bindings_make_no_minority_take_a_call_over() {
         // The owner may have sent its INVITE through the member at which alice has registered.
         world.sent.clear();
         world.advance(10 * SECOND);
-        let invites = world.sent.iter().filter(|one| one.label() == "INVITE");
-        let senders = Vec::from_iter(invites.map(|one| one.node));
+        let invites = world.sent.iter().filter(|sent| sent.label() == "INVITE");
+        let senders = Vec::from_iter(invites.map(|sent| sent.node));
         assert!(!senders.is_empty(), "{delay} ms: {:?}", world.labels());
         let has_dialled = minority.iter().any(|node| senders.contains(node));
         assert!(!has_dialled, "{delay} ms: {senders:?}");

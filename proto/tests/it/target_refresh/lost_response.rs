@@ -21,7 +21,7 @@ fn interrupted(mut world: World, signal: &str) -> (World, u32) {
 /// INVITE `lost` that follow.
 fn acks_after(world: &mut World, lost: u32, status: u16) -> Vec<Message> {
     let (before, until) = (world.sent.len(), world.now + SECOND * 60);
-    let is_refresh = |one: &&Sent| one.message.cseq_number() > lost;
+    let is_refresh = |sent: &&Sent| sent.message.cseq_number() > lost;
     let refresh = loop {
         assert!(world.now < until, "there is no refresh");
         world.advance(50 * MS);
@@ -32,8 +32,8 @@ fn acks_after(world: &mut World, lost: u32, status: u16) -> Vec<Message> {
     assert_eq!(*refresh.message.method(), Method::Invite);
     world.respond(refresh.node, &refresh.message, status, CONTACT, "");
     world.advance(9 * MS);
-    let sent = world.sent[before..].iter().map(|one| one.message.clone());
-    sent.filter(|one| *one.method() == Method::Ack && one.cseq_number() == lost)
+    let sent = world.sent[before..].iter().map(|sent| sent.message.clone());
+    sent.filter(|message| *message.method() == Method::Ack && message.cseq_number() == lost)
         .collect()
 }
 

@@ -96,9 +96,9 @@ impl Site {
     /// Returns the requests with this method that have left on the callee's current connection.
     fn at_callee(&self, method: &str) -> Vec<Message> {
         let is_wanted =
-            |one: &&Sent| one.conn.as_ref() == Some(&self.callee) && one.label() == method;
+            |sent: &&Sent| sent.conn.as_ref() == Some(&self.callee) && sent.label() == method;
         let sent = self.world.sent.iter().filter(is_wanted);
-        sent.map(|one| one.message.clone()).collect()
+        sent.map(|sent| sent.message.clone()).collect()
     }
 
     fn has_ack(&self, invite: &Message) -> bool {
@@ -330,7 +330,9 @@ fn spare_leg_is_cancelled_on_the_new_connection() {
             site.heal();
             let cancels = site.at_callee("CANCEL");
             assert!(
-                cancels.iter().any(|one| one.call_id() == first.call_id()),
+                cancels
+                    .iter()
+                    .any(|cancel| cancel.call_id() == first.call_id()),
                 "{step}"
             );
             spares += 1;

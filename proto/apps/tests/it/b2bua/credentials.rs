@@ -36,7 +36,7 @@ fn credentials_for_our_realm_are_not_forwarded() {
     let bye = shard.last_request(CALLEE, &Method::Bye);
     for (request, name) in [invite, bye]
         .iter()
-        .flat_map(|one| NAMES.map(|name| (one, name)))
+        .flat_map(|request| NAMES.map(|name| (request, name)))
     {
         let named = request.fields().filter(|field| field.name_text == name);
         let values: Vec<&str> = named.map(|field| field.value).collect();

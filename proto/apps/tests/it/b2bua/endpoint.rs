@@ -122,7 +122,7 @@ impl Endpoint {
                 if self
                     .unconfirmed
                     .get(call)
-                    .is_some_and(|one| one.responses == 0)
+                    .is_some_and(|request| request.responses == 0)
                 {
                     self.end(call);
                 }
@@ -147,7 +147,7 @@ impl Endpoint {
 
     fn on_invite(&mut self, sent: &Sent, now: Instant) {
         let call = sent.message.call_id();
-        if self.invites.iter().all(|one| one.call_id() != call) {
+        if self.invites.iter().all(|invite| invite.call_id() != call) {
             self.invites.push(sent.message.clone());
             if self.rejects.is_none() {
                 self.dialogs
@@ -171,7 +171,7 @@ impl Endpoint {
         if let Some(ringing) = self
             .unconfirmed
             .remove(call)
-            .filter(|one| one.responses == 0)
+            .filter(|request| request.responses == 0)
         {
             self.respond(&ringing.invite, 487);
         }

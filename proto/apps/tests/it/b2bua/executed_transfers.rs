@@ -37,7 +37,11 @@ fn blind_transfer_connects_the_target_and_is_billed_to_its_end() {
         assert_eq!(office.connected(), Some([CARRIER, COLLEAGUE]));
         assert_eq!(office.notified(DESK), [100, 180, 200]);
         let requests = &office.uas[CARRIER].requests;
-        assert!(requests.iter().all(|one| *one.method() != Method::Refer));
+        assert!(
+            requests
+                .iter()
+                .all(|request| *request.method() != Method::Refer)
+        );
         let invite = &office.uas[COLLEAGUE].invites[0];
         let from = ["ua0", "030123"][usize::from(is_outbound)];
         assert_eq!(invite.from().unwrap().uri.user, Some(from));
@@ -157,7 +161,7 @@ fn withheld_number_stays_withheld_in_a_transfer() {
 
 #[test]
 fn transferor_is_told_that_replaces_is_supported() {
-    let lists = |one: &Message| one.lists(HeaderName::Supported, "replaces");
+    let lists = |message: &Message| message.lists(HeaderName::Supported, "replaces");
     let mut office = Office::new(Setup::default());
     office.connect(false);
     assert!(lists(&office.uas[DESK].invites[0]));
@@ -250,7 +254,7 @@ fn redirect_that_loops_or_has_no_route_fails_without_a_3xx() {
                 .world
                 .labels()
                 .iter()
-                .all(|one| !one.starts_with("302"))
+                .all(|line| !line.starts_with("302"))
         );
         office.world.latest(&format!("{status} INVITE"));
     }

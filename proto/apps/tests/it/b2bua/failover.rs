@@ -15,7 +15,9 @@ fn dialling(change: impl FnOnce(&mut FailoverPolicy)) -> B2buaFixture {
     change(&mut options.failover);
     let table = Routes {
         routes: vec![route_to(
-            [CALLEE, OTHER].map(|one| format!("sip:1@{one}")).into(),
+            [CALLEE, OTHER]
+                .map(|address| format!("sip:1@{address}"))
+                .into(),
         )],
         open: true,
         ..Routes::default()
@@ -29,7 +31,7 @@ fn dialling(change: impl FnOnce(&mut FailoverPolicy)) -> B2buaFixture {
 #[test]
 fn retry_on_lists_the_responses_that_lead_to_the_next_target() {
     for (status, retries) in [(403, true), (503, true), (480, false), (302, false)] {
-        let mut shard = dialling(|one| one.retry_on = Some(vec![403..=403, 500..=599]));
+        let mut shard = dialling(|policy| policy.retry_on = Some(vec![403..=403, 500..=599]));
         let sent = shard.reply(CALLEE, &Method::Invite, status, "");
         assert_eq!(
             sent.ends_with("INVITE to other"),
@@ -37,20 +39,20 @@ fn retry_on_lists_the_responses_that_lead_to_the_next_target() {
             "{status}: {sent}"
         );
     }
-    let mut silent = dialling(|one| one.retry_on = Some(Vec::new()));
+    let mut silent = dialling(|policy| policy.retry_on = Some(Vec::new()));
     assert!(silent.advance(SECOND * 5).ends_with("INVITE to other"));
 }
 
 #[test]
 fn target_that_has_rung_can_be_the_last() {
     for (provisional, retries) in [(100, true), (180, false), (183, false)] {
-        let mut shard = dialling(|one| one.stops_after_ringing = true);
+        let mut shard = dialling(|policy| policy.stops_after_ringing = true);
         shard.reply(CALLEE, &Method::Invite, provisional, "");
         let sent = shard.reply(CALLEE, &Method::Invite, 480, "");
         assert_eq!(sent.ends_with("INVITE to other"), retries, "{sent}");
         assert_eq!(sent.ends_with("480 INVITE to caller"), !retries, "{sent}");
     }
-    let mut unanswered = dialling(|one| one.stops_after_ringing = true);
+    let mut unanswered = dialling(|policy| policy.stops_after_ringing = true);
     unanswered.reply(CALLEE, &Method::Invite, 180, "");
     let sent = unanswered.advance(SECOND * 21);
     assert!(
@@ -61,7 +63,7 @@ fn target_that_has_rung_can_be_the_last() {
 
 #[test]
 fn gateway_without_progress_is_left_unless_it_is_the_last() {
-    let mut shard = dialling(|one| one.progress_timeout = Some(SECOND * 6));
+    let mut shard = dialling(|policy| policy.progress_timeout = Some(SECOND * 6));
     shard.reply(CALLEE, &Method::Invite, 100, "");
     assert!(!shard.advance(SECOND * 5).contains("other"));
     let sent = shard.advance(SECOND);
@@ -82,7 +84,7 @@ fn gateway_without_progress_is_left_unless_it_is_the_last() {
             .ends_with("200 INVITE to caller")
     );
 
-    let mut ringing = dialling(|one| one.progress_timeout = Some(SECOND * 6));
+    let mut ringing = dialling(|policy| policy.progress_timeout = Some(SECOND * 6));
     ringing.reply(CALLEE, &Method::Invite, 180, "");
     assert_eq!(ringing.advance(SECOND * 15), "");
 }

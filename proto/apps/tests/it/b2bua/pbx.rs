@@ -51,18 +51,25 @@ fn dial_plan(balance: Balance, hash_on: Option<&str>) -> DialPlan {
     let peer = |name: &str, addresses: &[&str]| {
         let rules = PeerRules {
             name: name.to_owned(),
-            addresses: addresses.iter().map(|one| one.parse().unwrap()).collect(),
+            addresses: addresses
+                .iter()
+                .map(|address| address.parse().unwrap())
+                .collect(),
             options_interval: Some(SECOND),
             ..PeerRules::default()
         };
         Peer {
-            sources: rules.addresses.iter().map(|one| one.ip().into()).collect(),
+            sources: rules
+                .addresses
+                .iter()
+                .map(|address| address.ip().into())
+                .collect(),
             trusted: true,
             rules,
             ..Peer::default()
         }
     };
-    let servers = SERVERS.map(|one| format!("sip:${{uri.user}}@{one}"));
+    let servers = SERVERS.map(|address| format!("sip:${{uri.user}}@{address}"));
     let routes = Routes {
         routes: vec![
             route(uri(r"[:@]\w+\.pbx\.example$"), servers.into()),
@@ -152,11 +159,11 @@ impl Site {
         self.world
             .packet_from(from, self.node, text.replace('\n', "\r\n").into());
         let mut sent = self.run(2).into_iter();
-        let is_own = |one: &Message| one.is_request() || one.cseq_number() == number;
-        sent.rfind(|one| {
-            one.label().ends_with(method)
-                && is_own(&one.message)
-                && one.message.status() != Some(100)
+        let is_own = |message: &Message| message.is_request() || message.cseq_number() == number;
+        sent.rfind(|sent| {
+            sent.label().ends_with(method)
+                && is_own(&sent.message)
+                && sent.message.status() != Some(100)
         })
     }
 
@@ -168,7 +175,7 @@ impl Site {
     fn respond(&mut self, request: &Sent, status: u16, extra: &str) -> Sent {
         self.world.respond_on_flow(request, status, extra, "");
         let mut sent = self.run(1).into_iter();
-        sent.rfind(|one| one.message.status() == Some(status))
+        sent.rfind(|sent| sent.message.status() == Some(status))
             .expect("a response")
     }
 
@@ -338,7 +345,7 @@ fn call_and_subscribe(site: &mut Site) -> Sent {
     site.world.packet_from(SERVERS[0], 0, ack.into());
     let subscribe = site.send(CALLER, ("SUBSCRIBE", INVITE.1), "Event: dialog\n");
     site.respond(&subscribe, 200, "Expires: 600\n");
-    assert_eq!(site.world.total(|one| one.subscriptions), 1);
+    assert_eq!(site.world.total(|summary| summary.subscriptions), 1);
     assert!(site.run(100).is_empty());
     subscribe
 }
@@ -359,8 +366,8 @@ fn loss_of_a_server_ends_its_subscriptions_and_the_calls_that_it_placed() {
     site.running.remove(0);
     let sent = site.run(80);
     let to_phone = |label| {
-        let mut all = sent.iter().filter(|one| one.to.to_string() == CALLER);
-        all.find(|one| one.label() == label).expect(label)
+        let mut all = sent.iter().filter(|sent| sent.to.to_string() == CALLER);
+        all.find(|sent| sent.label() == label).expect(label)
     };
     let state = to_phone("NOTIFY")
         .message

@@ -197,7 +197,9 @@ fn peer_health_from_another_member_is_used() {
     };
     let mut shard = setup(PeerRules::default(), carrier);
     let down = |down: &[&str]| {
-        let down = down.iter().map(|one| one.parse().expect("an address"));
+        let down = down
+            .iter()
+            .map(|address| address.parse().expect("an address"));
         let news = PeerReport {
             down: Some(down.collect()),
             ..PeerReport::default()

@@ -56,9 +56,13 @@ fn caller_cannot_send_resume_headers_in_an_invite_of_any_size() {
         farm.world.packet_from(CALLER, 0, invite.bytes());
         farm.run(SECOND);
         let fields = farm.servers[0].invites[0].fields();
-        let own = fields.filter(|one| one.name_text.to_lowercase().starts_with("x-callring"));
+        let own = fields.filter(|field| field.name_text.to_lowercase().starts_with("x-callring"));
         let key = farm.world.key_of("c").to_string();
-        assert_eq!(Vec::from_iter(own.map(|one| one.value)), [key], "{notes}");
+        assert_eq!(
+            Vec::from_iter(own.map(|field| field.value)),
+            [key],
+            "{notes}"
+        );
     }
 }
 
@@ -200,10 +204,10 @@ fn attempts_and_redials_are_bounded() {
     let mut farm = Farm::with_call(Setup::default());
     farm.servers
         .iter_mut()
-        .for_each(|one| one.rejects = Some(500));
+        .for_each(|server| server.rejects = Some(500));
     farm.servers[0].crash(Health::Up);
     farm.run(SECOND * 33);
-    let invites = farm.servers.iter().map(|one| one.invites.len());
+    let invites = farm.servers.iter().map(|server| server.invites.len());
     assert_eq!((farm.connected(), invites.sum()), (None, 1 + 16));
 
     let (mut farm, mut crashes) = (Farm::with_call(Setup::default()), 0);

@@ -185,10 +185,13 @@ fn ua_that_reconnects_while_ringing_rings_once() {
         register(&mut shard, &after, 10);
         let requests = shard.sent_to(OTHER).into_iter().filter(Message::is_request);
         let requests: Vec<Message> = requests.collect();
-        let summary = requests.iter().map(|one| one.method().to_string());
+        let summary = requests.iter().map(|request| request.method().to_string());
         let summary = summary.collect::<Vec<_>>().join(", ");
         assert_eq!(summary, redial, "{transport:?}, {port}, {rings}");
-        if let Some(cancel) = requests.iter().find(|one| *one.method() == Method::Cancel) {
+        if let Some(cancel) = requests
+            .iter()
+            .find(|request| *request.method() == Method::Cancel)
+        {
             let reason = cancel.header_named("Reason").unwrap_or_default();
             assert!(
                 reason.starts_with("SIP;cause=200"),

@@ -73,7 +73,7 @@ impl RelayFixture {
             let result = execute(&mut self.engines, run);
             sent.push(self.shard.complete_task(result));
         }
-        sent.retain(|one| !one.is_empty());
+        sent.retain(|summary| !summary.is_empty());
         sent.join(", ")
     }
 

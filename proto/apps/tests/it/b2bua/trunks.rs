@@ -26,7 +26,7 @@ fn respond(
 /// The RAck line for the reliable response that the caller has received.
 fn rack(shard: &B2buaFixture) -> String {
     let sent = shard.sent_to(CALLER);
-    let rseq = sent.iter().find_map(|one| one.header_named("RSeq"));
+    let rseq = sent.iter().find_map(|message| message.header_named("RSeq"));
     format!("RAck: {} 1 INVITE\r\n", rseq.expect("a reliable 183"))
 }
 
@@ -107,7 +107,10 @@ fn offerless_invite_requiring_100rel_gets_no_180_without_sdp() {
         let invite = shard.dial(extra, "");
         assert_eq!(shard.respond(CALLEE, &invite, 180, ""), expected);
         let sent = shard.sent_to(CALLER);
-        assert!(sent.iter().all(|one| one.header_named("RSeq").is_none()));
+        assert!(
+            sent.iter()
+                .all(|message| message.header_named("RSeq").is_none())
+        );
         let sent = shard.respond(CALLEE, &invite, 200, OFFER);
         assert_eq!(sent, "200 INVITE to caller");
     }

@@ -20,7 +20,8 @@ fn dialling(settings: Settings, hosts: &[&str], mut options: Value) -> AppFixtur
 
 fn response_to_caller(app: &AppFixture, status: u16) -> Message {
     let mut sent = app.shard.sent_to(CALLER).into_iter();
-    sent.rfind(|one| one.status() == Some(status)).unwrap()
+    sent.rfind(|message| message.status() == Some(status))
+        .unwrap()
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl Dialler {
     fn has(&self, phone: usize, method: &callring_proto::app::Method) -> bool {
         let sent = self.app.shard.sent_to(PHONES[phone]);
         sent.iter()
-            .any(|one| one.is_request() && one.method() == method)
+            .any(|message| message.is_request() && message.method() == method)
     }
 
     fn respond(&mut self, phone: usize, status: u16) {
@@ -105,7 +105,7 @@ impl Dialler {
                 .sent_to(CALLER)
                 .last()?
                 .status()
-                .filter(|one| *one >= 300);
+                .filter(|status| *status >= 300);
         }
         if self.app.event()["event"] == "ringing" {
             self.app.expect_event("ringing");

@@ -89,7 +89,7 @@ fn step_names_the_following_prompts_with_their_voice() {
     let (request, options) = MediaRequest::decode(&run.task.payload).unwrap();
     assert_eq!(request.step, MediaStep::Play(1, "a".into()));
     let upcoming = options.upcoming.unwrap();
-    let spoken = Vec::from_iter(upcoming.iter().map(|one| Speech::parse(one)));
+    let spoken = Vec::from_iter(upcoming.iter().map(|prompt| Speech::parse(prompt)));
     assert_eq!(json!(spoken), json!([{"text": "Hallo", "language": "de"}]));
 }
 

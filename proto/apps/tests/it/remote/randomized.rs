@@ -37,7 +37,9 @@ fn random_step(app: &mut AppFixture, rng: &mut Chance) {
         8..13 => {
             let ua = [CALLER, CALLEE, CALLEE].choose(rng).unwrap();
             let mut sent = app.shard.sent_to(ua);
-            sent.retain(|one: &Message| one.is_request() && *one.method() != Method::Ack);
+            sent.retain(|message: &Message| {
+                message.is_request() && *message.method() != Method::Ack
+            });
             let newest = sent[sent.len().saturating_sub(2)..].choose(rng);
             let status = *[183, 200, 200, 200, 486].choose(rng).unwrap();
             newest.map_or_else(String::new, |it| app.shard.respond(ua, it, status, ANSWER))
@@ -100,12 +102,12 @@ fn random_commands_keep_the_invariants() {
             event.get("cdr").cloned()
         });
         let cdr = cdr.unwrap_or_else(|| panic!("seed {seed} has no end"));
-        let is_end = |one: &&Value| one["event"] == "left" || one["event"] == "failed";
+        let is_end = |event: &&Value| event["event"] == "left" || event["event"] == "failed";
         let ends = app
             .events
             .iter()
             .filter(is_end)
-            .map(|one| one["n"].as_u64());
+            .map(|event| event["n"].as_u64());
         let ends = ends.collect::<BTreeSet<_>>().len();
         assert_eq!(cdr["legs"].as_array().unwrap().len(), ends, "seed {seed}");
         let steps = app.steps().replace(", ", ",");

@@ -136,7 +136,7 @@ fn recording_with_many_files_is_uploaded_in_parts() {
     (0..4).for_each(|_| record_briefly(&mut app));
     app.bye();
     let mut parts = sources(&mut app);
-    parts.retain(|one| one.starts_with("message"));
+    parts.retain(|part| part.starts_with("message"));
     assert_eq!(parts, ["message None 8 0 false", "message None 1 0 true"]);
 }
 
@@ -148,7 +148,7 @@ fn each_recording_continues_on_another_engine() {
     app.ua_responds(CALLER, &Invite, 200, OFFER);
     app.bye();
     let parts = ["b Some(1) 1 1", "a Some(1) 1 0"];
-    let expected = [false, true].map(|is_last| parts.map(|one| format!("{one} {is_last}")));
+    let expected = [false, true].map(|is_last| parts.map(|part| format!("{part} {is_last}")));
     assert_eq!(sources(&mut app), expected.concat());
 }
 

@@ -144,7 +144,7 @@ fn simulate(seed: u32) {
     let cdr = office
         .cdrs
         .iter()
-        .rfind(|one| one.aged.cdr.id == key.to_string());
+        .rfind(|revised| revised.aged.cdr.id == key.to_string());
     assert_eq!(cdr.unwrap().transfers.last().unwrap().status, outcome);
 }
 

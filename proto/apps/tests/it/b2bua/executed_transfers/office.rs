@@ -47,8 +47,11 @@ impl Setup {
         let peer = |name: &str, addresses: &[&'static str]| {
             let mut peer = Peer::default();
             peer.rules.name = name.to_owned();
-            let network =
-                |one: &&'static str| format!("{}/32", Endpoint::new(one).host()).parse().unwrap();
+            let network = |address: &&'static str| {
+                format!("{}/32", Endpoint::new(address).host())
+                    .parse()
+                    .unwrap()
+            };
             peer.sources = addresses.iter().map(network).collect();
             peer
         };
@@ -56,7 +59,7 @@ impl Setup {
             let mut route = route_to(vec![format!("sip:ua@{address}")]);
             let user = at
                 .checked_sub(1)
-                .map_or("0".to_owned(), |one| format!("20{one}"));
+                .map_or("0".to_owned(), |index| format!("20{index}"));
             route.matches.uri = Some(format!("^sip:{user}").parse().unwrap());
             route.matches.peer = (at == CARRIER).then(|| "phones".to_owned());
             (route.redirects, route.ring_timeout) = (self.redirects, SECOND * 50);
@@ -252,9 +255,10 @@ impl Office {
 
     /// Sends a REFER to `user`, or with `replaced` to the party of that dialog.
     pub(super) fn refer(&mut self, dialog: &Dialog, user: &str, replaced: Option<&Dialog>) {
-        let name = replaced.map(|one| self.replaces(one).replace(';', "%3B").replace('=', "%3D"));
+        let name =
+            replaced.map(|party| self.replaces(party).replace(';', "%3B").replace('=', "%3D"));
         let headers = name
-            .map(|one| format!("?Replaces={one}"))
+            .map(|name| format!("?Replaces={name}"))
             .unwrap_or_default();
         let refer_to = format!("Refer-To: <sip:{user}@192.0.2.1{headers}>\n");
         self.send(dialog, "REFER", &refer_to, "");
@@ -262,8 +266,10 @@ impl Office {
 
     /// Returns the final status of the last REFER.
     pub(super) fn refer_status(&self) -> Option<u16> {
-        let mut responses = self.world.sent.iter().map(|one| &one.message);
-        let is_final = |one: &&Message| *one.method() == Method::Refer && one.status() >= Some(200);
+        let mut responses = self.world.sent.iter().map(|sent| &sent.message);
+        let is_final = |response: &&Message| {
+            *response.method() == Method::Refer && response.status() >= Some(200)
+        };
         responses.rfind(is_final)?.status()
     }
 
@@ -279,8 +285,13 @@ impl Office {
         let notifies = self.uas[ua]
             .requests
             .iter()
-            .filter(|one| *one.method() == Method::Notify);
-        let status = |one: &Message| str::from_utf8(&one.body()[8..11]).unwrap().parse().unwrap();
+            .filter(|message| *message.method() == Method::Notify);
+        let status = |notify: &Message| {
+            str::from_utf8(&notify.body()[8..11])
+                .unwrap()
+                .parse()
+                .unwrap()
+        };
         let mut all: Vec<u16> = notifies.map(status).collect();
         all.dedup();
         all
@@ -337,10 +348,14 @@ impl Office {
     }
 
     pub(super) fn history(&self) -> Vec<String> {
-        let line = |one: &Sent| {
-            let (label, cseq) = (one.label(), one.message.cseq_number());
-            let call = one.message.call_id().get(..5).unwrap_or_default();
-            format!("n{} {label} {cseq} of {call} to {}", one.node, one.to.ip())
+        let line = |sent: &Sent| {
+            let (label, cseq) = (sent.label(), sent.message.cseq_number());
+            let call = sent.message.call_id().get(..5).unwrap_or_default();
+            format!(
+                "n{} {label} {cseq} of {call} to {}",
+                sent.node,
+                sent.to.ip()
+            )
         };
         let mut lines: Vec<_> = self.world.sent.iter().map(line).collect();
         lines.dedup();
@@ -358,7 +373,7 @@ impl Office {
     pub(super) fn step(&mut self) {
         let sent = self.world.sent[self.delivered..].to_vec();
         self.delivered += sent.len();
-        sent.iter().for_each(|one| self.deliver(one));
+        sent.iter().for_each(|sent| self.deliver(sent));
         let live = self.reachable();
         if self.elapsed >= self.next_retransmission {
             self.next_retransmission = self.elapsed + SECOND;
@@ -408,14 +423,15 @@ impl Office {
         let Some(ua) = self
             .uas
             .iter_mut()
-            .find(|one| one.address.parse() == Ok(sent.to))
+            .find(|endpoint| endpoint.address.parse() == Ok(sent.to))
         else {
             return;
         };
         if message.is_request() {
             // RFC 3261 12.2.2: a former owner's retransmission must not change the session.
-            let is_later =
-                |one: &Message| one.call_id() == call && one.cseq_number() > message.cseq_number();
+            let is_later = |other: &Message| {
+                other.call_id() == call && other.cseq_number() > message.cseq_number()
+            };
             if *message.method() == Method::Invite && ua.requests.iter().any(is_later) {
                 return ua.outbox.push((sent.node, response(message, 500, "", "")));
             }
@@ -432,10 +448,10 @@ impl Office {
             }
             return ua.on_request(sent, self.world.now);
         }
-        let is_answered = |one: &(usize, Message)| one.1.branch() == message.branch();
+        let is_answered = |pending: &(usize, Message)| pending.1.branch() == message.branch();
         let was_open = self.open.iter().any(is_answered);
         self.open
-            .retain(|one| message.status() < Some(200) || !is_answered(one));
+            .retain(|pending| message.status() < Some(200) || !is_answered(pending));
         if (message.method(), message.status()) == (&Method::Invite, Some(200)) {
             if was_open {
                 ua.dialogs.insert(call.to_owned(), host(message.body()));

@@ -23,8 +23,10 @@ const PHONES: [(&str, &str, &str, &str); 10] = [
 
 fn requests_at(shard: &B2buaFixture, address: &str) -> Vec<String> {
     let sent = shard.sent_to(address);
-    let requests = sent.iter().filter(|one| one.is_request());
-    requests.map(|one| one.method().to_string()).collect()
+    let requests = sent.iter().filter(|message| message.is_request());
+    requests
+        .map(|request| request.method().to_string())
+        .collect()
 }
 
 #[test]

@@ -38,15 +38,19 @@ impl Setup {
     pub(super) fn apps(&self) -> Apps {
         let rules = PeerRules {
             name: "farm".to_owned(),
-            addresses: SERVERS.map(|one| one.parse().unwrap()).into(),
+            addresses: SERVERS.map(|address| address.parse().unwrap()).into(),
             options_interval: self.ping_interval.or(Some(SECOND)),
             max_cps: self.max_cps,
             ..PeerRules::default()
         };
         let sources = SERVERS
-            .map(|one| format!("{}/32", Endpoint::new(one).host()).parse().unwrap())
+            .map(|address| {
+                format!("{}/32", Endpoint::new(address).host())
+                    .parse()
+                    .unwrap()
+            })
             .into();
-        let mut route = route_to(SERVERS.map(|one| format!("sip:ivr@{one}")).into());
+        let mut route = route_to(SERVERS.map(|address| format!("sip:ivr@{address}")).into());
         route.ring_timeout = self.ring_timeout.unwrap_or(route.ring_timeout);
         route.weights.clone_from(&self.weights);
         let mut farm = FarmOptions::default();
@@ -139,7 +143,7 @@ impl Farm {
     }
 
     pub(super) fn calls(&self) -> [usize; 3] {
-        self.servers.each_ref().map(|one| one.dialogs.len())
+        self.servers.each_ref().map(|server| server.dialogs.len())
     }
 
     /// Returns the server that exchanges media with the only caller, or `None` after its BYE.
@@ -155,7 +159,7 @@ impl Farm {
         );
         let at = calls.iter().position(|count| *count == 1)?;
         let ends = [&self.caller, &self.servers[at]];
-        let remotes = ends.map(|one| one.dialogs.values().next().unwrap().as_str());
+        let remotes = ends.map(|endpoint| endpoint.dialogs.values().next().unwrap().as_str());
         let [caller, server] = ends.map(Endpoint::host);
         if self.setup.relays {
             assert_eq!(remotes, [&format!("e{}", self.engines.live); 2]);
@@ -172,9 +176,9 @@ impl Farm {
             .world
             .sent
             .iter()
-            .filter(|one| one.label() != "OPTIONS" || one.message.to_tag().is_some());
+            .filter(|sent| sent.label() != "OPTIONS" || sent.message.to_tag().is_some());
         let mut lines: Vec<_> = sent
-            .map(|one| format!("n{} {} to {}", one.node, one.label(), one.to.ip()))
+            .map(|sent| format!("n{} {} to {}", sent.node, sent.label(), sent.to.ip()))
             .collect();
         lines.dedup();
         lines
@@ -191,7 +195,7 @@ impl Farm {
     pub(super) fn step(&mut self) {
         let sent = self.world.sent[self.delivered..].to_vec();
         self.delivered += sent.len();
-        sent.iter().for_each(|one| self.deliver(one));
+        sent.iter().for_each(|sent| self.deliver(sent));
         let live = self.world.live();
         for one in self.servers.iter_mut().chain([&mut self.caller]) {
             one.on_time(self.world.now);
@@ -203,7 +207,8 @@ impl Farm {
         }
         for task in std::mem::take(&mut self.world.tasks) {
             let payload = &task.1.task.payload;
-            let is_closed = |one: &Endpoint| one.health == Health::Killed && payload == one.address;
+            let is_closed =
+                |server: &Endpoint| server.health == Health::Killed && payload == server.address;
             let outcome = match task.1.task.name == PORT_CHECK_TASK {
                 true if self.servers.iter().any(is_closed) => Ok(payload.clone()),
                 true => Ok(Bytes::new()),
@@ -212,8 +217,8 @@ impl Farm {
             self.world.task_done(&task, outcome);
         }
         for &node in &live {
-            let others = live.iter().filter(|one| **one != node);
-            let reports = others.filter_map(|one| self.world.peer_reports.get(one));
+            let others = live.iter().filter(|other| **other != node);
+            let reports = others.filter_map(|other| self.world.peer_reports.get(other));
             let reports = merge_reports(reports.chain([&self.drains]));
             if self.gossip[node] != reports {
                 self.gossip[node].clone_from(&reports);
@@ -230,9 +235,9 @@ impl Farm {
         let (message, call) = (&sent.message, sent.message.call_id());
         if message.is_request() {
             let mut all = self.servers.iter_mut().chain([&mut self.caller]);
-            if let Some(to) =
-                all.find(|one| one.address.parse() == Ok(sent.to) && one.health == Health::Up)
-            {
+            if let Some(to) = all.find(|endpoint| {
+                endpoint.address.parse() == Ok(sent.to) && endpoint.health == Health::Up
+            }) {
                 to.on_request(sent, self.world.now);
             }
         } else if (message.method(), message.status()) == (&Method::Invite, Some(200))
