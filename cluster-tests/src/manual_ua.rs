@@ -20,7 +20,7 @@ pub struct ManualUa {
     pub received: Vec<(SocketAddr, Message)>,
     /// The number of received datagrams that did not parse.
     pub malformed: usize,
-    /// All traffic, for the wire checker.
+    /// All traffic, for the observer.
     capture: RefCell<Capture>,
 }
 

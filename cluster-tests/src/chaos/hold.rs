@@ -158,7 +158,9 @@ fn excused_rejections(cluster: &TestCluster, load: &CallLoad) -> usize {
                 return false;
             };
             let setup = invite.sent_at..*at + ANSWER_WINDOW;
-            let mut deaths = incarnations.iter().filter_map(|one| one.down);
+            let mut deaths = incarnations
+                .iter()
+                .filter_map(|incarnation| incarnation.down);
             phone.call(invite.call).state == CallState::Ended(End::Refused(500))
                 && deaths.any(|death| setup.contains(&death))
         });

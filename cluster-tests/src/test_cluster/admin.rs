@@ -71,7 +71,8 @@ impl Admin {
         let complete = self.members().filter(|list| list.unreachable.is_empty());
         let members = complete.into_iter().flat_map(|list| list.members);
         let alive = members.filter(|member| member.state == State::Alive);
-        let count = |one: Member| Some((one.name, one.calls_replica.and(one.calls_owned)?));
+        let count =
+            |member: Member| Some((member.name, member.calls_replica.and(member.calls_owned)?));
         alive.filter_map(count).collect()
     }
 

@@ -246,7 +246,8 @@ impl TestCluster {
                 let list = self.admin(at).members()?;
                 let seen = list.members.iter();
                 // Metadata, which includes the version, arrives after membership.
-                let seen = seen.filter(|one| one.state == State::Alive && !one.version.is_empty());
+                let seen = seen
+                    .filter(|member| member.state == State::Alive && !member.version.is_empty());
                 let surplus = seen.count().checked_sub(running.len())?;
                 let exact = surplus == 0 && list.unreachable.is_empty();
                 (exact || self.network.is_none()).then_some(())
@@ -439,8 +440,9 @@ impl TestCluster {
         let running = self.running().into_iter();
         let dead = running.filter(|at| !self.node(*at).is_running());
         let exits = dead.map(|at| format!("{} died by itself", self.name(at)));
-        let errors = self.incarnations.iter().filter_map(|one| {
-            first_error(&one.process.log()).map(|line| format!("{}.log: {line}", one.file))
+        let errors = self.incarnations.iter().filter_map(|incarnation| {
+            first_error(&incarnation.process.log())
+                .map(|line| format!("{}.log: {line}", incarnation.file))
         });
         exits.chain(errors).collect()
     }

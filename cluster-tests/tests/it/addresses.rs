@@ -14,7 +14,7 @@ fn request(ua: &mut ManualUa, call: &str, method: &str, cseq: u32, target: Socke
     ua.send_request(target, method, call, cseq, &format!("{method}{call}"), &tag);
     ua.expect(&format!("200 {method}"), TIMEOUT);
     let responses = ua.received.iter();
-    for (source, response) in responses.filter(|(_, one)| summary(one).ends_with(method)) {
+    for (source, response) in responses.filter(|(_, message)| summary(message).ends_with(method)) {
         assert_eq!(*source, target, "{response:?}");
     }
 }

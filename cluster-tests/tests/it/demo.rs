@@ -69,9 +69,13 @@ mod rtpengine {
         let app = format!("touch {}", mark.display());
         let pid = cluster.node(0).pid();
         let node = format!("test $NODE = 127.0.0.1 && kill -9 {pid}");
-        let cases = engines
-            .iter()
-            .map(|one| format!("{}) kill -9 {};; ", one.address.ip(), one.process.pid()));
+        let cases = engines.iter().map(|engine| {
+            format!(
+                "{}) kill -9 {};; ",
+                engine.address.ip(),
+                engine.process.pid()
+            )
+        });
         let engine = format!(
             "case $ENGINE in {}*) false;; esac",
             cases.collect::<String>()

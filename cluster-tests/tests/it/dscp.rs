@@ -71,8 +71,8 @@ impl Capture {
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(every_protocol));
         let socket = socket.expect("a capture needs CAP_NET_RAW, which ./test.sh provides");
         let interfaces = nix::ifaddrs::getifaddrs().unwrap();
-        let mut loopback = interfaces.filter(|one| one.interface_name == "lo");
-        let link = loopback.find_map(|one| one.address?.as_link_addr().copied());
+        let mut loopback = interfaces.filter(|interface| interface.interface_name == "lo");
+        let link = loopback.find_map(|interface| interface.address?.as_link_addr().copied());
         nix::sys::socket::bind(socket.as_raw_fd(), &link.unwrap()).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(socket)

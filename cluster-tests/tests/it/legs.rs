@@ -87,8 +87,8 @@ impl BridgedCall {
         let offered = self.invite.body().is_empty();
         let received = (0..20).any(|_| {
             self.callee.send(self.cluster.sip(node), &ok);
-            let acked = |one: &Message| summary(one) == "ACK";
-            let received = |one: &Message| summary(one) == "200 INVITE";
+            let acked = |message: &Message| summary(message) == "ACK";
+            let received = |message: &Message| summary(message) == "200 INVITE";
             if offered {
                 self.caller.listen(T1, received)
             } else {

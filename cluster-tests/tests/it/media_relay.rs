@@ -51,7 +51,7 @@ fn expect_audio(when: &str, phones: [&Caller; 2], engines: &[Engine]) -> usize {
     let hosts = phones.map(|phone| phone.engine().unwrap().ip());
     engines
         .iter()
-        .position(|one| hosts == [one.address.ip(); 2])
+        .position(|engine| hosts == [engine.address.ip(); 2])
         .expect("both use one engine")
 }
 

@@ -48,7 +48,7 @@ fn wait_for_calls(cluster: &TestCluster, expected: u64) {
     let right = eventually(TIMEOUT, || counts() == [Some(expected); 2]);
     assert!(right, "{expected} calls: {:?}", counts());
     let listed = cluster.calls();
-    let active = listed.iter().filter(|one| one.state != CallState::Ending);
+    let active = listed.iter().filter(|call| call.state != CallState::Ending);
     assert_eq!(active.count() as u64, expected, "{listed:?}");
 }
 
@@ -221,9 +221,12 @@ fn status_names_a_failed_trunk_but_the_nodes_stay_ready() {
             let status = || cluster.admin(node).status().expect("a status");
             let is_reached = eventually(TIMEOUT, || {
                 let (status, mut expected) = (status(), expected.iter());
-                let mut advice = status.advice.iter().filter(|one| one.starts_with("trunk"));
+                let mut advice = status
+                    .advice
+                    .iter()
+                    .filter(|line| line.starts_with("trunk"));
                 status.verdict == Verdict::Degraded
-                    && expected.all(|text| advice.next().is_some_and(|one| one.starts_with(text)))
+                    && expected.all(|text| advice.next().is_some_and(|line| line.starts_with(text)))
                     && advice.next().is_none()
             });
             assert!(is_reached, "{:?}", status().advice);

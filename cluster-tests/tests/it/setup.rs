@@ -32,7 +32,7 @@ fn invite_retransmission_and_cancel_at_three_nodes_are_one_call() {
         assert_eq!(ua.tags().len(), 1, "one To tag: {:?}", ua.summaries());
         let ack = ua.request("ACK", &call, 1, &branch, &ua.tags()[0]);
         ua.send(cluster.sip((n + 3) % 4), &ack);
-        let is_listed = || cluster.calls().iter().any(|one| one.call_id == call);
+        let is_listed = || cluster.calls().iter().any(|listed| listed.call_id == call);
         let gone = eventually(TIMEOUT, || !is_listed());
         assert!(gone, "{:?}", cluster.calls());
         ua.listen(Duration::from_millis(100), |_| false);

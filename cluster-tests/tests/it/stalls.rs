@@ -14,7 +14,7 @@ const CALLS: usize = 12;
 
 /// Waits until the first member has been declared down. It then rejoins as a new incarnation.
 fn wait_until_down(cluster: &TestCluster) {
-    let is_down = |one: &Member| one.name == cluster.name(0) && one.state == State::Down;
+    let is_down = |member: &Member| member.name == cluster.name(0) && member.state == State::Down;
     let members = || cluster.admin(1).members();
     let is_declared = eventually(TIMEOUT, || {
         members().is_some_and(|list| list.members.iter().any(is_down))

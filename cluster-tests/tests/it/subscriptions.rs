@@ -24,8 +24,8 @@ pub(super) fn expect_notify(ua: &mut ManualUa, what: &str) -> Message {
         let notifies = ua
             .received
             .iter()
-            .filter(|(_, one)| summary(one) == "NOTIFY");
-        let fresh = notifies.filter(|(_, one)| !answered.contains(&one.cseq_number()));
+            .filter(|(_, message)| summary(message) == "NOTIFY");
+        let fresh = notifies.filter(|(_, notify)| !answered.contains(&notify.cseq_number()));
         let (source, notify) = fresh.last()?.clone();
         let answer = ResponseBuilder::new(&notify, 200).build();
         ua.send(

@@ -54,9 +54,15 @@ fn request_at_outsiders(cluster: &TestCluster, phone: &Phone, cases: &[Case], me
     for (case, request) in cases.iter().zip(&requests) {
         expect_ok(cluster, phone, *request, case.outsider);
     }
-    let all: Vec<_> = requests.iter().map(|one| phone.exchange(*one)).collect();
+    let all: Vec<_> = requests
+        .iter()
+        .map(|request| phone.exchange(*request))
+        .collect();
     let figures: Latencies = all.iter().filter_map(ClientTransaction::took).collect();
-    let resent = all.iter().filter(|one| one.transmissions > 1).count();
+    let resent = all
+        .iter()
+        .filter(|exchange| exchange.transmissions > 1)
+        .count();
     print_note(&format!(
         "{method} after the kill: {figures}; {resent} resent"
     ));

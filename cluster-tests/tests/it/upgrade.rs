@@ -124,7 +124,11 @@ impl Cluster {
     fn wait_until_ok(&self) {
         for (name, binary) in self.binaries() {
             let admin = self.nodes.admin(self.nodes.by_name(&name).unwrap());
-            let is_ok = || admin.status().filter(|one| one.verdict == Verdict::Ok);
+            let is_ok = || {
+                admin
+                    .status()
+                    .filter(|status| status.verdict == Verdict::Ok)
+            };
             let is_exempt = binary.parent().is_some_and(|dir| dir.ends_with("3bb3eee"));
             let is_ok = is_exempt || wait_until(TIMEOUT, is_ok).is_some();
             assert!(is_ok, "{:?}", admin.status());
@@ -161,7 +165,7 @@ impl Cluster {
         }
         self.nodes.wait_converged();
         self.nodes.wait_serving();
-        assert!(self.binaries().values().all(|one| one == binary));
+        assert!(self.binaries().values().all(|running| running == binary));
         let restored = || self.owners(0).keys().eq(&before).then_some(());
         wait_until(TIMEOUT, restored).expect("every call is restored");
         self.request_in_long_calls(&Method::Info);
@@ -201,7 +205,12 @@ impl Cluster {
 /// Returns whether all calls and requests of `load` end in time.
 fn wait_for_end(load: &CallLoad) -> bool {
     let is_idle = |phone: &Phone| {
-        phone.look(|agent| agent.exchanges().iter().all(|one| one.outcome.is_some()))
+        phone.look(|agent| {
+            agent
+                .exchanges()
+                .iter()
+                .all(|exchange| exchange.outcome.is_some())
+        })
     };
     let ended = || (load.held_count() == 0 && load.phones().iter().all(is_idle)).then_some(());
     wait_until(TIMEOUT, ended).is_some()
@@ -209,7 +218,8 @@ fn wait_for_end(load: &CallLoad) -> bool {
 
 fn upgrade_and_roll_back(commit: &str) {
     let released = binary::released(Path::new(env!("CARGO_TARGET_TMPDIR")), commit);
-    let [released, current] = [released, binary::callring()].map(|one| one.canonicalize().unwrap());
+    let [released, current] =
+        [released, binary::callring()].map(|path| path.canonicalize().unwrap());
     assert_ne!(released, current, "the released binary is this build");
     let dir = TempDir::new().unwrap();
     let link = dir.path().join("callring");

@@ -208,7 +208,7 @@ fn periodic_task_survives_member_failure_and_leave() {
         let found = wait_until(LONG, || {
             let (run, stream) = next();
             if let [duty] = &cluster.any_admin().duties()[..]
-                && [duty.epoch, duty.number].map(|one| one.map_or(0, u64::from)) == run[1..]
+                && [duty.epoch, duty.number].map(|number| number.map_or(0, u64::from)) == run[1..]
                 && (&*duty.name, &*duty.state) == ("task:bill", "done")
             {
                 return Some((cluster.by_name(duty.owner.as_ref()?)?, run, stream));

@@ -746,7 +746,9 @@ impl World {
 
     /// Our first tag in a caller's dialog, or an empty string.
     pub fn tag_of(&self, call_id: &str) -> &str {
-        let mut own = self.responses().filter(|one| one.call_id() == call_id);
+        let mut own = self
+            .responses()
+            .filter(|response| response.call_id() == call_id);
         own.find_map(Message::to_tag).unwrap_or_default()
     }
 

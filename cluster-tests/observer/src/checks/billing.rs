@@ -33,7 +33,7 @@ pub(super) fn check(judge: &mut Judge<'_>, call: &Call<'_>) {
             && let Some(ended) = call.ended()
             && !call.has_failed_endpoint()
         {
-            judge.fail_if_recovered(call, Check::CdrMissing, (ended, None), "no CDR");
+            judge.fail_if_recovered(call, Check::CdrMissing, ended, None, "no CDR");
         }
         return;
     };
@@ -126,7 +126,7 @@ fn check_billed_time(judge: &mut Judge<'_>, call: &Call<'_>, at: Duration, cdr: 
         (None, _) => format!("an unanswered call is billed for {billed:?}"),
         (Some(_), None) if call.parties().all(|party| party.end.is_none()) => {
             let text = "a call that has not ended has a CDR";
-            return judge.fail_if_recovered(call, Check::BilledTimeWrong, (at, None), text);
+            return judge.fail_if_recovered(call, Check::BilledTimeWrong, at, None, text);
         }
         // Another check has judged an end without a cause.
         (Some(_), None) => return,

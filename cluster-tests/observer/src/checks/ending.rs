@@ -73,7 +73,7 @@ fn check_legs(judge: &mut Judge<'_>, call: &Call<'_>) {
         let invited = dialog.invite.map(|invite| invite.request.sent);
         let since = first_end.max(invited.unwrap_or_default());
         let text = format!("the {} is left in a call that has ended", dialog.party());
-        judge.fail_if_recovered(call, Check::LegLeftBehind, (since, dialog.ended()), &text);
+        judge.fail_if_recovered(call, Check::LegLeftBehind, since, dialog.ended(), &text);
     }
 }
 
@@ -91,7 +91,7 @@ fn check_list(judge: &mut Judge<'_>, call: &Call<'_>, is_listed: bool) {
     };
 
     if judge.faults.is_calm(judge.now) {
-        judge.fail_if_recovered(call, Check::ListDisagrees, (since, None), text);
+        judge.fail_if_recovered(call, Check::ListDisagrees, since, None, text);
     } else {
         judge.report.undecided += 1;
     }
@@ -124,6 +124,6 @@ fn check_bot_connections(judge: &mut Judge<'_>, call: &Call<'_>) {
             _ => continue,
         };
         let until = changes.get(index + 1).map(|(at, _)| *at);
-        judge.fail_if_recovered(call, Check::BotConnectionsWrong, (*since, until), text);
+        judge.fail_if_recovered(call, Check::BotConnectionsWrong, *since, until, text);
     }
 }

@@ -132,7 +132,8 @@ impl<'a> Judge<'a> {
         &mut self,
         call: &Call<'_>,
         check: Check,
-        (since, until): (Duration, Option<Duration>),
+        since: Duration,
+        until: Option<Duration>,
         text: &str,
     ) {
         let at = until.unwrap_or(self.now);
@@ -197,7 +198,7 @@ impl<'a> Judge<'a> {
     }
 
     pub(crate) fn into_report(mut self) -> Report {
-        self.report.violations.sort_by_key(|one| one.at);
+        self.report.violations.sort_by_key(|violation| violation.at);
         self.report
     }
 }

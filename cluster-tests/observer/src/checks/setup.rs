@@ -41,7 +41,7 @@ pub(super) fn check_failure(judge: &mut Judge<'_>, call: &Call<'_>) {
         let answer = call.callee().and_then(|callee| callee.answered);
         if let Some(since) = answer {
             let text = "the caller has no final response, although the callee has answered";
-            judge.fail_if_recovered(call, Check::SetupFailed, (since, None), text);
+            judge.fail_if_recovered(call, Check::SetupFailed, since, None, text);
         }
         return;
     };

@@ -202,7 +202,7 @@ impl AttackWorker {
                 .then(|| Message::parse(bytes.to_vec().into()));
             let Some(response) = accepted
                 .and_then(Result::ok)
-                .filter(|one| one.cseq_number() == 1)
+                .filter(|parsed| parsed.cseq_number() == 1)
             else {
                 self.counts.bytes_back.fetch_add(length as u64, Relaxed);
                 self.counts

@@ -105,7 +105,7 @@ impl Scenario {
         )
     }
 
-    fn step(&self, (attack, rate): (Attack, u32), options: &Options, report: &mut Report) {
+    fn step(&self, attack: Attack, rate: u32, options: &Options, report: &mut Report) {
         let (frames, seconds) = (self.frames(), options.fault.as_secs().max(1));
         let load = self.good_callers(options.rate, Duration::from_secs(1));
         let attacker = Attacker::start(attack, rate, &self.targets, &self.sealer);
@@ -155,7 +155,7 @@ pub fn siege(options: &Options) -> Report {
         let mut scenario = Scenario::start(3, role, budget_mb, "");
         let before = scenario.memory("VmRSS");
         for rate in RATES.into_iter().take(options.repeats as usize) {
-            scenario.step((attack, rate), options, &mut report);
+            scenario.step(attack, rate, options, &mut report);
         }
         if options.strict {
             let started = Instant::now();

@@ -20,7 +20,8 @@ impl Scenario<'_> {
     fn cpu_ns(&self) -> usize {
         self.sum(|pid| {
             let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-            let texts = threads.flat_map(|one| fs::read_to_string(one.path().join("schedstat")));
+            let texts =
+                threads.flat_map(|thread| fs::read_to_string(thread.path().join("schedstat")));
             texts.map(|text| number_after(&text, "")).sum()
         })
     }
@@ -56,7 +57,12 @@ impl Scenario<'_> {
             let owner = self.cluster.by_name(&one.owner);
             owners.extend(owner.map(|owner| (one.aor, owner)));
         }
-        let owner = |one| Some((one, *owners.get(&format!("sip:{}@example.com", user(one)))?));
+        let owner = |phone| {
+            Some((
+                phone,
+                *owners.get(&format!("sip:{}@example.com", user(phone)))?,
+            ))
+        };
         (0..self.size.phones).filter_map(owner).collect()
     }
 }
@@ -77,7 +83,7 @@ pub fn cpu(size: &Size) -> Report {
     scenario.measure("changed binding", &scenario.batch(RegisterAction::Change));
     let owners = scenario.owners();
     for (what, shift) in [("refresh at the owner", 0), ("refresh by another", 1)] {
-        let phones = owners.iter().map(|(one, owner)| (*one, owner + shift));
+        let phones = owners.iter().map(|(phone, owner)| (*phone, owner + shift));
         let batch = scenario.batch_of(RegisterAction::Refresh, phones.collect());
         // The first REGISTER through a different node changes the binding and fetches a fresh
         // nonce.

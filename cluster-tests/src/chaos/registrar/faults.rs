@@ -53,7 +53,7 @@ pub fn kills(size: &Size) -> Report {
 pub fn roll(size: &Size) -> Report {
     let mut scenario = registered(size);
     for at in 0..NODES {
-        let some = (0..size.phones / 10).map(|one| (one, one));
+        let some = (0..size.phones / 10).map(|phone| (phone, phone));
         let mut batch = scenario.batch_of(RegisterAction::Query, some.collect());
         batch.targets.remove(at);
         let mut took = Duration::ZERO;

@@ -45,7 +45,7 @@ pub fn handshakes(size: &Size) -> Report {
     for round in 0..ROUNDS {
         let [here, there] = [0, neighbour].map(|target| {
             let first = (2 * round + target) * each;
-            let phones = (first..first + each).map(|one| (one, target));
+            let phones = (first..first + each).map(|phone| (phone, target));
             RegisterBatch {
                 fresh: true,
                 ..scenario.batch_of(RegisterAction::Change, phones.collect())

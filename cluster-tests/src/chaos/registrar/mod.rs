@@ -97,7 +97,7 @@ impl<'a> Scenario<'a> {
     fn batch(&self, action: RegisterAction) -> RegisterBatch {
         self.batch_of(
             action,
-            (0..self.size.phones).map(|one| (one, one)).collect(),
+            (0..self.size.phones).map(|phone| (phone, phone)).collect(),
         )
     }
 

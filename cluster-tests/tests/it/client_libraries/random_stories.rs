@@ -107,7 +107,7 @@ impl Story {
 
     fn act(&mut self) {
         let mut events = self.steps.iter().rev();
-        let last = events.find_map(|one| one.get("hear")).unwrap().clone();
+        let last = events.find_map(|event| event.get("hear")).unwrap().clone();
         let snapshot = self.app.snapshot();
         let (name, host) = *LEGS.choose(&mut self.rng).unwrap();
         let (is_up, rings) = (

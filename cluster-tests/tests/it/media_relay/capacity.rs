@@ -59,7 +59,7 @@ impl Fixture {
         let [caller, callee] =
             [0, 1].map(|at| Caller::new(Ipv4Addr::LOCALHOST.into(), NOTES[at]).unwrap());
         callee.phone().accept_calls();
-        let engines = Vec::from_iter(options.iter().map(|one| cluster.start_engine_with(one)));
+        let engines = Vec::from_iter(options.iter().map(|flags| cluster.start_engine_with(flags)));
         cluster.add(NodeSpec::default().app(format!(
             "{B2BUA}[app.m]\nurl = \"http://{}/\"\n\
              [[route]]\nmatch = {{ uri = \"^sip:app@\" }}\napp = \"m\"\n\
@@ -80,7 +80,9 @@ impl Fixture {
     fn invite(&self, user: &str, expected: u16) -> CallNo {
         let (phone, uri) = (self.caller.phone(), format!("sip:{user}@example.com"));
         let (call, invite) = phone.invite_uri(&uri, self.cluster.sip(0), AckRule::Same);
-        let status = phone.wait_final(invite, TIMEOUT).map(|one| one.status);
+        let status = phone
+            .wait_final(invite, TIMEOUT)
+            .map(|response| response.status);
         assert_eq!(status, Some(expected), "{user}");
         call
     }

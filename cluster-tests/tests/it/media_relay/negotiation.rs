@@ -68,7 +68,8 @@ impl Endpoint {
     }
 
     fn receive(&mut self, wanted: &str, min_cseq: u32) -> Message {
-        let is_new = |one: &Message| summary(one) == wanted && one.cseq_number() >= min_cseq;
+        let is_new =
+            |message: &Message| summary(message) == wanted && message.cseq_number() >= min_cseq;
         assert!(
             self.ua.listen(TIMEOUT, is_new),
             "no {wanted} in {:?}",
@@ -95,7 +96,8 @@ impl Endpoint {
     /// Answers a new re-INVITE, if one has arrived.
     fn serve(&mut self, media: &str) {
         let known = self.remote_cseq;
-        let is_new = |one: &Message| summary(one) == "INVITE" && one.cseq_number() > known;
+        let is_new =
+            |message: &Message| summary(message) == "INVITE" && message.cseq_number() > known;
         if self.ua.listen(std::time::Duration::from_millis(1), is_new) {
             self.respond(200, media);
         }
@@ -183,14 +185,14 @@ fn exchange(node: SocketAddr, [caller, callee]: [&mut Endpoint; 2], [offer, answ
 
 /// Kills the endpoints' engine, and answers re-INVITEs until they have moved.
 fn fail_engine(engines: &mut Vec<Engine>, endpoints: &mut [(&mut Endpoint, &str)]) {
-    engines.retain(|one| one.address.ip() != endpoints[0].0.target().ip());
+    engines.retain(|engine| engine.address.ip() != endpoints[0].0.target().ip());
     assert!(eventually(TIMEOUT, || {
         for (endpoint, media) in &mut *endpoints {
             endpoint.serve(media);
         }
         endpoints
             .iter()
-            .all(|one| one.0.target().ip() == engines[0].address.ip())
+            .all(|endpoint| endpoint.0.target().ip() == engines[0].address.ip())
     }));
 }
 

@@ -72,7 +72,8 @@ fn recording_is_made_and_deleted() {
 fn engine_that_rejects_commands_is_a_failure() {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let [ng, ng_tcp] = [socket.local_addr(), listener.local_addr()].map(|one| one.unwrap().port());
+    let [ng, ng_tcp] =
+        [socket.local_addr(), listener.local_addr()].map(|address| address.unwrap().port());
     std::thread::spawn(move || {
         let mut request = [0; 4_096];
         while let Ok((_, from)) = socket.recv_from(&mut request) {

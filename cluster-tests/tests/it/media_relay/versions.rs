@@ -63,7 +63,7 @@ fn run_with_engine(release: &str, paths: &[&str]) {
             .output()
             .unwrap();
         let [report, errors] =
-            [&output.stdout, &output.stderr].map(|one| String::from_utf8_lossy(one));
+            [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
         let has_passed = output.status.success() && report.contains(" ... ok");
         assert!(has_passed, "{selected} with {release}:\n{report}\n{errors}");
     }

@@ -116,7 +116,7 @@ fn every_kind_of_url_gets_its_own_authorization() {
         let name = request.split(['/', ' ']).nth(2).expect("a path");
         let expected = (name != "tasks").then(|| format!("Bearer {name}-token"));
         assert_eq!(header(&request, "authorization"), expected.as_deref());
-        missing.retain(|one| *one != name);
+        missing.retain(|other| *other != name);
         let is_incoming = json_of(&request)["event"] == "incoming";
         respond(stream, "200 OK", if is_incoming { BUSY } else { "{}" });
         if is_incoming {
@@ -285,10 +285,16 @@ mod tinyproxy {
             assert_eq!(header(&request, "proxy-authorization"), None);
             wait_for_text("CONNECT 192.0.2.50:8443 HTTP/1.1", || proxy.log());
             let requests = plain.map(|server| server.recv_timeout(LONG).expect("a request"));
-            let has_via = requests.each_ref().map(|one| header(one, "via").is_some());
+            let has_via = requests
+                .each_ref()
+                .map(|request| header(request, "via").is_some());
             assert_eq!(has_via, [true, false, false], "{requests:?}");
             assert!(requests[0].starts_with("POST /plain?a=1 "));
-            assert!(requests.iter().all(|one| !one.contains("uthorization")));
+            assert!(
+                requests
+                    .iter()
+                    .all(|request| !request.contains("uthorization"))
+            );
             wait_for_text("https://192.0.2.50:8444/: invalid peer certificate", || {
                 node.log()
             });
