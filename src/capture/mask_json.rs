@@ -88,7 +88,7 @@ fn media_response(response: &mut MediaResponse) {
     match &mut response.done {
         StepResult::Described(text) => mask_sdp(text),
         StepResult::Moved(descriptions) => {
-            descriptions.iter_mut().for_each(|(_, text)| mask_sdp(text))
+            descriptions.iter_mut().for_each(|(_, text)| mask_sdp(text));
         }
         StepResult::Recorded(text) | StepResult::Refused(text) => edit(text, blank),
         StepResult::Stream(status) => {

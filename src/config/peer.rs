@@ -334,7 +334,7 @@ pub(super) fn find_addresses(
                 } = &mut peer.rules;
                 match &targets[position] {
                     PeerTarget::Address(address) if !addresses.contains(address) => {
-                        addresses.push(*address)
+                        addresses.push(*address);
                     }
                     PeerTarget::Name(name) if !names.contains(name) => names.push(name.clone()),
                     _ => {}

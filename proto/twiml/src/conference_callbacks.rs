@@ -188,7 +188,7 @@ impl Interpreter<'_> {
             return;
         };
 
-        sequencer.sent = sequencer.sent + 1;
+        sequencer.sent += 1;
         sequencer.number = number;
         sequencer.conflicts = 0;
         sequencer.errors = 0;

@@ -174,7 +174,7 @@ impl Interpreter<'_> {
             }
             Some(Ok(target)) => {
                 fetch.target = target;
-                fetch.redirects = fetch.redirects + 1;
+                fetch.redirects += 1;
                 return self.fetch(name, fetch);
             }
             Some(Err(reason)) => (RETRIEVAL_FAILED, reason),

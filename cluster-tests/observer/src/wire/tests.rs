@@ -204,7 +204,7 @@ fn keep_alives_are_ignored_and_garbage_is_found() {
 #[test]
 fn an_unknown_source_is_found() {
     check(Check::UnknownSource, |lines| {
-        lines[3].remote = "127.0.0.1:9"
+        lines[3].remote = "127.0.0.1:9";
     });
 }
 

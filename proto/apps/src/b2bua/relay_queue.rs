@@ -323,7 +323,8 @@ fn execute_or_queue(
         Command::Dial(dial) => insert_offer(router, call, dial),
         // SDP in a failure response would reveal the other UA's address.
         Command::Respond(_, reply) if reply.status >= 300 => {
-            if sdp_in(&reply.body).is_some() {
+            let has_sdp = sdp_in(&reply.body).is_some();
+            if has_sdp {
                 reply.body = None;
             }
         }

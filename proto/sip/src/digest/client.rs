@@ -259,7 +259,7 @@ fn challenges(response: &Message) -> Vec<(HeaderName, Challenge)> {
 
             match same_realm {
                 Some((_, known)) if known.algorithm.hash < challenge.algorithm.hash => {
-                    *known = challenge
+                    *known = challenge;
                 }
                 None if !is_full => found.push((credentials_header, challenge)),
                 _ => {}

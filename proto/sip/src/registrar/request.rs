@@ -1,6 +1,7 @@
 //! Parses and validates a REGISTER request: RFC 3261 10.3 steps 1 to 6 except authentication, RFC
 //! 3327 and RFC 5626.
 
+use std::borrow::Cow;
 use std::hash::{Hash, Hasher};
 
 use siphasher::sip::SipHasher13;
@@ -327,7 +328,7 @@ fn parse_contact(value: &str, expires: Option<u32>) -> Result<ParsedContact, Reg
             weight: weight(unquoted("q").as_deref()),
             expires,
         },
-        instance: unquoted("+sip.instance").map(|text| text.into_owned()),
+        instance: unquoted("+sip.instance").map(Cow::into_owned),
         reg_id: unquoted("reg-id")
             .and_then(|text| text.trim().parse::<u32>().ok())
             .filter(|id| *id > 0),

@@ -89,7 +89,7 @@ mod tests {
         let title = "the reliable provisional until its PRACK";
         let events = &["prack", "timeout", "end"];
         HARNESS.check_table(title, events, |machine, _, actions| {
-            machine.on_prack(actions)
+            machine.on_prack(actions);
         });
     }
 

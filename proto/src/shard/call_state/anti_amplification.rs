@@ -97,7 +97,7 @@ impl SendBudget {
             || self.credit >= cost
             || self.last_sent.is_some_and(|at| now.since(at) >= IDLE_RESET);
         if allowed {
-            self.credit = self.credit - cost;
+            self.credit -= cost;
             self.last_sent = Some(now);
         }
         allowed

@@ -228,7 +228,7 @@ impl<'a> Transaction<'a> {
             0 | 1 => self
                 .run(|transaction, now, actions| transaction.receive(status, flag, now, actions)),
             2 | 3 => {
-                self.run(|transaction, now, actions| transaction.respond(status, now, actions))
+                self.run(|transaction, now, actions| transaction.respond(status, now, actions));
             }
             4 => self.run(|transaction, _, actions| transaction.on_transport_error(actions)),
             5 => self.advance_to_deadline(),

@@ -136,9 +136,9 @@ impl Member {
         if was_ringing != mix.ringing.is_some() {
             let mut counters = locked(&self.stream.app.stream_counters);
             if was_ringing {
-                counters.participants += 1
+                counters.participants += 1;
             } else {
-                counters.participants -= 1
+                counters.participants -= 1;
             }
         }
 
