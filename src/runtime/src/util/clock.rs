@@ -2,6 +2,10 @@
 
 use callring_proto::base::time::{Duration, Instant};
 
+/// Caps a deadline that stands for "never", so that it cannot overflow. It must exceed any real
+/// uptime, because a deadline that is capped into the past would fire at once, again and again.
+const UPTIME_MAX: Duration = Duration::from_hours(24 * 365 * 100);
+
 /// A monotonic clock that starts with the node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
@@ -22,10 +26,9 @@ impl Clock {
         Instant::START + since
     }
 
-    /// Converts `at` to a tokio instant, capped at one year after the clock's start.
+    /// Converts `at` to a tokio instant.
     pub(crate) fn wake_at(&self, at: Instant) -> tokio::time::Instant {
-        let since = at.since(Instant::START).min(Duration::from_hours(24 * 365));
-        self.start + since
+        self.start + at.since(Instant::START).min(UPTIME_MAX)
     }
 }
 
@@ -41,4 +44,19 @@ pub fn wall() -> Duration {
 /// including one that has just started and has no other reference.
 pub(crate) fn ceiling() -> u32 {
     u32::try_from(wall().as_secs()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deadline_lies_in_the_future_after_years_of_uptime() {
+        let clock = Clock::start();
+        tokio::time::advance(Duration::from_hours(24 * 365 * 2)).await;
+
+        let delay = Duration::from_secs(1);
+        let wake_at = clock.wake_at(clock.now() + delay);
+        assert_eq!(wake_at, tokio::time::Instant::now() + delay);
+    }
 }
