@@ -2,7 +2,11 @@
 //!
 //! The call matches each message to a leg by transaction, tags and branch; the leg processes it. A
 //! forked outgoing INVITE may create several dialogs, each a leg (RFC 3261 12.1.2), and the first
-//! 2xx wins (13.2.2.4). A call without outgoing legs has exactly one leg.
+//! 2xx wins (13.2.2.4). The leg that sent the INVITE is the *root* of those forks.
+//!
+//! A call always stores at least one leg. Any other leg is removed once its transactions have
+//! terminated and its effects have been drained. The call ends when all its legs have ended, unless
+//! it is kept open. Most queries here combine the corresponding query of [`Leg`] over all legs.
 
 mod forking;
 
@@ -46,18 +50,42 @@ pub struct SipCall {
     first: LegEntry,
     others: Vec<LegEntry>,
     /// The ID of the next leg.
-    next: u16,
+    next_id: u16,
     /// If true, the call outlives its last leg.
-    open: bool,
-    /// The [`dialog_hash`] of the latest answered legs that have been removed, or 0. Snapshots omit
-    /// them.
-    removed: [u32; REMOVED_DIALOGS_MAX],
+    kept_open: bool,
+    removed: RemovedDialogs,
 }
 
 /// How many removed legs a call remembers.
 const REMOVED_DIALOGS_MAX: usize = 4;
 
-/// Identifies a dialog within its call, after the leg has been removed.
+/// The [`dialog_hash`] of the latest answered legs that have been removed, newest first. They
+/// identify a late duplicate of a 2xx. An unused element is 0, which no hash is. Snapshots omit
+/// them.
+#[derive(Clone, Copy, Debug, Default)]
+struct RemovedDialogs([u32; REMOVED_DIALOGS_MAX]);
+
+impl RemovedDialogs {
+    /// Adds a hash, and drops the oldest if the list is full.
+    fn push(&mut self, hash: u32) {
+        self.0.rotate_right(1);
+        self.0[0] = hash;
+    }
+
+    fn is_empty(self) -> bool {
+        self.0[0] == 0
+    }
+
+    fn contains(self, hash: u32) -> bool {
+        self.0.contains(&hash)
+    }
+
+    fn hashes(self) -> impl Iterator<Item = u32> {
+        self.0.into_iter().filter(|hash| *hash != 0)
+    }
+}
+
+/// Identifies a dialog within its call, after the leg has been removed. The hash is never 0.
 #[doc(hidden)]
 #[must_use]
 pub fn dialog_hash(call_id: &str, remote_tag: &str) -> u32 {
@@ -83,9 +111,9 @@ impl SipCall {
         Self {
             first: LegEntry { id, root: id, leg },
             others: Vec::new(),
-            next: 1,
-            open: false,
-            removed: [0; REMOVED_DIALOGS_MAX],
+            next_id: 1,
+            kept_open: false,
+            removed: RemovedDialogs::default(),
         }
     }
 
@@ -101,8 +129,8 @@ impl SipCall {
         self.others.len().saturating_add(1) >= LEGS_PER_CALL_MAX
     }
 
-    /// Creates a call from a received INVITE or SUBSCRIBE without a To tag. `local_tag` is the
-    /// call's sealed locator.
+    /// Creates a call from a received INVITE or SUBSCRIBE without a To tag. `local_tag` is our To
+    /// tag: a [locator](crate::locator), from which any member can find the call.
     #[must_use]
     pub fn incoming(invite: Message, flow: &Flow, local_tag: &str, now: Instant) -> Self {
         Self::with_first_leg(Leg::incoming(invite, flow, local_tag, now))
@@ -136,19 +164,19 @@ impl SipCall {
 
     /// Sets whether the call stays alive after all its legs have ended.
     pub fn keep_open(&mut self, open: bool) {
-        self.open = open;
+        self.kept_open = open;
     }
 
     /// Returns the value set by [`SipCall::keep_open`].
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.open
+        self.kept_open
     }
 
     /// Whether the call is kept open although all its legs have ended.
     #[must_use]
     pub fn is_legless(&self) -> bool {
-        self.open && self.all().all(|entry| entry.leg.ended().is_some())
+        self.kept_open && self.all().all(|entry| entry.leg.ended().is_some())
     }
 
     /// Returns the oldest leg that matches the predicate.
@@ -219,12 +247,12 @@ impl SipCall {
                 self.others.remove(index);
             }
         }
-        if self.is_full() || id.0 == u16::MAX {
+        if self.is_full() || id == LegId::NONE {
             return Err(CallError::TooMany);
         }
 
         let leg = create()?;
-        self.next = self.next.max(id.0.saturating_add(1));
+        self.next_id = self.next_id.max(id.0.saturating_add(1));
         self.others.reserve_exact(1);
         self.others.push(LegEntry { id, root: id, leg });
         Ok(())
@@ -233,7 +261,7 @@ impl SipCall {
     /// The ID that the next leg will get.
     #[must_use]
     pub fn next_leg(&self) -> LegId {
-        LegId(self.next)
+        LegId(self.next_id)
     }
 
     /// The ID of the first leg.
@@ -396,7 +424,7 @@ impl SipCall {
     /// The first leg's end cause, once all legs have ended and the call is not kept open.
     #[must_use]
     pub fn ended(&self) -> Option<EndCause> {
-        if self.open || self.all().any(|entry| entry.leg.ended().is_none()) {
+        if self.kept_open || self.all().any(|entry| entry.leg.ended().is_none()) {
             return None;
         }
         self.first().ended()
@@ -438,25 +466,26 @@ impl SipCall {
     /// Whether the call has ended and all its transactions have terminated.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        !self.open && self.all().all(|entry| entry.leg.is_terminated())
+        !self.kept_open && self.all().all(|entry| entry.leg.is_terminated())
     }
 
-    /// See [`Leg::is_quiescent`].
+    /// Whether the call's snapshots capture all its state; see [`Leg::is_quiescent`].
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         self.all().all(|entry| entry.leg.is_quiescent())
     }
 
-    /// See [`Leg::can_be_dropped`].
+    /// Whether all further retransmissions can be answered without the call; see
+    /// [`Leg::can_be_dropped`].
     #[must_use]
     pub fn is_forgettable(&self) -> bool {
-        !self.open && self.all().all(|entry| entry.leg.can_be_dropped())
+        !self.kept_open && self.all().all(|entry| entry.leg.can_be_dropped())
     }
 
     /// Drops the SDP and the client transactions once each leg has completed a BYE. A
     /// retransmitted 2xx is then acknowledged statelessly.
     pub fn compact(&mut self) {
-        if !self.open && self.all().all(|entry| entry.leg.has_completed_bye()) {
+        if !self.kept_open && self.all().all(|entry| entry.leg.has_completed_bye()) {
             self.legs_mut().for_each(Leg::compact);
         }
     }
@@ -523,6 +552,7 @@ impl SipCall {
 
         if !self.others.is_empty() {
             self.propagate_cancel();
+            // A timeout rejects the INVITE in one fork, but applies to all of them.
             let is_rejected = |entry: &&LegEntry| entry.leg.ended() == Some(EndCause::Rejected);
             let roots: Vec<_> = self
                 .all()
@@ -548,8 +578,7 @@ impl SipCall {
         let is_finished = |entry: &LegEntry| entry.leg.is_terminated() && entry.leg.is_drained();
         let mut remember = |entry: LegEntry| {
             if !entry.leg.has_dial_failed() {
-                self.removed.rotate_right(1);
-                self.removed[0] = entry.dialog_hash();
+                self.removed.push(entry.dialog_hash());
             }
         };
 
@@ -566,8 +595,9 @@ impl SipCall {
     /// removed.
     #[doc(hidden)]
     pub fn dialog_hashes(&self) -> impl Iterator<Item = u32> {
-        let removed = self.removed.into_iter().filter(|hash| *hash != 0);
-        self.all().map(LegEntry::dialog_hash).chain(removed)
+        self.all()
+            .map(LegEntry::dialog_hash)
+            .chain(self.removed.hashes())
     }
 
     /// Whether the call consists only of its original incoming leg.
@@ -598,7 +628,7 @@ impl SipCall {
                 root: self.first.root,
             },
             others: self.others.iter().map(snapshot).collect(),
-            next: self.next,
+            next: self.next_id,
         }
     }
 
@@ -624,9 +654,9 @@ impl SipCall {
         Self {
             first,
             others: others.collect(),
-            next: legs.next.max(1),
-            open: false,
-            removed: [0; REMOVED_DIALOGS_MAX],
+            next_id: legs.next.max(1),
+            kept_open: false,
+            removed: RemovedDialogs::default(),
         }
     }
 }

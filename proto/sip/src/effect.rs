@@ -1,9 +1,13 @@
 //! The outputs of a SIP call: messages to send and events for the application.
 //!
-//! [`Effect::Send`] may be sent immediately, because it is a retransmission or exposes no state.
-//! [`Effect::Ready`] goes through the commit policy, which releases it or holds it at the gate
-//! (output commit). Either way it returns through `Leg::emit`, and only then do its transaction's
-//! timers start.
+//! A peer must not see a message that depends on state which a failover could lose. The shard (the
+//! worker thread that runs the call) therefore has a *gate*: a queue that holds outgoing messages
+//! until that state is replicated. This is output commit, and the *commit policy* decides by a
+//! message's [`Class`] whether it must wait.
+//!
+//! [`Effect::Send`] bypasses the gate, because it is a retransmission or exposes no state.
+//! [`Effect::Ready`] is submitted to it. When the gate *releases* the message, at once or later, it
+//! returns through `Leg::emit`, and only then do its transaction's timers start.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -84,6 +88,7 @@ impl Outgoing {
 pub(super) enum OutgoingKind {
     /// A response that no transaction stores.
     Stateless(Box<Flow>, Bytes),
+    /// An unreliable provisional response in this server transaction.
     Provisional(RequestId, Bytes),
     /// The reliable provisional response with this RSeq.
     Reliable(u32),
@@ -95,7 +100,8 @@ pub(super) enum OutgoingKind {
     Ack(ClientRequestId),
 }
 
-/// Why a call ended.
+/// Why a leg ended. `Refused` is our rejection of the peer's INVITE, and `Rejected` is the failure
+/// of ours.
 // Records store the index of the variant, so append new ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -162,14 +168,14 @@ pub enum Event {
     /// A provisional response other than 100 to an outgoing INVITE. Reliable ones are reported once
     /// and in order (RFC 3262 4).
     Progress {
-        /// The application's mark for the request, or 0 if it has none.
+        /// The label that the application gave the request, or 0 if it has none.
         mark: u32,
         /// The response.
         message: Message,
     },
     /// The final response to an outgoing request, or its timeout.
     Response {
-        /// The application's mark for the request, or 0 if it has none.
+        /// The label that the application gave the request, or 0 if it has none.
         mark: u32,
         /// The request's method.
         method: Method,
@@ -179,9 +185,10 @@ pub enum Event {
     /// The peer cancelled a re-INVITE (RFC 3261 9.2). The final response has already been
     /// generated.
     Cancelled(RequestId),
-    /// The peer changed its SDP in the response to a session refresh.
+    /// The peer sent new SDP in a message that the application does not otherwise see: a PRACK, or
+    /// the response to a refresh.
     Redescribed {
-        /// The response with the new SDP.
+        /// The message with the new SDP.
         message: Message,
     },
     /// The leg has ended.

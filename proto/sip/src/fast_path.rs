@@ -3,6 +3,10 @@
 //!
 //! A fast path never rejects a value. If it does not match, the general parsers in `header` and
 //! `uri` decide.
+//!
+//! The results are spans of the message head. The cursor may read past the end of its value, which
+//! lets it load 16 bytes at a time and saves a bounds check in each step. It checks only once, at
+//! the end, that it has stopped exactly where the value does.
 
 use super::header;
 use super::message::TopVia;
@@ -11,12 +15,15 @@ use super::simd::{qdtext_len, visible_len};
 use super::uri::{NAME, USER};
 use callring_base::limits;
 
-/// A cursor over a header value. `rest` extends to the end of the head, and its last `trailing`
-/// bytes follow the value. The value is followed by a CR, white space or nothing, and no byte set
-/// here includes CR, so the final position check detects any overrun.
+/// A cursor over a header value.
+///
+/// The value is followed by a CR, white space or nothing, and no byte set here includes CR, so the
+/// final position check detects any overrun.
 pub(super) struct FastParser<'a> {
+    /// The input from the cursor to the end of the head.
     rest: &'a [u8],
     head_len: usize,
+    /// The number of bytes at the end of `rest` that follow the value.
     trailing: usize,
 }
 
@@ -80,6 +87,7 @@ impl<'a> FastParser<'a> {
         self.head_len.wrapping_sub(self.rest.len()) as u16
     }
 
+    /// Consumes `byte` if it comes next, and returns whether it did.
     #[inline]
     fn eat(&mut self, byte: u8) -> bool {
         self.skip(&[byte])
@@ -132,6 +140,7 @@ impl<'a> FastParser<'a> {
         while let Some((byte, rest)) = self.rest.split_first()
             && byte.is_ascii_digit()
         {
+            // The low four bits of an ASCII digit are its value.
             sum = sum.wrapping_mul(10).wrapping_add(u32::from(byte & 15));
             length = length.wrapping_add(1);
             self.rest = rest;
@@ -222,6 +231,8 @@ impl<'a> FastParser<'a> {
         true
     }
 
+    /// Consumes one Via parameter, and stores it in `via` if it is the first with its name. Returns
+    /// false if the fast path does not match.
     #[inline(always)]
     fn via_param(&mut self, via: &mut TopVia) -> bool {
         if self.skip(b"branch=") {
@@ -240,6 +251,7 @@ impl<'a> FastParser<'a> {
         };
         let value = text.map(|text| self.span_of(text));
 
+        // The numbers are the lengths of the names, so that most names need no comparison.
         match name.len() {
             6 if name.eq_ignore_ascii_case(b"branch") => via.branch = via.branch.or(value),
             8 if name.eq_ignore_ascii_case(b"received") => via.received = via.received.or(value),
@@ -265,6 +277,7 @@ impl<'a> FastParser<'a> {
         // Most telephone numbers start with a plus.
         self.eat(b'+');
         if self.run(&USER).is_empty() || !self.eat(b'@') {
+            // There is no user part, so those bytes belong to the host.
             self.rest = start;
         }
 

@@ -1,5 +1,9 @@
 //! Splits a message head (start line and headers) into lines, and normalises folded lines and stray
 //! control characters (RFC 3261 7.3.1, 25.1). Each step is a single linear pass.
+//!
+//! There are two iterators. [`PlainLines`] is for the common case: it finds the control characters
+//! of 64 bytes at a time as a bit mask, and visits only the set bits. If it meets anything but CRLF
+//! line ends, the parser calls [`normalise_head`] and uses the simpler [`NormalisedLines`].
 
 use bytes::Bytes;
 use memchr::{memchr, memchr3_iter};
@@ -23,11 +27,12 @@ pub(super) enum Line {
 /// other head, or an incomplete one, it stops without [`Line::End`]. The caller must detect
 /// folding.
 pub(super) struct PlainLines<'a> {
+    /// The input in which the head must end. It may include the body.
     scope: &'a [u8],
     /// The offset of the next line.
     begin: usize,
     /// The end offset of the current block.
-    end: usize,
+    block_end: usize,
     /// A bit mask of the block's unprocessed control characters.
     controls_left: u64,
 }
@@ -37,22 +42,25 @@ impl<'a> PlainLines<'a> {
         Self {
             scope: head.as_bytes(),
             begin: 0,
-            end: 0,
+            block_end: 0,
             controls_left: 0,
         }
     }
 
+    /// Loads the control character mask of the next block. Returns `None` at the end of the input.
     #[inline(always)]
     fn next_block(&mut self) -> Option<()> {
-        let end = self.end.wrapping_add(BLOCK);
-        let mask = match self.scope.get(self.end..end).and_then(<[u8]>::first_chunk) {
+        let start = self.block_end;
+        let end = start.wrapping_add(BLOCK);
+        let mask = match self.scope.get(start..end).and_then(<[u8]>::first_chunk) {
             Some(block) => controls(block),
-            None => last_controls(self.scope, self.end)?,
+            None => last_controls(self.scope, start)?,
         };
 
-        // Skip the LF of a CRLF that started in the previous block.
-        self.controls_left = mask & u64::MAX << u32::from(self.begin > self.end);
-        self.end = end;
+        // Skip the LF of a CRLF that started in the previous block, by clearing the lowest bit.
+        let starts_with_lf = self.begin > start;
+        self.controls_left = mask & (u64::MAX << u32::from(starts_with_lf));
+        self.block_end = end;
         Some(())
     }
 }
@@ -76,9 +84,10 @@ impl Iterator for PlainLines<'_> {
                 self.next_block()?;
             }
 
+            // Take the lowest set bit, which is the next control character, and clear it.
             let offset = self.controls_left.trailing_zeros() as usize;
             let begin = self.begin;
-            let at = self.end.wrapping_sub(BLOCK).wrapping_add(offset);
+            let at = self.block_end.wrapping_sub(BLOCK).wrapping_add(offset);
             self.controls_left &= self.controls_left.wrapping_sub(1);
 
             // Match the line's last byte and its CRLF together. An empty line never matches.
@@ -86,7 +95,7 @@ impl Iterator for PlainLines<'_> {
             let around = self.scope.get(from..from.wrapping_add(3));
             let line = match around.and_then(<[u8]>::first_chunk) {
                 Some([last, b'\r', b'\n']) if *last > b' ' => Line::Text(begin, at),
-                _ => match rare_end(self.scope, begin, at)? {
+                _ => match classify_control(self.scope, begin, at)? {
                     Some(Line::End(len)) => return Some(Line::End(len)),
                     Some(line) => line,
                     None => continue,
@@ -104,7 +113,7 @@ impl Iterator for PlainLines<'_> {
 /// Slow path for the control character at `at`, in a line that starts at `begin`. Returns
 /// `Some(None)` if it does not end the line, and `None` if a plain head cannot contain it.
 #[cold]
-fn rare_end(scope: &[u8], begin: usize, at: usize) -> Option<Option<Line>> {
+fn classify_control(scope: &[u8], begin: usize, at: usize) -> Option<Option<Line>> {
     match scope.get(at..)? {
         [b'\r', b'\n', ..] if at == begin => Some(Some(Line::End(at.wrapping_add(2)))),
         [b'\r', b'\n', ..] => Some(Some(Line::Untrimmed(begin, at))),

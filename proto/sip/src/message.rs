@@ -1,5 +1,9 @@
 //! A parsed SIP message (RFC 3261 7): the received bytes and an index of its header fields. Typed
 //! values are parsed on demand, and clones share the bytes.
+//!
+//! The index consists of *spans*: offset ranges in the head, which is the start line with the
+//! header fields. The values that every message needs, such as the Call-ID, the tags and the top
+//! Via, are located once during parsing. Any other header is found by a linear search of the index.
 
 use std::fmt;
 
@@ -23,8 +27,11 @@ use super::utf8::MessageText;
 pub struct Message {
     pub(super) text: MessageText,
     pub(super) start: StartLine,
+    /// The request's method or, for a response, the method in its CSeq.
     pub(super) method: Method,
+    /// The header fields, in order.
     pub(super) fields: SmallVec<[FieldSpan; 24]>,
+    /// The offset of the body, which is also the length of the head.
     pub(super) body_start: usize,
     pub(super) core_fields: CoreFields,
 }
@@ -76,6 +83,7 @@ pub(super) struct TopVia {
     pub(super) received: Option<Span>,
     pub(super) maddr: Option<Span>,
     pub(super) port: Option<u16>,
+    /// `Some(None)` for an `rport` parameter without a port.
     pub(super) rport: Option<Option<u16>>,
 }
 

@@ -1,5 +1,11 @@
 //! Decides whether an endpoint on UDP is reached at its Contact or at its source address (SIP.md
 //! S6). Dialogs, bindings and the expiry of bindings all use this decision.
+//!
+//! An endpoint behind a NAT advertises an address that nobody else can reach, but a Contact that
+//! differs from the source can also be legitimate, as with a virtual IP or a separate listening
+//! port. The classification compares three addresses: the packet's source, the Contact, and the
+//! sent-by of the Via. A request that has passed a proxy has no usable Via, and is classified by
+//! its Contact and source alone.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -45,7 +51,9 @@ impl Reachability {
         let port_differs = via.sent_by_port() != source.port();
 
         if let Some(ip) = other_host {
-            let translated = symmetric && port_differs || ip.is_ipv4() != source_ip.is_ipv4();
+            // The endpoint claims another host's address. That indicates a NAT if the Via has the
+            // same address, and the port or the IP family has changed on the way.
+            let translated = (symmetric && port_differs) || ip.is_ipv4() != source_ip.is_ipv4();
             return if translated && via_ip == other_host {
                 Self::Nat
             } else {
@@ -53,6 +61,7 @@ impl Reachability {
             };
         }
 
+        // The Contact has the source IP or a host name, so the ports decide.
         let other_port = udp_port(contact).filter(|port| *port != source.port());
         match other_port {
             Some(port) if port_differs && !symmetric => Self::ListeningPort(port),
@@ -105,13 +114,14 @@ fn udp_port(uri: &Uri<'_>) -> Option<u16> {
 /// Whether `address` is private and outside the subnet of `source`. One in the same subnet may be a
 /// virtual IP that moves on failover.
 fn is_unroutable(address: IpAddr, source: IpAddr) -> bool {
+    // The subnet's size is unknown, so assume a /24 or a /64.
     let same_subnet = match (address, source) {
         (IpAddr::V4(one), IpAddr::V4(other)) => one.to_bits() >> 8 == other.to_bits() >> 8,
         (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() >> 64 == other.to_bits() >> 64,
         _ => false,
     };
     let documentation = matches!(address, IpAddr::V4(ip) if ip.is_documentation());
-    !same_subnet && (is_private(address) || documentation) || is_placeholder(address)
+    (!same_subnet && (is_private(address) || documentation)) || is_placeholder(address)
 }
 
 /// Whether no network routes `address`: it is unspecified, or belongs to 464XLAT or DS-Lite (RFC

@@ -1,5 +1,12 @@
 //! The SIP message parser (RFC 3261 7, 18.3). It frames the head, indexes the header fields and
 //! frames the body, each in one linear pass. Mandatory fields are checked in `validate`.
+//!
+//! The *head* is the start line with the header fields. The parser records each part as a span of
+//! the input, instead of copying it. It first assumes a *plain* head, without folded lines or stray
+//! control characters. If that is false, it normalises the head and starts again.
+//!
+//! A *fault* is a reason to reject the message, with its status code. Parsing continues after a
+//! fault and reports the first, because the error response must echo the request's header fields.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -31,7 +38,8 @@ pub struct Malformed {
 /// The `reason` for a datagram that contains only line ends (RFC 5626 3.5.1).
 const KEEP_ALIVE: &str = "keep-alive";
 
-const NO_START: &str = "this is no start line of SIP";
+/// The `reason` for input whose first line is neither a request line nor a status line.
+const NO_START_LINE: &str = "this is no start line of SIP";
 
 /// The number of header fields that a message stores without allocating.
 const INLINE_FIELDS: usize = 24;
@@ -84,6 +92,7 @@ impl Message {
         (fault.reason == REPEATED_FIELD && message.is_request()).then_some(message)
     }
 
+    /// Wraps `text` in a message whose other fields are placeholders for the parser to fill.
     fn unparsed(text: MessageText) -> Self {
         Self {
             text,
@@ -117,6 +126,7 @@ fn parse_in_place(message: &mut Message) -> Option<Fault> {
     }
 }
 
+/// The slow path: normalises the head and parses it from the start. Returns the fault, if any.
 #[cold]
 fn parse_normalised(message: &mut Message) -> Option<Fault> {
     let normalised = normalise_head(message.text.bytes().clone());
@@ -125,7 +135,7 @@ fn parse_normalised(message: &mut Message) -> Option<Fault> {
     let lines = |head| NormalisedLines::new(head, normalised.head_len);
     match read_head(message, Folds::Removed, lines) {
         Some(summary) => finish(message, &summary, normalised.fault),
-        None => Some(bad_request(NO_START)),
+        None => Some(bad_request(NO_START_LINE)),
     }
 }
 
@@ -149,6 +159,7 @@ fn finish(message: &mut Message, summary: &HeadSummary, fault: Option<Fault>) ->
     }
 }
 
+/// Builds the error for `fault`, and attaches the message if a response can be sent to it.
 #[cold]
 fn malformed(message: Message, fault: Fault) -> Malformed {
     // An ACK never gets a response (RFC 3261 17.1.1.3).
@@ -190,7 +201,7 @@ pub fn declared_length(head: &Bytes) -> Result<Option<usize>, SyntaxError> {
     let text = MessageText::new(normalised.bytes);
     let unfolded = text.scope();
     let lines = NormalisedLines::new(unfolded, normalised.head_len);
-    length_in(unfolded, Folds::Removed, lines).unwrap_or(Err(SyntaxError::new(NO_START)))
+    length_in(unfolded, Folds::Removed, lines).unwrap_or(Err(SyntaxError::new(NO_START_LINE)))
 }
 
 /// Finds the Content-Length in `lines`. Returns `None` if the start line is not SIP or the head
@@ -266,11 +277,14 @@ fn read_head<'a, L: Iterator<Item = Line>>(
         &mut message.method,
         &mut message.core_fields,
     );
+    // The flags that need a check when a field has them: those of the headers to validate, and of
+    // each single-valued header that has already occurred.
     let mut seen = validator.initial_mask();
 
-    // The inline slots are overwritten in order, and the unused ones are cut off at the end.
+    // The inline elements are overwritten in order, and the unused ones are cut off at the end.
+    // Further fields collect in `overflow`.
     message.fields = SmallVec::from_buf_and_len([FieldSpan::NONE; INLINE_FIELDS], INLINE_FIELDS);
-    let mut slots = message.fields.iter_mut();
+    let mut inline_fields = message.fields.iter_mut();
     let mut overflow = Vec::new();
 
     for line in lines {
@@ -278,7 +292,7 @@ fn read_head<'a, L: Iterator<Item = Line>>(
             Line::Text(at, end) | Line::Untrimmed(at, end) => (at, end),
             Line::End(head_len) => {
                 message.body_start = head_len;
-                let unused = slots.len();
+                let unused = inline_fields.len();
                 message
                     .fields
                     .truncate(INLINE_FIELDS.saturating_sub(unused));
@@ -310,8 +324,8 @@ fn read_head<'a, L: Iterator<Item = Line>>(
             },
         };
 
-        match slots.next() {
-            Some(slot) => *slot = field,
+        match inline_fields.next() {
+            Some(element) => *element = field,
             None if overflow.len() < OVERFLOW_MAX => overflow.push(field),
             None => {
                 syntax_fault =
@@ -433,6 +447,7 @@ fn start_line(
     Some(fault)
 }
 
+/// Checks the last word of a request line. Returns the fault, if any.
 fn version_fault(version: &str) -> Option<Fault> {
     const NO_VERSION: Fault = bad_request("the request line does not end in a SIP version");
 

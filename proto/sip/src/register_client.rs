@@ -1,7 +1,13 @@
 //! The REGISTER client, for trunks that require registration (RFC 3261 10.2; NAMES.md N23, N24).
 //!
-//! The remote registrar lists the current bindings in its responses, so a member that takes over
-//! needs no replicated state. The caller chooses the flow and sends the requests.
+//! One cluster member at a time maintains each registration. The remote registrar lists the current
+//! bindings in its responses, so a member that takes over needs no replicated state: it registers
+//! its own Contact and removes the *stale* ones, which lead to other members.
+//!
+//! An *attempt* is the series of requests that starts when [`RegisterClient::due`] is reached. A
+//! challenge, a 423 or a stale contact adds a request to it. It ends with a scheduled refresh or a
+//! backoff. The caller chooses the flow and sends each request, then reports the result and follows
+//! the returned [`RegisterAction`]: retry (`Again`), fail over (`Elsewhere`) or wait (`Rest`).
 
 use std::sync::Arc;
 
@@ -46,6 +52,8 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(3);
 const REQUESTS_MAX: u8 = 8;
 /// The maximum number of stale contacts removed in one request.
 const STALE_MAX: usize = 8;
+/// The status that is recorded when the registrar did not respond.
+const NO_RESPONSE: u16 = 0;
 
 /// What the caller must do after a response or timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,22 +92,38 @@ enum Handover {
 pub struct RegisterClient {
     handover: Handover,
     config: Registration,
+    /// The expiry to request. It starts as configured, and a 423 raises it.
     expires_s: u32,
     call_id: String,
+    /// The CSeq of the latest request; 0 before the first.
     cseq: u32,
+    /// `None` if the trunk has no login.
     digest: Option<DigestClient>,
     /// Contacts of members that are no longer responsible for this registration.
     stale: Vec<String>,
     /// Set if the registrar seems to accept only one Contact per request. Stale contacts are then
     /// left to expire.
     single_contact: bool,
-    requests: u8,
+    /// The number of final responses in the current attempt, limited by [`REQUESTS_MAX`].
+    responses: u8,
     /// The most recent backoff.
     backoff: Duration,
+    /// When the next attempt starts.
     due: Instant,
     /// The end of the registrar's Retry-After period.
     not_before: Instant,
     state: RegistrationState,
+}
+
+/// The Contacts in a 2xx, grouped by who registered them.
+#[derive(Default)]
+struct ListedContacts {
+    /// The expiries of this member's Contact.
+    own_expiries: Vec<u32>,
+    /// The expiries of Contacts that belong to no member. One may be ours, rewritten by a NAT.
+    foreign_expiries: Vec<u32>,
+    /// The unexpired Contacts of other members.
+    stale: Vec<String>,
 }
 
 /// The URI's `host:port`, in the form that a listener advertises.
@@ -109,10 +133,9 @@ fn host_port(uri: &Uri<'_>) -> String {
         .map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
 }
 
-/// Whether a failure with this status may clear without operator action. Status 0 means no
-/// response.
+/// Whether a failure with this status may clear without operator action.
 const fn is_transient(status: u16) -> bool {
-    matches!(status, 0 | 408 | 430 | 500..)
+    matches!(status, NO_RESPONSE | 408 | 430 | 500..)
 }
 
 /// Returns the expiry of our binding in seconds (RFC 3261 10.2.4), given those of the listed
@@ -157,7 +180,7 @@ impl RegisterClient {
             cseq: 0,
             single_contact: false,
             digest: login.map(DigestClient::new),
-            requests: 0,
+            responses: 0,
             backoff: Duration::ZERO,
             due: now,
             not_before: now,
@@ -171,7 +194,7 @@ impl RegisterClient {
     pub fn leave(&mut self, at: Instant) {
         if self.handover == Handover::NotStarted {
             self.handover = Handover::Pending;
-            self.requests = 0;
+            self.responses = 0;
             self.due = at;
         }
     }
@@ -188,6 +211,7 @@ impl RegisterClient {
         let refused = matches!(self.state, RegistrationState::Refused(..));
         match self.handover {
             Handover::NotStarted => false,
+            // Nothing needs removing if the registration failed or no request was ever sent.
             Handover::Pending => refused || self.cseq == 0,
             Handover::Sent => true,
         }
@@ -204,7 +228,9 @@ impl RegisterClient {
     /// Schedules a REGISTER because the registrar is reachable again and may have lost its
     /// bindings. The backoff after a permanent rejection, such as a wrong password, still applies.
     pub fn on_return(&mut self, now: Instant) {
-        if !matches!(self.state, RegistrationState::Refused(status, _) if !is_transient(status)) {
+        let is_rejected =
+            matches!(self.state, RegistrationState::Refused(status, _) if !is_transient(status));
+        if !is_rejected {
             self.due = self.due.min(now.max(self.not_before));
             self.backoff = Duration::ZERO;
         }
@@ -305,58 +331,71 @@ impl RegisterClient {
         timing: (u64, Instant),
     ) -> RegisterAction {
         let (random, now) = timing;
-        self.requests = self.requests.saturating_add(1);
+        self.responses = self.responses.saturating_add(1);
         let status = response.status().unwrap_or_default();
-        let may_retry = self.requests < REQUESTS_MAX;
+        let may_retry = self.responses < REQUESTS_MAX;
 
-        if matches!(status, 401 | 407) && self.requests == 1 {
+        if matches!(status, 401 | 407) && self.responses == 1 {
             // A challenge to the first request only means that the previous nonce has expired.
             self.reset_digest();
         }
 
         match status {
             200..=299 => self.on_success(response, flow, is_member, random, now),
-            401 | 407 if may_retry => {
-                match self.digest.as_mut().map(|digest| digest.hear(response)) {
-                    Some(ChallengeOutcome::Asked) => RegisterAction::Again,
-                    _ => self.on_rejection(response, REJECTED_BACKOFF, now),
-                }
-            }
-            423 if may_retry => {
-                let min = response.header_named("Min-Expires");
-                let min = min.and_then(|text| text.trim().parse::<u32>().ok());
-                match min.filter(|min| *min > self.expires_s) {
-                    Some(min) => {
-                        self.expires_s = min;
-                        RegisterAction::Again
-                    }
-                    None => self.on_rejection(response, REJECTED_BACKOFF, now),
-                }
-            }
-            400 | 403
-                if may_retry
-                    && !self.is_leaving()
-                    && self.stale.iter().any(|stale| *stale != self.contact(flow)) =>
-            {
+            401 | 407 if may_retry => self.on_challenge(response, now),
+            423 if may_retry => self.on_interval_too_brief(response, now),
+            // The registrar may have rejected the request for having several Contacts.
+            400 | 403 if may_retry && self.lists_stale_contacts(flow) => {
                 self.single_contact = true;
                 self.stale = Vec::new();
                 match status {
                     400 => RegisterAction::Again,
-                    // This includes a wrong password.
+                    // A 403 may also mean a wrong password, so it is not retried at once.
                     _ => self.on_rejection(response, REJECTED_BACKOFF, now),
                 }
             }
-            _ if is_transient(status) => {
-                self.on_rejection(response, TRANSIENT_BACKOFF, now);
-                if let Some(wait) = retry_after(response) {
-                    let wait = wait.min(RETRY_AFTER_MAX);
-                    self.not_before = after(now, wait);
-                    self.due = self.due.max(self.not_before);
-                }
-                RegisterAction::Elsewhere
+            _ if is_transient(status) => self.on_transient_failure(response, now),
+            _ => self.on_rejection(response, REJECTED_BACKOFF, now),
+        }
+    }
+
+    /// Whether a request on `flow` carries stale Contacts besides our own.
+    fn lists_stale_contacts(&self, flow: &Flow) -> bool {
+        !self.is_leaving() && self.stale.iter().any(|stale| *stale != self.contact(flow))
+    }
+
+    /// Handles a 401 or 407: retries with credentials, unless there are none or they were rejected.
+    fn on_challenge(&mut self, response: &Message, now: Instant) -> RegisterAction {
+        match self.digest.as_mut().map(|digest| digest.hear(response)) {
+            Some(ChallengeOutcome::Asked) => RegisterAction::Again,
+            _ => self.on_rejection(response, REJECTED_BACKOFF, now),
+        }
+    }
+
+    /// Handles a 423: retries with its Min-Expires, if that is more than we requested.
+    fn on_interval_too_brief(&mut self, response: &Message, now: Instant) -> RegisterAction {
+        let min_expires_s = response
+            .header_named("Min-Expires")
+            .and_then(|text| text.trim().parse::<u32>().ok());
+
+        match min_expires_s {
+            Some(seconds) if seconds > self.expires_s => {
+                self.expires_s = seconds;
+                RegisterAction::Again
             }
             _ => self.on_rejection(response, REJECTED_BACKOFF, now),
         }
+    }
+
+    /// Backs off, for at least the response's Retry-After, and requests a failover.
+    fn on_transient_failure(&mut self, response: &Message, now: Instant) -> RegisterAction {
+        self.on_rejection(response, TRANSIENT_BACKOFF, now);
+        if let Some(wait) = retry_after(response) {
+            self.not_before = after(now, wait.min(RETRY_AFTER_MAX));
+            self.due = self.due.max(self.not_before);
+        }
+
+        RegisterAction::Elsewhere
     }
 
     /// Handles a 2xx: reads the granted expiry and looks for other members' stale contacts.
@@ -369,6 +408,8 @@ impl RegisterClient {
         now: Instant,
     ) -> RegisterAction {
         if self.is_leaving() {
+            // The request removed our binding. There is no state for "unregistered", so this is
+            // recorded as a registration that expires now.
             self.state = RegistrationState::Registered(now);
             return RegisterAction::Rest;
         }
@@ -377,51 +418,73 @@ impl RegisterClient {
             digest.on_accepted();
         }
 
-        let aor = Uri::parse(&self.config.aor).ok();
-        let user = aor.as_ref().and_then(Uri::user_text);
-        let mut own = Vec::new();
-        let mut others = Vec::new();
-        let mut stale = Vec::new();
-        for contact in response
-            .values(HeaderName::Contact)
-            .filter_map(|value| NameAddr::parse(value).ok())
-        {
-            let address = host_port(&contact.uri);
-            let is_our_user = contact.uri.user_text() == user;
-            let expires = contact.params.value("expires");
-            let expires = expires.and_then(|expires| expires.parse::<u32>().ok());
-            if is_our_user && address.eq_ignore_ascii_case(&flow.advertise) {
-                own.push(expires.or(response.expires()).unwrap_or(self.expires_s));
-            } else if !is_our_user || !is_member(&address) {
-                others.extend(expires.or(response.expires()));
-            } else if expires != Some(0) {
-                stale.push(format!("<{}>", contact.uri.as_str()));
-            }
-        }
+        let mut listed = self.listed_contacts(response, flow, is_member);
+        let stale_max = if self.single_contact { 0 } else { STALE_MAX };
+        listed.stale.truncate(stale_max);
+        self.stale = listed.stale;
 
-        stale.truncate(if self.single_contact { 0 } else { STALE_MAX });
-        self.stale = stale;
-
-        let granted = granted_expiry(&own, &others, response.expires(), self.expires_s);
-        if granted == 0 {
+        let granted_s = granted_expiry(
+            &listed.own_expiries,
+            &listed.foreign_expiries,
+            response.expires(),
+            self.expires_s,
+        );
+        if granted_s == 0 {
             let reason = "registration granted with an expiry of 0".to_owned();
             self.state = RegistrationState::Refused(200, reason);
             self.back_off(TRANSIENT_BACKOFF, now);
             return RegisterAction::Rest;
         }
 
-        self.state = RegistrationState::Registered(after(now, Duration::from_secs(granted.into())));
-        if !self.stale.is_empty() && self.requests < REQUESTS_MAX {
+        self.state =
+            RegistrationState::Registered(after(now, Duration::from_secs(granted_s.into())));
+        if !self.stale.is_empty() && self.responses < REQUESTS_MAX {
             return RegisterAction::Again; // remove another member's binding
         }
 
         // Refresh after 75 to 90 % of the granted time (N24).
         let permille = u32::try_from(random % 151).unwrap_or(0).saturating_add(750);
-        let refresh_in = Duration::from_millis(u64::from(granted.saturating_mul(permille)));
-        self.requests = 0;
+        // Seconds times thousandths gives milliseconds.
+        let refresh_in = Duration::from_millis(u64::from(granted_s.saturating_mul(permille)));
+        self.responses = 0;
         self.backoff = Duration::ZERO;
         self.due = after(now, refresh_in);
         RegisterAction::Rest
+    }
+
+    /// Groups the Contacts of a 2xx to a request that was sent on `flow`.
+    fn listed_contacts(
+        &self,
+        response: &Message,
+        flow: &Flow,
+        is_member: impl Fn(&str) -> bool,
+    ) -> ListedContacts {
+        let aor = Uri::parse(&self.config.aor).ok();
+        let user = aor.as_ref().and_then(Uri::user_text);
+        let contacts = response
+            .values(HeaderName::Contact)
+            .filter_map(|value| NameAddr::parse(value).ok());
+
+        let mut listed = ListedContacts::default();
+        for contact in contacts {
+            let address = host_port(&contact.uri);
+            let is_our_user = contact.uri.user_text() == user;
+            let expires_param = contact
+                .params
+                .value("expires")
+                .and_then(|text| text.parse::<u32>().ok());
+            let expires = expires_param.or(response.expires());
+
+            if is_our_user && address.eq_ignore_ascii_case(&flow.advertise) {
+                listed.own_expiries.push(expires.unwrap_or(self.expires_s));
+            } else if !is_our_user || !is_member(&address) {
+                listed.foreign_expiries.extend(expires);
+            } else if expires_param != Some(0) {
+                listed.stale.push(format!("<{}>", contact.uri.as_str()));
+            }
+        }
+
+        listed
     }
 
     /// Handles a timeout or an unreachable registrar.
@@ -433,17 +496,18 @@ impl RegisterClient {
         if let RegistrationState::Registered(until) = self.state
             && until.since(now) > EXPIRY_MARGIN
         {
-            self.requests = 0;
+            self.responses = 0;
             let wait = until.since(now).checked_div(3).unwrap_or(EXPIRY_MARGIN);
             self.due = after(now, wait);
             return RegisterAction::Elsewhere;
         }
 
-        self.state = RegistrationState::Refused(0, "no response".to_owned());
+        self.state = RegistrationState::Refused(NO_RESPONSE, "no response".to_owned());
         self.back_off(TRANSIENT_BACKOFF, now);
         RegisterAction::Elsewhere
     }
 
+    /// Records a failure response and ends the attempt with a backoff.
     fn on_rejection(
         &mut self,
         response: &Message,
@@ -466,7 +530,7 @@ impl RegisterClient {
 
     /// Doubles the backoff, within the given bounds, and schedules the next attempt.
     fn back_off(&mut self, range: BackoffRange, now: Instant) {
-        self.requests = 0;
+        self.responses = 0;
         self.backoff = self.backoff.saturating_mul(2).clamp(range.min, range.max);
         self.due = after(now, self.backoff);
     }

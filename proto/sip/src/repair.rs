@@ -30,7 +30,8 @@ pub fn repair(bytes: &Bytes) -> Option<Message> {
     Message::parse(repaired.into()).ok()
 }
 
-/// Returns `None` if the copies of a single-valued field differ, or if it identifies the request.
+/// Rewrites a request with one copy of each single-valued field. Returns `None` if the copies of a
+/// field differ, or if the repeated field identifies the request.
 fn without_repeated_fields(request: &Message) -> Option<Vec<u8>> {
     use HeaderName::{CSeq, CallId, From, To};
 
@@ -49,6 +50,8 @@ fn without_repeated_fields(request: &Message) -> Option<Vec<u8>> {
     Some([head.as_bytes(), b"\r\n", request.body()].concat())
 }
 
+/// Rewrites a response without unreadable fields and repeated single-valued ones, with From, To and
+/// Via repaired, and with a Content-Length that matches the body.
 fn repair_response(bytes: &[u8]) -> Option<Vec<u8>> {
     let (unfolded, mut body) = split_head(bytes);
     let mut lines = unfolded.lines();
@@ -94,6 +97,7 @@ fn split_head(bytes: &[u8]) -> (String, &[u8]) {
         rest = rest.get(line.len()..).unwrap_or_default();
         match line {
             b"\n" | b"\r\n" => break,
+            // A folded line continues the previous one, so it gets no line break.
             [b' ' | b'\t', ..] => {}
             _ if head.is_empty() => {}
             _ => head.push('\n'),

@@ -1,5 +1,9 @@
 //! Character classes and scanners shared by all parsers (RFC 3261 25.1, 7.3.1). Each scanner makes
 //! one pass over its input and does not allocate.
+//!
+//! A [`ByteSet`] is a character class, and a [`Span`] is a position in a message. The parsers must
+//! take linear time on any input. To test that, scanners report the bytes that they
+//! examine to [`scanned`], which does nothing outside tests.
 
 use std::ops::Range;
 
@@ -95,7 +99,8 @@ impl Span {
     }
 }
 
-/// A lookup table for a character class. It must include every [common](is_common) byte.
+/// A lookup table for a character class. It must include every [common](crate::simd::is_common)
+/// byte, because runs of those are skipped without a lookup.
 pub(super) struct ByteSet([bool; 256]);
 
 impl ByteSet {
@@ -275,6 +280,7 @@ pub(super) fn number(text: &str) -> Option<u64> {
 
 /// Splits at the first `separator` outside quoted strings (and, if `ANGLES`, outside `<...>`).
 pub(super) fn split_outside<const ANGLES: bool>(text: &str, separator: u8) -> (&str, Option<&str>) {
+    // Without `ANGLES`, the third byte to search for just repeats the quote.
     let open = if ANGLES { b'<' } else { b'"' };
     let bytes = text.as_bytes();
 
@@ -310,6 +316,7 @@ fn quote_end(bytes: &[u8], mut from: usize) -> Option<usize> {
         if bytes.get(at) == Some(&b'"') {
             return Some(at);
         }
+        // Skip the backslash and the byte that it escapes.
         from = at.saturating_add(2);
     }
 }

@@ -52,17 +52,23 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
     match request.method() {
         Method::Invite | Method::Options | Method::Subscribe => {}
         Method::Notify if is_keep_alive(request) => return ScreenResult::bare(200),
+        // An unknown method.
         Method::Ext(_) => return ScreenResult::with(501, "Allow", ALLOW),
-        Method::Bye | Method::Info | Method::Update | Method::Prack | Method::Notify => {
+        // These need a dialog or transaction, and the request has matched none.
+        Method::Bye
+        | Method::Info
+        | Method::Update
+        | Method::Prack
+        | Method::Notify
+        | Method::Cancel => {
             return ScreenResult::bare(481);
         }
-        Method::Cancel => return ScreenResult::bare(481),
         // Out-of-dialog REFER is not supported (RFC 3515 2.4.2).
         Method::Refer => return ScreenResult::bare(403),
         _ => return ScreenResult::with(405, "Allow", ALLOW),
     }
 
-    // RFC 3261 8.2.2.1.
+    // An unsupported Request-URI scheme (RFC 3261 8.2.2.1).
     let scheme = request.uri().map(|uri| uri.scheme);
     if !matches!(
         scheme,
@@ -71,7 +77,7 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
         return ScreenResult::bare(416);
     }
 
-    // RFC 3261 8.2.2.3.
+    // An unsupported extension in Require (RFC 3261 8.2.2.3).
     if !forwarded && let Some(unknown) = unsupported(request) {
         return ScreenResult::with(420, "Unsupported", unknown);
     }
@@ -84,7 +90,7 @@ pub fn screen(request: &Message, events: &[&str], forwarded: bool) -> ScreenResu
         return screen_subscribe(request, events);
     }
 
-    // RFC 4028 9.
+    // A session interval below our minimum (RFC 4028 9).
     if *request.method() == Method::Invite && is_too_small(request) {
         return ScreenResult::with(422, "Min-SE", MIN_SE.to_string());
     }
@@ -121,8 +127,8 @@ fn screen_subscribe(request: &Message, events: &[&str]) -> ScreenResult {
         return ScreenResult::Call;
     }
 
-    let known: Vec<&str> = [EVENTS].iter().chain(events).copied().collect();
-    ScreenResult::with(489, "Allow-Events", known.join(", "))
+    let allowed: Vec<&str> = [EVENTS].iter().chain(events).copied().collect();
+    ScreenResult::with(489, "Allow-Events", allowed.join(", "))
 }
 
 /// The unsupported option tags in the request's Require, comma-separated, or `None` if there are
@@ -143,10 +149,11 @@ fn screen_content(invite: &Message, forwarded: bool) -> ScreenResult {
     let content_type = media_type(invite.content_type().unwrap_or_default());
     let disposition = invite.header(HeaderName::ContentDisposition);
     let handling = disposition.and_then(|value| Params::new(value).get("handling"));
-    let optional = handling.is_some_and(|param| param.text().eq_ignore_ascii_case("optional"));
-    let known = matches!(content_type.as_str(), "" | "application/sdp") || invite.body().is_empty();
+    let is_optional = handling.is_some_and(|param| param.text().eq_ignore_ascii_case("optional"));
+    let is_sdp_or_empty =
+        matches!(content_type.as_str(), "" | "application/sdp") || invite.body().is_empty();
     // Other parts of a multipart body may accompany the SDP (RFC 5621).
-    if !known && !optional && !forwarded && !has_sdp(invite) {
+    if !is_sdp_or_empty && !is_optional && !forwarded && !has_sdp(invite) {
         return ScreenResult::with(415, "Accept", ACCEPT);
     }
 

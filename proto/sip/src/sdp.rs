@@ -1,6 +1,9 @@
 //! SDP offer/answer for one audio stream, for applications without a media server (RFC 8866, RFC
 //! 3264).
 //!
+//! A [`Media`] describes the local side. It builds an offer, answers the peer's offer, and computes
+//! the stream that both have agreed on. It keeps no state, and leaves the `o=` version to the leg.
+//!
 //! SDP that is relayed between user agents or to a media server is edited with `description`.
 
 use std::fmt::Write as _;
@@ -183,10 +186,11 @@ impl Media {
     /// without SDP.
     #[must_use]
     pub fn offer(&self) -> String {
-        let mut text = self.head(&[], "0 0");
-        let silent = [Codec::PCMU, Codec::PCMA];
+        let mut text = self.session_lines(&[], "0 0");
+        // An `m=` line needs at least one format, even for an inactive stream.
+        let default_codecs = [Codec::PCMU, Codec::PCMA];
         let codecs = match &self.codecs[..] {
-            [] => &silent,
+            [] => &default_codecs,
             codecs => codecs,
         };
 
@@ -204,7 +208,7 @@ impl Media {
         let offer = SessionDescription::parse(offer)?;
         let (selected, _) = self.select_audio(&offer)?;
 
-        let mut text = self.head(offer.origin.as_bytes(), offer.time());
+        let mut text = self.session_lines(offer.origin.as_bytes(), offer.time());
         for (index, section) in offer.sections.iter().enumerate() {
             if index != selected {
                 let MediaSection {
@@ -304,7 +308,7 @@ impl Media {
 
     /// The session-level lines. The session ID is a hash of the offerer's origin and the local RTP
     /// address, a combination that no two calls share.
-    fn head(&self, offerer: &[u8], time: &str) -> String {
+    fn session_lines(&self, offerer: &[u8], time: &str) -> String {
         let mut hasher = SipHasher24::new();
         hasher.write(offerer);
         let _ = write!(HashText(&mut hasher), "{}", self.address);
@@ -318,6 +322,7 @@ impl Media {
         )
     }
 
+    /// Writes an audio `m=` line with the attributes of its codecs and its direction.
     fn write_audio(
         &self,
         text: &mut String,

@@ -1,9 +1,16 @@
 //! SIMD helpers for the parser: finding control characters and measuring runs of a character class.
+//!
+//! Each helper compares 16 bytes at once and turns the result into a bit mask, whose lowest bit is
+//! the first byte. Counting its trailing zeros or ones then gives a position. An unsigned "at most"
+//! is written as `bytes.min(limit) == bytes`.
 
 use wide::u8x16;
 
 /// The number of bytes that [`controls`] examines at once.
 pub(super) const BLOCK: usize = 64;
+
+/// The bit just past a 16-byte window. Setting it makes `trailing_zeros` return 16 for no match.
+const WINDOW_END: u32 = 1 << 16;
 
 /// Returns a bit mask of the bytes in `block` that are at most CR (line ends, NUL, tab and other
 /// control characters). The lowest bit is the first byte.
@@ -25,7 +32,7 @@ pub(super) fn controls(block: &[u8; BLOCK]) -> u64 {
 #[inline(always)]
 pub(super) fn position(window: &[u8; 16], byte: u8) -> usize {
     let same = u8x16::new(*window).simd_eq(u8x16::splat(byte));
-    (same.to_bitmask() | 1 << 16).trailing_zeros() as usize
+    (same.to_bitmask() | WINDOW_END).trailing_zeros() as usize
 }
 
 /// The length of the common prefix of `window` and `text`.
@@ -50,6 +57,7 @@ pub(super) fn common_len(window: &[u8; 16]) -> usize {
         nearest.simd_eq(bytes)
     };
 
+    // Setting bit 5 maps upper case to lower case.
     let letters = within(bytes | u8x16::splat(0x20), b'a', b'z');
     // The one byte between the dot and the digits is the slash.
     let slash = bytes.simd_eq(u8x16::splat(b'/'));
@@ -62,7 +70,7 @@ pub(super) fn common_len(window: &[u8; 16]) -> usize {
 pub(super) fn visible_len(window: &[u8; 16]) -> usize {
     let bytes = u8x16::new(*window);
     let invisible = bytes.min(u8x16::splat(b' ')).simd_eq(bytes);
-    (invisible.to_bitmask() | 1 << 16).trailing_zeros() as usize
+    (invisible.to_bitmask() | WINDOW_END).trailing_zeros() as usize
 }
 
 /// The number of leading bytes of `window` that are not quotes, backslashes or control characters.
@@ -71,7 +79,7 @@ pub(super) fn qdtext_len(window: &[u8; 16]) -> usize {
     let bytes = u8x16::new(*window);
     let special = bytes.simd_eq(u8x16::splat(b'"')) | bytes.simd_eq(u8x16::splat(b'\\'));
     let controls = bytes.min(u8x16::splat(0x1f)).simd_eq(bytes);
-    ((special | controls).to_bitmask() | 1 << 16).trailing_zeros() as usize
+    ((special | controls).to_bitmask() | WINDOW_END).trailing_zeros() as usize
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Zero-copy parsing of `sip:`, `sips:`, `tel:`, `urn:` and other URIs (RFC 3261 19.1, 25.1; RFC
 //! 3966; RFC 5118 for IPv6).
+//!
+//! A [`Uri`] consists of slices of its text, which keep their escapes. Parameters and headers are
+//! split only on access. The parser accepts more characters than the grammar, as real URIs need.
+//! [`UriBuf`] is the owned form, and [`Uri::is_equivalent`] implements the RFCs' comparison rules.
 
 use std::fmt;
 use std::iter;
@@ -44,9 +48,13 @@ pub struct Uri<'a> {
     pub host: Host<'a>,
     /// The port.
     pub port: Option<u16>,
+    /// See [`Uri::opaque`].
     opaque: &'a str,
+    /// The parameters, with their leading `;`.
     params: &'a str,
+    /// The text after `?`.
     headers: Option<&'a str>,
+    /// The whole URI.
     raw: &'a str,
 }
 
@@ -171,6 +179,7 @@ impl<'a> Uri<'a> {
         };
 
         let invalid = SyntaxError::new("a URI is empty or has characters that no URI has");
+        // `user` stays empty if there is no `@`, or if a password precedes it.
         let user_len = USER.span(rest.as_bytes());
         let (user, after_user) = match rest.as_bytes().get(user_len) {
             Some(b'@') => rest.split_at_checked(user_len).ok_or(invalid)?,
@@ -216,6 +225,7 @@ impl<'a> Uri<'a> {
         }
     }
 
+    /// Completes a SIP URI from the text after its scheme, which may have a user and a password.
     fn with_userinfo_and_host(self, rest: &'a str) -> Result<Self, SyntaxError> {
         match scan::cut(rest, b'@') {
             Some((userinfo, hostport)) => {
@@ -229,6 +239,7 @@ impl<'a> Uri<'a> {
         }
     }
 
+    /// Completes a SIP URI from `hostport`, which may be followed by parameters and headers.
     fn with_host(
         mut self,
         user: Option<&'a str>,
@@ -558,6 +569,7 @@ fn digits(number: &str) -> impl Iterator<Item = u8> {
         .map(|byte| byte.to_ascii_lowercase())
 }
 
+/// Whether two user parts or passwords are equivalent. Case matters.
 fn same_part(mine: Option<&str>, theirs: Option<&str>) -> bool {
     match (mine, theirs) {
         (None, None) => true,
@@ -589,6 +601,7 @@ const fn is_reserved(byte: u8) -> bool {
     )
 }
 
+/// Whether two texts are equivalent, ignoring case.
 fn same_text(mine: &str, theirs: &str) -> bool {
     let lowercase =
         |text| canonical(text).map(|(byte, escaped)| (byte.to_ascii_lowercase(), escaped));
@@ -613,6 +626,7 @@ fn params_match(one: &Uri<'_>, other: &Uri<'_>) -> bool {
     })
 }
 
+/// Whether both URIs have the same headers, in any order.
 fn same_headers(mine: &Uri<'_>, theirs: &Uri<'_>) -> bool {
     let count = mine.headers().take(PARTS_MAX).count();
     if count != theirs.headers().take(PARTS_MAX).count() || count == PARTS_MAX {

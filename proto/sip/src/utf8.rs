@@ -1,4 +1,9 @@
 //! A message's bytes with a head that is validated as UTF-8 once, rather than on every access.
+//!
+//! Header values are returned as `&str`, but a body may be binary. Most messages are valid UTF-8
+//! as a whole, and are sliced without further checks. With a binary body, each access validates
+//! only the requested part. Invalid bytes in the head are replaced one for one, so offsets stay the
+//! same.
 
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -25,6 +30,8 @@ impl MessageText {
         }
     }
 
+    /// Handles input that is valid only in its first `valid_len` bytes. It is copied only if the
+    /// invalid bytes start in the head.
     #[cold]
     fn repaired(valid_len: usize, bytes: Bytes) -> Self {
         let scope = bytes.get(..limits::SIP_MESSAGE_BYTES_MAX).unwrap_or(&bytes);
@@ -41,7 +48,8 @@ impl MessageText {
         }
     }
 
-    /// A valid UTF-8 prefix that includes the head, whose length is at most `len`.
+    /// Returns text that starts with the head. `len` is an upper bound for the head's length, and
+    /// limits how much must be validated again if the body is binary.
     #[inline]
     pub(super) fn head(&self, len: usize) -> &str {
         match self {
@@ -50,7 +58,8 @@ impl MessageText {
         }
     }
 
-    /// Like `head`, but limited to the maximum message size.
+    /// Returns the text in which the parser looks for the head: the valid prefix of the input, up
+    /// to the maximum message size.
     #[inline]
     pub(super) fn scope(&self) -> &str {
         let text = self.head(limits::SIP_MESSAGE_BYTES_MAX);

@@ -1,5 +1,11 @@
 //! Validates header fields in one pass: mandatory fields are present, single-valued fields occur
 //! once, and values are well formed and within limits (RFC 3261 8.1.1, 8.2.2, 20).
+//!
+//! The parser decides with one bit test per field whether to call the [`Validator`]. Each header
+//! has constant flags: its own bit if it is single-valued, and a bit for whether its value is
+//! validated. The parser keeps a `seen` mask, which starts with the validation bits and gains each
+//! single-valued header's bit at its first occurrence. A field whose flags intersect the mask is
+//! thus either one to validate or a duplicate. At the end, the mask shows which fields are missing.
 
 use super::fast_path::FastParser;
 use super::header::{CSeq, HeaderName, NameAddr, Via};
@@ -28,8 +34,10 @@ pub(super) struct Validator<'a> {
     method: &'a mut Method,
     core_fields: &'a mut CoreFields,
     pub(super) content_length: DeclaredLength,
+    /// The first fault.
     fault: Option<SyntaxError>,
-    hops: usize,
+    // The numbers of Via, Route, Record-Route and Contact values so far. Each has a limit.
+    vias: usize,
     routes: usize,
     record_routes: usize,
     contacts: usize,
@@ -92,7 +100,7 @@ impl<'a> Validator<'a> {
             core_fields,
             content_length: DeclaredLength::Absent,
             fault: None,
-            hops: 0,
+            vias: 0,
             routes: 0,
             record_routes: 0,
             contacts: 0,
@@ -128,7 +136,7 @@ impl<'a> Validator<'a> {
     /// The first missing mandatory field (RFC 3261 8.1.1).
     fn missing(&self, seen: u32) -> Option<SyntaxError> {
         let has = |name| seen & header_flags(name) & SINGLE != 0;
-        if self.hops == 0 {
+        if self.vias == 0 {
             Some(SyntaxError::new("Via is missing"))
         } else if !has(HeaderName::CallId) {
             Some(SyntaxError::new("Call-ID is missing"))
@@ -208,16 +216,16 @@ impl<'a> Validator<'a> {
         Span::of(self.head(), part)
     }
 
-    /// RFC 3261 20.42.
+    /// Validates the values of one Via field, and caches the top one (RFC 3261 20.42).
     fn check_vias(&mut self, value: Span) -> Result<(), SyntaxError> {
-        if self.hops == 0 && FastParser::via(self.head(), value, &mut self.core_fields.via) {
-            self.hops = 1;
+        if self.vias == 0 && FastParser::via(self.head(), value, &mut self.core_fields.via) {
+            self.vias = 1;
             return Ok(());
         }
 
         for value in ListValues::new(self.text(value)) {
-            let first = self.hops == 0;
-            self.hops = self.hops.saturating_add(1);
+            let first = self.vias == 0;
+            self.vias = self.vias.saturating_add(1);
             let (via, well_formed) = Via::parse_checked(value)?;
             if first {
                 self.core_fields.via = Some(TopVia::of(self.head(), &via));
@@ -232,14 +240,14 @@ impl<'a> Validator<'a> {
             {
                 return Err(SyntaxError::new("a branch is too long"));
             }
-            if self.hops > limits::SIP_HOPS_MAX {
+            if self.vias > limits::SIP_HOPS_MAX {
                 return Err(SyntaxError::new("there are too many Vias"));
             }
         }
         Ok(())
     }
 
-    /// RFC 3261 20.8.
+    /// Checks that the Call-ID is a single word of limited length (RFC 3261 20.8).
     fn check_call_id(&self, value: Span) -> Result<(), SyntaxError> {
         if value.is_empty() {
             return Err(SyntaxError::new("Call-ID is missing"));
@@ -255,7 +263,8 @@ impl<'a> Validator<'a> {
         Ok(())
     }
 
-    /// RFC 3261 8.1.1.5 and 20.16.
+    /// Validates and caches the CSeq. Its method must be that of a request, and becomes that of a
+    /// response (RFC 3261 8.1.1.5, 20.16).
     fn check_cseq(&mut self, value: Span) -> Result<(), SyntaxError> {
         if let Some(number) = FastParser::cseq(self.head(), value, self.method.as_str().as_bytes())
         {

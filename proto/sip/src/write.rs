@@ -1,5 +1,8 @@
 //! Builds SIP messages in one exactly sized allocation, and rejects values that could inject a line
 //! break (RFC 3261 7, 8.1.1, 8.2.6, 18.2; RFC 3581).
+//!
+//! A builder borrows its values and checks them only in `build`. It then runs the same
+//! serialisation code twice: first to count the bytes, and then to fill a buffer of that size.
 
 mod request;
 mod response;
@@ -58,17 +61,18 @@ pub fn response_target(top_via: &Via<'_>, source: SocketAddr) -> SocketAddr {
 
 /// The additional header fields and the body of a message.
 #[derive(Clone, Debug, Default)]
-struct Extra<'a> {
+struct ExtraContent<'a> {
     fields: SmallVec<[(Cow<'a, str>, Cow<'a, str>); 8]>,
     content_type: Option<Cow<'a, str>>,
     body: Cow<'a, [u8]>,
 }
 
-impl<'a> Extra<'a> {
+impl<'a> ExtraContent<'a> {
     fn push(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
         self.fields.push((name.into(), value.into()));
     }
 
+    /// Rejects a header that the builder generates itself, an invalid name, or a line break.
     fn check(&self) -> Result<(), BuildError> {
         for (name, value) in &self.fields {
             match HeaderName::from_bytes(name.as_bytes()) {
@@ -90,6 +94,7 @@ impl<'a> Extra<'a> {
         )
     }
 
+    /// Writes the additional fields, Content-Type, Content-Length and the empty line after them.
     fn write(&self, out: &mut impl Sink) {
         for (name, value) in &self.fields {
             line(out, name, value);
@@ -132,6 +137,7 @@ trait Sink {
     }
 }
 
+/// Rejects a value with a CR, LF or NUL. `field` names it in the error.
 fn check_value(field: &'static str, value: &str) -> Result<(), BuildError> {
     if memchr::memchr3(b'\r', b'\n', 0, value.as_bytes()).is_some() {
         return Err(BuildError::LineBreak(field));

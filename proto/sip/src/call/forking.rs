@@ -1,4 +1,12 @@
 //! Matches responses to the legs of a call, including the forks of an outgoing INVITE.
+//!
+//! A proxy may fork an INVITE, so that responses with different To tags arrive for one branch. Each
+//! tag creates a *fork*: a leg with its own dialog and a copy of the INVITE transaction. The leg
+//! that sent the INVITE is their *root*. The first 2xx ends the other forks, and a failure response
+//! ends them all. One fork holds the INVITE's timer and sends the CANCEL for all.
+//!
+//! A response that no leg takes may still need an ACK, a BYE or a CANCEL. The caller sends those,
+//! as the returned [`ResponseDisposition`] directs.
 
 use super::{LegEntry, ResponseDisposition, SipCall, dialog_hash};
 use crate::effect::{EndCause, LegId};
@@ -24,16 +32,16 @@ impl SipCall {
     /// Handles a response with one of our branches.
     pub fn on_response(&mut self, response: &Message, now: Instant) -> ResponseDisposition {
         // A duplicate 2xx must not be taken for a new dialog, which would get a second BYE.
-        if self.removed[0] != 0 && is_success(response) {
+        if !self.removed.is_empty() && is_success(response) {
             let tag = response.to_tag().unwrap_or_default();
-            if self.removed.contains(&dialog_hash(response.call_id(), tag)) {
+            if self.removed.contains(dialog_hash(response.call_id(), tag)) {
                 return ResponseDisposition::Late;
             }
         }
 
         let branch = response.branch().unwrap_or_default();
-        let dialler = self.all().find(|entry| entry.leg.dialled_with(branch));
-        let disposition = match dialler.map(|entry| entry.root) {
+        let sender = self.all().find(|entry| entry.leg.dialled_with(branch));
+        let disposition = match sender.map(|entry| entry.root) {
             Some(root) if *response.method() == Method::Invite => {
                 self.on_dial_response(root, branch, response, now)
             }
@@ -76,15 +84,15 @@ impl SipCall {
         // A 2xx in an answered dialog has already been acknowledged. A dialog that was rejected, or
         // lost to another fork, may still receive a 2xx (RFC 3261 16.7).
         let tag = response.to_tag().unwrap_or_default();
-        let known_leg = same_call_id().find(|leg| {
+        let same_dialog = same_call_id().find(|leg| {
             !leg.has_dial_failed() && leg.dialog().remote_tag.eq_ignore_ascii_case(tag)
         });
-        let has_ended = known_leg.is_some_and(|leg| leg.ended().is_some());
+        let has_ended = same_dialog.is_some_and(|leg| leg.ended().is_some());
         if has_ended && is_for_invite && response.status() >= Some(200) {
             return ResponseDisposition::Late;
         }
 
-        if is_success(response) && known_leg.is_none() {
+        if is_success(response) && same_dialog.is_none() {
             ResponseDisposition::Unwanted
         } else {
             ResponseDisposition::Taken
@@ -138,7 +146,7 @@ impl SipCall {
         let forks = || self.all().filter(|entry| entry.is_fork_of(root, branch));
         let has_final = forks().any(|fork| !fork.leg.is_dialing());
 
-        let known = forks().find(|fork| {
+        let same_dialog = forks().find(|fork| {
             let dialog = fork.leg.dialog();
             // A 2xx after a rejection (RFC 3261 16.7) belongs to no leg, even if the retry that the
             // rejection triggered has not been sent yet.
@@ -150,7 +158,7 @@ impl SipCall {
             has_dialog && dialog.remote_tag.eq_ignore_ascii_case(tag)
         });
 
-        match known.map(|fork| fork.id) {
+        match same_dialog.map(|fork| fork.id) {
             Some(id) => Some(id),
             None if has_final => None,
             None => self.new_dialog(root, branch),
@@ -170,7 +178,7 @@ impl SipCall {
 
         let leg = forks().next()?.leg.fork();
         let id = self.next_leg();
-        self.next = self.next.saturating_add(1);
+        self.next_id = self.next_id.saturating_add(1);
         self.others.push(LegEntry { id, root, leg });
         Some(id)
     }
@@ -235,9 +243,9 @@ impl SipCall {
         flow: impl Fn(&Leg) -> Option<Flow>,
         applies: impl Fn(&Option<Flow>) -> bool,
     ) {
-        let mut cancelled = Vec::new();
+        let mut rejected_roots = Vec::new();
         for entry in self.all_mut() {
-            if cancelled.contains(&entry.root) {
+            if rejected_roots.contains(&entry.root) {
                 entry.leg.end_early_fork(EndCause::Rejected);
                 continue;
             }
@@ -249,7 +257,7 @@ impl SipCall {
 
             entry.leg.adopt_dial(flow.as_ref());
             if entry.leg.ended() == Some(EndCause::Rejected) {
-                cancelled.push(entry.root);
+                rejected_roots.push(entry.root);
             }
         }
     }

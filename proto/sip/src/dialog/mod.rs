@@ -2,6 +2,11 @@
 //!
 //! Matches requests to a dialog and supplies the fields of our next request. Sending,
 //! retransmission and replication happen elsewhere.
+//!
+//! [`Dialog`] is stored in records, so its fields are fixed, and two of them carry extra facts. A
+//! route set that consists of one pseudo route marks a peer behind a NAT; see
+//! [`Dialog::is_behind_nat`]. Suffixes of `peer_supported` record the extensions that the peer
+//! required, and whether only a re-INVITE changes its remote target.
 
 pub mod body;
 pub mod offer;
@@ -83,7 +88,7 @@ pub struct Dialog {
     pub orientation: DialogRole,
     /// Early, confirmed or ended.
     pub stage: DialogState,
-    /// Our tag: a sealed locator.
+    /// Our tag: a [locator](crate::locator), from which any member can find the call.
     pub local_tag: String,
     /// The peer's tag; empty for an RFC 2543 peer.
     pub remote_tag: String,
@@ -162,8 +167,8 @@ impl Dialog {
         self.route_set = vec![NAT_ROUTE.to_owned()];
     }
 
-    /// Detects a NAT from a request that passed no proxy. A remote target that was found
-    /// unreachable stays so, even if the peer has since corrected its Via.
+    /// Detects a NAT from a request that passed no proxy. Once a remote target has been found to be
+    /// behind a NAT, it stays so until it changes, even if the peer has since corrected its Via.
     fn detect_nat(&mut self, request: &Message, remote_target: RemoteTarget) {
         // A connection or a route set is used whether or not there is a NAT.
         let has_proxy = !self.route_set.is_empty() && !self.is_behind_nat();
@@ -178,6 +183,7 @@ impl Dialog {
 
         match Reachability::of(&contact, Some(&via), self.flow.remote) {
             Reachability::Nat => self.go_as_before(),
+            // A GRUU does not name the UA's location, so the flow is used for it too.
             _ if target::is_gruu(&contact) => self.go_as_before(),
             Reachability::Direct | Reachability::OtherHost
                 if remote_target == RemoteTarget::Unchanged => {}
@@ -185,8 +191,8 @@ impl Dialog {
         }
     }
 
-    /// Detects a NAT from the remote target that a response has set. `registered` is the previous
-    /// target, if the flow was used in its place.
+    /// Detects a NAT from the remote target that a response has set. `registered` is the Contact of
+    /// the callee's binding, if the INVITE was sent on that binding's UDP flow.
     fn detect_nat_of_callee(&mut self, registered: Option<&str>) {
         let registered = registered.and_then(|uri| Uri::parse(uri).ok());
         if self.route_set.is_empty()

@@ -1,8 +1,12 @@
 //! The SDP offer/answer state machine (RFC 3264, RFC 3261 13.2.1, RFC 3262 5, RFC 3311 5, RFC
 //! 6337).
 //!
-//! Tracks which offer is pending and in which message, and decides what may follow. It builds no
+//! Only one offer may be unanswered at a time. [`Negotiation`] tracks which side made it and in
+//! which message, identified by CSeq, and decides whether another may follow. It builds no
 //! messages.
+//!
+//! It also keeps our last SDP until that is agreed. A rejected offer has still used its `o=`
+//! version, and an offer whose outcome a takeover has hidden must be repeated unchanged.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -35,6 +39,7 @@ pub enum OfferAdmission {
 /// The offer/answer state of one dialog.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Negotiation {
+    /// The unanswered offer, if any.
     open: Option<PendingOffer>,
     /// The CSeq of the peer's INVITE whose offer/answer exchange is complete. Its 2xx carries no
     /// SDP.

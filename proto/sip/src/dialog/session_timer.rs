@@ -18,6 +18,8 @@ pub const MIN_SE: u32 = 90;
 pub const REGISTERED_SE: u32 = 600;
 /// The maximum interval in seconds for any other inbound connection.
 const CONNECTED_SE: u32 = 180;
+/// The longest time in seconds by which the BYE precedes the expiry (RFC 4028 10).
+const BYE_MARGIN_MAX_S: u64 = 32;
 
 /// A negotiated session timer. `T` is [`Instant`] in memory and [`Remaining`] in a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,7 +171,7 @@ impl SessionTimer {
     /// Restarts the interval at `now`.
     #[must_use]
     pub fn started(self, now: Instant) -> Self {
-        let ends = Some(after(now, self.span()));
+        let ends = Some(after(now, self.duration()));
         Self { ends, ..self }
     }
 
@@ -179,7 +181,8 @@ impl SessionTimer {
         self.ends.is_some()
     }
 
-    fn span(&self) -> Duration {
+    /// The session interval.
+    fn duration(&self) -> Duration {
         Duration::from_secs(u64::from(self.interval))
     }
 
@@ -193,7 +196,7 @@ impl SessionTimer {
 
     /// How long before expiry the BYE is sent.
     fn margin(&self) -> Duration {
-        Duration::from_secs(u64::from(self.interval / 3).min(32))
+        Duration::from_secs(u64::from(self.interval / 3).min(BYE_MARGIN_MAX_S))
     }
 
     /// Postpones the BYE to the actual expiry time.
@@ -201,7 +204,7 @@ impl SessionTimer {
         self.ends = self.ends.map(|ends| after(ends, self.margin()));
     }
 
-    /// RFC 4028 10: when we are to refresh, at half the interval.
+    /// When to send our refresh: at half the interval (RFC 4028 10). `None` if the peer refreshes.
     #[must_use]
     pub fn refresh_at(&self) -> Option<Instant> {
         if !self.ours {
@@ -209,7 +212,7 @@ impl SessionTimer {
         }
 
         #[expect(clippy::arithmetic_side_effects, reason = "Instant saturates")]
-        self.ends.map(|ends| ends - self.span() / 2)
+        self.ends.map(|ends| ends - self.duration() / 2)
     }
 
     /// The Session-Expires value for our 2xx.
@@ -229,7 +232,7 @@ impl SessionTimer {
     /// Takes a snapshot at `now`. A timer that has not started is stored as if it started then.
     #[must_use]
     pub fn snapshot(&self, now: Instant) -> SessionTimer<Remaining> {
-        let ends = self.ends.unwrap_or_else(|| after(now, self.span()));
+        let ends = self.ends.unwrap_or_else(|| after(now, self.duration()));
         SessionTimer {
             interval: self.interval,
             ours: self.ours,

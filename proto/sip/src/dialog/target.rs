@@ -1,4 +1,9 @@
 //! Next-hop selection for in-dialog requests: RFC 3261 12.2.1.1, and RFC 3263 4 for IP literals.
+//!
+//! RFC 3261 sends a request to the first route, or else to the remote target. That address is often
+//! unusable, so the dialog's current flow is kept if the peer is behind a NAT, opened the
+//! connection itself or uses TLS. It is also kept if the next hop is a host name, because this
+//! module performs no DNS lookups.
 
 use std::net::SocketAddr;
 
@@ -31,7 +36,8 @@ impl NextHop {
 /// Contact, and get no Route header.
 pub(crate) const NAT_ROUTE: &str = "back";
 
-/// A GRUU names the UA's domain, which may be ours, and not its location (RFC 5627 3.4).
+/// Whether a Contact is a GRUU. That names the UA's domain, which may be ours, and not its location
+/// (RFC 5627 3.4).
 pub(super) fn is_gruu(contact: &Uri<'_>) -> bool {
     contact.as_str().contains(";gr") && contact.param("gr").is_some()
 }

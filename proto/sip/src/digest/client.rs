@@ -89,6 +89,7 @@ pub struct DigestClient {
     realms: Vec<RealmState>,
     /// The number of 401 and 407 responses to the current request.
     challenges: u8,
+    /// The latest challenge was answerable, and the retry has not been built yet.
     needs_retry: bool,
 }
 
@@ -135,13 +136,15 @@ impl DigestClient {
         self.challenges = 0;
     }
 
-    /// Records the challenges of a 401 or 407 response.
+    /// Processes a 401 or 407 response: stores its challenges, and returns whether to retry.
     pub fn hear(&mut self, response: &Message) -> ChallengeOutcome {
         let outcome = self.add_challenges(challenges(response));
         self.needs_retry = outcome == ChallengeOutcome::Asked;
         outcome
     }
 
+    /// Stores one challenge per realm. A second challenge from a realm means that the password is
+    /// wrong, unless it only replaces the nonce.
     fn add_challenges(&mut self, challenges: Vec<(HeaderName, Challenge)>) -> ChallengeOutcome {
         if challenges.is_empty() {
             return ChallengeOutcome::Unanswerable;
@@ -160,12 +163,12 @@ impl DigestClient {
                 renewed,
             };
             let is_full = self.realms.len() >= REALMS_MAX;
-            let known = self
+            let same_realm = self
                 .realms
                 .iter_mut()
                 .find(|state| state.field == field && state.challenge.realm == challenge.realm);
 
-            match known {
+            match same_realm {
                 Some(state) if state.is_outdated_by(&challenge) => {
                     let was_first_use = state.count <= 1;
                     *state = new_state(was_first_use);
@@ -200,6 +203,7 @@ impl DigestClient {
 }
 
 impl RealmState {
+    /// Builds the Authorization or Proxy-Authorization value, and counts a use of the nonce.
     fn credentials(&mut self, login: &Login, request: &SignedRequest<'_>, cnonce: &str) -> String {
         self.count = self.count.saturating_add(1);
         let Challenge {

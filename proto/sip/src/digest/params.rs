@@ -54,7 +54,7 @@ impl<'a> DigestParams<'a> {
     pub(super) fn get(&self, name: &str) -> Option<&'a str> {
         self.0
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .find(|(param_name, _)| param_name.eq_ignore_ascii_case(name))
             .map(|(_, value)| *value)
     }
 }

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::hash::{Hash as _, Hasher as _};
 use std::net::IpAddr;
+use std::ops::{Range, RangeFrom};
 
 use siphasher::sip::SipHasher13;
 
@@ -20,14 +21,20 @@ use crate::method::Method;
 use crate::scan;
 use crate::uri::Uri;
 
-/// A mark has 8 hexadecimal digits each for the server and the expected retry, and 16 for the MAC.
-/// The server's own `opaque` follows after a dot.
+/// The length of a mark. It has 8 hexadecimal digits for the server's ID, 8 for a hash of the
+/// expected retry's Call-ID and CSeq, and 16 for the MAC. The server's own `opaque` follows after a
+/// dot.
 const MARK_CHARS: usize = 32;
+/// The position of the server's ID in a mark.
+const MARK_SERVER: Range<usize> = 0..8;
+/// The position of the MAC in a mark.
+const MARK_MAC: RangeFrom<usize> = 16..;
 
 /// A shard remembers at least this many of its latest challenges, and at most twice as many.
 const RECENT_MIN: usize = 16_384;
 
-/// The server of each recent challenge, by a keyed hash of the nonce and the expected retry.
+/// The server of each recent challenge, by a keyed hash of the nonce and the expected retry. Two
+/// generations bound its size without a timestamp per entry.
 #[derive(Clone, Debug, Default)]
 pub struct RecentChallenges {
     current: BTreeMap<u64, u32>,
@@ -198,6 +205,8 @@ impl DigestRelay<'_> {
         format!("{server:08x}{:08x}{:016x}", retry >> 96, mac >> 64)
     }
 
+    /// The key in [`RecentChallenges`] for a retry with this nonce and CSeq, from the request's
+    /// source and with its Call-ID.
     fn retry_key(&self, nonce: &str, cseq: u32) -> u64 {
         let source = self.source.to_canonical().to_string();
         let cseq = cseq.to_be_bytes();
@@ -225,12 +234,13 @@ impl DigestRelay<'_> {
     /// Reads the mark at the start of `opaque`. Returns `None` unless its MAC is valid.
     fn read_mark<'v>(&self, opaque: &'v str, nonce: &str) -> Option<ChallengeOrigin<'v>> {
         let (mark, rest) = opaque.split_at_checked(MARK_CHARS)?;
-        let server = u32::from_str_radix(mark.get(..8)?, 16).ok()?;
+        let server = u32::from_str_radix(mark.get(MARK_SERVER)?, 16).ok()?;
         let expected = self.mark(server, nonce, self.request.cseq_number());
-        if mark.get(16..) != expected.get(16..) {
+        if mark.get(MARK_MAC) != expected.get(MARK_MAC) {
             return None;
         }
 
+        // The MAC does not cover the CSeq. The whole mark matches only for the expected retry.
         Some(ChallengeOrigin {
             server,
             is_retry: mark == expected,
@@ -238,7 +248,8 @@ impl DigestRelay<'_> {
         })
     }
 
-    /// Returns what credentials for a marked challenge show, and the server's own `opaque`.
+    /// Determines which server's challenge a credentials value responds to, from its mark or else
+    /// from the recent challenges. Also returns the server's own `opaque`.
     fn read<'v>(&self, value: &'v str) -> Option<(MarkedCredentials, Option<&'v str>)> {
         let params = DigestParams::parse(value)?;
         let nonce = params.get("nonce")?;
@@ -277,6 +288,7 @@ impl DigestRelay<'_> {
             .map(|field| field.value)
     }
 
+    /// The request's credentials whose challenge can be traced to a server.
     fn all_marked(&self) -> impl Iterator<Item = MarkedCredentials> {
         self.credential_values()
             .filter_map(|value| self.read(value))
@@ -320,8 +332,9 @@ impl DigestRelay<'_> {
         });
     }
 
-    /// Marks a challenge of `server`. It is stale if the server may not have seen the request's
-    /// credentials, so that the endpoint does not take its password for wrong.
+    /// Adds a mark to a challenge of `server`. If the request had credentials but none for this
+    /// server, it also sets `stale`, so that the endpoint does not conclude that its password is
+    /// wrong.
     #[must_use]
     pub fn mark_challenge(&self, value: &str, server: u32) -> String {
         let Some(params) = DigestParams::parse(value) else {

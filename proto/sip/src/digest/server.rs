@@ -1,10 +1,11 @@
 //! The server side of digest authentication: issuing challenges and verifying credentials (RFC 7616
 //! 3.3 to 3.6, RFC 8760 2, RFC 3261 22.4).
 //!
-//! Challenges are stateless. A nonce is sealed with the cluster key and bound to a Call-ID, a
-//! source IP and the *nonce epoch*, a counter that all members advance together. Any member can
-//! verify it, and an eavesdropper cannot use it for another call or address. The caller must
-//! enforce single use, with the nonce ID in [`AuthResult::Known`].
+//! Challenges are stateless. A nonce is encrypted and authenticated with the cluster key by a
+//! [`Sealer`]. It is bound to a Call-ID, a source IP and the *nonce epoch* (`era` in the code), a
+//! counter that all members advance together. Any member can verify it, and an eavesdropper cannot
+//! use it for another call or address. The caller must enforce single use, with the nonce ID in
+//! [`AuthResult::Known`].
 //!
 //! Password hashes are looked up through a callback and never stored here.
 
@@ -86,14 +87,16 @@ impl Nonce {
         }
     }
 
-    /// Whether this nonce matches `now` and is from the previous, current or next epoch. Another
-    /// member may have advanced the epoch first. A nonce thus expires after at most two epochs.
-    fn is_valid_for(self, now: Self) -> bool {
-        let oldest = now.era.wrapping_sub(1);
-        self.place == now.place && self.era.wrapping_sub(oldest) <= 2
+    /// Whether this nonce has the same Call-ID and source as `current`, and is from the previous,
+    /// current or next epoch. Another member may have advanced the epoch first. A nonce thus
+    /// expires after at most two epochs.
+    fn is_valid_for(self, current: Self) -> bool {
+        let oldest_epoch = current.era.wrapping_sub(1);
+        self.place == current.place && self.era.wrapping_sub(oldest_epoch) <= 2
     }
 }
 
+/// Shortens a keyed hash to 64 bits.
 fn high_bits(hash: u128) -> u64 {
     u64::try_from(hash >> 64).unwrap_or_default()
 }
@@ -185,6 +188,7 @@ impl DigestServer<'_> {
             return wrong();
         };
 
+        // An unknown user is checked against a dummy hash, and rejected only afterwards.
         let ha1 = secret(user, hash);
         let expected =
             expected_response(&fields, ha1.as_deref().unwrap_or("nobody"), source.request);

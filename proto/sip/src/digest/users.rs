@@ -14,6 +14,7 @@ impl UserHashes {
         }
     }
 
+    /// The algorithms for which the user has an HA1.
     fn hashes(&self) -> Vec<Hash> {
         [Hash::Md5, Hash::Sha256]
             .into_iter()
@@ -56,9 +57,8 @@ impl Users {
     pub fn hashes(&self, request: &Message, realm: &str) -> Vec<Hash> {
         let from = request.from().ok();
         let user = from.and_then(|from| from.uri.user_text());
-        let known = user.and_then(|user| self.get(&user, realm));
-        if let Some(known) = known {
-            return known.hashes();
+        if let Some(user_hashes) = user.and_then(|user| self.get(&user, realm)) {
+            return user_hashes.hashes();
         }
 
         [Hash::Md5, Hash::Sha256]

@@ -1,4 +1,9 @@
 //! Header field names, including compact forms, and typed header values (RFC 3261 20, 7.3.3).
+//!
+//! Every header line needs a name lookup, so there are two perfect hash tables, both built at
+//! compile time. The parser first tries `CANONICAL`, which recognises a name in its usual spelling
+//! with one 16-byte comparison. Any other spelling goes through `SPELLING_INDEX`, which hashes the
+//! length and three letters, and ignores case.
 
 use super::simd;
 
@@ -15,6 +20,8 @@ pub use params::{Param, Params};
 pub use rack::{RAck, rseq};
 pub use via::Via;
 
+/// Defines [`HeaderName`] from lines with a variant, its canonical text, and its lower-case
+/// spellings, including the compact form.
 macro_rules! header_names {
     ($($variant:ident $text:literal $($lower:literal)|+;)*) => {
         /// A header field's name. Case and compact forms do not matter (RFC 3261 7.3.1, 7.3.3).
@@ -123,17 +130,18 @@ const SLOTS: usize = 512;
     reason = "three bytes and a bounded length"
 )]
 const fn slot(length: usize, first: u8, middle: u8, last: u8) -> usize {
+    // Setting bit 5 maps upper case to lower case.
     let letters = (first | 0x20) as usize * 10 + (middle | 0x20) as usize * 23;
     (length + letters + (last | 0x20) as usize) % SLOTS
 }
 
+/// For each hash value, one plus the index of its name in `SPELLINGS`, or 0 if no name has it.
 #[expect(
     clippy::indexing_slicing,
     clippy::cast_possible_truncation,
     reason = "evaluated at compile time"
 )]
-/// For each slot, one plus its index into `SPELLINGS`, or 0 if it is empty.
-const TABLE: [u8; SLOTS] = {
+const SPELLING_INDEX: [u8; SLOTS] = {
     let mut table = [0_u8; SLOTS];
     let mut index = 0;
     while index < HeaderName::SPELLINGS.len() {
@@ -159,6 +167,7 @@ struct CanonicalNames {
     names: [HeaderName; CANONICAL_SLOTS],
 }
 
+/// The number of slots in [`CANONICAL`]: one for each value of the hash's top byte.
 const CANONICAL_SLOTS: usize = 256;
 
 /// The perfect hash of a canonical name, from its `first` eight bytes and its `length` (at most
@@ -199,6 +208,7 @@ static CANONICAL: CanonicalNames = {
         let text = if spelling.len() == 1 { spelling } else { full };
         index += 1;
 
+        // Pad the text with colons, and pack its first eight bytes as a little-endian number.
         let length = if text.len() < 16 { text.len() } else { 16 };
         let mut padded = [b':'; 16];
         let mut first = 0;
@@ -236,6 +246,7 @@ impl HeaderName {
         match simd::matching_len(window, CANONICAL.texts.get(index)?) {
             // The colon matches too.
             matching if matching > length => Some((name, length)),
+            // The name fills the window, so its end must be compared separately.
             16 => name.match_long(bytes),
             _ => None,
         }
@@ -259,7 +270,7 @@ impl HeaderName {
         let first = bytes.first()?;
         let last = bytes.last()?;
         let middle = bytes.get(bytes.len() / 2)?;
-        let index = TABLE.get(slot(bytes.len().min(SLOTS), *first, *middle, *last))?;
+        let index = SPELLING_INDEX.get(slot(bytes.len().min(SLOTS), *first, *middle, *last))?;
         let (spelling, name) = Self::SPELLINGS.get(usize::from(index.checked_sub(1)?))?;
 
         // Try the canonical spelling first, since it is the most common.

@@ -1,5 +1,9 @@
 //! Header field parameters: `;name=value`, with optional white space and quoted strings (RFC 3261
 //! 7.3.1, 25.1 `generic-param`). URI parameters are parsed in `uri`.
+//!
+//! [`Params`] stores only the text, and splits it again on each access. Splitting never fails: a
+//! malformed parameter is still returned, and [`Params::is_well_formed`] reports it, so that each
+//! header's parser can decide whether to reject the value.
 
 use std::borrow::Cow;
 
@@ -68,6 +72,8 @@ impl<'a> Param<'a> {
         }
     }
 
+    /// Whether the name is a token, and any value is a complete quoted string or has only allowed
+    /// bytes.
     pub(crate) fn is_well_formed(&self) -> bool {
         let is_valid_value = match self.value {
             None => true,

@@ -36,6 +36,7 @@ const NO_PROTOCOL: SyntaxError = SyntaxError::new("Via has no protocol and trans
 
 /// Parses the sent-protocol. Returns the transport and the remaining text.
 fn protocol(raw: &str) -> Option<(&str, &str)> {
+    // Fast path for the usual spelling, without white space around the slashes.
     if let Some(rest) = raw.strip_prefix("SIP/2.0/") {
         let length = scan::TOKEN.span(rest.as_bytes());
         let (transport, rest) = rest.split_at_checked(length)?;
@@ -90,7 +91,9 @@ impl<'a> Via<'a> {
         Ok((via, well_formed))
     }
 
+    /// Stores a parameter that has a field of its own. If it is repeated, the first one counts.
     fn apply_param(&mut self, param: Param<'a>) {
+        // The numbers are the lengths of the names, so that most names need no comparison.
         match param.name.len() {
             6 if param.is("branch") => self.branch = self.branch.or(param.value),
             8 if param.is("received") => self.received = self.received.or(param.value),

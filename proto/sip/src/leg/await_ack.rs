@@ -29,15 +29,15 @@ enum ReconnectStep {
     Probe(Instant),
 }
 
-/// Whether a missing ACK may have gone to a dead member.
+/// Whether a missing ACK may have gone to a dead member, and so proves nothing about the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AckMisrouted {
-    /// It is on its way to us, or the peer has not received the 2xx.
+    /// The ACK is on its way to us, or the peer has not received the 2xx.
     No,
-    /// It may have been sent to a dead member.
+    /// The ACK may have been sent to a dead member.
     Maybe,
-    /// It may have been, but a later message shows that the peer has the session.
-    Confirmed,
+    /// As for `Maybe`, but a later message shows that the peer has the session.
+    SessionConfirmed,
 }
 
 /// A 2xx that is retransmitted until its ACK arrives.
@@ -48,8 +48,9 @@ pub(super) struct Pending2xx {
     flow: Flow,
     machine: UnackedSuccess,
     misrouted: AckMisrouted,
+    /// Set if the peer has reconnected, which shortens the wait.
     reconnect: Option<ReconnectStep>,
-    /// An earlier owner sent it, and may have received the ACK or other evidence.
+    /// An earlier owner sent the 2xx, and may have received its ACK.
     is_inherited: bool,
 }
 
@@ -177,7 +178,7 @@ impl AckWait {
     pub(super) fn on_session_confirmed(&mut self) {
         match self {
             Self::Waiting(pending) if pending.misrouted == AckMisrouted::Maybe => {
-                pending.misrouted = AckMisrouted::Confirmed;
+                pending.misrouted = AckMisrouted::SessionConfirmed;
             }
             Self::Probing => *self = Self::Idle,
             Self::Idle | Self::CallerReconnected | Self::Waiting(_) => {}
@@ -194,8 +195,9 @@ impl AckWait {
         probing
     }
 
-    /// Retransmits if due. When the wait is over, returns the INVITE's CSeq and what to do. There
-    /// is no probe if a BYE is already wanted. If `keeps_2xx`, the wait restarts beside the probe.
+    /// Retransmits the 2xx if that is due. When the wait is over, returns the INVITE's CSeq and
+    /// what to do. There is no probe if a BYE is already wanted. If `keeps_2xx` is true,
+    /// retransmission starts anew while the probe runs.
     pub(super) fn on_timeout(
         &mut self,
         bye_wanted: bool,
@@ -210,7 +212,7 @@ impl AckWait {
         // If the call was not running, as during a power cut, an ACK could not be received.
         let deadline = pending.machine.next_deadline();
         let was_suspended = deadline.is_some_and(|at| now.since(at) > PROBE_AFTER);
-        let kept = if keeps_2xx {
+        let kept_response = if keeps_2xx {
             pending.machine.response().cloned()
         } else {
             None
@@ -219,6 +221,7 @@ impl AckWait {
         let mut actions = Vec::new();
         pending.machine.on_timeout(now, &mut actions);
         let mut timed_out = actions.contains(&Action::Failed(Failure::Timeout));
+        // A peer that has reconnected gets one immediate retransmission, and is then probed early.
         match pending.reconnect {
             Some(ReconnectStep::Retransmit(_)) if !timed_out => {
                 actions = Vec::from_iter(pending.machine.response().cloned().map(Action::Send));
@@ -240,11 +243,11 @@ impl AckWait {
 
         let cseq = pending.cseq;
         let (next, action) = match pending.misrouted {
-            AckMisrouted::Confirmed => (Self::Idle, AckTimeout::Ignore),
+            AckMisrouted::SessionConfirmed => (Self::Idle, AckTimeout::Ignore),
             AckMisrouted::Maybe if !bye_wanted => (Self::Probing, AckTimeout::Probe),
             AckMisrouted::No | AckMisrouted::Maybe => (Self::Idle, AckTimeout::End),
         };
-        match (kept, &action) {
+        match (kept_response, &action) {
             (Some(response), AckTimeout::Probe) => {
                 pending.machine = UnackedSuccess::new(response, now);
                 pending.reconnect = None;

@@ -1,6 +1,15 @@
 //! One client transaction of a leg, including the ACK for an INVITE's 2xx (RFC 3261 13.2.2.4,
 //! 17.1).
 //!
+//! A transaction exists before its request is sent, because the request must first be *released*
+//! by the [gate](crate::effect). Only then does its RFC 3261 state machine start. The queries
+//! distinguish these stages:
+//!
+//! - *sent*: the request has been released.
+//! - *unanswered*: there is no final response yet, whether or not the request has been sent.
+//! - *open*: it is unanswered, and the leg has not given up on its outcome.
+//! - *complete*: it has a final response, and no ACK or CANCEL remains to be built.
+//!
 //! Only `ClientTransactions` modifies these transactions. The leg interprets their outcomes.
 
 use std::hash::Hasher as _;
@@ -88,6 +97,7 @@ pub(super) struct InviteState {
     pub(super) cancel_wanted: bool,
 }
 
+/// The state machine of a client transaction, by the kind of its request.
 #[derive(Clone, Debug)]
 pub(super) enum ClientKind {
     Invite(InviteState),
@@ -268,7 +278,8 @@ impl ClientTx {
         Some((transport.to_ascii_lowercase(), sent_by.to_owned()))
     }
 
-    /// Synthesises the 180 that the callee in `dialog` would send to this INVITE.
+    /// Synthesises the 180 that the callee in `dialog` would send to this INVITE. The response
+    /// carries what is needed to cancel the INVITE without its transaction.
     pub(super) fn presumed_180(&self, dialog: &Dialog) -> Option<Bytes> {
         let request = self.message()?;
 
@@ -528,39 +539,52 @@ impl ClientTx {
         })
     }
 
-    pub(super) fn restore(purpose: RequestPurpose, tx: ClientTxSnapshot, written: Instant) -> Self {
-        let machine = tx
+    /// Restores a non-INVITE transaction. `written` is the snapshot's time on this node's clock.
+    pub(super) fn restore(
+        purpose: RequestPurpose,
+        snapshot: ClientTxSnapshot,
+        written: Instant,
+    ) -> Self {
+        let machine = snapshot
             .machine
             .as_ref()
             .map(|machine| ClientNonInvite::restore(machine, written));
         let kind = ClientKind::NonInvite(machine);
-        Self::with_kind(tx.key, tx.method, tx.flow, tx.request, purpose, kind)
+        Self::with_kind(
+            snapshot.key,
+            snapshot.method,
+            snapshot.flow,
+            snapshot.request,
+            purpose,
+            kind,
+        )
     }
 
-    pub(super) fn restore_invite(tx: InviteTxSnapshot, written: Instant) -> Self {
-        let machine = ClientInvite::restore(&tx.machine, written);
+    /// Restores an INVITE transaction. A stored ACK counts as sent.
+    pub(super) fn restore_invite(snapshot: InviteTxSnapshot, written: Instant) -> Self {
+        let machine = ClientInvite::restore(&snapshot.machine, written);
 
         // A terminated transaction is only kept because it owes an ACK.
         let accepted = machine.is_accepted() || machine.is_terminated();
         let kind = ClientKind::Invite(InviteState {
             machine: Some(machine),
-            ack_branch: tx.ack_branch,
-            ack: match tx.ack {
+            ack_branch: snapshot.ack_branch,
+            ack: match snapshot.ack {
                 Some(ack) => AckState::Sent(ack),
                 None if accepted => AckState::Due,
                 None => AckState::Absent,
             },
-            rseq: tx.rseq,
-            given_up: tx.given_up,
+            rseq: snapshot.rseq,
+            given_up: snapshot.given_up,
             cancel_wanted: false,
         });
 
         Self::with_kind(
-            tx.key,
+            snapshot.key,
             Method::Invite,
-            tx.flow,
-            tx.request,
-            tx.purpose,
+            snapshot.flow,
+            snapshot.request,
+            snapshot.purpose,
             kind,
         )
     }

@@ -1,6 +1,12 @@
 //! The client transactions of a leg (RFC 3261 9.1, 13.2.2.4, 17.1).
 //!
-//! The methods change only the list and the outbox. They return outcomes for the leg to interpret.
+//! A request is *queued* for the [gate](crate::effect) when its transaction begins, and is sent
+//! when the gate *releases* it. It is *open* while the leg awaits its final response. A *dial* is
+//! the initial INVITE of an outgoing leg.
+//!
+//! The list also stores the ACK for each 2xx, and moves requests to another flow when a connection
+//! is lost or the call changes its owner. The methods change only the list and the outbox. They
+//! return outcomes for the leg to interpret.
 
 use bytes::Bytes;
 
@@ -21,6 +27,7 @@ use callring_base::time::Instant;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClientTransactions {
     list: Vec<ClientTx>,
+    /// The last request ID assigned.
     last_id: u32,
 }
 
@@ -175,6 +182,7 @@ impl ClientTransactions {
         id
     }
 
+    /// Assigns the next ID to a transaction and stores it.
     fn push(&mut self, request: ClientTx) -> ClientRequestId {
         self.last_id = self.last_id.wrapping_add(1);
         let id = ClientRequestId(self.last_id);
@@ -275,6 +283,7 @@ impl ClientTransactions {
                 .any(|action| matches!(action, Action::Failed(_)));
             if has_failed {
                 let is_on_lost_flow = lost_flow.is_some() && client.flow.id() == lost_flow;
+                // Restarting the state machine also restarts the transaction's timeout.
                 if is_on_lost_flow && client.may_wait(leg_ended) {
                     client.start(now, &mut actions);
                 } else {
@@ -631,8 +640,8 @@ impl ClientTransactions {
         self.iter().filter_map(offer_cseq).any(|other| other > cseq)
     }
 
-    /// Demotes the initial INVITE before a retry. It then only absorbs retransmissions of its
-    /// rejection.
+    /// Retires the initial INVITE before a retry. It gets the purpose `Cancel`, whose outcome is
+    /// ignored, and then only absorbs retransmissions of its rejection.
     pub(super) fn retire_dial(&mut self) {
         for client in self.list.iter_mut().filter(|client| client.is_dial()) {
             client.purpose = RequestPurpose::Cancel;
@@ -674,10 +683,12 @@ impl ClientTransactions {
         let mut pending = Vec::new();
         for client in std::mem::take(&mut self.list) {
             match client.method {
-                Method::Invite => self.list.push(client),
-                Method::Cancel => self.list.push(client), // only valid unchanged
+                // These stay. An INVITE's 2xx may still need an ACK, a CANCEL is only valid
+                // unchanged, and a BYE is retransmitted as it is.
+                Method::Invite | Method::Cancel => self.list.push(client),
                 Method::Bye if client.is_open() => self.list.push(client),
-                // A completed transaction only absorbs retransmitted responses.
+                // These are dropped. A completed transaction only absorbs retransmitted responses,
+                // and the successor schedules its own refresh.
                 _ if !client.is_open() || client.purpose == RequestPurpose::Refresh => {}
                 _ => pending.push(client),
             }

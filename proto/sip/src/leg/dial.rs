@@ -10,6 +10,8 @@ use callring_base::time::Duration;
 
 /// The default ring timeout, equal to a proxy's Timer C (RFC 3261 16.6).
 const RING_TIMEOUT: Duration = Duration::from_secs(180);
+/// The initial Max-Forwards of a request (RFC 3261 8.1.1.6).
+pub(super) const DEFAULT_MAX_FORWARDS: u8 = 70;
 
 /// The parameters of the initial INVITE of an outgoing leg.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +52,7 @@ impl Dial {
             routes: Vec::new(),
             headers: Vec::new(),
             body: None,
-            max_forwards: 70,
+            max_forwards: DEFAULT_MAX_FORWARDS,
             ring_timeout: RING_TIMEOUT,
             others: false,
             session_expires: None,
@@ -61,6 +63,8 @@ impl Dial {
     /// An INVITE to a registered binding.
     #[must_use]
     pub fn to_phone(binding: &Binding, from: &str) -> Self {
+        // Without a Path, the INVITE must use the flow of the REGISTER. The pseudo route makes the
+        // dialog ignore the address in the Contact.
         let direct = binding.routes.is_empty();
         Self {
             routes: if direct {

@@ -43,9 +43,11 @@ enum CancelState<T> {
 /// [`Remaining`] in a record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct DialState<T = Instant> {
+    /// The INVITE's Request-URI and Route values, from which each fork and retry starts.
     target: String,
     routes: Vec<String>,
     max_forwards: u8,
+    /// The ring timeout in milliseconds.
     ring_ms: u32,
     /// The ring deadline; `None` until the INVITE is released.
     rings_until: Option<T>,
@@ -63,7 +65,7 @@ pub(super) struct DialState<T = Instant> {
     /// Whether the application has an alternative destination. Not replicated.
     #[serde(skip)]
     has_alternative: bool,
-    /// When to give up on a silent target. Not replicated.
+    /// When to give up on a target that has sent no response at all. Not replicated.
     #[serde(skip)]
     silent_until: Option<Instant>,
 }
@@ -75,6 +77,8 @@ struct UnsentInvite {
     /// When to send it; `None` while its next hop is being resolved.
     due: Option<Instant>,
 }
+/// A due time that has always passed.
+const AT_ONCE: Instant = Instant::START;
 
 /// The unsent INVITE and its ordered targets, stored beside a leg's snapshot. A successor keeps
 /// this order and does not repeat the random selection.
@@ -214,7 +218,7 @@ impl DialState {
         }
     }
 
-    /// The slot for the current deadline; `None` while a CANCEL waits for a provisional response.
+    /// The field with the current deadline; `None` while a CANCEL waits for a provisional response.
     fn deadline_mut(&mut self) -> Option<&mut Option<Instant>> {
         match &mut self.cancel {
             CancelState::No => Some(&mut self.rings_until),
@@ -256,7 +260,7 @@ impl DialState {
 
         self.unsent = Some(UnsentInvite {
             request,
-            due: Some(Instant::START),
+            due: Some(AT_ONCE),
         });
         true
     }
@@ -310,7 +314,7 @@ impl DialState {
     pub(super) fn set_targets(&mut self, targets: TargetSet) {
         self.target_set = Some(targets);
         if let Some(unsent) = &mut self.unsent {
-            unsent.due.get_or_insert(Instant::START);
+            unsent.due.get_or_insert(AT_ONCE);
         }
     }
 
@@ -340,8 +344,9 @@ impl DialState {
         self.targets().is_some_and(TargetSet::has_advanced)
     }
 
-    /// Returns the unsent INVITE and targets for the record; `None` if there are none or the leg
-    /// was answered. A dialog that has moved keeps the targets, which select its credentials.
+    /// Returns the unsent INVITE and targets for the record, or `None` if there are none. An
+    /// answered leg needs neither, unless its dialog has since moved to another IP address: the
+    /// dialled target then still selects its credentials.
     pub(super) fn pending_snapshot(&self, dialog: &Dialog) -> Option<PendingInviteSnapshot> {
         if self.answered {
             let dialled = self.target()?.address.ip();
@@ -361,13 +366,15 @@ impl DialState {
         })
     }
 
+    /// Restores the result of [`Self::pending_snapshot`], and restarts the wait for a response.
     pub(super) fn restore_pending(&mut self, snapshot: PendingInviteSnapshot, now: Instant) {
         let PendingInviteSnapshot { unsent, targets } = snapshot;
         let has_next = targets.as_ref().is_some_and(TargetSet::has_next);
         self.silent_until = has_next.then(|| after(now, TARGET_SILENCE));
 
+        // An INVITE that was retried after a 422 has been sent before, and needs no resolution.
         let is_resolved = targets.is_some() || self.retried;
-        let due = is_resolved.then_some(Instant::START);
+        let due = is_resolved.then_some(AT_ONCE);
         self.unsent = unsent.map(|request| UnsentInvite { request, due });
         self.target_set = targets;
     }
@@ -376,7 +383,12 @@ impl DialState {
 
     /// Takes a snapshot. A queued INVITE or CANCEL is stored as sent.
     pub(super) fn snapshot(&self, now: Instant) -> DialState<Remaining> {
-        self.map(|at, span| Some(Remaining::until(at.unwrap_or(after(now, span)), now)))
+        self.map(|at, full_duration| {
+            Some(Remaining::until(
+                at.unwrap_or(after(now, full_duration)),
+                now,
+            ))
+        })
     }
 
     pub(super) fn restore(snapshot: &DialState<Remaining>, written: Instant) -> Self {
@@ -385,18 +397,18 @@ impl DialState {
 }
 
 impl<T: Copy> DialState<T> {
-    /// Copies the replicated fields. `time` converts a deadline, given its timer's full duration.
-    fn map<U>(&self, time: impl Fn(Option<T>, Duration) -> Option<U>) -> DialState<U> {
+    /// Copies the replicated fields. `convert` gets each deadline with its timer's duration.
+    fn map<U>(&self, convert: impl Fn(Option<T>, Duration) -> Option<U>) -> DialState<U> {
         DialState {
             target: self.target.clone(),
             routes: self.routes.clone(),
             max_forwards: self.max_forwards,
             ring_ms: self.ring_ms,
-            rings_until: time(self.rings_until, Duration::from_millis(self.ring_ms.into())),
+            rings_until: convert(self.rings_until, Duration::from_millis(self.ring_ms.into())),
             cancel: match self.cancel {
                 CancelState::No => CancelState::No,
                 CancelState::Wanted => CancelState::Wanted,
-                CancelState::Sent(at) => CancelState::Sent(time(at, T1_X64)),
+                CancelState::Sent(at) => CancelState::Sent(convert(at, T1_X64)),
             },
             answered: self.answered,
             retried: self.retried,

@@ -17,11 +17,18 @@ const CALLER_WAIT: Duration = Duration::from_secs(10);
 /// minutes in total. After that, an attempt is made only when there is something to send.
 const RECONNECTS_MAX: u32 = 10;
 
+/// How much longer an unanswered caller is waited for; see [`FlowRecovery::extend_wait`].
+const WAIT_EXTENSION: Duration = Duration::from_secs(1);
+
+/// The delay between attempts starts at 1 s and doubles at most this many times.
+const RECONNECT_DOUBLINGS_MAX: u32 = 5;
+
 /// The state of a leg whose peer's most recent connection is gone.
 #[derive(Clone, Debug)]
 struct FlowLost {
-    /// How long to wait for an unanswered caller to reconnect.
-    until: Instant,
+    /// When to stop waiting for an unanswered caller to reconnect.
+    caller_deadline: Instant,
+    /// When the loss became known.
     since: Instant,
     /// An outbound connection that reaches the peer.
     outbound: Option<Flow>,
@@ -29,10 +36,12 @@ struct FlowLost {
     responses: Option<Flow>,
     /// When to make the next attempt to find a flow.
     retry_at: Instant,
+    /// The number of attempts so far.
     attempts: u32,
     /// The session has already been extended once; see [`FlowRecovery::take_grace`].
     grace_used: bool,
-    /// No end of the connection was reported. Its member was only declared down.
+    /// The connection was not reported as closed. The member that holds it was declared down, and
+    /// may yet return.
     is_presumed: bool,
 }
 
@@ -60,7 +69,7 @@ impl FlowRecovery {
     pub(super) fn on_lost(&mut self, now: Instant) {
         self.lost.get_or_insert_with(|| {
             Box::new(FlowLost {
-                until: after(now, CALLER_WAIT),
+                caller_deadline: after(now, CALLER_WAIT),
                 since: now,
                 outbound: None,
                 responses: None,
@@ -88,8 +97,12 @@ impl FlowRecovery {
 
     /// Waits another second for an unanswered caller whose time has run out.
     pub(super) fn extend_wait(&mut self, now: Instant) {
-        if let Some(lost) = self.lost.as_mut().filter(|lost| lost.until <= now) {
-            lost.until = after(now, Duration::from_secs(1));
+        if let Some(lost) = self
+            .lost
+            .as_mut()
+            .filter(|lost| lost.caller_deadline <= now)
+        {
+            lost.caller_deadline = after(now, WAIT_EXTENSION);
         }
     }
 
@@ -104,7 +117,7 @@ impl FlowRecovery {
     /// responses can reach it over a new connection.
     pub(super) fn caller_deadline(&self) -> Option<Instant> {
         let lost = self.lost.as_ref()?;
-        lost.responses.is_none().then_some(lost.until)
+        lost.responses.is_none().then_some(lost.caller_deadline)
     }
 
     /// Grants an expiring session one grace period, because the peer may be reconnecting. Returns
@@ -125,7 +138,8 @@ impl FlowRecovery {
     /// Records the result of an attempt to find a flow.
     pub(super) fn on_attempt(&mut self, outbound: Option<Flow>, now: Instant) {
         if let Some(lost) = &mut self.lost {
-            lost.retry_at = after(now, Duration::from_secs(1 << lost.attempts.min(5)));
+            let delay_s = 1 << lost.attempts.min(RECONNECT_DOUBLINGS_MAX);
+            lost.retry_at = after(now, Duration::from_secs(delay_s));
             lost.attempts = lost.attempts.saturating_add(1);
             lost.outbound = outbound;
         }

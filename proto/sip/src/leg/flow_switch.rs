@@ -1,5 +1,9 @@
 //! Moves a leg's transactions from a lost connection to another flow (FLOWS.md F2.3, F5).
 //!
+//! A connection is *inbound* if the peer opened it, and *outbound* if we did. While an inbound
+//! connection is lost, an outbound one may stand in for it. When the peer reconnects, the pending
+//! requests, the responses, our ACKs and our unacknowledged 2xx all move to the new connection.
+//!
 //! A request that may have been delivered, and must not be executed twice, cannot move. The methods
 //! terminate such requests and return their IDs, and the leg completes them as timed out.
 
@@ -35,7 +39,7 @@ impl FlowSwitcher<'_> {
         let has_reconnected = self.recovery.is_lost() && is_inbound(&flow);
         if self.recovery.is_lost() && flow.is_stream() {
             self.servers.replace_connection(previous, &flow);
-            self.servers.replace_flow(&flow, &flow); // those on a connection that we opened
+            self.servers.leave_outbound(&flow);
         }
 
         // The leg stays in the flow-lost state meanwhile, so that a request with unknown outcome
@@ -50,7 +54,7 @@ impl FlowSwitcher<'_> {
     /// Moves the transactions back to the dialog's connection, which was only presumed lost.
     pub(super) fn return_to_connection(&mut self, now: Instant) -> Vec<ClientRequestId> {
         let flow = self.dialog.flow.clone();
-        self.servers.replace_flow(&flow, &flow); // those on a connection that we opened
+        self.servers.leave_outbound(&flow);
         self.servers.retransmit_invite_responses(self.out);
 
         self.move_to_flow(&flow, waits_on_outbound, now)
@@ -94,7 +98,7 @@ impl FlowSwitcher<'_> {
     /// `is_direct` is true if there is no proxy in between.
     pub(super) fn adopt_registered_flow(&mut self, flow: &Flow, is_direct: bool) {
         if !flow.is_stream() && is_direct {
-            self.dialog.go_as_before(); // its Contact is stale
+            self.dialog.go_as_before(); // use the flow, because the peer's Contact is stale
         }
 
         self.servers.replace_flow(&self.dialog.flow, flow);

@@ -7,7 +7,9 @@
 //!   +----+  timeout, ...            +-------+
 //! ```
 //!
-//! Only `Leg::end` ends a leg.
+//! [`ActiveState`] holds the parts that exist only while the leg is up, so ending the leg drops
+//! their timers together. Its methods coordinate those parts: a missing ACK may trigger a refresh
+//! as a probe, and a failed probe or an expired session requests a BYE. Only `Leg::end` ends a leg.
 
 use super::await_ack::{AckTimeout, AckWait};
 use super::client_transaction::{ClientOutcome, ClientTx, branch_hash};
@@ -145,7 +147,8 @@ impl ActiveState {
             && !self.teardown.is_wanted()
     }
 
-    /// A PRACK is not due while it `awaits_answer`.
+    /// When the next timer is due. The PRACK is left out while the leg `awaits_answer`, because it
+    /// must carry the application's SDP answer.
     pub(super) fn next_deadline(&self, awaits_answer: bool) -> Option<Instant> {
         let prack = if awaits_answer {
             None
@@ -197,8 +200,8 @@ impl ActiveState {
         }
     }
 
-    /// No offer while another is pending, and no re-INVITE before the ACK (RFC 3261 14.1, RFC 3311
-    /// 5.1).
+    /// Whether a refresh may be sent now. There must be no offer while another is pending, and no
+    /// re-INVITE before the ACK (RFC 3261 14.1, RFC 3311 5.1).
     pub(super) fn can_refresh(
         &self,
         dialog: &Dialog,

@@ -2,7 +2,8 @@
 //!
 //! This is the sans-IO UA core of RFC 3261 8 and 12 to 15. It takes messages, application commands
 //! and the time, and produces effects. It is independent of the cluster, but flags every change
-//! that must be replicated.
+//! that must be replicated. A new message is first *queued* for the [gate](crate::effect), and is
+//! sent when the gate *releases* it through [`Leg::emit`].
 //!
 //! A [`Leg`] dispatches each input to its parts. A part keeps its state private, changes only that
 //! and what it borrows, and returns results instead of calling back into the leg. Logic that spans
@@ -49,6 +50,7 @@ mod uas;
 use self::auth_retry::{AuthRetries, without_challenge};
 use self::client_transaction::{ClientOutcome, RequestPurpose};
 use self::client_transactions::ClientTransactions;
+use self::dial::DEFAULT_MAX_FORWARDS;
 use self::dialler::{DialState, Dialler};
 use self::flow_lost::FlowRecovery;
 use self::lifecycle::{ActiveState, Lifecycle};
@@ -98,7 +100,9 @@ pub struct Leg {
     lifecycle: Lifecycle,
     /// The final status of the initial request, once there is one.
     status: Option<u16>,
+    /// The transactions of the peer's requests.
     servers: ServerTransactions,
+    /// The transactions of our requests.
     clients: ClientTransactions,
     /// Our reliable provisional responses.
     provisionals: Provisionals,
@@ -114,6 +118,7 @@ pub struct Leg {
     recovery: FlowRecovery,
     /// The DNS lookup of the callee's remote target.
     target_lookup: TargetLookup,
+    /// The effects that the caller has yet to drain.
     out: Outbox,
 }
 
@@ -138,8 +143,8 @@ impl Leg {
         }
     }
 
-    /// Creates a leg from a received INVITE or SUBSCRIBE without a To tag. `local_tag` is the
-    /// call's sealed locator.
+    /// Creates a leg from a received INVITE or SUBSCRIBE without a To tag. `local_tag` is our To
+    /// tag: a [locator](crate::locator), from which any member can find the call.
     #[must_use]
     pub fn incoming(invite: Message, flow: &Flow, local_tag: &str, now: Instant) -> Self {
         let mut leg = Self::new(Dialog::incoming(&invite, local_tag, flow), None);
@@ -232,9 +237,9 @@ impl Leg {
     pub fn on_request(&mut self, request: Message, flow: &Flow, now: Instant) {
         let previous_flow = self.dialog.flow.id();
         let handler = RequestHandler {
-            dialing: self.is_dialing(),
-            inviting: self.clients.has_open(&Method::Invite),
-            referring: self.clients.has_open(&Method::Refer),
+            is_dialing: self.is_dialing(),
+            has_open_invite: self.clients.has_open(&Method::Invite),
+            has_open_refer: self.clients.has_open(&Method::Refer),
             uas: self.responder(),
             flow,
             now,
@@ -321,44 +326,16 @@ impl Leg {
 
     /// Fires all timers that are due.
     pub fn on_timeout(&mut self, now: Instant) {
-        self.servers.on_timeout(now, &mut self.out);
-
-        let lost_flow = self.recovery.lost_connection(&self.dialog);
-        let ended = self.lifecycle.is_ended();
-        let timed_out = self
-            .clients
-            .on_timeout(lost_flow, ended, now, &mut self.out);
-        self.time_out_requests(timed_out, now);
-
-        let out = &mut self.out;
-        if let Some(up) = self.lifecycle.up_mut() {
-            let keeps_2xx = up.keeps_2xx(&self.recovery, &self.dialog);
-            up.on_ack_timeout(&self.clients, &mut self.negotiation, keeps_2xx, now, out);
-        }
-
-        if let Some(id) = self.provisionals.on_timeout(&self.servers, now, out) {
-            // RFC 3262 3: the INVITE is rejected with a 5xx. This cannot fail: the request is
-            // pending and the reply has no custom fields.
-            let _ = self.respond(id, &Reply::new(504));
-        }
-
-        let ended = self.lifecycle.is_ended();
-        self.subscriptions.on_timeout(ended, now, &mut self.out);
-        if !ended && self.is_subscription() {
-            if self.dialog.stage == DialogState::Early && !self.servers.is_live() {
-                // The SUBSCRIBE timed out without a response, and it is too late to send one (RFC
-                // 4320 4.2).
-                self.end(EndCause::Refused);
-            } else {
-                self.subscriptions.expire_standalone(now, &mut self.out);
-            }
-        }
+        self.fire_transaction_timers(now);
+        self.fire_acknowledgement_timers(now);
+        self.fire_subscription_timers(now);
 
         if let Some(up) = self.lifecycle.up_mut() {
             up.delay_blocked_refresh(&self.dialog, &self.servers, &self.clients, now);
             up.on_session_timeout(&mut self.recovery, now, &mut self.out);
         }
 
+        // A cancelled initial INVITE has had no final response in time (RFC 3261 9.1).
         if let Some(id) = self.dialler().and_then(|dialler| dialler.on_timeout(now)) {
             self.on_request_done(id, None, now);
             self.clients.remove(id);
@@ -370,6 +347,48 @@ impl Leg {
 
         self.sweep();
         self.responder().release_success();
+    }
+
+    /// Retransmits what the transactions have due, and completes our requests that have timed out.
+    fn fire_transaction_timers(&mut self, now: Instant) {
+        self.servers.on_timeout(now, &mut self.out);
+
+        let lost_flow = self.recovery.lost_connection(&self.dialog);
+        let ended = self.lifecycle.is_ended();
+        let timed_out = self
+            .clients
+            .on_timeout(lost_flow, ended, now, &mut self.out);
+        self.time_out_requests(timed_out, now);
+    }
+
+    /// Retransmits or gives up on the responses that wait for an ACK or a PRACK.
+    fn fire_acknowledgement_timers(&mut self, now: Instant) {
+        let out = &mut self.out;
+        if let Some(up) = self.lifecycle.up_mut() {
+            let keeps_2xx = up.keeps_2xx(&self.recovery, &self.dialog);
+            up.on_ack_timeout(&self.clients, &mut self.negotiation, keeps_2xx, now, out);
+        }
+
+        if let Some(id) = self.provisionals.on_timeout(&self.servers, now, out) {
+            // RFC 3262 3: the INVITE is rejected with a 5xx. This cannot fail: the request is
+            // pending and the reply has no custom fields.
+            let _ = self.respond(id, &Reply::new(504));
+        }
+    }
+
+    /// Expires the REFER subscriptions, or the standalone subscription that this leg is.
+    fn fire_subscription_timers(&mut self, now: Instant) {
+        let ended = self.lifecycle.is_ended();
+        self.subscriptions.on_timeout(ended, now, &mut self.out);
+        if !ended && self.is_subscription() {
+            if self.dialog.stage == DialogState::Early && !self.servers.is_live() {
+                // The SUBSCRIBE timed out without a response, and it is too late to send one (RFC
+                // 4320 4.2).
+                self.end(EndCause::Refused);
+            } else {
+                self.subscriptions.expire_standalone(now, &mut self.out);
+            }
+        }
     }
 
     /// Returns and clears the flag that marks the leg's snapshot as out of date.
@@ -431,6 +450,7 @@ impl Leg {
             self.negotiation.on_our_request_done(cseq, false);
         }
         self.out.mark_changed();
+        // The leg no longer awaits the outcome of an abandoned re-INVITE.
         if client.is_given_up() && !client.is_dial() {
             return;
         }
@@ -570,7 +590,10 @@ impl Leg {
     /// Borrows a writer together with the parts that decide what it sends.
     fn writer_with_senders(&mut self) -> (RequestWriter<'_>, &mut Lifecycle, &mut Subscriptions) {
         let writer = RequestWriter {
-            dial_max_forwards: self.dialing.as_ref().map_or(70, DialState::max_forwards),
+            dial_max_forwards: self
+                .dialing
+                .as_ref()
+                .map_or(DEFAULT_MAX_FORWARDS, DialState::max_forwards),
             dialog: &mut self.dialog,
             clients: &mut self.clients,
             negotiation: &mut self.negotiation,

@@ -20,7 +20,7 @@ use crate::transaction::timer::{Remaining, after};
 use callring_base::time::{Duration, Instant};
 
 /// The default and maximum subscription duration in seconds.
-const EXPIRES: u32 = 3_600;
+const EXPIRES_S: u32 = 3_600;
 
 /// The Allow value in a subscription dialog.
 const ALLOW: &str = "SUBSCRIBE, OPTIONS";
@@ -47,7 +47,7 @@ enum Termination {
 }
 
 impl Termination {
-    /// RFC 6665 4.1.3.
+    /// The `reason` parameter of the final Subscription-State (RFC 6665 4.1.3).
     const fn reason(self) -> &'static str {
         match self {
             Self::Unsubscribed | Self::Expired => "timeout",
@@ -77,6 +77,7 @@ pub(super) struct Notifier<T = Instant> {
     state: Option<(String, Bytes)>,
     /// A NOTIFY is to be sent.
     owed: bool,
+    /// Set if the next NOTIFY is the last.
     #[serde(rename = "over")]
     termination: Option<Termination>,
 }
@@ -102,6 +103,7 @@ impl Notifier {
         } else {
             self.ends
         };
+        // A duration of 0 is a fetch, whose first NOTIFY is also its last.
         let fetched = (starts && self.granted == 0).then_some(Termination::Unsubscribed);
 
         Notifier {
@@ -194,7 +196,7 @@ impl Notifier {
 
         // The id must match too (RFC 6665 4.5.2). A terminating subscription has its last NOTIFY
         // under way.
-        if id(requested) != id(&self.event) || self.termination.is_some() {
+        if event_id(requested) != event_id(&self.event) || self.termination.is_some() {
             return Err(Reply::new(481));
         }
 
@@ -275,14 +277,14 @@ impl Notifier {
 }
 
 /// The `id` parameter of an Event value.
-fn id(event: &str) -> Option<&str> {
+fn event_id(event: &str) -> Option<&str> {
     let (_, params) = scan::cut_before(event, b';');
     Params::new(params).value("id")
 }
 
 /// The duration to grant, never more than requested (RFC 6665 4.2.1.1).
 fn granted(subscribe: &Message) -> u32 {
-    subscribe.expires().unwrap_or(EXPIRES).min(EXPIRES)
+    subscribe.expires().unwrap_or(EXPIRES_S).min(EXPIRES_S)
 }
 
 /// The end of a subscription that is granted for `seconds` at `now`.

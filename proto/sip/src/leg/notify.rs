@@ -1,7 +1,9 @@
 //! A leg's subscriptions, and the pacing, sending and outcomes of their NOTIFYs (RFC 6665 4.2.2).
 //!
-//! A leg is either a standalone subscription, with a [`Notifier`], or a call that may have
-//! [`ReferSubscriptions`]. They supply the content of each NOTIFY.
+//! A leg is either a *standalone* subscription, created by a SUBSCRIBE and run by a [`Notifier`],
+//! or a call that may have [`ReferSubscriptions`] in its dialog. Those two supply the content of
+//! each NOTIFY. [`Subscriptions`] dispatches to whichever applies, and holds what they share: the
+//! earliest time for the next NOTIFY, and the retries after transient failures.
 
 use std::borrow::Cow;
 
@@ -27,6 +29,7 @@ use callring_base::time::{Duration, Instant};
 /// The maximum number of retries of a NOTIFY after transient failures.
 const TRIES_MAX: u8 = 10;
 
+/// The delay before such a retry.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A leg's subscriptions, and when its next NOTIFY may be sent.
@@ -34,6 +37,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Subscriptions {
     /// Set if a SUBSCRIBE created the leg. It is boxed because most legs have none.
     standalone: Option<Box<Notifier>>,
+    /// The subscriptions that REFERs have created in the dialog.
     referrals: ReferSubscriptions,
     /// The earliest send time, if the NOTIFY is delayed.
     notify_at: Option<Instant>,

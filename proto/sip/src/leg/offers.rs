@@ -1,5 +1,9 @@
 //! Versions our SDP, and holds the application's answer to an offer in a response until our PRACK
 //! or ACK carries it (RFC 3261 13.2.1, 13.2.2.4; RFC 3262 5; RFC 3264 8).
+//!
+//! The application supplies SDP without tracking its `o=` version. [`version_sdp`] compares it with
+//! the last SDP sent and increments the version if it differs. An offer in our request counts as
+//! agreed only when it is answered, so a rejected one leaves the session as it was.
 
 use bytes::Bytes;
 
@@ -40,6 +44,7 @@ impl HeldAnswer {
         Self { sdp: None, awaited }
     }
 
+    /// Stores the application's answer, and ends the wait for it.
     pub(super) fn set(&mut self, sdp: Bytes, out: &mut Outbox) {
         self.sdp = Some(sdp);
         out.mark_changed_if(self.awaited);

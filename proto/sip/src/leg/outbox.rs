@@ -1,6 +1,8 @@
 //! A leg's only output: its ordered effects, and a flag that marks its snapshot as out of date.
 //!
-//! The component that queues an output also classifies it.
+//! A message either leaves at once ([`Outbox::send`]) or waits at the [gate](crate::effect) until
+//! the state that it depends on is replicated ([`Outbox::queue`]). The component that queues a
+//! message also chooses its [`Class`], which determines how long it waits.
 
 use bytes::Bytes;
 
@@ -13,6 +15,7 @@ use callring_base::flow::Flow;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outbox {
     effects: Vec<Effect>,
+    /// The leg's state has changed since the caller last took this flag.
     changed: bool,
 }
 

@@ -1,4 +1,8 @@
 //! The pending PRACKs for the peer's reliable provisional responses (RFC 3262 4, 5).
+//!
+//! A PRACK is not built when its response arrives, because it needs an [`Egress`] from the shard
+//! and may have to carry the application's SDP answer. The RAck values wait here in order of
+//! arrival. They are part of the snapshot, so a successor can send them.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +39,7 @@ impl Pracks {
         self.queue.is_empty()
     }
 
+    /// Schedules a PRACK for the response `rseq` to the INVITE `cseq`.
     pub(super) fn owe(&mut self, rseq: u32, cseq: u32, at: Instant) {
         let rack = Rack { rseq, cseq };
         self.queue.push(OwedPrack { rack, at });
@@ -44,6 +49,7 @@ impl Pracks {
         self.queue.first().is_some_and(|owed| owed.at <= now)
     }
 
+    /// Postpones all PRACKs until at least `at`.
     pub(super) fn delay(&mut self, at: Instant) {
         for owed in &mut self.queue {
             owed.at = owed.at.max(at);

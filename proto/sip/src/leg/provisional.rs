@@ -1,7 +1,10 @@
 //! Our reliable provisional responses, and the 2xx that waits for their PRACK (RFC 3262 3, 5).
 //!
-//! Only one is in flight at a time, which keeps them in order; the others are queued, already built
-//! and numbered. The record holds the last RSeq and all unacknowledged responses.
+//! Only one is in flight at a time, which keeps them in order; the others wait, already built and
+//! numbered. The record holds the last RSeq and all unacknowledged responses.
+//!
+//! A 2xx must not overtake a provisional response with SDP, or cross an unanswered offer. The
+//! application's reply is then *held* here, and the leg builds it when nothing blocks it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,6 +21,9 @@ use crate::transaction::{Action, Failure};
 use callring_base::limits::RELIABLES_PER_CALL_MAX;
 use callring_base::time::Instant;
 
+/// The number of values from which the first RSeq is drawn. It must be below 2^31 (RFC 3262 3).
+const FIRST_RSEQ_VALUES: u64 = 0x7fff_fffe;
+
 /// The state of a reliable provisional response.
 #[derive(Clone, Debug)]
 enum ReliableState {
@@ -31,6 +37,7 @@ enum ReliableState {
     Late,
 }
 
+/// A reliable provisional response that has had no PRACK.
 #[derive(Clone, Debug)]
 struct ReliableResponse {
     /// The INVITE's CSeq.
@@ -56,13 +63,13 @@ impl ReliableResponse {
 
     fn snapshot(&self, now: Instant) -> ReliableSnapshot {
         let progress = match &self.progress {
-            ReliableState::Waiting => ProgressSnapshot::Queued,
+            ReliableState::Waiting => ProgressSnapshot::Waiting,
             // A queued response is stored as sent.
             ReliableState::Queued => {
                 let machine = UnackedProvisional::new(self.response.clone(), now);
-                ProgressSnapshot::Out(machine.snapshot(now))
+                ProgressSnapshot::Sent(machine.snapshot(now))
             }
-            ReliableState::Sent(machine) => ProgressSnapshot::Out(machine.snapshot(now)),
+            ReliableState::Sent(machine) => ProgressSnapshot::Sent(machine.snapshot(now)),
             ReliableState::Late => ProgressSnapshot::Late,
         };
 
@@ -77,8 +84,8 @@ impl ReliableResponse {
 
     fn restore(snapshot: ReliableSnapshot, written: Instant) -> Self {
         let progress = match &snapshot.progress {
-            ProgressSnapshot::Queued => ReliableState::Waiting,
-            ProgressSnapshot::Out(machine) => {
+            ProgressSnapshot::Waiting => ReliableState::Waiting,
+            ProgressSnapshot::Sent(machine) => {
                 ReliableState::Sent(UnackedProvisional::restore(machine, written))
             }
             ProgressSnapshot::Late => ReliableState::Late,
@@ -104,10 +111,13 @@ pub(super) struct ReliableSnapshot {
     progress: ProgressSnapshot,
 }
 
+/// A [`ReliableState`] in a record. The format is frozen.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum ProgressSnapshot {
-    Queued,
-    Out(UnackedProvisionalSnapshot),
+    #[serde(rename = "Queued")]
+    Waiting,
+    #[serde(rename = "Out")]
+    Sent(UnackedProvisionalSnapshot),
     Late,
 }
 
@@ -132,6 +142,7 @@ pub(super) struct HeldSuccess {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Provisionals {
     last: Option<LastRseq>,
+    /// The unacknowledged responses, in RSeq order.
     list: Vec<ReliableResponse>,
     held: Option<HeldSuccess>,
 }
@@ -146,7 +157,7 @@ impl Provisionals {
 
         let rseq = match self.last {
             Some(last) if last.cseq == cseq => last.rseq.saturating_add(1),
-            _ => u32::try_from(random % 0x7fff_fffe)
+            _ => u32::try_from(random % FIRST_RSEQ_VALUES)
                 .unwrap_or(0)
                 .saturating_add(1),
         };
@@ -205,6 +216,7 @@ impl Provisionals {
             return;
         };
 
+        // The final response may have been chosen while this one waited at the gate.
         reliable.progress = if servers.find_open(id).is_some() {
             ReliableState::Sent(UnackedProvisional::new(reliable.response.clone(), now))
         } else {

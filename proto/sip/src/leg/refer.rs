@@ -1,8 +1,10 @@
 //! Implicit subscriptions created by an in-dialog REFER (RFC 3515, RFC 6665, RFC 4488). Ending one
 //! does not end the call, and a BYE does not end them (RFC 5057 4, 5).
 //!
-//! The REFER's CSeq identifies its subscription (RFC 3515 2.4.6). The application carries out the
-//! transfer. Methods return a rejection for a request that they cannot accept.
+//! The REFER's CSeq identifies its subscription (RFC 3515 2.4.6). We are the notifier for a REFER
+//! that we accept, and the subscriber for one that we send. The application carries out the
+//! transfer and reports its progress as status lines, which wait here until a NOTIFY carries them.
+//! Methods return a rejection for a request that they cannot accept.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,7 +24,10 @@ use callring_base::limits::SUBSCRIPTIONS_PER_CALL_MAX;
 use callring_base::time::Instant;
 
 /// The default and maximum duration of a REFER subscription in seconds.
-const EXPIRES: u32 = 180;
+const EXPIRES_S: u32 = 180;
+
+/// The ID of an Event header without an `id` parameter. It matches any REFER subscription.
+const ANY_ID: u32 = 0;
 
 /// The initial sipfrag for a REFER (RFC 3515 2.4.5).
 const TRYING: &str = "SIP/2.0 100 Trying";
@@ -32,23 +37,24 @@ const TRYING: &str = "SIP/2.0 100 Trying";
 pub(super) struct Subscription<T = Instant> {
     /// The REFER's CSeq.
     id: u32,
-    /// True if we are the notifier.
-    ours: bool,
+    /// True if we are the notifier, and false if we are the subscriber.
+    #[serde(rename = "ours")]
+    we_notify: bool,
     /// The expiry time; `None` until the REFER's 2xx is released.
     ends: Option<T>,
 }
 
 impl Subscription {
     /// Whether we accepted the REFER but its 2xx is not yet released.
-    fn is_fresh(&self) -> bool {
-        self.ours && self.ends.is_none()
+    fn is_unstarted(&self) -> bool {
+        self.we_notify && self.ends.is_none()
     }
 
     fn snapshot(&self, now: Instant) -> Subscription<Remaining> {
-        let ends = self.ends.unwrap_or_else(|| expiry(now, EXPIRES));
+        let ends = self.ends.unwrap_or_else(|| expiry(now, EXPIRES_S));
         Subscription {
             id: self.id,
-            ours: self.ours,
+            we_notify: self.we_notify,
             ends: Some(Remaining::until(ends, now)),
         }
     }
@@ -56,7 +62,7 @@ impl Subscription {
     fn restore(snapshot: &Subscription<Remaining>, now: Instant) -> Self {
         Self {
             id: snapshot.id,
-            ours: snapshot.ours,
+            we_notify: snapshot.we_notify,
             ends: snapshot.ends.map(|remaining| remaining.from(now)),
         }
     }
@@ -65,6 +71,7 @@ impl Subscription {
 /// A NOTIFY that is to be sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OwedNotify {
+    /// The subscription's ID.
     id: u32,
     /// Subscription-State without `expires`.
     state: String,
@@ -82,7 +89,7 @@ impl OwedNotify {
         let line = String::from_utf8_lossy(notify.body());
 
         Self {
-            id: event(notify).unwrap_or(0),
+            id: refer_id(notify).unwrap_or(ANY_ID),
             state: state.to_owned(),
             line: line.trim_end().to_owned(),
         }
@@ -99,12 +106,12 @@ impl OwedNotify {
 }
 
 /// Returns the REFER id in the Event header, or `None` for another package. A missing id, which
-/// means the only subscription, yields 0.
-fn event(message: &Message) -> Option<u32> {
+/// means the only subscription, gives [`ANY_ID`].
+fn refer_id(message: &Message) -> Option<u32> {
     let value = message.header(HeaderName::Event)?;
     let (package, params) = scan::cut_before(value, b';');
     let id = Params::new(params).value("id").and_then(scan::number);
-    let id = id.and_then(|id| u32::try_from(id).ok()).unwrap_or(0);
+    let id = id.and_then(|id| u32::try_from(id).ok()).unwrap_or(ANY_ID);
 
     scan::trim(package)
         .eq_ignore_ascii_case(EVENTS)
@@ -113,7 +120,7 @@ fn event(message: &Message) -> Option<u32> {
 
 /// Whether a NOTIFY or SUBSCRIBE names an event package other than `refer`.
 pub(super) fn is_other_package(request: &Message) -> bool {
-    request.header(HeaderName::Event).is_some() && event(request).is_none()
+    request.header(HeaderName::Event).is_some() && refer_id(request).is_none()
 }
 
 /// Whether a REFER or its 2xx has `Refer-Sub: false` (RFC 4488 4).
@@ -170,7 +177,7 @@ impl ReferSubscriptions {
 
         self.list.push(Subscription {
             id: refer.cseq_number(),
-            ours: true,
+            we_notify: true,
             ends: None,
         });
     }
@@ -178,15 +185,15 @@ impl ReferSubscriptions {
     /// Starts the subscription when the REFER's 2xx is released. Returns true if a NOTIFY must
     /// follow at once (RFC 3515 2.4.4).
     pub(super) fn start(&mut self, refer: u32, now: Instant) -> bool {
-        let fresh = self
+        let unstarted = self
             .list
             .iter_mut()
-            .find(|subscription| subscription.is_fresh() && subscription.id == refer);
-        let Some(fresh) = fresh else {
+            .find(|subscription| subscription.is_unstarted() && subscription.id == refer);
+        let Some(unstarted) = unstarted else {
             return false;
         };
 
-        fresh.ends = Some(expiry(now, EXPIRES));
+        unstarted.ends = Some(expiry(now, EXPIRES_S));
         self.notifies.insert(0, OwedNotify::first(refer));
         true
     }
@@ -199,20 +206,20 @@ impl ReferSubscriptions {
         now: Instant,
         out: &mut Outbox,
     ) -> Result<u32, Reply> {
-        let id = event(subscribe).ok_or_else(unknown_package)?;
+        let id = refer_id(subscribe).ok_or_else(unknown_package)?;
         let found = self
             .list
             .iter_mut()
-            .find(|subscription| subscription.ours && (id == 0 || subscription.id == id))
+            .find(|subscription| subscription.we_notify && (id == ANY_ID || subscription.id == id))
             .ok_or_else(|| Reply::new(481))?;
 
-        let seconds = subscribe.expires().unwrap_or(EXPIRES).min(EXPIRES);
+        let seconds = subscribe.expires().unwrap_or(EXPIRES_S).min(EXPIRES_S);
         found.ends = Some(expiry(now, seconds));
 
         let id = found.id;
         if seconds == 0 {
             self.list
-                .retain(|subscription| !(subscription.ours && subscription.id == id));
+                .retain(|subscription| !(subscription.we_notify && subscription.id == id));
             self.owe(id, "terminated;reason=timeout", TRYING, out);
         } else {
             self.owe(id, "active", TRYING, out);
@@ -223,11 +230,12 @@ impl ReferSubscriptions {
     /// Checks a received NOTIFY: 489 for another package, 481 for an unknown subscription (RFC 6665
     /// 4.1.3). It is also accepted while our REFER is pending, because it may overtake the 2xx.
     pub(super) fn on_notify(&mut self, notify: &Message, refer_pending: bool) -> Result<(), Reply> {
-        let id = event(notify).ok_or_else(unknown_package)?;
-        let is_named =
-            |subscription: &Subscription| !subscription.ours && (id == 0 || subscription.id == id);
-        let known = self.list.iter().any(is_named);
-        if !known && !refer_pending {
+        let id = refer_id(notify).ok_or_else(unknown_package)?;
+        let is_named = |subscription: &Subscription| {
+            !subscription.we_notify && (id == ANY_ID || subscription.id == id)
+        };
+        let exists = self.list.iter().any(is_named);
+        if !exists && !refer_pending {
             return Err(Reply::new(481));
         }
 
@@ -235,7 +243,7 @@ impl ReferSubscriptions {
         let (state, _) = scan::cut_before(state.unwrap_or_default(), b';');
         if scan::trim(state).eq_ignore_ascii_case("terminated") {
             self.list.retain(|subscription| !is_named(subscription));
-            self.terminated_early |= !known;
+            self.terminated_early |= !exists;
         }
         Ok(())
     }
@@ -251,17 +259,17 @@ impl ReferSubscriptions {
 
         self.list.push(Subscription {
             id: refer.cseq_number(),
-            ours: false,
-            ends: Some(expiry(now, EXPIRES)),
+            we_notify: false,
+            ends: Some(expiry(now, EXPIRES_S)),
         });
     }
 
     /// Ends the subscription, but not the call, after a rejected NOTIFY (RFC 6665 4.2.2). Each side
     /// has its own CSeq numbers, so a subscription in the other direction may have the same ID.
     pub(super) fn end(&mut self, notify: &Message) {
-        let named = event(notify);
+        let named = refer_id(notify);
         self.list
-            .retain(|subscription| !(subscription.ours && Some(subscription.id) == named));
+            .retain(|subscription| !(subscription.we_notify && Some(subscription.id) == named));
     }
 
     /// Queues a NOTIFY again, unless a newer one is queued or in flight.
@@ -276,7 +284,7 @@ impl ReferSubscriptions {
             client.method == Method::Notify
                 && client.is_open()
                 && client.message().is_some_and(|sent| {
-                    sent.cseq_number() > notify.cseq_number() && event(&sent) == Some(retry.id)
+                    sent.cseq_number() > notify.cseq_number() && refer_id(&sent) == Some(retry.id)
                 })
         };
         if self.notifies.iter().any(|owed| owed.id == retry.id) || clients.iter().any(is_newer) {
@@ -286,7 +294,7 @@ impl ReferSubscriptions {
         let is_active = self
             .list
             .iter()
-            .any(|subscription| subscription.ours && subscription.id == retry.id);
+            .any(|subscription| subscription.we_notify && subscription.id == retry.id);
         if is_active || retry.state.starts_with("terminated") {
             self.notifies.push(retry);
             out.mark_changed();
@@ -298,19 +306,21 @@ impl ReferSubscriptions {
     /// Queues a NOTIFY with a status line for a REFER. `last` terminates the subscription. Does
     /// nothing if it has already ended.
     pub(super) fn notify(&mut self, refer: u32, line: &str, last: bool, out: &mut Outbox) {
-        let known = |subscription: &Subscription| subscription.ours && subscription.id == refer;
-        if !self.list.iter().any(known) {
+        let is_for_refer =
+            |subscription: &Subscription| subscription.we_notify && subscription.id == refer;
+        if !self.list.iter().any(is_for_refer) {
             return;
         }
 
         if last {
-            self.list.retain(|subscription| !known(subscription));
+            self.list.retain(|subscription| !is_for_refer(subscription));
             self.owe(refer, "terminated;reason=noresource", line, out);
         } else {
             self.owe(refer, "active", line, out);
         }
     }
 
+    /// Adds a NOTIFY to the end of the queue.
     fn owe(&mut self, id: u32, state: &str, line: &str, out: &mut Outbox) {
         self.notifies.push(OwedNotify {
             id,
@@ -331,7 +341,7 @@ impl ReferSubscriptions {
 
         for subscription in expired
             .iter()
-            .filter(|subscription| subscription.ours && !leg_ended)
+            .filter(|subscription| subscription.we_notify && !leg_ended)
         {
             self.owe(subscription.id, "terminated;reason=timeout", TRYING, out);
         }
@@ -344,14 +354,16 @@ impl ReferSubscriptions {
             .min()
     }
 
-    /// Whether a NOTIFY is to be sent.
+    /// Whether a NOTIFY is to be sent. It must not overtake the 2xx to its REFER.
     pub(super) fn owes_notify(&self) -> bool {
-        let fresh = |id| {
+        let awaits_2xx = |id| {
             self.list
                 .iter()
-                .any(|subscription| subscription.is_fresh() && subscription.id == id)
+                .any(|subscription| subscription.is_unstarted() && subscription.id == id)
         };
-        self.notifies.first().is_some_and(|first| !fresh(first.id))
+        self.notifies
+            .first()
+            .is_some_and(|first| !awaits_2xx(first.id))
     }
 
     /// Takes the next NOTIFY. `retrying` is true if the previous one failed transiently.
@@ -375,7 +387,7 @@ impl ReferSubscriptions {
         let subscription = self
             .list
             .iter()
-            .find(|subscription| subscription.ours && subscription.id == id);
+            .find(|subscription| subscription.we_notify && subscription.id == id);
         if let Some(ends) = subscription.and_then(|subscription| subscription.ends) {
             state.push_str(&format!(";expires={}", ends.since(now).as_secs()));
         }
@@ -392,11 +404,11 @@ impl ReferSubscriptions {
 
     /// Returns the subscriptions and owed NOTIFYs. A queued 2xx is stored as sent.
     pub(super) fn snapshot(&self, now: Instant) -> (Vec<Subscription<Remaining>>, Vec<OwedNotify>) {
-        let fresh = self
+        let unstarted = self
             .list
             .iter()
-            .filter(|subscription| subscription.is_fresh());
-        let first = fresh.map(|subscription| OwedNotify::first(subscription.id));
+            .filter(|subscription| subscription.is_unstarted());
+        let first = unstarted.map(|subscription| OwedNotify::first(subscription.id));
         let notifies = first.chain(self.notifies.iter().cloned());
         let list = self
             .list

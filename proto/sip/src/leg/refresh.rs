@@ -1,8 +1,13 @@
 //! Target refreshes after a takeover (SIP.md S1.2) and session refreshes (RFC 4028).
 //!
 //! A refresh is an UPDATE without SDP if the peer allows UPDATE, otherwise a re-INVITE with the
-//! last SDP, byte for byte (RFC 3261 14.1, RFC 3311 5.1). [`Refresher`] schedules it. The shard
-//! decides whether a target refresh is needed.
+//! last SDP, byte for byte (RFC 3261 14.1, RFC 3311 5.1). A *target refresh* gives the peer the
+//! Contact of the call's new owner, and the shard decides whether one is needed. A *session
+//! refresh* restarts the session timer.
+//!
+//! Either request does both jobs, so [`Refresher`] schedules at most one, and a target refresh has
+//! precedence. It retries after glare and transient failures, and falls back to a re-INVITE if the
+//! peer rejects UPDATE.
 
 use std::borrow::Cow;
 
@@ -36,15 +41,28 @@ const GLARE_STEP: Duration = Duration::from_millis(500);
 /// The retry delay after a session refresh has timed out.
 const TIMEOUT_RETRY: Duration = Duration::from_secs(60);
 
+/// The time for which a refresh in flight is not due again: twice the transaction timeout.
+const IN_FLIGHT_DELAY: Duration = Duration::from_secs(64);
+
+/// What a refresh is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RefreshKind {
+    /// To give the peer our current Contact.
+    Target,
+    /// Only to restart the session timer.
+    Session,
+}
+
 /// A refresh that is due at some time, or under way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Refresh {
+    /// When the next attempt is due.
     at: Instant,
+    /// The number of attempts sent so far.
     tries: u8,
     /// The peer listed UPDATE in Allow but rejected it, or the refresh must carry an offer.
     no_update: bool,
-    /// True for a session refresh, false for a target refresh.
-    session_only: bool,
+    kind: RefreshKind,
 }
 
 impl Refresh {
@@ -54,14 +72,14 @@ impl Refresh {
             at,
             tries: 0,
             no_update: false,
-            session_only: false,
+            kind: RefreshKind::Target,
         }
     }
 
     /// The first attempt of a session refresh.
     const fn session(at: Instant) -> Self {
         Self {
-            session_only: true,
+            kind: RefreshKind::Session,
             ..Self::target(at)
         }
     }
@@ -88,6 +106,8 @@ pub(super) enum RefreshOutcome {
 }
 
 impl Refresher {
+    /// Schedules a target refresh in place of any other. A re-INVITE that was required and has not
+    /// been sent yet stays required.
     pub(super) fn plan_target_refresh(&mut self, at: Instant) {
         let no_update = self
             .refresh
@@ -101,7 +121,7 @@ impl Refresher {
     /// Makes the scheduled target refresh a re-INVITE.
     pub(super) fn require_offer(&mut self) {
         if let Some(refresh) = &mut self.refresh
-            && !refresh.session_only
+            && refresh.kind == RefreshKind::Target
         {
             refresh.no_update = true;
         }
@@ -122,7 +142,8 @@ impl Refresher {
     }
 
     pub(super) fn has_target_refresh(&self) -> bool {
-        self.refresh.is_some_and(|refresh| !refresh.session_only)
+        self.refresh
+            .is_some_and(|refresh| refresh.kind == RefreshKind::Target)
     }
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
@@ -147,8 +168,8 @@ impl Refresher {
         }
     }
 
-    /// Queues the scheduled refresh, if any. Unless this returns `Ok(true)`, it has failed and is
-    /// dropped.
+    /// Queues the scheduled refresh, if any. Returns `Ok(false)` if it needs a re-INVITE and there
+    /// is no SDP for one. In that case, or after an error, the refresh is dropped.
     pub(super) fn send(
         &mut self,
         writer: &mut RequestWriter<'_>,
@@ -161,28 +182,32 @@ impl Refresher {
         };
 
         let fields = self.session.add_fields(&[]);
+        // An offer whose outcome a previous owner never saw must be repeated unchanged.
         let agreed = &writer.dialog.session.local;
-        let local = writer.negotiation.unsettled().unwrap_or(agreed).clone();
+        let local_sdp = writer.negotiation.unsettled().unwrap_or(agreed).clone();
 
         // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
         let may_miss_2xx =
             |client: &ClientTx| client.is_abandoned_reinvite() && client.flow.is_stream();
         let needs_invite =
             !writer.dialog.is_moved_by_update() || writer.clients.iter().any(may_miss_2xx);
-        let update_works = !needs_invite || local.is_empty();
+        let update_works = !needs_invite || local_sdp.is_empty();
 
         let (method, body) = if update_works && may_update {
             (Method::Update, None)
-        } else if local.is_empty() {
+        } else if local_sdp.is_empty() {
             return Ok(false); // a re-INVITE without SDP is not harmless
         } else {
-            (Method::Invite, Some(("application/sdp", local.as_ref())))
+            (
+                Method::Invite,
+                Some(("application/sdp", local_sdp.as_ref())),
+            )
         };
         writer.write(method, RequestPurpose::Refresh, &fields, body, egress)?;
 
         // While the refresh is in flight, its response decides what happens next.
         self.refresh = Some(Refresh {
-            at: after(now, Duration::from_secs(64)),
+            at: after(now, IN_FLIGHT_DELAY),
             tries: refresh.tries.saturating_add(1),
             ..refresh
         });
@@ -239,7 +264,8 @@ impl Refresher {
 
     /// Replaces the scheduled session refresh after the timer has changed.
     pub(super) fn replan(&mut self) {
-        self.refresh.take_if(|refresh| refresh.session_only);
+        self.refresh
+            .take_if(|refresh| refresh.kind == RefreshKind::Session);
         self.plan_from_timer();
     }
 
@@ -284,6 +310,7 @@ impl Refresher {
                 backoff.saturating_add(extra)
             }
             500 | 503 => retry_after(outcome.response),
+            // The peer does not support UPDATE after all, so retry with a re-INVITE.
             405 | 501 if !refresh.no_update => {
                 refresh.no_update = true;
                 Duration::ZERO

@@ -15,8 +15,9 @@ pub(super) enum TargetLookup {
     /// No lookup is needed.
     #[default]
     Idle,
-    /// A lookup is needed.
+    /// A lookup is needed, and the shard has not started it yet.
     Wanted,
+    /// The shard has started the lookup.
     Resolving,
     /// The dialog has switched to the resolved flow. Holds the INVITE's flow as a fallback.
     Switched(Box<Flow>),
@@ -77,6 +78,7 @@ impl TargetLookup {
             return true;
         }
 
+        // The failed connection was not the dialog's flow, so it led to the peer's Contact.
         let unreachable = !is_current && dialog.route_set.is_empty();
         if unreachable {
             dialog.go_as_before();

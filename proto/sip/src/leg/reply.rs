@@ -17,7 +17,8 @@ use crate::write::{BuildError, ResponseBuilder};
 use callring_base::flow::Flow;
 
 const SESSION_EXPIRES: &str = "Session-Expires";
-const WE_REFRESH: &str = ";refresher=uas";
+/// The suffix of a Session-Expires preference which marks the UA as registered with this cluster.
+const REGISTERED_SUFFIX: &str = ";refresher=uas";
 
 /// How a provisional response to INVITE is sent (RFC 3262 3). If the caller requires 100rel, all
 /// but 100 are sent reliably.
@@ -89,7 +90,7 @@ impl Reply {
     /// Like `session_expires`, for a UA that is registered with this cluster.
     #[doc(hidden)]
     pub fn session_expires_registered(self, seconds: u32) -> Self {
-        self.header(SESSION_EXPIRES, &format!("{seconds}{WE_REFRESH}"))
+        self.header(SESSION_EXPIRES, &format!("{seconds}{REGISTERED_SUFFIX}"))
     }
 
     /// The session timer that this 2xx prefers for a request received on `flow`.
@@ -99,9 +100,9 @@ impl Reply {
             .iter()
             .find(|(name, _)| name.eq_ignore_ascii_case(SESSION_EXPIRES))?;
         Some(TimerPreference {
-            seconds: value.trim_end_matches(WE_REFRESH).parse().ok()?,
+            seconds: value.trim_end_matches(REGISTERED_SUFFIX).parse().ok()?,
             connected: is_inbound(flow),
-            registered: value.ends_with(WE_REFRESH),
+            registered: value.ends_with(REGISTERED_SUFFIX),
         })
     }
 
@@ -113,6 +114,7 @@ impl Reply {
             .is_some_and(|(content_type, body)| find_sdp(content_type, body).is_some())
     }
 
+    /// Whether this is a 2xx.
     pub(super) const fn is_accepting(&self) -> bool {
         200 <= self.status && self.status < 300
     }
@@ -126,6 +128,7 @@ pub(super) struct ResponseContext<'a> {
     pub(super) contact: Option<String>,
     /// The response creates the dialog.
     pub(super) initial: bool,
+    /// The negotiated session timer, for a 2xx that refreshes the session.
     pub(super) timer: Option<SessionTimer>,
     /// Set for a reliable provisional response.
     pub(super) rseq: Option<u32>,
@@ -172,6 +175,7 @@ pub(super) fn write_reply(
             .header("RSeq", rseq.to_string());
     }
 
+    // The application's Session-Expires is only a preference. The negotiated one is written above.
     for (name, value) in &reply.headers {
         if !name.eq_ignore_ascii_case(SESSION_EXPIRES) {
             builder = builder.header(name.as_str(), value.as_str());

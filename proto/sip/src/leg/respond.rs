@@ -1,8 +1,13 @@
 //! Builds responses to the peer's requests and passes them to their server transactions (RFC 3261
 //! 8.2.6, 12.1.1, 13.3.1, 14.2).
 //!
-//! [`Responder::respond`] builds a response and applies its effect on the leg.
-//! [`Responder::emit_final`] sends it once it is released.
+//! A response takes two steps. [`Responder::respond`] builds it, applies its effect on the dialog
+//! and the offer/answer state, and queues it for the [gate](crate::effect), so that this state can
+//! be replicated first. [`Responder::emit_final`] sends it once the gate releases it, and only then
+//! starts the wait for the ACK, the session timer and any subscription.
+//!
+//! A 2xx to an INVITE may be *held* before the first step, until a reliable provisional response
+//! with SDP has its PRACK (RFC 3262 3).
 
 use std::borrow::Cow;
 
@@ -217,6 +222,7 @@ impl Responder<'_> {
         };
         let bytes = write_reply(request, &reply, flow, context)?;
 
+        // A rejection of the initial request ends the leg.
         let class = if is_initial && !accepted {
             Class::End
         } else {
@@ -351,10 +357,10 @@ impl Responder<'_> {
             Cow::Borrowed(reply)
         };
 
-        let refresh = is_session_refresh(request.method());
+        let refreshes_target = is_session_refresh(request.method());
         let context = ResponseContext {
             local_tag: &self.dialog.local_tag,
-            contact: refresh.then(|| self.dialog.contact.clone()),
+            contact: refreshes_target.then(|| self.dialog.contact.clone()),
             initial: self.dialog.stage == DialogState::Early,
             timer: None,
             rseq,

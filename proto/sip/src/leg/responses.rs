@@ -1,5 +1,10 @@
 //! Applies the responses to our requests to the dialog and its offer/answer state (RFC 3261 12.1.2,
 //! 12.2.1, 13.2.1, 13.2.2, 14.1; RFC 3262 4, 5).
+//!
+//! A provisional response may create the early dialog, and a reliable one needs a PRACK. A 2xx to
+//! an INVITE or UPDATE sets the remote target, completes the offer/answer exchange and restarts the
+//! session timer. The handler only updates state. The leg then builds the ACK and dispatches the
+//! request's outcome.
 
 use super::client_transaction::{ClientTx, RequestPurpose};
 use super::client_transactions::ClientTransactions;
@@ -23,6 +28,7 @@ pub(super) struct ResponseHandler<'a> {
     pub(super) clients: &'a mut ClientTransactions,
     pub(super) negotiation: &'a mut Negotiation,
     pub(super) target_lookup: &'a mut TargetLookup,
+    /// The state of the initial INVITE; `None` for an incoming leg.
     pub(super) dialing: Option<&'a mut DialState>,
     /// `None` once the leg has ended.
     pub(super) up: Option<&'a mut ActiveState>,
@@ -101,9 +107,10 @@ impl ResponseHandler<'_> {
             return false;
         }
         if purpose == Some(RequestPurpose::Dial) {
-            let dialled = self.dialing.as_ref().and_then(|dialing| dialing.host());
+            // The callee's Contact or Record-Route may name a host that must be resolved first.
+            let dialled_host = self.dialing.as_ref().and_then(|dialing| dialing.host());
             self.target_lookup
-                .check(self.dialog, &dialled.unwrap_or_default());
+                .check(self.dialog, &dialled_host.unwrap_or_default());
         }
 
         // The ACK waits only if the application must answer an offer or the shard must find another

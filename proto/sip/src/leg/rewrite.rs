@@ -1,4 +1,9 @@
 //! Replaces the Via or Contact header fields in a message that we have already built.
+//!
+//! A stored message can become outdated before its last retransmission: the peer re-sends its
+//! request with another Via, our request moves to another transport, or a successor has another
+//! Contact. Only the bytes are stored, so these functions edit them. They rely on the form that our
+//! builders write, with full header names and CRLF line ends.
 
 use bytes::Bytes;
 

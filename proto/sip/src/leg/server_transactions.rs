@@ -1,6 +1,12 @@
 //! The server transactions of a leg: their response state and response flows (RFC 3261 17.2).
 //!
-//! The methods change only the list and the outbox, and do not interpret requests or responses.
+//! A request is *open* until its final response is chosen. That response is then *queued* for the
+//! [gate](crate::effect), and reaches the RFC 3261 state machine only when the gate *releases* it.
+//! A snapshot stores a queued response as sent, so that a successor can retransmit it.
+//!
+//! Each transaction has its own flow for responses. It follows the latest retransmission of the
+//! request, and is replaced when a connection is lost. The methods change only the list and the
+//! outbox, and do not interpret requests or responses.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -19,6 +25,7 @@ use callring_base::flow::{Flow, FlowId};
 use callring_base::limits::SERVER_TRANSACTIONS_PER_CALL_MAX;
 use callring_base::time::Instant;
 
+/// The state machine of a server transaction, by the kind of its request.
 #[derive(Clone, Debug)]
 enum ServerMachine {
     Invite(ServerInvite),
@@ -39,6 +46,7 @@ enum ResponseState {
     Sent,
 }
 
+/// A server transaction: one request that we have received.
 #[derive(Clone, Debug)]
 struct ServerTx {
     id: RequestId,
@@ -112,8 +120,9 @@ impl ServerTransactions {
         self.list.len()
     }
 
-    /// Gives the key of an ACK or CANCEL the sent-by of the INVITE with its branch and CSeq. A UA
-    /// behind NAT may write the public address there that it has learnt from our response.
+    /// Makes the key of an ACK or CANCEL match its INVITE, by copying the sent-by from the INVITE
+    /// with the same branch and CSeq. A UA behind NAT may have replaced its sent-by with the public
+    /// address that it learnt from our response.
     pub(super) fn adopt_sent_by(&self, key: &mut TransactionKey, cseq: u32) {
         let TransactionKey::Rfc3261 {
             branch, sent_by, ..
@@ -124,14 +133,14 @@ impl ServerTransactions {
 
         for server in self.list.iter().filter(|server| server.cseq == cseq) {
             if let TransactionKey::Rfc3261 {
-                branch: known,
-                sent_by: original,
+                branch: invite_branch,
+                sent_by: invite_sent_by,
                 method: Method::Invite,
             } = &server.key
-                && known == branch
-                && original != sent_by
+                && invite_branch == branch
+                && invite_sent_by != sent_by
             {
-                sent_by.clone_from(original);
+                sent_by.clone_from(invite_sent_by);
             }
         }
     }
@@ -322,6 +331,12 @@ impl ServerTransactions {
                 server.reply = new.clone();
             }
         }
+    }
+
+    /// Moves responses back to the peer's connection `inbound` from the outbound connections that
+    /// stood in for a lost one.
+    pub(super) fn leave_outbound(&mut self, inbound: &Flow) {
+        self.replace_flow(inbound, inbound);
     }
 
     /// The Via sent-by of the latest request that arrived on `flow`.
@@ -552,6 +567,8 @@ impl ServerTransactions {
         self.last_id
     }
 
+    /// Restores the transactions. `ids` are their IDs in the same order; a transaction without one
+    /// gets a new ID. `written` is the snapshot's time on this node's clock.
     pub(super) fn restore(
         snapshots: Vec<ServerTxSnapshot>,
         ids: Vec<RequestId>,
@@ -589,6 +606,7 @@ impl ServerMachine {
         }
     }
 
+    /// Passes the final response to the state machine.
     fn finish(&mut self, status: u16, bytes: Bytes, now: Instant, actions: &mut Vec<Action>) {
         match self {
             Self::Invite(machine) if status < 300 => machine.success(bytes, now, actions),
@@ -623,6 +641,7 @@ impl ServerTx {
         matches!(self.response, ResponseState::Sent)
     }
 
+    /// Whether the final response has been released and, for a rejected INVITE, acknowledged.
     fn is_complete(&self) -> bool {
         if !self.has_sent_final() {
             return false;

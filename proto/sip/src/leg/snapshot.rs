@@ -32,8 +32,9 @@ use crate::transaction::key::ClientKey;
 use crate::transaction::timer::Remaining;
 use callring_base::time::Instant;
 
-/// The method under which a raised Min-SE is stored among the marks, with an empty branch. The
-/// layout has no field for it, and older versions ignore a mark that matches no transaction.
+/// The method under which a raised Min-SE is stored in `LegSnapshotExt::marks`, with an empty
+/// branch. The layout has no field for it, and older versions ignore a label that matches no
+/// transaction.
 const MIN_SE_MARK: &str = "Min-SE";
 
 /// The serialisable core state of a leg.
@@ -41,8 +42,11 @@ const MIN_SE_MARK: &str = "Min-SE";
 pub struct LegSnapshot {
     dialog: Dialog,
     servers: Vec<ServerTxSnapshot>,
+    /// The non-INVITE client transactions.
     clients: Vec<ClientTxSnapshot>,
+    /// Our 2xx, while it waits for its ACK.
     unacked: Option<UnackedTxSnapshot>,
+    /// A BYE has been requested but not built yet.
     bye_after_ack: bool,
     ended: Option<EndCause>,
 }
@@ -50,24 +54,33 @@ pub struct LegSnapshot {
 /// The leg state that a record stores in addition to [`LegSnapshot`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LegSnapshotExt {
+    /// The INVITE client transactions.
     invites: Vec<InviteTxSnapshot>,
     /// The purposes of the non-INVITE requests that the application did not send.
     purposes: Vec<(ClientKey, RequestPurpose)>,
     timer: Option<SessionTimer<Remaining>>,
     negotiation: Negotiation,
     last_rseq: Option<LastRseq>,
+    /// Our reliable provisional responses that have had no PRACK.
     reliables: Vec<ReliableSnapshot>,
+    /// The 2xx that waits for one of those PRACKs.
     held: Option<HeldSuccess>,
+    /// The PRACKs that we have yet to send.
     pracks: Vec<Rack>,
+    /// The REFER subscriptions.
     subscriptions: Vec<Subscription<Remaining>>,
+    /// Their unsent NOTIFYs.
     notifies: Vec<OwedNotify>,
     dialing: Option<DialState<Remaining>>,
     /// The IDs of the snapshot's server transactions, in the same order.
     requests: Vec<RequestId>,
     /// The application's labels for its requests. See also [`MIN_SE_MARK`].
     marks: Vec<(ClientKey, u32)>,
+    /// The last ID assigned to a server transaction.
     last_request: u32,
+    /// The standalone subscription, if the leg is one.
     notifier: Option<Notifier<Remaining>>,
+    /// Our ACK or PRACK waits for the application's SDP answer.
     answer_waits: bool,
 }
 
@@ -220,6 +233,7 @@ fn restore_session_timer(extra: &LegSnapshotExt, written: Instant) -> SessionTim
     SessionTimerState::restore(timer, min_se.map(|(_, seconds)| *seconds))
 }
 
+/// Restores all client transactions, with the purposes and labels that `extra` stores by key.
 fn restore_clients(
     snapshots: Vec<ClientTxSnapshot>,
     extra: &LegSnapshotExt,

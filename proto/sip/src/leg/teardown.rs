@@ -1,6 +1,8 @@
 //! Leg teardown: hanging up with BYE, CANCEL or a rejection (RFC 3261 15).
 //!
-//! [`Teardown`] tracks whether a BYE is wanted; the leg decides when it may be sent.
+//! A BYE cannot always be sent when it is requested: an ACK may be outstanding in either direction,
+//! and the shard must supply an [`Egress`]. [`Teardown`] records that a BYE is *wanted*, why, and
+//! with what content. The leg decides when it may be sent.
 
 use bytes::Bytes;
 
@@ -34,11 +36,14 @@ impl HangupOptions {
 /// Whether, and why, a BYE is to be sent as soon as possible.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ByeReason {
+    /// No BYE has been requested.
     #[default]
-    No,
-    Wanted,
+    NotWanted,
+    /// The leg was hung up.
+    Requested,
     /// The ACK for our 2xx did not arrive.
     Unacked,
+    /// The session was not refreshed in time.
     Expired,
     /// The peer has lost the dialog but gets a BYE anyway.
     DialogLost,
@@ -72,7 +77,7 @@ impl Teardown {
     pub(super) fn want(&mut self) -> bool {
         let is_new = !self.is_wanted();
         if is_new {
-            self.bye = ByeReason::Wanted;
+            self.bye = ByeReason::Requested;
         }
         is_new
     }
@@ -101,7 +106,7 @@ impl Teardown {
         match self.bye {
             ByeReason::Unacked => Some("ACK"),
             ByeReason::Expired => Some("refresh"),
-            ByeReason::No | ByeReason::Wanted | ByeReason::DialogLost => None,
+            ByeReason::NotWanted | ByeReason::Requested | ByeReason::DialogLost => None,
         }
     }
 
@@ -130,7 +135,7 @@ impl Teardown {
     }
 
     pub(super) fn is_wanted(&self) -> bool {
-        self.bye != ByeReason::No
+        self.bye != ByeReason::NotWanted
     }
 
     pub(super) fn restore(wanted: bool) -> Self {

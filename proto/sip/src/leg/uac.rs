@@ -1,5 +1,13 @@
 //! Builds our in-dialog requests and ACKs, and keeps requests that are to be re-issued (RFC 3261
 //! 12.2.1, 13.2.2.4, 15.1.1).
+//!
+//! [`RequestWriter`] combines three inputs: the dialog, the method, headers and body, and the
+//! [`Egress`] that the shard has chosen. It allocates the CSeq, records any offer, and queues the
+//! request in a new client transaction.
+//!
+//! A request must be built again after a challenge, a 422, a failover to another server or a
+//! takeover. [`PendingRequest`] keeps the parts that stay the same, and drops the headers that the
+//! writer generates.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -26,11 +34,12 @@ use callring_base::flow::Flow;
 pub struct Egress {
     /// The flow to send on. Its remote address is the fallback if the next hop is a host name.
     pub flow: Flow,
-    /// Its branch: a sealed locator.
+    /// The request's Via branch, which contains a [locator](crate::locator).
     pub branch: Box<str>,
     /// For an INVITE, the branch of its ACK.
     pub ack_branch: Option<Box<str>>,
-    /// Own CSeq numbers start above this (PROTOCOL.md rule 23).
+    /// Our CSeq numbers start above this, so that they exceed any that a previous owner of the call
+    /// may have used (PROTOCOL.md rule 23).
     pub cseq_floor: u32,
 }
 
@@ -44,6 +53,7 @@ pub struct PendingRequest {
     headers: Vec<(String, String)>,
     body: Option<(String, Bytes)>,
     purpose: RequestPurpose,
+    /// The application's label for the request, or 0.
     mark: u32,
     /// Digest authentication state. Not replicated: a successor is challenged again.
     #[serde(skip)]
@@ -77,6 +87,8 @@ impl PendingRequest {
         })
     }
 
+    /// Recovers a transaction's request, to be sent with a new CSeq. Returns `None` if the stored
+    /// request cannot be parsed.
     pub(super) fn from_transaction(client: &ClientTx) -> Option<Self> {
         let request = client.message()?;
 
@@ -151,6 +163,7 @@ pub(super) struct RequestWriter<'a> {
     pub(super) negotiation: &'a mut Negotiation,
     pub(super) answer: &'a mut HeldAnswer,
     pub(super) out: &'a mut Outbox,
+    /// The Max-Forwards of the initial INVITE.
     pub(super) dial_max_forwards: u8,
     /// The digest state for the next request.
     pub(super) digest: Option<Box<DigestClient>>,
@@ -265,8 +278,9 @@ impl RequestWriter<'_> {
         Some(offer)
     }
 
-    /// Acknowledges a previous owner's re-INVITEs without their 2xx, which the peer may be sending
-    /// to a dead address or connection (SIP.md S4). The request `later` has a final response.
+    /// Acknowledges a previous owner's re-INVITEs without having seen their 2xx, which the peer may
+    /// be sending to a dead address or connection (SIP.md S4). This runs when a later INVITE or
+    /// UPDATE of ours, `later`, has got a final response with `status`.
     pub(super) fn acknowledge_abandoned(&mut self, later: ClientRequestId, status: u16) {
         let Some(later) = self
             .clients
@@ -276,7 +290,7 @@ impl RequestWriter<'_> {
             return;
         };
 
-        let is_cut_off = |client: &&ClientTx| {
+        let may_miss_2xx = |client: &&ClientTx| {
             let has_moved =
                 client.flow.is_stream() || client.flow.advertise != later.flow.advertise;
             client.is_abandoned_reinvite() && has_moved
@@ -284,7 +298,7 @@ impl RequestWriter<'_> {
         let ids = Vec::from_iter(
             self.clients
                 .iter()
-                .filter(is_cut_off)
+                .filter(may_miss_2xx)
                 .map(|client| client.id),
         );
         if ids.is_empty() || later.is_given_up() {
@@ -324,8 +338,8 @@ impl RequestWriter<'_> {
         let answer = if client.is_unanswered() {
             // The 2xx is unknown. If it has an offer, the last SDP answers it until the refresh.
             let had_prack = client.invite().is_some_and(|state| state.rseq.is_some());
-            let is_owed = !client.has_offer() && !had_prack && !session.local.is_empty();
-            is_owed.then(|| session.local.clone())
+            let owes_answer = !client.has_offer() && !had_prack && !session.local.is_empty();
+            owes_answer.then(|| session.local.clone())
         } else {
             self.answer.take(cseq, self.negotiation, session)
         };

@@ -1,5 +1,10 @@
 //! Handles the peer's requests: absorbs retransmissions, rejects what is not allowed and passes the
 //! rest to the application (RFC 3261 8.2, 9.2, 12.2.2, 13.3, 14.2, 15.1.2).
+//!
+//! The checks run in a fixed order. A request first goes to its transaction, if it has one. ACK and
+//! CANCEL have their own rules. Any other request must match the dialog, find the leg still up and
+//! have a new CSeq. The leg itself responds to BYE, to most PRACKs and to subscription refreshes.
+//! The application gets the remaining requests, if the offer/answer state admits them.
 
 use bytes::Bytes;
 
@@ -26,11 +31,11 @@ use callring_base::time::Instant;
 /// Handles one request, which arrived on `flow` at `now`.
 pub(super) struct RequestHandler<'a> {
     /// Whether our initial INVITE awaits its final response.
-    pub(super) dialing: bool,
-    /// Whether any INVITE of ours does.
-    pub(super) inviting: bool,
-    /// Whether a REFER of ours does.
-    pub(super) referring: bool,
+    pub(super) is_dialing: bool,
+    /// Whether any INVITE of ours awaits its final response.
+    pub(super) has_open_invite: bool,
+    /// Whether a REFER of ours awaits its final response.
+    pub(super) has_open_refer: bool,
     pub(super) uas: Responder<'a>,
     pub(super) flow: &'a Flow,
     pub(super) now: Instant,
@@ -48,6 +53,7 @@ pub(super) struct Handled {
 impl RequestHandler<'_> {
     pub(super) fn handle(mut self, request: Message) -> Handled {
         let mut key = server_key(&request);
+        // A UA behind NAT may change its Via's sent-by between an INVITE and its ACK or CANCEL.
         if matches!(request.method(), Method::Ack | Method::Cancel)
             && self.flow.remote == self.uas.dialog.flow.remote
             && request.call_id() == self.uas.dialog.call_id
@@ -63,6 +69,7 @@ impl RequestHandler<'_> {
             _ if self.absorb_retransmission(&request, &key) => handled.absorbed = true,
             Method::Ack => self.on_ack(&request),
             Method::Cancel => handled.end = self.on_cancel(request, &key),
+            // Dropped without a response; the peer retransmits it.
             _ if ended.is_none() && self.is_from_unknown_fork(&request) => {}
             _ if !self.uas.dialog.matches(&request) => self.respond(&request, 481, Class::Refusal),
             // The BYEs crossed, or another member accepted this one: respond 200. It is gated as an
@@ -91,7 +98,7 @@ impl RequestHandler<'_> {
 
     /// Whether a request may belong to a REFER subscription, which a BYE does not end.
     fn outlives_bye(&self, request: &Message) -> bool {
-        let subscribed = self.referring || self.uas.subscriptions.has_referrals();
+        let subscribed = self.has_open_refer || self.uas.subscriptions.has_referrals();
         let is_event = matches!(request.method(), Method::Notify | Method::Subscribe);
         subscribed && is_event && !is_other_package(request)
     }
@@ -102,6 +109,7 @@ impl RequestHandler<'_> {
             .respond_statelessly(request, self.flow, status, class);
     }
 
+    /// Rejects a request in a new transaction, which consumes its CSeq.
     fn reject(&mut self, request: Message, reply: &Reply) {
         self.uas.reject(request, self.flow, self.now, reply);
     }
@@ -118,7 +126,7 @@ impl RequestHandler<'_> {
     fn is_from_unknown_fork(&self, request: &Message) -> bool {
         let has_our_tag = request.to_tag() == Some(&self.uas.dialog.local_tag);
         let is_other_dialog = request.from_tag() != Some(&self.uas.dialog.remote_tag);
-        has_our_tag && is_other_dialog && self.dialing
+        has_our_tag && is_other_dialog && self.is_dialing
     }
 
     /// Handles a retransmission or the ACK for a non-2xx response. Returns whether a transaction
@@ -162,6 +170,7 @@ impl RequestHandler<'_> {
         let standalone = self.uas.subscriptions.is_standalone();
         match (self.screen(&request), request.method()) {
             (Err(rejection), _) => self.reject(request, &rejection),
+            // The application has opted to handle event packages other than `refer` itself.
             (_, Method::Subscribe | Method::Notify)
                 if self.uas.subscriptions.forwards_events()
                     && !standalone
@@ -201,7 +210,7 @@ impl RequestHandler<'_> {
             Method::Invite | Method::Update => self.admit_offer(request),
             Method::Info | Method::Options | Method::Message => Ok(()),
             Method::Refer => subscriptions.admit_refer(request),
-            Method::Notify => subscriptions.on_notify(request, self.referring),
+            Method::Notify => subscriptions.on_notify(request, self.has_open_refer),
             _ => Err(Reply::new(405).header("Allow", ALLOW)),
         }
     }
@@ -211,7 +220,7 @@ impl RequestHandler<'_> {
         let method = request.method();
         let is_invite = *method == Method::Invite;
 
-        let admission = if is_invite && self.inviting {
+        let admission = if is_invite && self.has_open_invite {
             // The peer's INVITE crosses ours (RFC 3261 14.2).
             OfferAdmission::Glare
         } else if self
@@ -294,14 +303,14 @@ impl RequestHandler<'_> {
         uas.dialog.on_request(&request, self.flow);
         uas.out.mark_changed();
 
-        let answered = uas.negotiation.on_their_ack(rack.cseq.number);
-        if answered && has_sdp(&request) {
+        let completes_offer = uas.negotiation.on_their_ack(rack.cseq.number);
+        if completes_offer && has_sdp(&request) {
             uas.dialog.take_remote_session(&request);
             let message = request.clone();
             uas.out.report(Event::Redescribed { message });
         }
 
-        if answered || !has_sdp(&request) {
+        if completes_offer || !has_sdp(&request) {
             self.auto_respond(request, &Reply::new(200));
         } else if uas.negotiation.admits() == OfferAdmission::Take {
             // The PRACK carries a new offer, which our 2xx answers (RFC 3262 5).
@@ -352,6 +361,7 @@ impl RequestHandler<'_> {
         ends_leg.then_some((EndCause::Cancelled, cancel))
     }
 
+    /// Handles the ACK for our 2xx. Any other ACK is ignored.
     fn on_ack(&mut self, ack: &Message) {
         let uas = &mut self.uas;
         let cseq = ack.cseq_number();

@@ -1,4 +1,9 @@
 //! Which servers of a PBX have the registrations of one user's endpoints (NAMES.md N27).
+//!
+//! callring can forward an endpoint's REGISTER to a PBX that has several servers. If only one of
+//! them gets the endpoint's calls, the others are *spares*. For each endpoint and server, the
+//! user's record stores the granted expiry and the latest rejection, so that any member can
+//! determine which servers still have the registration.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,13 +12,13 @@ use serde::{Deserialize, Serialize};
 pub struct AtServer {
     /// The server's SIP URI.
     pub target: String,
-    /// The status with which it has refused the latest REGISTER.
+    /// The status with which the server rejected the latest REGISTER, if it did.
     pub refusal: Option<u16>,
-    /// Whether it may have restarted since it last used the Contact.
+    /// Whether the server may have restarted since it last used the Contact.
     pub is_in_doubt: bool,
-    /// Whether it has been out of service since it last had a REGISTER of the endpoint.
+    /// Whether the server has been out of service since it last received the endpoint's REGISTER.
     pub is_awaiting: bool,
-    /// The milliseconds left of the expiry that it has granted.
+    /// The milliseconds left of the expiry that the server granted.
     pub left_ms: u32,
 }
 
@@ -26,13 +31,13 @@ impl AsRef<str> for AtServer {
 /// An endpoint's registrations at the servers of its route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EndpointAtServers {
-    /// The last part of its token.
+    /// The endpoint's ID; see [`super::proxied::endpoint_id`].
     pub id: String,
-    /// Whether its calls go to one server, so that the others are spares.
+    /// Whether the endpoint's calls go to one server, so that the others are spares.
     pub has_spares: bool,
     /// The servers, most preferred first.
     pub servers: Vec<AtServer>,
-    /// The milliseconds left of the expiry that the endpoint has got.
+    /// The milliseconds left of the expiry that was granted to the endpoint.
     pub refresh_ms: u32,
 }
 
@@ -44,8 +49,10 @@ impl EndpointAtServers {
     }
 }
 
-/// The registrations of a user's endpoints, one for each binding at most. A merge keeps the
-/// greater value, and the next refreshes restore what only the other had.
+/// The registrations of a user's endpoints, one for each binding at most.
+///
+/// A merge of two replicas keeps the whole value with the higher `version`, which is the first
+/// field in the derived ordering. The next refreshes restore what only the other replica had.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AtServers {
     /// The number of changes.
@@ -55,6 +62,7 @@ pub struct AtServers {
 }
 
 impl AtServers {
+    /// Subtracts the time that has passed since the value was serialised from all expiries.
     pub(super) fn age_by(&mut self, ms: u32) {
         for endpoint in &mut self.endpoints {
             endpoint.refresh_ms = endpoint.refresh_ms.saturating_sub(ms);

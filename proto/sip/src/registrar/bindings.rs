@@ -3,7 +3,8 @@
 //! replica can still hold it (N6).
 //!
 //! Lifetimes are stored as the time remaining at serialisation, and the reader supplies the elapsed
-//! time.
+//! time. The serialised form is a header, the `postcard` encoding of [`Bindings`], and then the
+//! parts that earlier releases do not read: a flag byte, the CSeq trailers and extension fields.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use callring_base::task::Task;
 /// The version of the serialised format, stored in its first byte.
 const VERSION: u8 = 1;
 /// The header's length: the version, and the record's retention time in milliseconds.
-const HEAD: usize = 5;
+const HEADER_LEN: usize = 5;
 /// The trailing flag for a change that has not been reported externally. Earlier releases ignore
 /// it.
 const UNREPORTED: u8 = 1;
@@ -80,7 +81,8 @@ pub struct Binding {
     pub reg_id: Option<u32>,
     /// The User-Agent header.
     pub agent: String,
-    /// Hashes of its previous flows.
+    /// The [`flow_hash`] of each earlier flow of this user agent, and the [`superseded`] form for
+    /// the flows of registrations that this one replaced.
     #[serde(rename = "before")]
     previous_flows: Vec<u64>,
     /// Whether the contact is reachable, as far as the calling member knows.
@@ -123,14 +125,15 @@ impl Binding {
     /// restarted or another one uses the same identity (FLOWS.md F3.2).
     #[must_use]
     pub fn succeeds(&self, flow: &Flow) -> bool {
-        self.previous_flows.contains(&!flow_hash(flow)) && flow_hash(flow) != flow_hash(&self.flow)
+        self.previous_flows.contains(&superseded(flow_hash(flow)))
+            && flow_hash(flow) != flow_hash(&self.flow)
     }
 
     /// Whether [`Binding::came_by`] or [`Binding::succeeds`] holds for the flow with this hash.
     pub(super) fn has_replaced(&self, hash: u64) -> bool {
         self.previous_flows
             .iter()
-            .any(|previous| *previous == hash || *previous == !hash)
+            .any(|previous| *previous == hash || *previous == superseded(hash))
             && flow_hash(&self.flow) != hash
     }
 
@@ -145,6 +148,12 @@ impl Binding {
 /// member can send.
 pub(super) fn flow_hash(flow: &Flow) -> u64 {
     stable_hash(&(flow.remote, flow.id()))
+}
+
+/// The form in which `previous_flows` stores the flow hash of a registration that was replaced, as
+/// opposed to an earlier flow of the same registration. Inverting the bits lets one list hold both.
+pub(super) const fn superseded(hash: u64) -> u64 {
+    !hash
 }
 
 impl Bindings {
@@ -174,8 +183,8 @@ impl Bindings {
     /// invalid format.
     #[must_use]
     pub fn read(state: &[u8], age_ms: u32) -> Option<Self> {
-        let (head, body) = state.split_at_checked(HEAD)?;
-        if head.first() != Some(&VERSION) {
+        let (header, body) = state.split_at_checked(HEADER_LEN)?;
+        if header.first() != Some(&VERSION) {
             return None;
         }
 
@@ -201,19 +210,19 @@ impl Bindings {
     /// Serialises the bindings.
     #[must_use]
     pub fn write(&self) -> Bytes {
-        let mut retention = self
+        let mut retention_ms = self
             .entries
             .iter()
             .map(|entry| entry.retention_ms)
             .max()
             .unwrap_or(0);
         if self.untold {
-            retention = retention.max(UNREPORTED_MS);
+            retention_ms = retention_ms.max(UNREPORTED_MS);
         }
 
         let mut out = Vec::with_capacity(256);
         out.push(VERSION);
-        out.extend_from_slice(&retention.to_le_bytes());
+        out.extend_from_slice(&retention_ms.to_le_bytes());
         let mut written = postcard::to_extend(self, out).unwrap_or_default();
         written.push(if self.untold { UNREPORTED } else { 0 });
         let mut written = CSeqTrailer::write(&self.entries, written);
@@ -229,7 +238,9 @@ impl Bindings {
     /// The retention time of serialised bindings, in milliseconds from when they were written.
     #[must_use]
     pub fn lasts_ms(state: &[u8]) -> u32 {
-        let retention = state.get(1..HEAD).and_then(|bytes| bytes.try_into().ok());
+        let retention = state
+            .get(1..HEADER_LEN)
+            .and_then(|bytes| bytes.try_into().ok());
         retention.map_or(0, u32::from_le_bytes)
     }
 
@@ -246,7 +257,7 @@ impl Bindings {
         let mut entries_by_id: BTreeMap<u64, Entry> = BTreeMap::new();
         for entry in self.entries.into_iter().chain(other.entries) {
             let joined = match entries_by_id.remove(&entry.id) {
-                Some(known) => known.merge(entry),
+                Some(first) => first.merge(entry),
                 None => entry,
             };
             entries_by_id.insert(joined.id, joined);
@@ -356,6 +367,7 @@ impl Bindings {
                     reg_id: registration.reg_id,
                     agent: registration.agent.clone(),
                     previous_flows: registration.previous_flows.clone(),
+                    // With a Path, calls go through the proxy and do not depend on this flow.
                     is_there: !registration.path.is_empty() || !self.has_lost(flow),
                     wake: None,
                 })

@@ -3,6 +3,11 @@
 //! A REGISTER affects only the contacts that it lists. The owner carries the others over from its
 //! own state, which may be stale. Each contact therefore has its own CSeq, and removals are
 //! recorded as state (NAMES.md N6).
+//!
+//! A merge first combines the [`Removals`] of both replicas and drops every contact that they
+//! cover. For each remaining contact, it keeps the version with the higher CSeq, or with the longer
+//! lifetime if the CSeqs are equal. The flow and Path come from the later replica that still has
+//! contacts.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +19,7 @@ use callring_base::extension::{ExtensionError, Suffix};
 use callring_base::flow::Flow;
 
 /// The maximum number of individual removals per entry. Beyond it, the oldest is folded into
-/// `below`.
+/// [`Removals::below`].
 const REMOVED_MAX: usize = 16;
 
 /// Anything with less than this time left may already have expired on another member.
@@ -52,8 +57,8 @@ pub(super) struct Registered {
     pub(super) instance: Option<String>,
     pub(super) reg_id: Option<u32>,
     pub(super) agent: String,
-    /// Hashes of its previous flows, oldest first; see `Binding::came_by`. The flows of
-    /// registrations that it replaced are stored with their bits inverted.
+    /// Hashes of the registration's previous flows, oldest first. The flows of registrations that
+    /// it replaced are stored in their [`superseded`](super::bindings::superseded) form.
     #[serde(rename = "before")]
     pub(super) previous_flows: Vec<u64>,
 }
@@ -102,17 +107,21 @@ pub(super) struct Removals {
 }
 
 impl Removals {
+    /// Removes all contacts with a CSeq below `cseq`, and drops the individual removals that this
+    /// makes redundant.
     pub(super) fn remove_below(&mut self, cseq: u64) {
         self.below = self.below.max(cseq);
         self.single.retain(|_, upto| u64::from(*upto) >= self.below);
     }
 
+    /// Removes the versions of contact `key` up to and including the CSeq `upto`.
     fn add(&mut self, key: u64, upto: u32) {
         if !self.covers(key, upto) {
             self.single.insert(key, upto);
         }
     }
 
+    /// Whether the version of contact `key` that was registered with `cseq` is removed.
     fn covers(&self, key: u64, cseq: u32) -> bool {
         u64::from(cseq) < self.below || self.single.get(&key) >= Some(&cseq)
     }
@@ -160,6 +169,7 @@ impl Registered {
     fn merge_earlier(&mut self, earlier: Self) {
         let keys: Vec<u64> = self.contacts.iter().map(Contact::key).collect();
         for mut other in earlier.contacts {
+            // A contact stores its flow only if that differs from its registration's flow.
             let flow = other.flow.unwrap_or_else(|| Box::new(earlier.flow.clone()));
             other.flow = Some(flow).filter(|flow| **flow != self.flow);
 
@@ -206,6 +216,7 @@ impl Entry {
             .flat_map(|registration| &mut registration.contacts)
     }
 
+    /// Subtracts the time that has passed since the entry was serialised from all lifetimes.
     pub(super) fn age_by(&mut self, ms: u32) {
         self.retention_ms = self.retention_ms.saturating_sub(ms);
         if let Some(last) = &mut self.last {
@@ -282,6 +293,7 @@ impl Entry {
 
     /// Merges two replicas of an entry.
     pub(super) fn merge(self, other: Self) -> Self {
+        // The contacts break a tie, so that the result does not depend on the argument order.
         fn rank(entry: &Entry) -> (u32, Vec<&str>) {
             (
                 entry.cseq,
@@ -306,6 +318,7 @@ impl Entry {
             removed.add(key, upto);
         }
 
+        // Drop the removed contacts from both registrations, and merge what remains.
         let both = later
             .registration
             .take()
@@ -328,6 +341,7 @@ impl Entry {
     pub(super) fn subsumes(&self, other: &Self) -> bool {
         let removed = &self.removed;
         if self.cseq >= other.cseq && removed.below > u64::from(other.cseq) {
+            // Every contact that `other` can have is already removed here.
             return true;
         }
 
@@ -342,7 +356,7 @@ impl Entry {
             .contacts()
             .map(|contact| (contact.key(), rank(contact)))
             .collect();
-        let is_known = |contact: &Contact| {
+        let is_subsumed = |contact: &Contact| {
             let key = contact.key();
             let their_rank = (contact.cseq, contact.remaining_ms);
             removed.covers(key, contact.cseq)
@@ -363,20 +377,28 @@ impl Entry {
             && has_all_removals()
             && other
                 .contacts()
-                .all(|contact| contact.remaining_ms <= EXPIRY_SLACK_MS || is_known(contact))
+                .all(|contact| contact.remaining_ms <= EXPIRY_SLACK_MS || is_subsumed(contact))
     }
 }
 
 /// The per-contact CSeqs and the removals of an entry. They are appended after the bindings, where
 /// earlier releases do not read.
 #[derive(Serialize, Deserialize)]
-pub(super) struct CSeqTrailer(Vec<u32>, Removals);
+pub(super) struct CSeqTrailer {
+    /// The CSeq of each contact, in the order of [`Entry::contacts`].
+    cseqs: Vec<u32>,
+    removed: Removals,
+}
 
 impl CSeqTrailer {
+    /// Appends the trailer of each entry to `out`, and then the [`LastRequest`] of each.
     pub(super) fn write(entries: &[Entry], mut out: Vec<u8>) -> Vec<u8> {
         for entry in entries {
-            let cseqs = entry.contacts().map(|contact| contact.cseq).collect();
-            out = postcard::to_extend(&Self(cseqs, entry.removed.clone()), out).unwrap_or_default();
+            let trailer = Self {
+                cseqs: entry.contacts().map(|contact| contact.cseq).collect(),
+                removed: entry.removed.clone(),
+            };
+            out = postcard::to_extend(&trailer, out).unwrap_or_default();
         }
         for entry in entries {
             out = postcard::to_extend(&entry.last, out).unwrap_or_default();
@@ -392,11 +414,14 @@ impl CSeqTrailer {
     ) -> Result<(), ExtensionError> {
         for entry in &mut *entries {
             let mut cseqs = Vec::new();
-            if let Some(trailer) = suffix.section()? {
-                Self(cseqs, entry.removed) = trailer;
+            let trailer: Option<Self> = suffix.section()?;
+            if let Some(trailer) = trailer {
+                cseqs = trailer.cseqs;
+                entry.removed = trailer.removed;
             } else {
-                let tombstone = u64::from(entry.registration.is_none());
-                entry.removed.below = tombstone.saturating_add(entry.cseq.into());
+                // Everything older than the entry is removed, and for a tombstone its own CSeq too.
+                let is_tombstone = entry.registration.is_none();
+                entry.removed.below = u64::from(is_tombstone).saturating_add(entry.cseq.into());
             }
 
             let entry_cseq = entry.cseq;

@@ -27,6 +27,7 @@ impl<'a> Callee<'a> {
         let named = target.strip_prefix(SCHEME)?;
 
         Some(match named.rsplit_once(";gr=") {
+            // An `@` after `;gr=` shows that the text is part of the user name.
             Some((user, instance)) if !instance.contains('@') => Self {
                 user,
                 instance: Some(instance),
@@ -65,6 +66,7 @@ impl fmt::Display for Callee<'_> {
     }
 }
 
+/// The URN in a `+sip.instance` value, without its angle brackets.
 fn urn(instance: &str) -> &str {
     instance.trim_matches(['<', '>'])
 }

@@ -1,9 +1,10 @@
 //! Names the users and bindings of endpoints that register at a server behind callring (NAMES.md
 //! N25).
 //!
-//! The server gets a Contact whose user part is a *token*: `USER~HOST~ID`. The token is no secret.
-//! The name of the user's record includes the server's peer, so it leads only that peer to the
-//! binding.
+//! The server receives a Contact whose user part is a *token*: `USER~HOST~ID`, where `ID` is a hash
+//! of the endpoint's instance ID or Contact URI. When the server sends a request to that Contact,
+//! the token selects the user and the binding. The token is no secret: the user's record is named
+//! `USER@HOST;pbx=PEER`, so the token leads to the binding only if the server's peer presents it.
 //!
 //! A URI parameter repeats the token, because a server replaces the user part with the number that
 //! it sends to a gateway.
@@ -16,16 +17,20 @@ use crate::message::Message;
 use crate::uri::{Uri, escape, unescape};
 use callring_base::flow::{Flow, Transport};
 
+/// The URI parameter that repeats the token.
 const TOKEN_PARAM: &str = "cr";
 /// The longest token that is repeated. Asterisk rejects a Contact URI of more than 256 bytes.
 const REPEATED_MAX: usize = 80;
-/// The most hashes with which one request follows its endpoint.
+/// The maximum number of hashes that [`follow`] keeps for one request.
 const FOLLOWED_MAX: usize = 40;
+/// Separates `name@domain` from the server's peer in a user's name.
 const PEER_PARAM: &str = ";pbx=";
-/// The prefixes of the values of `Callee::instance` that select a binding by its token, and the
-/// binding that has replaced a flow.
+/// The prefix of a `Callee::instance` that selects a binding by the ID in its token.
 const BY_TOKEN: &str = "token:";
+/// The prefix of a `Callee::instance` that selects the binding that has replaced a flow.
 const BY_FORMER_FLOW: &str = "moved:";
+/// The length of the ID in a token: a 64-bit hash in hex.
+const ID_LEN: usize = 16;
 
 /// Returns the user as which `aor` is registered at the servers of `peer`.
 #[must_use]
@@ -54,7 +59,8 @@ pub fn is_proxied(user: &str) -> bool {
     bare_user(user).len() < user.len()
 }
 
-/// An endpoint with an instance ID keeps its token when its address changes.
+/// Returns the ID in a token. It is based on the instance ID if there is one, so that the endpoint
+/// keeps its token when its address changes.
 fn contact_id(instance: Option<&str>, uri: &str) -> String {
     format!("{:016x}", stable_hash(instance.unwrap_or(uri)))
 }
@@ -120,7 +126,7 @@ pub fn uri_with_number(request: &Message, binding: &Binding) -> Option<String> {
     Some(format!("{scheme}:{number}@{host}"))
 }
 
-/// Returns whether the callee is one Contact that a server has got.
+/// Returns whether the callee selects a single binding by its token.
 #[must_use]
 pub fn is_token(callee: Callee<'_>) -> bool {
     callee
@@ -135,6 +141,7 @@ fn endpoint_hashes(binding: &Binding) -> impl Iterator<Item = u64> {
         .chain([flow_hash(&binding.flow)])
 }
 
+/// Returns a hash of the binding's push parameters, which stay the same when its address changes.
 fn push_hash(binding: &Binding) -> Option<u64> {
     PushParams::of(&binding.uri).map(|push| stable_hash(&(push.provider, push.prid, push.param)))
 }
@@ -183,7 +190,7 @@ pub fn follow(callee: Callee<'_>, bindings: &[Binding], followed: &mut Vec<u64>)
 pub fn read_token(token: &str, peer: &str) -> Option<(String, String)> {
     let (rest, id) = token.rsplit_once('~')?;
     let (user, host) = rest.rsplit_once('~')?;
-    let is_id = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_id = id.len() == ID_LEN && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     if !is_id || host.contains('@') {
         return None;
     }

@@ -57,6 +57,7 @@ pub(super) fn without_push_params(value: &str) -> String {
         part.get(..3)
             .is_some_and(|name| name.eq_ignore_ascii_case("pn-"))
     };
+    // A part with an `@` is the end of the user name, and not a URI parameter.
     let parts = uri
         .split(';')
         .filter(|part| !is_push_param(part) || part.contains('@'));

@@ -1,5 +1,9 @@
 //! Parses and validates a REGISTER request: RFC 3261 10.3 steps 1 to 6 except authentication, RFC
 //! 3327 and RFC 5626.
+//!
+//! Nothing here reads the bindings. [`screen`] runs before authentication and determines the user.
+//! [`RegisterRequest::parse`] then extracts what the update needs: the contacts with their
+//! requested expiries, the Path, and the SIP Outbound parameters.
 
 use std::borrow::Cow;
 use std::hash::{Hash, Hasher};
@@ -50,6 +54,7 @@ impl RegisterRejection {
 pub(super) struct ContactUpdate {
     /// The value, without `expires`.
     pub(super) value: String,
+    /// `q` in thousandths.
     pub(super) weight: u16,
     /// The requested expiry in seconds. Zero removes the contact, and `None` selects the default.
     pub(super) expires: Option<u32>,
@@ -67,7 +72,8 @@ pub(super) enum Operation {
 /// A parsed REGISTER.
 #[derive(Clone, Debug)]
 pub(super) struct RegisterRequest {
-    /// The entry ID: a hash of the Call-ID and `reg-id`, to which the restarts are then added.
+    /// The ID of the entry that the request updates. Parsing sets it to a hash of the Call-ID and
+    /// `reg-id`. Each time the user agent has restarted with that Call-ID adds one.
     pub(super) id: u64,
     pub(super) cseq: u32,
     /// A hash of the From tag.
@@ -75,9 +81,13 @@ pub(super) struct RegisterRequest {
     /// Whether calls depend on a NAT mapping that only refreshes keep open.
     pub(super) behind_nat: bool,
     pub(super) operation: Operation,
+    /// The Path values (RFC 3327).
     pub(super) path: Vec<String>,
+    /// The first `+sip.instance` parameter, which identifies the user agent (RFC 5626).
     pub(super) instance: Option<String>,
+    /// The `reg-id` parameter, which identifies one flow of the instance.
     pub(super) reg_id: Option<u32>,
+    /// The start of the User-Agent header.
     pub(super) agent: String,
     /// Whether the user agent supports SIP Outbound (RFC 5626).
     pub(super) outbound: bool,
@@ -163,8 +173,8 @@ pub(super) fn uri_of(value: &str) -> Option<String> {
 
 /// Whether two Contact values have equivalent URIs (RFC 3261 19.1.4).
 pub(super) fn same_uri(one: &str, other: &str) -> bool {
-    let read = |text| NameAddr::parse(text).ok();
-    match (read(one), read(other)) {
+    let parse = |text| NameAddr::parse(text).ok();
+    match (parse(one), parse(other)) {
         (Some(one), Some(other)) => one.uri.is_equivalent(&other.uri),
         _ => false,
     }
@@ -268,7 +278,8 @@ fn reachability(request: &Message, source: &Flow) -> impl Iterator<Item = Reacha
         .map(move |contact| Reachability::of(&contact.uri, via.as_ref(), source.remote))
 }
 
-/// A binding never leads to another host than its source, so such a contact counts as translated.
+/// Whether a REGISTER over UDP came through a NAT. Calls never go to a host other than the
+/// request's source, so a Contact with another host's address counts as behind a NAT too.
 fn is_behind_nat(request: &Message, source: &Flow) -> bool {
     reachability(request, source)
         .any(|contact| matches!(contact, Reachability::Nat | Reachability::OtherHost))
@@ -311,20 +322,21 @@ fn parse_contact(value: &str, expires: Option<u32>) -> Result<ParsedContact, Reg
         None => expires,
     };
 
-    let mut kept = format!("<{}>", address.uri.as_str());
+    // Store the value without the parameters that the registrar sets in its response.
+    let mut stored_value = format!("<{}>", address.uri.as_str());
     let set_by_registrar = ["expires", "pub-gruu", "temp-gruu"];
     for param in address
         .params
         .iter()
         .filter(|param| !set_by_registrar.iter().any(|name| param.is(name)))
     {
-        kept.push(';');
-        kept.push_str(param.raw);
+        stored_value.push(';');
+        stored_value.push_str(param.raw);
     }
 
     Ok(ParsedContact {
         update: ContactUpdate {
-            value: kept,
+            value: stored_value,
             weight: weight(unquoted("q").as_deref()),
             expires,
         },

@@ -1,7 +1,13 @@
 //! Classifies a REGISTER by its CSeq as new, retransmitted, delayed, or sent by a user agent that
 //! has restarted with the same Call-ID (NAMES.md N12, N13).
+//!
+//! A higher CSeq is always new. Otherwise the CSeq alone is ambiguous: a delayed request must not
+//! undo a later one, but a user agent that restarts its sequence must be able to register. The
+//! entry therefore keeps hashes of its latest request's From tag, contacts and flow. That request
+//! is *recent* for 64*T1, during which it or an earlier one may still arrive. N13 has the resulting
+//! decision table.
 
-use super::bindings::{Bindings, flow_hash};
+use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Entry, LastRequest, TOMBSTONE_MS};
 use super::request::{ContactUpdate, RegisterRequest, same_uri, stable_hash};
 use callring_base::flow::Flow;
@@ -42,66 +48,113 @@ pub(super) fn last_request(register: &RegisterRequest, flow: &Flow) -> LastReque
 }
 
 impl RegisterOrder {
+    /// Classifies `register`, which arrived on `flow`, against the latest entry of its Call-ID.
     pub(super) fn of(register: &RegisterRequest, flow: &Flow, entry: &Entry) -> Self {
         if register.cseq > entry.cseq || register.is_query() {
             return Self::Next;
         }
 
-        // Compare the request with the entry's latest one.
-        let current = last_request(register, flow);
-        let recent = entry.last.is_none_or(|last| last.recent_ms > 0);
-        let same_tag = entry
-            .last
-            .is_some_and(|last| last.from_tag == current.from_tag);
-
-        let hash = flow_hash(flow);
-        let registration = entry.registration.as_ref();
-        let same_flow =
-            registration.is_some_and(|registration| flow_hash(&registration.flow) == hash);
-        let old_flow = registration.is_some_and(|registration| {
-            registration.previous_flows.contains(&hash)
-                || registration.previous_flows.contains(&!hash)
-        });
-
-        let updates = register.updates();
-        let binds = |update: &ContactUpdate| update.expires != Some(0);
-        let is_bound = |update: &ContactUpdate| {
-            entry
-                .live()
-                .any(|(_, contact)| same_uri(&contact.value, &update.value))
-        };
-
+        let comparison = Comparison::new(register, flow, entry);
         if register.cseq == entry.cseq {
-            let same_contents = entry
-                .last
-                .is_none_or(|last| last.contents == current.contents);
-            let in_effect = updates
-                .iter()
-                .all(|update| binds(update) == is_bound(update));
-            let has_expired = entry
-                .contacts()
-                .any(|contact| contact.cseq == entry.cseq && contact.remaining_ms == 0);
-            let same_transaction = same_tag && recent;
-
-            return if same_contents && same_transaction && has_expired {
-                Self::Next
-            } else if same_contents && (same_transaction || in_effect && (same_tag || recent)) {
-                Self::Retransmission
-            } else if recent && old_flow && !same_flow {
-                Self::Delayed
-            } else {
-                Self::Restart
-            };
+            Self::with_same_cseq(register.updates(), entry, &comparison)
+        } else {
+            Self::with_lower_cseq(register.updates(), entry, &comparison)
         }
+    }
 
-        // Some user agents change their From tag with each request, so a new tag alone must not
-        // undo a recent registration.
-        let removes = updates.is_empty() || !updates.iter().all(binds);
-        let undoes = removes || (same_flow || old_flow) && updates.iter().any(is_bound);
-        if recent && (same_tag || undoes) {
+    fn with_same_cseq(updates: &[ContactUpdate], entry: &Entry, comparison: &Comparison) -> Self {
+        let Comparison {
+            recent,
+            same_tag,
+            same_contents,
+            same_flow,
+            old_flow,
+        } = *comparison;
+        let same_transaction = same_tag && recent;
+        let in_effect = updates
+            .iter()
+            .all(|update| binds(update) == is_bound(entry, update));
+        let has_expired = entry
+            .contacts()
+            .any(|contact| contact.cseq == entry.cseq && contact.remaining_ms == 0);
+
+        // Any two of `same_tag`, `recent` and `in_effect` identify a copy of the latest request.
+        let is_copy = same_contents && (same_transaction || (in_effect && (same_tag || recent)));
+
+        if same_contents && same_transaction && has_expired {
+            Self::Next
+        } else if is_copy {
+            Self::Retransmission
+        } else if recent && old_flow && !same_flow {
             Self::Delayed
         } else {
             Self::Restart
         }
     }
+
+    fn with_lower_cseq(updates: &[ContactUpdate], entry: &Entry, comparison: &Comparison) -> Self {
+        // Some user agents change their From tag with each request, so a new tag alone must not
+        // undo a recent registration.
+        let removes = updates.is_empty() || !updates.iter().all(binds);
+        let on_known_flow = comparison.same_flow || comparison.old_flow;
+        let undoes =
+            removes || (on_known_flow && updates.iter().any(|update| is_bound(entry, update)));
+
+        if comparison.recent && (comparison.same_tag || undoes) {
+            Self::Delayed
+        } else {
+            Self::Restart
+        }
+    }
+}
+
+/// How a REGISTER compares with the latest one that its entry has applied.
+#[derive(Clone, Copy)]
+struct Comparison {
+    /// The latest request was applied less than 64*T1 ago, or its age is unknown.
+    recent: bool,
+    /// Both have the same From tag.
+    same_tag: bool,
+    /// Both have the same contacts and flow, or the entry has no hash of them.
+    same_contents: bool,
+    /// The REGISTER arrived on the registration's current flow.
+    same_flow: bool,
+    /// The REGISTER arrived on one of the registration's previous flows.
+    old_flow: bool,
+}
+
+impl Comparison {
+    fn new(register: &RegisterRequest, flow: &Flow, entry: &Entry) -> Self {
+        let current = last_request(register, flow);
+        let hash = flow_hash(flow);
+        let registration = entry.registration.as_ref();
+
+        Self {
+            recent: entry.last.is_none_or(|last| last.recent_ms > 0),
+            same_tag: entry
+                .last
+                .is_some_and(|last| last.from_tag == current.from_tag),
+            same_contents: entry
+                .last
+                .is_none_or(|last| last.contents == current.contents),
+            same_flow: registration
+                .is_some_and(|registration| flow_hash(&registration.flow) == hash),
+            old_flow: registration.is_some_and(|registration| {
+                registration.previous_flows.contains(&hash)
+                    || registration.previous_flows.contains(&superseded(hash))
+            }),
+        }
+    }
+}
+
+/// Whether the update adds or refreshes its contact, as opposed to removing it.
+fn binds(update: &ContactUpdate) -> bool {
+    update.expires != Some(0)
+}
+
+/// Whether the entry has an unexpired binding for the update's contact.
+fn is_bound(entry: &Entry, update: &ContactUpdate) -> bool {
+    entry
+        .live()
+        .any(|(_, contact)| same_uri(&contact.value, &update.value))
 }

@@ -1,7 +1,15 @@
 //! Applies a REGISTER to the bindings atomically and builds the response (RFC 3261 10.3 steps 6 to
 //! 8; NAMES.md N12 to N15).
+//!
+//! The request is parsed, ordered against the latest one with its Call-ID, and applied to a copy of
+//! the bindings. The copy replaces the original only if every step succeeds.
+//!
+//! Most REGISTERs are refreshes, and replicating each would be costly. An entry therefore has a
+//! *retention time*, longer than the granted expiry, for which replicas keep it. A refresh that
+//! changes only the expiry and ends within that time is *quiet*: only the owner stores it (N10).
+//! A removed entry stays as a *tombstone*, so that an old replica cannot restore it (N6).
 
-use super::bindings::{Bindings, flow_hash};
+use super::bindings::{Bindings, flow_hash, superseded};
 use super::entry::{Contact, Entry, Registered, TOMBSTONE_MS};
 use super::gruu;
 use super::push::{self, PushParams};
@@ -16,10 +24,10 @@ use callring_base::flow::Flow;
 /// The minimum time for which replicas retain an entry beyond its granted expiry. Refreshes within
 /// it need no replication (N10).
 const EXTRA_RETENTION_MS: u32 = 600_000;
-/// The numbers of tombstones per allowed contact at which registrations get only the minimum
-/// expiry, and at which new ones are rejected. A browser creates a new registration with each page
-/// load.
+/// With more than this many tombstones per allowed contact, registrations get only the minimum
+/// expiry. Tombstones accumulate because a browser creates a new registration with each page load.
 const TOMBSTONES_SOFT_MAX: usize = 4;
+/// With this many tombstones per allowed contact, new registrations are rejected with 503.
 const TOMBSTONES_MAX: usize = 16;
 /// The number of previous flows remembered per registration, so that calls on them can find the new
 /// flow.
@@ -152,7 +160,8 @@ impl Bindings {
         let applied = match order {
             RegisterOrder::Next => after.apply(&register, flow, &policy, is_lost),
             RegisterOrder::Retransmission => Ok(BindingChange::None),
-            // Within the old entry, a merge would prefer the higher CSeq of any stale replica.
+            // A restart gets a new entry, with the next ID. Within the old entry, a merge would
+            // prefer the higher CSeq of any stale replica.
             RegisterOrder::Restart if policy.proven => {
                 register.id = register.id.wrapping_add(1);
                 after.apply(&register, flow, &policy, is_lost)
@@ -293,14 +302,17 @@ impl Bindings {
             Operation::RemoveAll => return Ok(self.unbind_all(register, flow)),
         };
 
-        let rules = &policy.rules;
-        let known = self
+        let limits = &policy.rules;
+        let existing_index = self
             .entries
             .iter()
             .position(|entry| entry.id == register.id);
         let tombstones = self.tombstones().count();
         let binds = updates.iter().any(|update| update.expires != Some(0));
-        if known.is_none() && binds && tombstones >= rules.contacts.saturating_mul(TOMBSTONES_MAX) {
+        if existing_index.is_none()
+            && binds
+            && tombstones >= limits.contacts.saturating_mul(TOMBSTONES_MAX)
+        {
             let wait_s = self
                 .tombstones()
                 .map(|entry| entry.retention_ms.div_ceil(1_000))
@@ -310,8 +322,8 @@ impl Bindings {
         }
 
         let expiry = ExpiryPolicy {
-            rules,
-            crowded: tombstones > rules.contacts.saturating_mul(TOMBSTONES_SOFT_MAX),
+            limits,
+            crowded: tombstones > limits.contacts.saturating_mul(TOMBSTONES_SOFT_MAX),
             pushes: policy.pushes,
             nat: register.behind_nat,
         };
@@ -321,7 +333,7 @@ impl Bindings {
             .collect::<Result<Vec<Contact>, _>>()?;
         let requested_count = requested.len();
 
-        let before = known.map(|index| self.entries.remove(index));
+        let before = existing_index.map(|index| self.entries.remove(index));
         // A removal applies whichever Call-ID registered the contact (RFC 3261 10.3 step 7).
         let is_removed = |contact: &Contact| {
             requested
@@ -342,7 +354,7 @@ impl Bindings {
 
         self.entries.push(entry);
         self.entries.sort_unstable_by_key(|entry| entry.id);
-        self.enforce_limit(register.id, requested_count, rules)?;
+        self.enforce_limit(register.id, requested_count, limits)?;
         Ok(change)
     }
 
@@ -406,24 +418,26 @@ impl Bindings {
             };
             let same_instance = old.instance.is_some()
                 && (&old.instance, old.reg_id) == (&new.instance, new.reg_id);
-            if !is_other_flow(old) && same_contact(old) || same_instance && is_lost(&old.flow) {
-                new.previous_flows.push(!flow_hash(&old.flow));
+            let is_superseded =
+                (!is_other_flow(old) && same_contact(old)) || (same_instance && is_lost(&old.flow));
+            if is_superseded {
+                new.previous_flows.push(superseded(flow_hash(&old.flow)));
                 other.make_tombstone(other.retention_ms);
             }
         }
     }
 
     /// Enforces the contact limit (N14) by evicting the registration that expires first. If only
-    /// entry `newest` is left, its oldest contact is evicted, but none of the `requested` ones.
+    /// entry `newest` is left, its oldest contact is evicted, but none that the request lists.
     fn enforce_limit(
         &mut self,
         newest: u64,
-        requested: usize,
-        rules: &RegistrationLimits,
+        requested_count: usize,
+        limits: &RegistrationLimits,
     ) -> Result<(), RegisterRejection> {
         loop {
             let count: usize = self.entries.iter().map(|entry| entry.live().count()).sum();
-            if count <= rules.contacts {
+            if count <= limits.contacts {
                 return Ok(());
             }
 
@@ -435,8 +449,8 @@ impl Bindings {
                 .filter(|entry| entry.id != newest && entry.live().next().is_some())
                 .min_by_key(|entry| expires_in(entry));
             match first_to_expire {
-                Some(entry) if rules.replaces => entry.make_tombstone(entry.retention_ms),
-                None if rules.replaces && count > requested => {
+                Some(entry) if limits.replaces => entry.make_tombstone(entry.retention_ms),
+                None if limits.replaces && count > requested_count => {
                     let Some(entry) = self.entries.iter_mut().find(|entry| entry.id == newest)
                     else {
                         return Ok(());
@@ -456,14 +470,17 @@ impl Bindings {
 
 /// Determines the expiry granted to each contact.
 struct ExpiryPolicy<'a> {
-    rules: &'a RegistrationLimits,
+    limits: &'a RegistrationLimits,
     /// The user has so many tombstones that only the minimum expiry is granted.
     crowded: bool,
+    /// The user agent is behind a NAT, whose mapping only refreshes keep open.
     nat: bool,
+    /// Push notifications are enabled.
     pushes: bool,
 }
 
 impl ExpiryPolicy<'_> {
+    /// Returns the contact with its granted expiry, or the 423 if the requested one is too short.
     fn contact(&self, update: &ContactUpdate) -> Result<Contact, RegisterRejection> {
         let RegistrationLimits {
             min_s,
@@ -471,7 +488,7 @@ impl ExpiryPolicy<'_> {
             max_s,
             nat_s,
             ..
-        } = *self.rules;
+        } = *self.limits;
         let requested = update.expires.unwrap_or(default_s);
         if requested > 0 && requested < min_s {
             let rejection = RegisterRejection::new(423, "Interval Too Brief");
@@ -512,6 +529,8 @@ fn updated_entry(
 
     entry.cseq = cseq;
     entry.last = Some(last_request(register, flow));
+
+    // Record what the request removes, so that a merge with an older replica cannot restore it.
     if register.instance.is_some() {
         entry.removed.remove_below(cseq.into());
     } else {
@@ -522,7 +541,7 @@ fn updated_entry(
         Some(old) if register.instance.is_none() => unlisted_contacts(old, &requested, flow),
         _ => Vec::new(),
     };
-    let longest = requested
+    let longest_expiry_ms = requested
         .iter()
         .map(|contact| contact.remaining_ms)
         .max()
@@ -535,6 +554,7 @@ fn updated_entry(
     entry.removed.trim(cseq, &mut contacts);
 
     if contacts.is_empty() {
+        // The entry becomes a tombstone, which must outlive every replica of the registration.
         entry.retention_ms = retention_ms.saturating_add(TOMBSTONE_MS);
         return (entry, BindingChange::Fresh);
     }
@@ -550,10 +570,11 @@ fn updated_entry(
     };
 
     let quiet = old.is_some_and(|old| is_same_except_expiry(&old, &registration))
-        && longest <= retention_ms;
+        && longest_expiry_ms <= retention_ms;
     if !quiet {
-        entry.retention_ms =
-            retention_ms.max(longest.saturating_add(longest.max(EXTRA_RETENTION_MS)));
+        // Leave time for quiet refreshes: one more expiry, and at least `EXTRA_RETENTION_MS`.
+        entry.retention_ms = retention_ms
+            .max(longest_expiry_ms.saturating_add(longest_expiry_ms.max(EXTRA_RETENTION_MS)));
     }
     entry.registration = Some(registration);
 

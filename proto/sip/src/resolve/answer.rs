@@ -1,4 +1,9 @@
 //! Extracts a bounded set of usable records from a DNS response.
+//!
+//! A response is untrusted input, so the number of records, addresses and CNAME steps is limited.
+//! Records that SIP cannot use are dropped here: NAPTR records of other services, SRV records with
+//! port 0, and addresses that are not unicast. An answer has a single TTL, the lowest of everything
+//! that contributed to it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,6 +16,13 @@ use callring_base::limits::{
     ADDRESSES_PER_NAME_MAX, ALIASES_MAX, DNS_RECORDS_MAX, DNS_TTL_MAX, DNS_TTL_MIN,
 };
 use callring_base::sort::DynSort as _;
+
+/// The estimated memory of one additional record set, without its name and records.
+const RECORD_SET_OVERHEAD_BYTES: usize = 64;
+/// The estimated memory of one NAPTR or SRV record, without the text of its name.
+const RECORD_OVERHEAD_BYTES: usize = 32;
+/// The memory of one IP address.
+const ADDRESS_BYTES: usize = 17;
 
 /// The usable records of one DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +59,7 @@ impl DnsAnswer {
         let Reply::Said {
             answer,
             additional,
-            ttl_of_none,
+            ttl_of_none: negative_ttl,
         } = reply
         else {
             return None;
@@ -58,7 +70,7 @@ impl DnsAnswer {
         let (records, min_ttl) = Records::pick(&owner, question.kind, &answer);
         let extra = if records.is_empty() {
             // A negative answer, possibly at the end of a CNAME chain.
-            ttl = ttl.min(ttl_of_none);
+            ttl = ttl.min(negative_ttl);
             Vec::new()
         } else {
             ttl = ttl.min(min_ttl);
@@ -79,7 +91,10 @@ impl DnsAnswer {
             .iter()
             .map(|(question, records)| {
                 let name_len = question.name.as_str().len();
-                records.size().saturating_add(name_len).saturating_add(64)
+                records
+                    .size()
+                    .saturating_add(name_len)
+                    .saturating_add(RECORD_SET_OVERHEAD_BYTES)
             })
             .fold(self.records.size(), usize::saturating_add)
     }
@@ -162,7 +177,7 @@ impl Records {
         }
     }
 
-    /// The additional records for the names that these records refer to.
+    /// The additional records for the names that these records refer to. Lowers `ttl` to theirs.
     fn additional(&self, additional: &[Record], ttl: &mut u32) -> Vec<(Question, Arc<Self>)> {
         let referenced: Vec<&Name> = match self {
             Self::Naptr(records) => records.iter().map(|naptr| &naptr.replacement).collect(),
@@ -202,8 +217,9 @@ impl Records {
             .collect()
     }
 
+    /// The approximate memory use in bytes.
     fn size(&self) -> usize {
-        let name_size = |name: &Name| name.as_str().len().saturating_add(32);
+        let name_size = |name: &Name| name.as_str().len().saturating_add(RECORD_OVERHEAD_BYTES);
         match self {
             Self::Naptr(records) => records
                 .iter()
@@ -213,7 +229,7 @@ impl Records {
                 .iter()
                 .map(|srv| name_size(&srv.target))
                 .fold(0, usize::saturating_add),
-            Self::Addresses(addresses) => addresses.len().saturating_mul(17),
+            Self::Addresses(addresses) => addresses.len().saturating_mul(ADDRESS_BYTES),
         }
     }
 }

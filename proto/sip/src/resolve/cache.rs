@@ -1,5 +1,9 @@
 //! The DNS cache. It is bounded in names and bytes, evicts the least recently used name, and serves
 //! stale answers while DNS fails.
+//!
+//! Each cached result has two deadlines. Until the first it is *fresh*, and no query is needed.
+//! Until the second it is *stale*: a query is made, but the old answer is used if that fails. A
+//! failure is cached briefly too, so that a DNS outage does not cause a query for every request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,34 +23,40 @@ pub(super) type QueryResult = Option<Arc<DnsAnswer>>;
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     names: BTreeMap<Name, Entry>,
-    /// The names in order of last use.
+    /// The names by their [`Entry::last_used`], so the first is evicted next.
     lru: BTreeMap<u64, Name>,
-    clock: u64,
+    /// The number of uses so far, which serves as a logical clock for `lru`.
+    uses: u64,
+    /// The approximate size of all answers.
     bytes: usize,
 }
 
+/// The cached results for one name, which are evicted together.
 #[derive(Debug, Default)]
 struct Entry {
+    /// The value of [`Cache::uses`] at the name's latest use.
     last_used: u64,
-    slots: BTreeMap<SlotKey, Slot>,
+    results: BTreeMap<ResultKey, CachedResult>,
 }
 
-/// The absolute and the relative form of a name have separate answers, because of search domains.
+/// Selects one of a name's results. The absolute and the relative form of a name have separate
+/// answers, because of search domains.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct SlotKey {
+struct ResultKey {
     kind: RecordType,
     is_absolute: bool,
 }
 
-fn slot_key(question: &Question) -> SlotKey {
-    SlotKey {
+fn result_key(question: &Question) -> ResultKey {
+    ResultKey {
         kind: question.kind,
         is_absolute: question.name.is_absolute(),
     }
 }
 
+/// The result of the latest query for one name and record type.
 #[derive(Debug)]
-struct Slot {
+struct CachedResult {
     /// The latest answer, even if it is stale.
     answer: QueryResult,
     /// When to query again.
@@ -57,7 +67,8 @@ struct Slot {
     failed: bool,
 }
 
-impl Slot {
+impl CachedResult {
+    /// The answer, unless there is none or it is too old even for a DNS outage.
     fn result(&self, now: Instant) -> QueryResult {
         if now < self.stale_until {
             self.answer.clone()
@@ -74,16 +85,16 @@ impl Slot {
 impl Cache {
     /// The cached result, or `None` if a query is needed.
     pub(super) fn get(&mut self, question: &Question, now: Instant) -> Option<QueryResult> {
-        let slot = self.slot(question)?;
-        let known = (now < slot.fresh_until).then(|| slot.result(now));
+        let cached = self.cached(question)?;
+        let fresh = (now < cached.fresh_until).then(|| cached.result(now));
         self.touch(&question.name);
-        known
+        fresh
     }
 
     /// Caches an answer.
     pub(super) fn put(&mut self, question: &Question, answer: Arc<DnsAnswer>, now: Instant) {
         self.bytes = self.bytes.saturating_add(answer.size());
-        let new = Slot {
+        let new = CachedResult {
             fresh_until: after(now, answer.ttl),
             stale_until: after(now, answer.ttl.max(DNS_STALE_MAX)),
             answer: Some(answer),
@@ -95,14 +106,14 @@ impl Cache {
     /// Records a failed query. Returns the stale answer to use instead, if any.
     pub(super) fn fail(&mut self, question: &Question, now: Instant) -> QueryResult {
         let entry = self.names.get_mut(&question.name);
-        if let Some(old) = entry.and_then(|entry| entry.slots.get_mut(&slot_key(question))) {
+        if let Some(old) = entry.and_then(|entry| entry.results.get_mut(&result_key(question))) {
             old.fresh_until = after(now, DNS_FAILURE_TTL);
             old.failed = true;
             return old.result(now);
         }
 
         let until = after(now, DNS_FAILURE_TTL);
-        let new = Slot {
+        let new = CachedResult {
             answer: None,
             fresh_until: until,
             stale_until: until,
@@ -114,19 +125,20 @@ impl Cache {
 
     /// Whether the latest query for `question` failed.
     pub(super) fn has_failed(&self, question: &Question) -> bool {
-        self.slot(question).is_some_and(|slot| slot.failed)
+        self.cached(question).is_some_and(|cached| cached.failed)
     }
 
-    fn slot(&self, question: &Question) -> Option<&Slot> {
+    fn cached(&self, question: &Question) -> Option<&CachedResult> {
         self.names
             .get(&question.name)?
-            .slots
-            .get(&slot_key(question))
+            .results
+            .get(&result_key(question))
     }
 
-    fn set(&mut self, question: &Question, new: Slot) {
+    /// Stores a result, and evicts names until the cache is within its limits.
+    fn set(&mut self, question: &Question, new: CachedResult) {
         let entry = self.names.entry(question.name.clone()).or_default();
-        let old = entry.slots.insert(slot_key(question), new);
+        let old = entry.results.insert(result_key(question), new);
         self.bytes = self.bytes.saturating_sub(old.map_or(0, |old| old.size()));
         self.touch(&question.name);
 
@@ -135,7 +147,7 @@ impl Cache {
                 return;
             };
             let evicted = self.names.remove(&oldest).unwrap_or_default();
-            let sizes = evicted.slots.values().map(Slot::size);
+            let sizes = evicted.results.values().map(CachedResult::size);
             self.bytes = sizes.fold(self.bytes, usize::saturating_sub);
         }
     }
@@ -143,10 +155,10 @@ impl Cache {
     /// Marks `name` as the most recently used.
     fn touch(&mut self, name: &Name) {
         if let Some(entry) = self.names.get_mut(name) {
-            self.clock = self.clock.saturating_add(1);
+            self.uses = self.uses.saturating_add(1);
             self.lru.remove(&entry.last_used);
-            entry.last_used = self.clock;
-            self.lru.insert(self.clock, name.clone());
+            entry.last_used = self.uses;
+            self.lru.insert(self.uses, name.clone());
         }
     }
 }

@@ -1,5 +1,9 @@
 //! The part of resolution that needs no DNS: the host, port and transport in a URI, checked against
 //! what this node supports.
+//!
+//! RFC 3263 4 consults DNS only for what the URI leaves open. [`UriQuery`] records what the URI
+//! fixes and which transports remain possible, and rejects a URI that this node could never reach.
+//! For a host that is an IP address, [`target_of`] gives the whole result.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -32,6 +36,7 @@ pub(super) struct UriQuery {
     pub(super) usable: Vec<Transport>,
 }
 
+/// The host to resolve: the URI's `maddr` parameter, or else its host.
 #[derive(Clone, Debug)]
 pub(super) enum TargetHost {
     Address(IpAddr),
@@ -110,6 +115,7 @@ impl SupportedTransports {
         UriQuery::from_uri(uri, self).map(drop)
     }
 
+    /// Returns `address` if this node can send to its IP family.
     fn check_family(&self, address: IpAddr) -> Result<IpAddr, ResolveError> {
         let is_supported = match address {
             IpAddr::V4(_) => self.ipv4,
@@ -121,6 +127,7 @@ impl SupportedTransports {
         Ok(address)
     }
 
+    /// Returns the transport that a `transport` parameter names, if this node supports it.
     fn transport(&self, name: &str, secure: bool) -> Result<Transport, ResolveError> {
         let transport = parse_transport(name, secure)?;
         if !self.transports.contains(&transport) {

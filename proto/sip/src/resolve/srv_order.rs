@@ -17,6 +17,8 @@ pub(super) fn order_servers(records: &[Srv], rng: &mut Rng) -> Vec<Srv> {
 
     let mut ordered = Vec::with_capacity(remaining.len());
     while let Some(priority) = remaining.first().map(|srv| srv.priority) {
+        // Draw one record from the lowest remaining priority: the first whose running sum of
+        // weights reaches a random number.
         let group = || {
             remaining
                 .iter()

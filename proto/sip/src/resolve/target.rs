@@ -1,4 +1,8 @@
 //! The results of resolution: the targets to try in order, how each was chosen, and the errors.
+//!
+//! [`Targets`] is the full result, and can describe to an operator where each transport and port
+//! came from. [`TargetSet`] is the reduced form that a call stores and advances through on
+//! failover: only the addresses and the current position.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -256,11 +260,11 @@ impl fmt::Display for FailedQueries<'_> {
                 .filter(move |(_, responded)| *responded == answered)
                 .map(|(question, _)| question)
         };
-        let empty: Vec<&Question> = questions(true).collect();
+        let without_records: Vec<&Question> = questions(true).collect();
         let unanswered: Vec<&Question> = questions(false).collect();
 
-        write_questions(f, "no record for ", &empty)?;
-        if !empty.is_empty() && !unanswered.is_empty() {
+        write_questions(f, "no record for ", &without_records)?;
+        if !without_records.is_empty() && !unanswered.is_empty() {
             f.write_str("; ")?;
         }
         write_questions(f, "no response for ", &unanswered)

@@ -1,4 +1,9 @@
 //! SDP as editable lines, grouped by stream. Lines that are not edited are kept as they are.
+//!
+//! This form is for SDP that callring relays and does not need to understand. Besides access to
+//! single lines, it matches the streams of one description with those of another, its *layout*,
+//! such as an answer with its offer. That restores the order and number of streams that RFC 3264
+//! requires when a UA has omitted some.
 
 use std::fmt;
 
@@ -162,30 +167,34 @@ impl Description {
         }
 
         // The rules go from the strictest to the loosest. Each pairs what the earlier ones left.
-        let same_kind = |stream: &Stream, slot: &Stream| stream.kind == slot.kind;
+        let same_kind = |stream: &Stream, counterpart: &Stream| stream.kind == counterpart.kind;
         let rules: [Rule<'_>; 5] = [
-            &|stream, slot, same_index| {
-                same_kind(stream, slot) && same_index && own.len() >= wanted.len()
+            &|stream, counterpart, same_index| {
+                same_kind(stream, counterpart) && same_index && own.len() >= wanted.len()
             },
-            &|stream, slot, _| {
-                same_kind(stream, slot) && stream.protocol == slot.protocol && slot.is_enabled()
+            &|stream, counterpart, _| {
+                same_kind(stream, counterpart)
+                    && stream.protocol == counterpart.protocol
+                    && counterpart.is_enabled()
             },
-            &|stream, slot, _| same_kind(stream, slot) && slot.is_enabled(),
-            &|stream, slot, _| same_kind(stream, slot),
+            &|stream, counterpart, _| same_kind(stream, counterpart) && counterpart.is_enabled(),
+            &|stream, counterpart, _| same_kind(stream, counterpart),
             &|_, _, same_index| same_index, // The media type changes, as it does for T.38.
         ];
 
         let mut positions = vec![None; wanted.len()];
         let mut unpaired = Vec::from_iter(own.iter().enumerate());
         for rule in rules {
-            for (slot_index, (slot, position)) in wanted.iter().zip(&mut positions).enumerate() {
+            for (counterpart_index, (counterpart, position)) in
+                wanted.iter().zip(&mut positions).enumerate()
+            {
                 if position.is_some() {
                     continue;
                 }
 
-                let found = unpaired
-                    .iter()
-                    .position(|(index, stream)| rule(stream, slot, *index == slot_index));
+                let found = unpaired.iter().position(|(index, stream)| {
+                    rule(stream, counterpart, *index == counterpart_index)
+                });
                 if let Some(found) = found {
                     let (index, _) = unpaired.remove(found);
                     *position = Some(index);
@@ -201,9 +210,9 @@ impl Description {
     pub fn arranged_like(&self, layout: &Self) -> Self {
         let mut rest: Vec<_> = self.streams.iter().cloned().map(Some).collect();
         let mut streams = Vec::with_capacity(layout.streams.len());
-        for (position, slot) in self.positions(layout).into_iter().zip(&layout.streams) {
+        for (position, counterpart) in self.positions(layout).into_iter().zip(&layout.streams) {
             let stream = position.and_then(|index| rest.get_mut(index)?.take());
-            streams.push(stream.unwrap_or_else(|| slot.disabled()));
+            streams.push(stream.unwrap_or_else(|| counterpart.disabled()));
         }
         streams.extend(rest.into_iter().flatten());
 

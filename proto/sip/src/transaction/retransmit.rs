@@ -1,5 +1,9 @@
 //! The retransmission of a response by the UAS core until it is acknowledged end to end, which is
 //! the same for a 2xx (RFC 3261 13.3.1.4) and a reliable provisional response (RFC 3262 3).
+//!
+//! No transaction covers these responses, so each has a machine with two timers: `again` schedules
+//! the next retransmission, and `gives_up` ends the wait after 64*T1. The two machines differ only
+//! in their backoff and in the names of their timers, and one macro implements both.
 
 /// Implements the machine for an enum with the variants `Waiting { response, again, gives_up }` and
 /// `Terminated`. `backoff` is the method of `Retransmit` that sets the next interval; `retransmit`
@@ -67,10 +71,10 @@ macro_rules! retransmit_until_acknowledged {
                 snapshot.map(|remaining| remaining.from(now))
             }
 
-            /// Replaces the response with the result of `with`, unless that is `None`.
-            pub fn rewrite(&mut self, with: impl FnOnce(&Bytes) -> Option<Bytes>) {
+            /// Replaces the response with the result of `replace`, unless that is `None`.
+            pub fn rewrite(&mut self, replace: impl FnOnce(&Bytes) -> Option<Bytes>) {
                 if let Self::Waiting { response, .. } = self
-                    && let Some(rewritten) = with(response)
+                    && let Some(rewritten) = replace(response)
                 {
                     *response = rewritten;
                 }

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{BuildError, Extra, Sink, check_value, line, render};
+use super::{BuildError, ExtraContent, Sink, check_value, line, render};
 use crate::header::HeaderName;
 use crate::message::Message;
 use crate::method::Method;
@@ -26,7 +26,7 @@ pub struct RequestBuilder<'a> {
     cseq: Option<u32>,
     max_forwards: u8,
     routes: SmallVec<[Cow<'a, str>; 4]>,
-    extra: Extra<'a>,
+    extra: ExtraContent<'a>,
 }
 
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl<'a> RequestBuilder<'a> {
             cseq: None,
             max_forwards: 70,
             routes: SmallVec::new(),
-            extra: Extra::default(),
+            extra: ExtraContent::default(),
         }
     }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 
-use super::{BuildError, Extra, Sink, check_value, raw_line, render};
+use super::{BuildError, ExtraContent, Sink, check_value, raw_line, render};
 use crate::header::{HeaderName, Via};
 use crate::message::Message;
 use crate::{scan, status};
@@ -20,7 +20,7 @@ pub struct ResponseBuilder<'a> {
     source: Option<SocketAddr>,
     to_tag: Option<Cow<'a, str>>,
     record_route: bool,
-    extra: Extra<'a>,
+    extra: ExtraContent<'a>,
 }
 
 impl<'a> ResponseBuilder<'a> {
@@ -35,7 +35,7 @@ impl<'a> ResponseBuilder<'a> {
             source: None,
             to_tag: None,
             record_route: false,
-            extra: Extra::default(),
+            extra: ExtraContent::default(),
         }
     }
 

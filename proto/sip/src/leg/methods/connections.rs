@@ -1,4 +1,11 @@
 //! Keeps a leg while its peer's connection is lost, and moves it to a new one (FLOWS.md).
+//!
+//! A connection can end without the call ending, as when the member that holds it fails. The shard
+//! reports the loss, and the leg's requests then wait for one of three replacements: the peer sends
+//! a message on a new connection, it registers again, or we open an outbound connection to it.
+//!
+//! A loss is only *presumed* if the member that holds the connection was declared down. The
+//! connection is used again if that member returns.
 
 use bytes::Bytes;
 
@@ -68,11 +75,13 @@ impl Leg {
     /// Handles a lost connection. The branch, if given, is that of a request that could not be
     /// delivered on it.
     pub fn on_flow_lost(&mut self, lost: FlowId, undelivered: Option<&str>, now: Instant) {
+        // We opened this connection, so there is no peer that would reconnect.
         if lost.is_ours() {
             return self.on_connect_failed(lost, undelivered, now);
         }
 
         self.clients.mark_undelivered(undelivered);
+        // An initial INVITE that never reached the callee fails at once.
         if self
             .clients
             .open_dial()
@@ -216,6 +225,7 @@ impl Leg {
             answered.flow = flow.clone();
         }
 
+        // Treat the previous connection as lost, so that its transactions move as on a reconnect.
         let previous = std::mem::replace(&mut self.dialog.flow, flow.clone());
         self.out.mark_changed();
         self.recovery.on_lost(now);

@@ -1,4 +1,9 @@
 //! Ends a leg: by BYE, CANCEL or rejection, or without a message.
+//!
+//! Hanging up and ending are separate steps. [`Leg::hang_up`] selects the message that suits the
+//! dialog's state, but the leg stays up while a CANCEL awaits the INVITE's final response, or a BYE
+//! awaits an ACK. Every path finishes in `Leg::end_by`, which rejects the pending requests, stops
+//! the timers and reports [`Event::Ended`] exactly once.
 
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, Event};
@@ -133,6 +138,7 @@ impl Leg {
             return self.end(EndCause::Rejected);
         }
 
+        // Stop waiting for the ACK, which would delay the BYE.
         if let Some(up) = self.lifecycle.up_mut() {
             up.unacked.on_ack();
         }
@@ -166,12 +172,13 @@ impl Leg {
         self.responder().auto_respond_all(&Reply::new(487));
 
         self.lifecycle = Lifecycle::ended(cause);
-        // A rejection does not count (PROTOCOL.md rule 22): a successor may have redialled and been
-        // answered.
+        // The end is confirmed only if the peer caused it. A rejection of our INVITE does not count
+        // (PROTOCOL.md rule 22): a successor may have redialled and been answered.
         if request.is_some() || matches!(cause, EndCause::PeerBye | EndCause::Unsubscribed) {
             self.lifecycle.confirm_end();
         }
 
+        // Drop everything that would still be sent for a live leg.
         self.dialog.stage = DialogState::Ended;
         self.provisionals.drop_all_held();
         if let Some(dialing) = &mut self.dialing {

@@ -1,4 +1,9 @@
 //! Inspects, cancels and retries the initial INVITE of an outgoing leg.
+//!
+//! That INVITE is called the *dial*. It may take several attempts, after a challenge, a 422 or the
+//! failure of a server. The shard polls [`Leg::owes_invite`] and calls [`Leg::send_invite`] for
+//! each, and the dialog is reset in between. A forked INVITE has one leg per fork; those legs share
+//! the cancellation and pass the INVITE's deadline on when one of them ends.
 
 use bytes::Bytes;
 
@@ -115,6 +120,7 @@ impl Leg {
             return Ok(());
         };
 
+        // The writer increments the last CSeq, so a fixed number is reached from the one below it.
         let mut last_cseq = self.dialog.local_seq;
         if let Some(cseq) = pending.fixed_cseq() {
             last_cseq = cseq.saturating_sub(1);

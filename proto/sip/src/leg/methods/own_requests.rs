@@ -1,4 +1,8 @@
 //! Sends requests within the dialog, including those that the leg owes: ACK, PRACK and retries.
+//!
+//! A leg cannot send a new request by itself, because the shard must supply an [`Egress`] with the
+//! flow, the branch and a CSeq floor. The leg therefore records that it *owes* a request. The shard
+//! polls the `owes_*` method, and calls either `send_*` or, if it is not ready, `delay_*`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
 //! Responds to the peer's requests.
+//!
+//! A request is *open* until its final response is chosen. The queries here let the shard and a
+//! successor find the open requests, and the outcome of the leg's initial transaction.
 
 use crate::dialog::DialogState;
 use crate::effect::{EndCause, RequestId};

@@ -1,4 +1,8 @@
 //! Target refreshes and session refreshes (RFC 3261 12.2, RFC 4028).
+//!
+//! A target refresh gives the peer our current Contact, as after a takeover, and the shard
+//! schedules it. The leg schedules session refreshes itself. For both, the shard polls
+//! [`Leg::owes_refresh`] and then sends or postpones the request.
 
 use crate::dialog::{Dialog, Session};
 use crate::leg::{CallError, Egress, Leg};
@@ -45,8 +49,8 @@ impl Leg {
         }
     }
 
-    /// Replaces the SDP with that which another owner of the call has negotiated, and the peer's
-    /// address with that of its `newer` dialog.
+    /// Merges in the state of another owner of the same call. `session` replaces the SDP. If that
+    /// owner's dialog is `newer`, its remote target, route set and flow replace ours too.
     #[doc(hidden)]
     pub fn merge_dialog(&mut self, session: Session, newer: Option<&Dialog>) {
         self.dialog.session = session;

@@ -1,4 +1,8 @@
 //! Resolves the next hop, and fails over to its next target (RFC 3263).
+//!
+//! The leg performs no DNS lookups. It reports which URI it needs, and the shard supplies the
+//! result. This happens in three situations: before the initial INVITE, when the callee's Contact
+//! or Record-Route names another host, and when a server stops responding to in-dialog requests.
 
 use crate::effect::{EndCause, Outgoing, OutgoingKind};
 use crate::leg::client_transaction::ClientTx;
@@ -45,7 +49,7 @@ impl Leg {
     pub fn unsent_size(&self) -> usize {
         let egress = Egress {
             flow: self.dialog.flow.clone(),
-            // The tag and the branch are both sealed locators.
+            // Our tag stands in for the branch, since both contain a locator.
             branch: format!("z9hG4bK{}", self.dialog.local_tag).into(),
             ack_branch: None,
             cseq_floor: 0,
@@ -60,6 +64,7 @@ impl Leg {
             return None;
         }
 
+        // Build the INVITE in a copy of the leg, which is then discarded with its effects.
         let mut trial = self.clone();
         trial.send_invite(egress.clone()).ok()?;
         Some(trial.clients.open_dial()?.request.len())
@@ -182,6 +187,8 @@ impl Leg {
             return Some(target.address.ip());
         }
 
+        // Otherwise the INVITE went to an IP literal. The flow can have moved only if the dialog's
+        // next hop is a host name.
         named_hop(&self.dialog)?;
         let host = self.next_hop_host()?;
         host.trim_matches(['[', ']']).parse().ok()

@@ -1,4 +1,9 @@
 //! Read access to a leg's state.
+//!
+//! Several queries describe how far a leg has wound down. An *ended* leg may still have
+//! transactions that absorb retransmissions, and is *terminated* when none remain. Independently, a
+//! leg is *quiescent* while its snapshot can stand in for it, and *drained* while the caller has
+//! taken all its effects.
 
 use crate::dialog::{Dialog, DialogState, Session};
 use crate::effect::EndCause;
@@ -104,8 +109,8 @@ impl Leg {
             && self.clients.are_complete()
     }
 
-    /// See [`crate::call::SipCall::compact`]. A re-INVITE stays, because the ACK for its rejection
-    /// cannot be built from the response alone.
+    /// Frees the SDP and the client transactions of a leg that has completed its BYE. A re-INVITE
+    /// stays, because the ACK for its rejection cannot be built from the response alone.
     pub(crate) fn compact(&mut self) {
         self.dialog.session = Session::default();
         self.clients.retain_reinvites();

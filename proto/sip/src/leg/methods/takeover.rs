@@ -1,4 +1,9 @@
 //! Resumes a previous owner's transactions after a takeover (SIP.md S4).
+//!
+//! A successor restores the leg from its record, but the peer still has the previous owner's
+//! address in our Via and Contact. If that address is dead, responses to pending requests will
+//! never arrive. The shard then calls these methods: most requests are re-issued with a new CSeq, a
+//! BYE and an ACK are repeated unchanged, and a pending INVITE is cancelled or abandoned.
 
 use crate::dialog::offer::PendingOffer;
 use crate::dialog::{DialogState, contact_value, next_hop};
@@ -47,6 +52,7 @@ impl Leg {
         }
 
         let Some(id) = self.clients.open_dial().map(|invite| invite.id) else {
+            // No INVITE is in progress, so the leg can continue only if one is still to be sent.
             if !unsent || self.is_cancelled() {
                 self.end(EndCause::Rejected);
             }
