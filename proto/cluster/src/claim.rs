@@ -3,6 +3,12 @@
 //!
 //! Any member may safely claim. Only for liveness is claiming left to the successor, the first
 //! listed member that is not silent.
+//!
+//! A claim resembles the first phase of Paxos. The claimant chooses a ballot above every epoch that
+//! it has seen, and asks all members that may have the call to promise it. Each promise carries
+//! that member's record. When every member that responds has promised, the claimant continues the
+//! call from the highest-ranked record. [`PendingClaim`] collects the promises, and this module
+//! changes the member's role when the claim starts, succeeds or fails.
 
 use crate::context::{ClusterContext, ENDED, MemberShard, ReleaseMark};
 use crate::message_queue::{MessageQueue, WAIT_MAX};
@@ -27,18 +33,19 @@ pub(super) struct ClaimHandler<'a, H> {
 
 impl<H> ClaimHandler<'_, H> {
     /// Handles a takeover request from an ingress that finds the owner silent (rule 9). This member
-    /// checks that for itself. `is_parked` means that the call was loaded from the store, and is
-    /// not restored yet.
+    /// checks the silence for itself. `is_recovering` means that the call was loaded from the
+    /// store, and is not restored yet.
     pub(super) fn on_take_over(
         &mut self,
         shard: MemberShard,
         take_over: &TakeOver,
-        is_parked: bool,
+        is_recovering: bool,
         now: Instant,
     ) {
+        // Without a rejection, the sender relays its messages here and they wait for the owner.
         let key = take_over.key;
         let reason = match self.records.role(key) {
-            None | Some(Role::None) if is_parked => None,
+            None | Some(Role::None) if is_recovering => None,
             None | Some(Role::None) => Some(RejectionReason::NoCopy),
             Some(Role::Owned(owned)) if owned.is_active() => Some(RejectionReason::Owner {
                 ballot: owned.record().ballot,
@@ -95,10 +102,11 @@ impl<H> ClaimHandler<'_, H> {
 
         self.cx.retry_initiative(key, now);
 
+        // No claim starts, so SIP messages and repeated reports are left to their senders.
         let mut reports = queue.take();
         reports.retain(|routed| routed.is_sent_once() && now.since(routed.since) < WAIT_MAX);
         if !reports.is_empty() {
-            self.cx.work.add(Work::Later {
+            self.cx.work.add(Work::RouteLater {
                 key,
                 queue: reports,
                 ballot: Ballot::default(),
@@ -123,6 +131,7 @@ impl<H> ClaimHandler<'_, H> {
             return;
         };
 
+        // Without a replica, a claim starts from a placeholder and may create the record.
         let replica = match std::mem::replace(&mut entry.role, Role::None) {
             Role::Replica(replica) => replica,
             Role::None if key.is_name() => Box::new(Replica::empty(key, now)),
@@ -188,7 +197,7 @@ impl<H> ClaimHandler<'_, H> {
             return self.abort_claim(key, ballot, now);
         }
 
-        claim.grant(self.cx, from, promise.record, now);
+        claim.add_promise(self.cx, from, promise.record, now);
         if claim.accept_owner_promise(from) {
             self.continue_handover(key, promise.ballot, now);
         }
@@ -247,13 +256,13 @@ impl<H> ClaimHandler<'_, H> {
 
         self.abort_claim(key, ballot, now);
         if key.is_name() {
-            self.cx.work.add(Work::Merge(key, ballot.owner));
+            self.cx.work.add(Work::RequestMerge(key, ballot.owner));
         }
 
         let is_owner_alive = matches!(rejection.refusal, RejectionReason::Alive { .. });
         if is_owner_alive && self.cx.is_unreachable(ballot.owner, key) {
             // Rule 11: the sender can reach the owner, so relay messages through it.
-            self.cx.work.add(Work::Via(key, from));
+            self.cx.work.add(Work::RelayVia(key, from));
         }
 
         true
@@ -298,7 +307,7 @@ impl<H> ClaimHandler<'_, H> {
         entry.role = Role::Owned(owned);
         // The successor of an earlier handover lacks all that follows.
         entry.handed_to = None;
-        self.cx.work.add(Work::Follow(key));
+        self.cx.work.add(Work::AdvanceLookup(key));
     }
 
     /// Aborts a claim, restores the replica, and routes the queued messages to the owner of
@@ -322,6 +331,7 @@ impl<H> ClaimHandler<'_, H> {
                 self.records.set_mark(key, mark);
                 self.cx.timers.revisit(now + T1_X64, key);
             }
+            // The claim was to create the record, so only the promise remains, until it expires.
             _ if replica.is_placeholder() => {
                 self.cx.timers.revisit(now + T1_X64, key);
             }
@@ -339,7 +349,7 @@ impl<H> ClaimHandler<'_, H> {
         }
 
         tracing::debug!(?key, ?ballot, "claim aborted");
-        self.cx.work.add(Work::Later { key, queue, ballot });
+        self.cx.work.add(Work::RouteLater { key, queue, ballot });
     }
 
     /// Drops an obsolete replica but keeps the promises (rule 13). Another member may have a later
@@ -389,7 +399,7 @@ impl<H> ClaimHandler<'_, H> {
             return;
         }
 
-        let pause = self.cx.orphan_after();
+        let pause = self.cx.fenced_wait();
         let until = entry.backoff_until(self.cx).unwrap_or(entry.since + pause);
         if now < until {
             return self.cx.timers.revisit(until, key);
@@ -398,7 +408,7 @@ impl<H> ClaimHandler<'_, H> {
         // A responsive successor is only slow, and reclaiming the call would slow it further.
         let awaits_successor = entry.successor().is_some_and(|successor| {
             self.cx.is_present(successor, key)
-                && now < entry.since + self.cx.claim_time(successor, key).max(pause * 10)
+                && now < entry.since + self.cx.claim_timeout(successor, key).max(pause * 10)
         });
         if awaits_successor {
             self.cx.timers.revisit(now + pause, key);

@@ -1,5 +1,8 @@
 //! The recovery state that a member publishes, and the members that it writes to its store's head
 //! (PROTOCOL.md rule 31).
+//!
+//! The *head* is the entry that describes a store. It lists the members that had a store when it
+//! was written, and a restarted node waits for those before it decides about its own records.
 
 use callring_base::sort::DynSort as _;
 use serde::{Deserialize, Serialize};
@@ -72,7 +75,7 @@ impl LastMembership {
         }
     }
 
-    /// The verdict on a whole store by which release 3bb3eee recovers.
+    /// Decides whether to restore or drop a whole store, as release 3bb3eee does.
     #[doc(hidden)]
     #[deprecated(note = "use `recovery::Evidence`, which decides per record")]
     #[must_use]

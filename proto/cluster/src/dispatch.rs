@@ -2,6 +2,10 @@
 //!
 //! It makes no protocol decisions. It passes each input to a handler, along with the tables that
 //! the handler may use. `run_pending` then runs the work that handlers have queued for each other.
+//!
+//! The variants of [`Frame`] keep their released names, and several of those are not the usual
+//! term. `Deaf` reports isolation, `Invite` requests a handover, and `Offer` and `Taken` request
+//! and acknowledge the merge of a named record.
 
 use std::sync::Arc;
 
@@ -47,10 +51,13 @@ pub struct Cluster<H> {
     pub(super) cx: ClusterContext<H>,
     pub(super) records: RecordTable<H>,
     pub(super) lookups: Lookups,
+    /// Other members' claims that wait for local evidence about the owner.
     pub(super) deferred_claims: DeferredClaims,
+    /// The merge requests for named records that await an ack.
     merges: PendingMerges,
     pub(super) setup: SetupState,
     maintenance: Maintenance,
+    /// The records that were loaded from the store, and are not restored or dropped yet.
     pub(super) pending: PendingRecords,
     absent_stores: AbsentStores,
 }
@@ -178,7 +185,7 @@ impl<H> Cluster<H> {
         for member in self.cx.topology.revived() {
             // Nothing was replicated to it while it was Down.
             self.maintenance().start_resend(member, now);
-            self.maintenance().compare_soon(now);
+            self.maintenance().start_anti_entropy_catch_up(now);
         }
 
         self.cx.streams.redirect_releases(&self.cx.topology, now);
@@ -187,9 +194,9 @@ impl<H> Cluster<H> {
         self.maintenance().note_draining(now);
 
         if moved {
-            self.maintenance().start_sweep(now);
+            self.maintenance().start_repair_scan(now);
             self.maintenance().scan_for_orphans(now);
-            self.maintenance().plan_rebalance(now);
+            self.maintenance().plan_replica_rebalance(now);
         }
 
         self.run_pending(now);
@@ -222,6 +229,8 @@ impl<H> Cluster<H> {
                 continue;
             }
 
+            // The others treat the old incarnation as gone. The call therefore becomes a replica,
+            // from which the new incarnation claims it.
             self.claimant().abort_claim(key, ballot, now);
             self.owner().yield_to(key, ballot, now);
             self.maintenance().schedule_reclaim(key);
@@ -239,10 +248,10 @@ impl<H> Cluster<H> {
         }
 
         self.maintenance().start_resend(member, now);
-        self.maintenance().compare_soon(now);
+        self.maintenance().start_anti_entropy_catch_up(now);
         // The member may have been in the view for long, but can hold replicas only now.
-        self.maintenance().start_sweep(now);
-        self.maintenance().plan_rebalance(now);
+        self.maintenance().start_repair_scan(now);
+        self.maintenance().plan_replica_rebalance(now);
         self.wake_member_waiters(member, now);
     }
 
@@ -286,11 +295,11 @@ impl<H> Cluster<H> {
             return self.cx.links().on_isolated(shard, isolated.session, now);
         }
 
-        let was_missed = || !self.cx.detector.is_responsive(shard);
+        let was_unresponsive = || !self.cx.detector.is_responsive(shard);
         self.cx
             .streams
             .outages
-            .on_frame(from.node, session, was_missed, now);
+            .on_frame(from.node, session, was_unresponsive, now);
 
         // This must be decided before the frame updates the failure detector.
         let is_stale = self.is_stale_egress(shard, &frame, now);
@@ -307,6 +316,7 @@ impl<H> Cluster<H> {
             self.handle_frame(shard, session, frame, now);
         }
 
+        // A member that has stepped aside returns at once, without waiting for the next check.
         if is_echo && self.cx.readiness.on_echo(from) && self.cx.readiness.is_aside() {
             self.cx.complete_round(now);
         }
@@ -365,13 +375,14 @@ impl<H> Cluster<H> {
                 self.lookups().on_located(from, located, now);
             }
             Frame::TakeOver(take_over) => {
-                let is_parked = self.pending.parks(take_over.key);
+                let is_recovering = self.pending.parks(take_over.key);
                 self.claimant()
-                    .on_take_over(shard, &take_over, is_parked, now);
+                    .on_take_over(shard, &take_over, is_recovering, now);
             }
             Frame::Claim(claim) => self.replicas().on_claim(from, &claim, now),
             Frame::Promise(promise) => self.on_promise(from, promise, now),
             Frame::Refuse(rejection) => {
+                // A rejection that matches no claim responds to a takeover request.
                 if !self.claimant().on_rejection(from, &rejection, now) {
                     self.lookups().on_takeover_rejected(from, &rejection, now);
                 }
@@ -414,19 +425,21 @@ impl<H> Cluster<H> {
         self.claimant().on_promise(from, promise, now);
     }
 
+    /// Handles a frame of call setup (SIP.md S3).
     fn on_setup_frame(&mut self, from: MemberShard, frame: Frame, now: Instant) {
         // Adoption uses the same queries about silence as call setup.
         if let Frame::Vouched(reply) = frame {
             self.maintenance().on_witness_reply(from.member, reply, now);
         }
 
+        // S3.9: a call whose first record is overdue gives way to another call of its INVITE.
         if let Frame::Verdicts(verdicts) = &frame {
             for verdict in &verdicts.verdicts {
                 let owned = self.records.owned(verdict.key);
                 if verdict.judgement != ReservationResult::First
                     && owned.is_some_and(|owned| owned.is_overdue(&self.cx, now))
                 {
-                    self.setup.forgo_disputes(verdict.key);
+                    self.setup.mark_tentative(verdict.key);
                 }
             }
         }
@@ -434,13 +447,14 @@ impl<H> Cluster<H> {
         self.setup().on_frame(from, frame, now);
     }
 
+    /// Handles the first frame from a shard that was silent.
     fn on_responding_again(&mut self, shard: MemberShard, now: Instant) {
         tracing::debug!(?shard, "member is responding again");
         self.maintenance().clear_abandoned(shard.member);
         self.wake_waiters(shard, now);
         self.resend_reservations(shard, now);
         // It can hold replicas of under-replicated calls again.
-        self.maintenance().start_sweep(now);
+        self.maintenance().start_repair_scan(now);
     }
 
     /// Handles a frame that counts only in the current session of its link.
@@ -531,10 +545,10 @@ impl<H> Cluster<H> {
 
     fn on_timer(&mut self, timer: ClusterTimer, now: Instant) {
         match timer {
-            ClusterTimer::Key(key) => self.advance(key, now),
+            ClusterTimer::Revisit(key) => self.advance(key, now),
             ClusterTimer::Purge(key) => self.purge(key, now),
-            ClusterTimer::Sweep => self.maintenance().sweep_some(now),
-            ClusterTimer::Pings => {
+            ClusterTimer::Repair => self.maintenance().repair_some(now),
+            ClusterTimer::Heartbeats => {
                 let is_empty = self.records.is_empty() && self.setup.is_idle();
                 if is_empty && self.lookups.len() == 0 {
                     self.cx.waiters.clear();
@@ -549,8 +563,8 @@ impl<H> Cluster<H> {
             }
             ClusterTimer::HandOver => self.maintenance().hand_over_some(now),
             ClusterTimer::Adopt => self.maintenance().adopt_some(now),
-            ClusterTimer::Rebalance => self.maintenance().rebalance_some(now),
-            ClusterTimer::Balance => self.maintenance().balance_some(now),
+            ClusterTimer::RebalanceReplicas => self.maintenance().rebalance_replicas_some(now),
+            ClusterTimer::RebalanceOwners => self.maintenance().rebalance_owners_some(now),
             ClusterTimer::AntiEntropy => self.maintenance().send_summaries(now),
             ClusterTimer::Setup => self.tick_setup(now),
             ClusterTimer::TakeoverLog => self.cx.takeovers.flush(&self.cx.topology.view),
@@ -688,6 +702,7 @@ impl<H> Cluster<H> {
         self.cx.stats.dropped += self.lookups.drop_all(matches);
     }
 
+    /// Handles a shard that has become silent, or to which no indirect path was found.
     fn on_silent(&mut self, shard: MemberShard, now: Instant) {
         tracing::debug!(?shard, "member is not responding");
         self.cx.witnesses().log_path(shard);
@@ -697,7 +712,7 @@ impl<H> Cluster<H> {
         self.maintenance().suspect(shard, now);
         self.maintenance().check_abandoned(shard.member, now);
         self.wake_waiters(shard, now);
-        self.maintenance().start_sweep(now);
+        self.maintenance().start_repair_scan(now);
         self.setup().resubmit_requests(now);
         self.run_pending(now);
     }
@@ -709,7 +724,7 @@ impl<H> Cluster<H> {
         while let Some(work) = self.cx.work.next() {
             match work {
                 Work::Advance(key) => self.advance(key, now),
-                Work::Sweep => self.maintenance().start_sweep(now),
+                Work::Repair => self.maintenance().start_repair_scan(now),
                 Work::RecordStored(key) => {
                     if self.lookups.has(key) || self.deferred_claims.has(key) {
                         self.advance(key, now);
@@ -720,7 +735,7 @@ impl<H> Cluster<H> {
                     queue,
                     handover_from,
                 } => self.claimant().try_claim(key, queue, handover_from, now),
-                Work::Follow(key) => self.lookups().advance_lookup(key, now),
+                Work::AdvanceLookup(key) => self.lookups().advance_lookup(key, now),
                 Work::Route {
                     key,
                     hint,
@@ -729,10 +744,10 @@ impl<H> Cluster<H> {
                 } => self
                     .lookups()
                     .route_message(key, hint, rate_limit, routed, now),
-                Work::Later { key, queue, ballot } => {
+                Work::RouteLater { key, queue, ballot } => {
                     self.lookups().route_later(key, queue, ballot, now);
                 }
-                Work::Via(key, via) => self.lookups().relay_via(key, via, now),
+                Work::RelayVia(key, via) => self.lookups().relay_via(key, via, now),
                 // The record was loaded from the store during the lookup.
                 Work::NotFound(key, routed) if self.is_stored_only(key) => {
                     self.cx.work.route_all(key, vec![routed]);
@@ -750,7 +765,7 @@ impl<H> Cluster<H> {
                     self.setup()
                         .on_record_not_found(key, routed, may_return, now);
                 }
-                Work::Merge(key, to) => self.replicas().request_merge(key, to, now),
+                Work::RequestMerge(key, to) => self.replicas().request_merge(key, to, now),
                 Work::InheritReservation(key) => self.setup().inherit_reservation(key, now),
                 Work::ArbitrateAgain(key, since) => self.setup().arbitrate_again(key, since, now),
                 Work::Granted(key) => self.owner().on_granted(key, now),
@@ -769,6 +784,8 @@ impl<H> Cluster<H> {
         match self.records.role_mut(key) {
             Some(Role::Owned(owned)) => {
                 owned.advance(&mut self.cx, now);
+                // The claimant whose claim was rejected accepts no more records of this ballot, so
+                // this member claims its own call again, above that claim.
                 if let Some(ballot) = owned.ballot_to_supersede(now) {
                     if !key.is_name() && !self.cx.may_act(key, now) {
                         return self.cx.retry_initiative(key, now);
@@ -783,6 +800,7 @@ impl<H> Cluster<H> {
         }
 
         self.replicas().advance_deferred_claims(key, now);
+        // A former owner with a pending merge request claims only if that finds no owner.
         if !self.merges.has(key) {
             self.claimant().advance_orphan(key, now);
         }

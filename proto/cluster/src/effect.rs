@@ -1,4 +1,8 @@
 //! The outputs of the cluster layer.
+//!
+//! The variant names are part of the released API. Where one is not the usual term, its comment
+//! begins with that term. An *output* is an externally visible action of a call, which the *gate*
+//! holds until the state behind it is replicated.
 
 use bytes::Bytes;
 
@@ -72,8 +76,8 @@ pub enum Effect<H> {
         /// The higher ballot.
         ballot: Ballot,
     },
-    /// A local record was superseded by one of a higher ballot that may not derive from it (rule
-    /// 29). Emitted only after [`super::Cluster::report_superseded`] has been called.
+    /// Record superseded: a local record has lost to one of a higher ballot that may not derive
+    /// from it (rule 29). Emitted only after [`super::Cluster::report_superseded`] has been called.
     Outbid {
         /// The superseded record.
         former: Box<Record>,
@@ -93,50 +97,54 @@ pub enum Effect<H> {
     Egress(Egress),
     /// The result of a signal sent from this member.
     SignalAnswer(SignalAnswer),
-    /// A named record owned here has gained state by a merge from another member (NAMES.md N4).
+    /// Record merged: a named record owned here has gained state from another member (NAMES.md N4).
     Grown {
         /// The named record.
         key: CallId,
     },
-    /// A reservation of this member has been decided (SIP.md S3.1).
+    /// Reservation decided: the arbiters have granted or denied this member an INVITE (SIP.md
+    /// S3.1).
     Judged {
         /// The call.
         key: CallId,
         /// The result.
         judgement: ReservationResult,
     },
-    /// A granted reservation was reopened, as when this member stalled while the call rang. The
-    /// call's outputs must wait for another [`Effect::Judged`].
+    /// Reservation reopened, as when this member stalled while the call rang. The call's outputs
+    /// must wait for another [`Effect::Judged`].
     Unsure {
         /// The call.
         key: CallId,
     },
-    /// The owner of a call died before it had a record. Send the fallback response (SIP.md S3.3).
-    /// For a call owned here, its INVITE is given up, and [`Effect::Judged`] follows (S3.8).
+    /// Fallback response: the owner of a call died before it had a record, so send the response
+    /// that it prepared (SIP.md S3.3). For a call owned here, its INVITE is given up, and
+    /// [`Effect::Judged`] follows (S3.8).
     End {
         /// The call.
         key: CallId,
         /// The fallback response from the reservation.
         end: Bytes,
     },
-    /// Create the record of a call that has none, because it is to be handed over or a replica has
-    /// become available.
+    /// Record needed: write the record of a call that has none, because it is to be handed over or
+    /// a replica has become available.
     Expose {
         /// The call.
         key: CallId,
     },
-    /// A request has no local tag, and no member that can be reached knows its transaction.
+    /// Unroutable request: it has no local tag, and no member that can be reached knows its
+    /// transaction. Also emitted for a request that this member gives up after holding it in a
+    /// partition (SIP.md S3.8).
     Nowhere {
         /// The request.
         message: RelayPayload,
     },
-    /// A silent member's clients or address have moved elsewhere. Calls owned here may have had
-    /// connections on it (FLOWS.md F4.6).
+    /// Failed member: a silent member's clients or address have moved to other members. Calls owned
+    /// here may have had connections on it (FLOWS.md F4.6).
     Deserted,
     /// This member was chosen to serve a request.
     Submitted(Submit),
-    /// The member chosen to serve a request is silent. Handle the request as if it had just
-    /// arrived.
+    /// Resubmission: the member chosen to serve a request is silent. Handle the request as if it
+    /// had just arrived (SIP.md S3.6).
     Again {
         /// The flow on which it arrived.
         flow: Flow,

@@ -1,6 +1,10 @@
 //! The lineage of a call's record: the ballots that it descends from, its last step that an
 //! endpoint caused, and the absent members that may have the call (PROTOCOL.md rules 20 and 22).
 //!
+//! When two owners of one call meet after a partition, their versions alone do not show whether one
+//! state includes the other. The lineage works like a version vector for this: it has the last
+//! version that the record contains of each earlier ballot.
+//!
 //! It is an extension field of the record. A call that has had one owner and no absent replica has
 //! none.
 
@@ -18,11 +22,14 @@ const HISTORY_MAX: usize = 16;
 /// The number of absent members kept. The one that has been absent longest is dropped.
 const ABSENT_MAX: usize = 16;
 
+/// The value of [`Step::owner`] for a record from a store, which names no owner.
+const UNKNOWN_OWNER: u32 = 0;
+
 /// One version of one ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Step {
     epoch: u32,
-    /// A part of the owner's node ID, or 0 for a record from a store, which names no owner.
+    /// A part of the owner's node ID, or [`UNKNOWN_OWNER`].
     owner: u32,
     pub(crate) version: Version,
 }
@@ -31,8 +38,9 @@ impl Step {
     pub(crate) fn new(rank: (Ballot, Version)) -> Self {
         let (ballot, version) = rank;
         let owner = if ballot.owner == MemberId::DARK {
-            0
+            UNKNOWN_OWNER
         } else {
+            // Keep the highest 31 bits, so that adding one avoids `UNKNOWN_OWNER` without overflow.
             u32::try_from(ballot.owner.node.0 >> 33).unwrap_or(0) + 1
         };
 
@@ -45,7 +53,7 @@ impl Step {
 
     /// Returns whether both steps may belong to one ballot. An unknown owner matches any.
     fn has_ballot_of(self, other: Self) -> bool {
-        let is_owner_unknown = self.owner == 0 || other.owner == 0;
+        let is_owner_unknown = self.owner == UNKNOWN_OWNER || other.owner == UNKNOWN_OWNER;
         self.epoch == other.epoch && (self.owner == other.owner || is_owner_unknown)
     }
 }
@@ -119,8 +127,8 @@ impl Lineage {
         }
     }
 
-    /// Notes that the record has been reconciled with one of rank `rank` and lineage `other`. That
-    /// one is added last, so that it is never the ballot that is dropped.
+    /// Notes that the record has been reconciled with one of rank `rank` and lineage `other`. Room
+    /// is made before `rank` is added, so that its ballot is never the one that is dropped.
     pub(crate) fn merge(&mut self, other: &Self, rank: (Ballot, Version)) {
         for step in &other.history {
             self.add(*step);

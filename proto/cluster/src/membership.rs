@@ -83,7 +83,7 @@ pub struct MembershipCounts {
     pub faults: u64,
 }
 
-/// A timer of membership.
+/// A timer of membership. `Timer` is the name of foca's own.
 #[derive(Clone, Debug)]
 enum Alarm {
     Swim(Timer<Identity>),
@@ -103,7 +103,7 @@ pub struct Membership {
     /// nothing. Cleared when the roster changes in another way.
     compared: Vec<Member<Identity>>,
     seeds: Vec<SocketAddr>,
-    /// The highest incarnation number accepted.
+    /// The highest incarnation number accepted from gossip; see [`Membership::set_ceiling`].
     ceiling: u32,
     /// The incarnation in which each node last responded over its own link, and when.
     linked: BTreeMap<NodeId, (Incarnation, Instant)>,
@@ -111,6 +111,7 @@ pub struct Membership {
     has_left: bool,
     /// When this node last revoked its verdicts.
     revoked_at: Option<Instant>,
+    /// Breaks a rule on purpose in tests.
     sabotage: Sabotage,
     outbox: Outbox,
     /// The alarms, by their time and the order in which they were set.
@@ -197,6 +198,7 @@ impl Membership {
     pub fn handle_timeout(&mut self, now: Instant) {
         self.grant_missed_time(now);
 
+        // Take the alarms up to and including `now`.
         let later = self.alarms.split_off(&(now + Duration::from_nanos(1), 0));
         let due = std::mem::replace(&mut self.alarms, later);
 
@@ -317,6 +319,7 @@ impl Membership {
         self.effects.pop_front()
     }
 
+    /// Passes a timer to foca, unless it would declare a member Down without sufficient evidence.
     fn on_timer(&mut self, timer: Timer<Identity>, now: Instant) {
         if let Timer::ChangeSuspectToDown {
             member_id,
@@ -334,6 +337,7 @@ impl Membership {
                 self.counts.put_off += 1;
                 return self.postpone_down(timer, now);
             }
+            // Rule 37: without a majority the verdict stays local, and foca keeps the suspect.
             if !self.has_majority(now) {
                 self.mark_down(member_id, now);
                 return self.postpone_down(timer, now);
@@ -353,6 +357,7 @@ impl Membership {
             || self.roster.seems_isolated(window, now)
     }
 
+    /// Sets a suspicion timer again, for one probe period.
     fn postpone_down(&mut self, timer: Timer<Identity>, now: Instant) {
         let is_duplicate = |alarm: &Alarm| matches!(alarm, Alarm::Swim(other) if *other == timer);
         if !self.alarms.values().any(is_duplicate) {
@@ -379,6 +384,7 @@ impl Membership {
             .collect();
     }
 
+    /// Contacts the seeds and, while no other member is live, the most recent Down members.
     fn on_join(&mut self, now: Instant) {
         self.contact_seeds();
 
@@ -404,6 +410,7 @@ impl Membership {
         self.set_alarm(now + period, Alarm::Join);
     }
 
+    /// Announces this node to each seed that is not a live member.
     fn contact_seeds(&mut self) {
         let me = self.foca.identity().addr;
         let is_member =
@@ -507,6 +514,7 @@ impl Membership {
             .filter(|member| member.id().name == me.name)
             .map(|member| member.id().incarnation)
             .max();
+        // The others remember a higher incarnation of this name, and would ignore this one.
         if let Some(highest) = highest
             && highest > me.incarnation
             && let Some(number) = highest.number.checked_add(1)
@@ -553,6 +561,7 @@ impl Membership {
             .push_back(MembershipEffect::View(self.view.clone()));
     }
 
+    /// Turns foca's buffered datagrams into effects, and its timers into alarms.
     fn drain_outbox(&mut self, now: Instant) {
         let me = self.foca.identity().addr;
         for (to, bytes) in std::mem::take(&mut self.outbox.sends) {
@@ -571,6 +580,7 @@ impl Membership {
         self.alarms.insert((at, self.alarms_set), alarm);
     }
 
+    /// Counts and logs an error from foca.
     fn note_fault(&mut self, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             self.counts.faults += 1;

@@ -1,4 +1,8 @@
 //! Messages on their way to a call's owner, and the queue in which they wait for it.
+//!
+//! A message is either SIP or a *signal*. Signals are opaque here except for the prefix of their
+//! body, and the request ID `ask`, which is 0 if no reply is expected. A *report* is a signal in
+//! which a member sends the owner a record that it has discarded (PROTOCOL.md rules 22 and 29).
 
 use bytes::Bytes;
 
@@ -18,7 +22,8 @@ pub(super) struct RoutedMessage {
     pub(super) hops: u8,
     /// When it arrived at this member.
     pub(super) since: Instant,
-    /// The sender will abandon the call if it is reported as not found.
+    /// The sender will abandon the call if it is reported as not found. This is false during call
+    /// setup, when the message can start the call again.
     pub(super) miss_is_final: bool,
 }
 
@@ -69,12 +74,24 @@ fn is_report(message: &RelayPayload) -> bool {
     matches!(message, RelayPayload::Signal { body, .. } if body.starts_with(RelayPayload::OUTBID))
 }
 
-/// Returns the sender and the request ID of a report that is repeated until it is confirmed.
-fn report_id(message: &RelayPayload) -> Option<(MemberId, u16, u64)> {
+/// Identifies a report across its copies.
+#[derive(PartialEq, Eq)]
+struct ReportId {
+    sender: MemberId,
+    shard: u16,
+    request_id: u64,
+}
+
+/// Returns the identity of a report that is repeated until it is confirmed.
+fn report_id(message: &RelayPayload) -> Option<ReportId> {
     match *message {
         RelayPayload::Signal {
             asker, shard, ask, ..
-        } if ask != 0 && is_report(message) => Some((asker, shard, ask)),
+        } if ask != 0 && is_report(message) => Some(ReportId {
+            sender: asker,
+            shard,
+            request_id: ask,
+        }),
         _ => None,
     }
 }
@@ -82,6 +99,7 @@ fn report_id(message: &RelayPayload) -> Option<(MemberId, u16, u64)> {
 /// Returns whether a message is a named record's response to a call: a user's bindings, or the
 /// result of an operation on a shared record. The call's next owner asks for it again.
 pub(super) fn is_record_response(message: &RelayPayload) -> bool {
+    // The start of the JSON object in which a user's record returns its bindings.
     const BINDINGS: &[u8] = br#"{"phones":""#;
     matches!(message, RelayPayload::Signal { body, ask: 0, .. }
         if body.starts_with(BINDINGS) || body.starts_with(RelayPayload::SHARED))
@@ -149,8 +167,8 @@ impl MessageQueue {
         self.0.iter()
     }
 
-    /// Returns whether a message is not a member's report of a superseded record, a named record's
-    /// response or an arbiter's empty trigger.
+    /// Returns whether any message comes from outside the cluster, and so permits a claim (rule
+    /// 36). Reports, responses of named records and an arbiter's empty takeover trigger do not.
     pub(super) fn has_external(&self) -> bool {
         self.0.iter().any(|routed| match &routed.message {
             RelayPayload::Sip { bytes, .. } => !bytes.is_empty(),

@@ -79,8 +79,8 @@ impl RecordKinds {
         self.0.inherit(kind(key), aged)
     }
 
-    /// Returns whether a state expired at least `for_ms` ago. Owners pass a positive time,
-    /// replicas 0.
+    /// Returns whether a state expired at least `for_ms` ago. Owners pass a positive time. Replicas
+    /// pass 0, and then get the allowance [`EXPIRY_SKEW_MS`].
     pub(crate) fn has_expired(self, key: CallId, aged: AgedState<'_>, for_ms: u32) -> bool {
         let lifetime_ms = match aged.state {
             [] => 0,

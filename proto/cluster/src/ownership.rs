@@ -1,6 +1,10 @@
 //! Handles acks for owned calls, and ends ownership on fencing or expiry.
 //!
 //! On any proof of a higher ballot, the owner becomes a replica in one step (PROTOCOL.md rule 8).
+//!
+//! That is called *fencing*: a replica that has promised a higher ballot rejects the owner's
+//! records, and the owner then drops its held outputs and keeps only the record. If no record of
+//! the higher ballot follows, the former owner claims the call again (rule 15).
 
 use crate::context::{ClusterContext, MemberShard};
 use crate::effect::Effect;
@@ -59,7 +63,7 @@ impl<H> OwnerHandler<'_, H> {
         self.yield_to(key, promised, now);
 
         // Rule 15: reclaim the call if no owner emerges from that promise.
-        let until = now + self.cx.orphan_after();
+        let until = now + self.cx.fenced_wait();
         self.cx.timers.revisit(until, key);
     }
 
@@ -94,7 +98,7 @@ impl<H> OwnerHandler<'_, H> {
 
         // After a handover, the successor has the whole state already (NAMES.md N4).
         if key.is_name() && cause != YieldCause::Handover {
-            self.cx.work.add(Work::Merge(key, ballot.owner));
+            self.cx.work.add(Work::RequestMerge(key, ballot.owner));
         }
     }
 

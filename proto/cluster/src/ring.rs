@@ -81,8 +81,11 @@ impl Ring {
 #[derive(Clone, Debug)]
 pub struct Walk<'a> {
     ring: &'a Ring,
+    /// The index of the next virtual node.
     next: usize,
+    /// The number of virtual nodes that have not been visited.
     steps: usize,
+    /// The number of members that have not been yielded.
     unseen: usize,
     /// One bit per index.
     seen: SmallVec<[u64; 4]>,

@@ -6,8 +6,10 @@ use callring_base::time::Instant;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TokenBucket {
     tokens: u32,
+    /// When tokens were last added.
     filled_at: Instant,
     per_second: u32,
+    /// The burst size.
     max: u32,
 }
 
@@ -31,6 +33,7 @@ impl TokenBucket {
         }
     }
 
+    /// Returns whether fewer than half of the tokens are left.
     pub(super) fn is_half_spent(&mut self, now: Instant) -> bool {
         self.fill(now);
         self.tokens < self.max / 2

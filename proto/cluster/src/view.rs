@@ -2,6 +2,10 @@
 //! replica placement follow.
 //!
 //! A view is immutable, and all its methods are pure. SIP listener addresses are opaque here.
+//!
+//! A *site* is a group of *zones*, and both are failure domains. Replicas are taken clockwise from
+//! a call's position on the [`Ring`], skipping members whose site or zone is already covered while
+//! others remain.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -115,7 +119,7 @@ pub struct Metadata {
     pub load: u32,
     /// It has taken over calls from a draining member, and has yet to notify their endpoints.
     pub telling: bool,
-    /// The state of its store.
+    /// The state of its store after a start.
     pub night: ColdStartState,
 }
 
@@ -149,6 +153,11 @@ impl Metadata {
             weight: 0,
             ..Self::default()
         }
+    }
+
+    /// Returns the percentage of its share of placed calls that the member accepts.
+    pub(crate) const fn admission_weight(&self) -> u8 {
+        self.intake
     }
 
     /// Returns the state of the member's store.
@@ -323,7 +332,8 @@ impl View {
     }
 
     /// Returns whether a member is Down, has left, or has a newer incarnation (PROTOCOL.md rule
-    /// 19). An unknown member is not gone, except `MemberId::DARK`.
+    /// 19). An unknown member is not gone, except `MemberId::DARK`, the placeholder owner of stored
+    /// records.
     #[must_use]
     pub fn is_gone(&self, id: MemberId) -> bool {
         self.node(id.node).map_or(id == MemberId::DARK, |known| {
@@ -415,16 +425,17 @@ impl View {
             None,
         );
 
-        let mut counted = 0;
-        let mut others = 0;
+        // Add the draining or newly started members among the first `copies` on the ring.
+        let mut accepting = 0;
+        let mut not_accepting = 0;
         for member in self.clockwise(position) {
-            if counted >= copies || others >= copies {
+            if accepting >= copies || not_accepting >= copies {
                 break;
             }
             if member.takes_replicas() {
-                counted += 1;
+                accepting += 1;
             } else {
-                others += 1;
+                not_accepting += 1;
                 holders.push(member.id);
             }
         }

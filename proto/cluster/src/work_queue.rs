@@ -2,11 +2,11 @@
 //! `Cluster::run_pending` drains it.
 //!
 //! ```text
-//!   Advance ──> Claim ──> won: Follow ──> queued messages go to the owner
-//!    │            ├─────> lost: Later ──> retried after a delay
+//!   Advance ──> Claim ──> won: AdvanceLookup ──> queued messages go to the owner
+//!    │            ├─────> lost: RouteLater ──> retried after a delay
 //!    │            └─────> obsolete, so the replica is dropped: Route
-//!    └──> Follow, Route ──> from a replica, or for a new named record: Claim
-//!                └────────> no member has it: NotFound ──> the sender is notified
+//!    └──> AdvanceLookup, Route ──> from a replica, or for a new named record: Claim
+//!                       └────────> no member has it: NotFound ──> the sender is notified
 //! ```
 //!
 //! Draining terminates: the only cycle is `Claim ──> Route ──> Claim`, and it drops a replica.
@@ -20,8 +20,8 @@ use callring_base::time::Instant;
 pub(super) enum Work {
     /// Re-evaluate a call, because a member that it waited for has responded or become silent.
     Advance(CallId),
-    /// Start a sweep over the owned calls that lack replicas.
-    Sweep,
+    /// Start a scan for owned calls that lack replicas.
+    Repair,
     /// A record was stored here, so lookups and claims that wait for it may proceed.
     RecordStored(CallId),
     /// Claim a call (rule 10).
@@ -33,7 +33,7 @@ pub(super) enum Work {
         handover_from: Option<MemberId>,
     },
     /// The call has an owner, or is about to. Forward the messages that wait for it.
-    Follow(CallId),
+    AdvanceLookup(CallId),
     /// Route a message to the owner of a call.
     Route {
         key: CallId,
@@ -44,24 +44,24 @@ pub(super) enum Work {
     },
     /// Route messages to the owner of `ballot` after a short delay, so that two claimants do not
     /// collide again.
-    Later {
+    RouteLater {
         key: CallId,
         queue: Vec<RoutedMessage>,
         ballot: Ballot,
     },
     /// Relay the queued messages through this member, which can reach an owner that is silent here.
-    Via(CallId, MemberId),
+    RelayVia(CallId, MemberId),
     /// No member has the call that this message was for.
     NotFound(CallId, RoutedMessage),
     /// Send the local state of a named record to this member for merging.
-    Merge(CallId, MemberId),
+    RequestMerge(CallId, MemberId),
     /// A call was taken over, so inherit its reservation.
     InheritReservation(CallId),
     /// The first record of a call has been uncommitted since this time (SIP.md S3.9).
     ArbitrateAgain(CallId, Instant),
-    /// The reservation of such a call has been granted again.
+    /// The reservation of a call with such an uncommitted first record has been granted again.
     Granted(CallId),
-    /// Such a call has been given up to another owner.
+    /// A call with an uncommitted first record has been given up to another owner.
     Yielded(CallId),
 }
 
@@ -124,6 +124,7 @@ impl WorkQueue {
     }
 
     pub(super) fn next(&mut self) -> Option<Work> {
+        // Reversed, so that the oldest of the new items is on top.
         if !self.added.is_empty() {
             self.stack.extend(self.added.drain(..).rev());
         }

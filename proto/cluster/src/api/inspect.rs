@@ -1,5 +1,10 @@
 //! Inspection of a shard's cluster state: gauges, records and reachability, for the shard, the
 //! command line and tests.
+//!
+//! A *gauge* counts what the shard has now, and is computed by scanning the record table. So that
+//! no single scan takes long, the ring is divided into equal ranges of positions, called
+//! *segments*, which can be scanned one at a time. A key for which `is_name` holds belongs to a
+//! named record (NAMES.md), such as a user's registrations, and is counted apart from calls.
 
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;
@@ -124,6 +129,7 @@ impl<H> Cluster<H> {
         })
     }
 
+    /// Returns whether every replica that `record` lists, other than this member, is absent.
     fn has_no_other_replica(&self, record: &Record) -> bool {
         record
             .listed()
@@ -194,6 +200,7 @@ impl<H> Cluster<H> {
         }
     }
 
+    /// Adds one entry of the record table to the gauges.
     fn gauge(&self, role: &Role<H>, gauges: &mut Gauges) {
         match role {
             Role::Owned(owned) => self.gauge_owned(owned, gauges),
@@ -221,10 +228,11 @@ impl<H> Cluster<H> {
         }
         gauges.owned += 1;
 
-        // No answer has been released yet, so none can be lost.
+        // An empty named record, or a call without a committed version, has released no answer yet,
+        // so none can be lost.
         let is_blank = record.key.is_name() && record.state.is_empty();
         let is_uncommitted = is_blank || (owned.is_active() && owned.committed() == 0);
-        let is_early = owned.is_early() && !owned.is_unshared();
+        let is_early = owned.is_early() && !owned.awaits_replica_target();
         gauges.in_setup += u64::from(is_uncommitted || is_early);
         if is_early {
             return;
@@ -234,6 +242,7 @@ impl<H> Cluster<H> {
         let copies = record.members.iter().filter(is_present).count();
         gauges.under_replicated += u64::from(copies + 1 < self.cx.policy.copies);
 
+        // The call survives this member if another present member has its committed version.
         let is_covered = record.listed().any(|member| {
             let has_committed = owned.acks.version(member) >= Some(owned.committed().max(1));
             member != self.cx.me() && has_committed && is_present(&&member)

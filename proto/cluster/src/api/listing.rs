@@ -1,4 +1,8 @@
-//! Supplies what a list of the whole cluster needs while records change their owners.
+//! Queries for commands that list the records of the whole cluster.
+//!
+//! Each member lists the records that it owns. A record whose owner changes or fails meanwhile
+//! could then appear in no member's list. These queries identify such records, and the members
+//! whose records may be missing.
 
 use crate::dispatch::Cluster;
 use crate::records::Role;
@@ -7,7 +11,8 @@ use callring_base::ids::{CallId, MemberId, NodeId};
 use callring_base::time::{Instant, millis};
 
 impl<H> Cluster<H> {
-    /// Returns whether this member has a live replica that none of the `owners` may list.
+    /// Returns whether this member has a replica of a running call that may be missing from the
+    /// lists of the `owners`.
     #[doc(hidden)]
     #[must_use]
     pub fn is_unlisted_by(&self, key: CallId, owners: &[MemberId]) -> bool {

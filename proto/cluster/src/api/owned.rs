@@ -1,4 +1,12 @@
 //! The shard's API for the calls that it owns.
+//!
+//! The shard registers a new call, and then passes each new state to [`Cluster::replicate`]. It
+//! passes the messages that depend on a state to [`Cluster::hold`]. They wait in the call's *gate*
+//! until enough replicas have acknowledged that state, and then return as [`Effect::Release`]
+//! (output commit, PROTOCOL.md rule 6).
+//!
+//! A call is *early* until its state is first replicated. A *tombstone* is the record of a call
+//! that has ended.
 
 use bytes::Bytes;
 
@@ -81,7 +89,8 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Enables or disables [`Effect::Outbid`].
+    /// Enables or disables [`Effect::Outbid`], which reports a record that a higher ballot has
+    /// superseded.
     pub fn report_superseded(&mut self, wanted: bool) {
         self.cx.reports_superseded = wanted;
     }
@@ -155,7 +164,9 @@ impl<H> Cluster<H> {
     /// Returns whether the call is unreplicated only because no other member was available.
     #[must_use]
     pub fn is_unreplicated(&self, key: CallId) -> bool {
-        self.records.owned(key).is_some_and(OwnedCall::is_unshared)
+        self.records
+            .owned(key)
+            .is_some_and(OwnedCall::awaits_replica_target)
     }
 
     /// Returns whether the policy requires replicas and no other member can hold one.
@@ -188,10 +199,11 @@ impl<H> Cluster<H> {
     }
 
     /// Notes that the call needs replicas but no member is available. Once one is,
-    /// [`Effect::Expose`] requests the record, unless `end` has ended the call.
+    /// [`Effect::Expose`] asks the shard to write the call's record, unless `end` has ended the
+    /// call.
     pub fn mark_unreplicated(&mut self, key: CallId, end: Ending) {
         if let Some(owned) = self.records.owned_mut(key) {
-            owned.mark_unshared(end, self.cx.policy.copies);
+            owned.mark_awaiting_replica_target(end, self.cx.policy.copies);
         }
     }
 
@@ -223,7 +235,7 @@ impl<H> Cluster<H> {
             .record()
             .listed()
             .filter(|member| *member != self.cx.me() && !self.cx.is_absent(*member, key))
-            .all(|member| owned.is_lease_known_to(member));
+            .all(|member| owned.is_lease_acked_by(member));
         (owned.record().lease, is_known)
     }
 

@@ -1,5 +1,10 @@
 //! The shard's API for partitions: acting without the majority (PROTOCOL.md rule 36), and
 //! reconciling a call that has had two owners (rule 22).
+//!
+//! A member that has lost the others cannot tell their failure from the loss of its own network. It
+//! has *contact* if an endpoint has reached it since. A member *serves* a call when it handles a
+//! message from an endpoint or an operator for it, and *steps aside* when it is cut off and leaves
+//! the endpoints to the others (rule 39).
 
 use crate::context::ClusterTimer;
 use crate::dispatch::Cluster;
@@ -39,8 +44,9 @@ impl<H> Cluster<H> {
 
         let cx = &self.cx;
         let served_at = owned.served_at;
-        let since = cx.initiative.minority_since();
-        match since.max(cx.readiness.returned_at()) {
+        let minority_since = cx.initiative.minority_since();
+        let alone_since = minority_since.max(cx.readiness.returned_at());
+        match alone_since {
             Some(since) => served_at >= since && !cx.detector.is_in_grace_period(),
             None => cx.holds_majority(key) && !cx.initiative.has_regained_since(served_at),
         }
@@ -72,7 +78,8 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Returns whether the member that a locator's `hint` names is absent but may be running.
+    /// Returns whether the member that `hint` names is absent but may be running. The hint comes
+    /// from the locator in a tag or branch, and is the lowest 16 bits of the owner's node ID.
     #[must_use]
     pub fn may_run_unseen(&self, hint: u16, key: CallId) -> bool {
         let is_named = |node: &NodeId| node.0 & 0xffff == u64::from(hint);
@@ -85,6 +92,7 @@ impl<H> Cluster<H> {
         if let Some(named) = named.map(|info| info.id) {
             return self.cx.is_unreachable(named, key) && self.cx.may_run_unseen(named, key);
         }
+        // The view lacks that node. It may have been Down before this member started.
         self.cx.has_started_alone() || self.cx.view().absentees.iter().any(is_named)
     }
 
@@ -133,7 +141,8 @@ impl<H> Cluster<H> {
         self.cx.readiness.is_aside()
     }
 
-    /// Returns whether it has stepped aside, and has since reached neither members nor endpoints.
+    /// Returns whether this member has stepped aside, and has since reached neither members nor
+    /// endpoints.
     pub fn is_out_of_service(&mut self) -> bool {
         let is_falling_silent = false;
         self.is_aside()
@@ -141,13 +150,13 @@ impl<H> Cluster<H> {
                 && self.cx.initiative.seems_disconnected(is_falling_silent))
     }
 
-    /// Returns whether it has stepped aside, and its endpoints may have moved to other members.
+    /// Returns whether this member has stepped aside, and its endpoints may have moved to others.
     #[must_use]
     pub fn may_be_deserted(&self) -> bool {
         self.cx.readiness.may_be_deserted()
     }
 
-    /// Returns whether it has stepped aside, and serves again without the majority.
+    /// Returns whether this member has stepped aside, and serves again without the majority.
     #[must_use]
     pub fn has_returned_alone(&self) -> bool {
         self.cx.readiness.returned_at().is_some()
@@ -187,11 +196,12 @@ impl<H> Cluster<H> {
             return;
         }
 
+        // Claims and commits that were withheld for lack of contact may proceed now.
         for shard in Vec::from_iter(self.cx.detector.silent()) {
             self.wake_waiters(shard, now);
         }
         self.maintenance().scan_for_orphans(now);
-        self.maintenance().start_sweep(now);
+        self.maintenance().start_repair_scan(now);
         // The scan may be pausing after its last refusal.
         self.cx.timers.set(now, ClusterTimer::Adopt);
     }
@@ -222,6 +232,7 @@ impl<H> Cluster<H> {
         self.note_step(key, StepCause::FinalResponse);
     }
 
+    /// Records the current version as a served step, if a later heal could need to know that.
     fn note_step(&mut self, key: CallId, cause: StepCause) {
         let is_cut_off = self.cx.initiative.is_in_minority();
         let matters = |owned: &OwnedCall<H>| {
@@ -235,7 +246,9 @@ impl<H> Cluster<H> {
         }
     }
 
-    /// Sets whether [`Cluster::poll_discarded`] replaces the effect `EndedHere`.
+    /// Sets whether [`Cluster::poll_discarded`] replaces the effect `EndedHere`. That effect
+    /// reports only that an endpoint has ended a call, whereas a discarded record has the whole
+    /// state.
     pub fn report_discarded(&mut self, wanted: bool) {
         self.cx.reports_discarded = wanted && !self.cx.sabotage.reverts(Revert::BallotDecidesState);
     }
@@ -243,11 +256,12 @@ impl<H> Cluster<H> {
     /// Returns a record that this member has given up although the next owner may lack steps of it,
     /// and the lowest ballot that this owner can have.
     pub fn poll_discarded(&mut self) -> Option<(Record, Ballot)> {
-        self.cx.discarded.pop_front()
+        let discarded = self.cx.discarded.pop_front()?;
+        Some((discarded.record, discarded.next_ballot))
     }
 
-    /// Compares a discarded record with the one that this member owns. Returns `None` if that
-    /// contains it.
+    /// Compares a record that another owner has discarded with the one that this member owns.
+    /// Returns `None` if the owned record already contains every step of `other`.
     pub fn fork(&mut self, other: &Record) -> Option<Fork> {
         self.records.owned_mut(other.key)?.fork(other)
     }
@@ -260,7 +274,7 @@ impl<H> Cluster<H> {
             return;
         };
         if let Some(former) = owned.diverged(other.ballot.owner, now) {
-            self.cx.discarded.push_back((former, owned.record().ballot));
+            self.cx.report_discarded(former, owned.record().ballot);
         }
 
         owned.reconcile(other, result, now);

@@ -1,4 +1,7 @@
 //! The shard's API for calls and named records that it does not own: routing messages and claiming.
+//!
+//! Any member can receive a message for any call. These methods pass it to the lookups, which find
+//! the owner and relay the message, or start a takeover. The result arrives later as an effect.
 
 use crate::context::MemberShard;
 use crate::dispatch::Cluster;
@@ -70,13 +73,15 @@ impl<H> Cluster<H> {
         self.cx.send_shard(shard, Frame::Egress(egress));
     }
 
-    /// Claims an originated call for which the lookup of `order` found nothing. The call starts
-    /// here unless a member has its record (rule 30).
+    /// Claims a call that an external client has asked to originate, after the lookup for that
+    /// request, `order`, has found no such call. The call starts here unless a member has its
+    /// record (rule 30).
     pub fn claim_originated(&mut self, key: CallId, order: RelayPayload, now: Instant) {
         if self.records.has_role(key) {
             return self.route(key, None, order, now);
         }
 
+        // An earlier call may have had this key, and the new one must start above its epoch.
         let used_epoch = self.records.mark(key).map_or(0, |(ballot, _)| ballot.epoch);
         let entry = self.records.entry(key, now);
         entry.seen_epoch = entry.seen_epoch.max(used_epoch);

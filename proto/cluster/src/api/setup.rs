@@ -1,4 +1,10 @@
 //! The shard's API for call setup: reservations, placement and transaction lookup.
+//!
+//! Until a caller has seen a To tag, its requests do not identify a call. They are matched by
+//! `transaction`, a keyed hash of the branch, sent-by and method. The owner *reserves* that
+//! transaction with the *arbiters*, the members at the Call-ID's ring `position` (SIP.md S3.1). A
+//! node that does not serve a request itself *submits* it to a member, and keeps a copy in case
+//! that member fails (S3.6).
 
 use crate::dispatch::Cluster;
 #[cfg(doc)]
@@ -157,8 +163,8 @@ impl<H> Cluster<H> {
         self.setup.kept.remove(transaction);
     }
 
-    /// Like [`Cluster::route`], for a message whose owner is known and which may start a new call
-    /// if this one is lost.
+    /// Like [`Cluster::route`], for a message whose owner is known. If the call turns out to be
+    /// lost, the message may start a new one.
     pub fn route_towards(
         &mut self,
         key: CallId,

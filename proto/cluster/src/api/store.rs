@@ -1,4 +1,8 @@
 //! The shard's API for its store: writing changes, and loading records (PROTOCOL.md rule 31).
+//!
+//! The cluster layer does no IO. It tracks which records have changed, and the shard takes them
+//! with [`Cluster::take_unstored`] and writes them in the background. Under `ack = disk`, commits
+//! and acks also wait for a *durable write*, whose start and end the shard reports (rule 31h).
 
 use crate::dispatch::Cluster;
 use crate::owner::OwnedCall;
@@ -51,6 +55,7 @@ impl<H> Cluster<H> {
             Some(entry) if !is_tentative => entry.stored(now),
             _ => None,
         };
+        // A record that was loaded and is not decided yet must stay in the store.
         if record.is_none() && self.pending.contains(key) {
             return None;
         }
@@ -143,7 +148,8 @@ impl<H> Cluster<H> {
         self.pending.counts()
     }
 
-    /// The next piece of work for probes.
+    /// Returns the next task for the shard's probes, which ask endpoints whether a stored call
+    /// still exists.
     pub fn poll_probe(&mut self) -> Option<ProbeEvent> {
         self.pending.probes.pop_front()
     }

@@ -15,6 +15,7 @@ use callring_base::time::{Duration, Instant};
 /// may have given the replica a higher ballot without the replica finding this member silent.
 const GAP_MAX: Duration = Duration::from_secs(2);
 
+/// Since when the acks of one member shard are valid.
 #[derive(Clone, Copy, Debug)]
 struct AckValidity {
     session: u64,
@@ -29,6 +30,7 @@ struct AckValidity {
 pub(crate) struct AckValidities(BTreeMap<MemberShard, AckValidity>);
 
 impl AckValidities {
+    /// Handles a `Missed` frame, which invalidates all earlier acks of `shard`.
     pub(crate) fn on_missed(&mut self, shard: MemberShard, session: u64, now: Instant) {
         let validity = AckValidity {
             session,
@@ -38,6 +40,7 @@ impl AckValidities {
         self.0.insert(shard, validity);
     }
 
+    /// Notes an echo. One that ends a gap of more than [`GAP_MAX`] invalidates the earlier acks.
     pub(super) fn on_echo(&mut self, shard: MemberShard, now: Instant) {
         if let Some(validity) = self.0.get_mut(&shard) {
             if now.since(validity.echoed) > GAP_MAX {

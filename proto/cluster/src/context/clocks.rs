@@ -18,11 +18,20 @@ const IDLE_STAMP_INTERVAL: Duration = Duration::from_secs(10);
 /// The largest one-way latency assumed. The only round trip so far may have included a stall.
 const LATENCY_MAX: Duration = Duration::from_millis(150);
 
+/// A stamp of another shard, and the local time that corresponds to it.
+#[derive(Clone, Copy, Debug)]
+struct ClockReference {
+    /// The reading of the sender's clock.
+    stamp: Instant,
+    /// When the frame would have arrived, on the local clock, if it had not waited.
+    arrival: Instant,
+}
+
 /// What is known about the clock of one member shard.
 #[derive(Debug, Default)]
 struct RemoteClock {
-    /// Its latest stamp, and when that would have arrived without waiting.
-    reference: Option<(Instant, Instant)>,
+    /// The reference from its latest stamp.
+    reference: Option<ClockReference>,
     /// The latest local stamp that it has echoed.
     echo: Option<Instant>,
     shortest_round_trip: Option<Duration>,
@@ -41,16 +50,21 @@ impl RemoteClocks {
     pub(crate) fn on_stamp(&mut self, from: MemberShard, stamp: u64, now: Instant) -> Duration {
         let clock = self.clocks.entry(from).or_default();
         let stamp = Instant::from_nanos(stamp);
-        let expected = clock.reference.map_or(now, |(before, arrival)| {
-            let elapsed = stamp.since(before);
-            arrival + elapsed + elapsed / DRIFT_DIVISOR - before.since(stamp)
+
+        // Move the reference by the difference between the two stamps. At most one of `elapsed`
+        // and `rewound` is not zero. The allowance for drift keeps a slower clock from looking
+        // like a growing delay.
+        let expected = clock.reference.map_or(now, |reference| {
+            let elapsed = stamp.since(reference.stamp);
+            let rewound = reference.stamp.since(stamp);
+            reference.arrival + elapsed + elapsed / DRIFT_DIVISOR - rewound
         });
 
         // The frame was sent after the echoes that precede it on the stream. This corrects the
         // estimate if the sender's clock has stood still, as in a suspended virtual machine.
         let arrival = clock.echo.map_or(expected, |echo| expected.max(echo));
         let arrival = arrival.min(now);
-        clock.reference = Some((stamp, arrival));
+        clock.reference = Some(ClockReference { stamp, arrival });
 
         now.since(arrival) + self.latency(from)
     }
@@ -85,7 +99,7 @@ impl RemoteClocks {
     }
 
     /// Returns whether a shard without calls must send stamps now.
-    pub(super) fn take_idle_turn(&mut self, now: Instant) -> bool {
+    pub(super) fn poll_idle_stamps(&mut self, now: Instant) -> bool {
         let is_due = now.since(*self.stamped_at.get_or_insert(now)) >= IDLE_STAMP_INTERVAL;
         if is_due {
             self.stamped_at = Some(now);

@@ -12,9 +12,11 @@ use callring_base::time::Instant;
 /// What waits for one write.
 #[derive(Debug, Default)]
 pub(crate) struct DurableWrite {
+    /// The records to write.
     pub(crate) keys: BTreeSet<CallId>,
     /// The rank at which each owned record was written.
     pub(crate) owned: Vec<(CallId, (Ballot, Version))>,
+    /// The acks to send once the write is durable, each with its receiver.
     pub(crate) acks: Vec<(MemberShard, ReplicationAck)>,
 }
 
@@ -23,7 +25,9 @@ pub(crate) struct DurableWrite {
 pub(crate) struct DurableWrites {
     /// Commits and acks wait for the store.
     pub(crate) is_enabled: bool,
+    /// The write that the store is performing.
     pub(crate) current: Option<DurableWrite>,
+    /// What has arisen since that write began.
     pub(crate) next: DurableWrite,
 }
 

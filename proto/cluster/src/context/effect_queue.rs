@@ -9,13 +9,21 @@ use crate::wire::{Address, Frame};
 use callring_base::ids::CallId;
 use callring_base::time::Instant;
 
+/// An effect that has not been polled.
+#[derive(Debug)]
+struct QueuedEffect<H> {
+    effect: Effect<H>,
+    /// For a delivery, when its message reached this member.
+    received_at: Option<Instant>,
+}
+
 /// The pending effects of one shard, oldest first.
 #[derive(Debug)]
 pub(crate) struct EffectQueue<H> {
+    /// The index of this shard, which is the source address of its frames.
     shard: u16,
-    /// The effects. A delivery has the time at which its message reached this member.
-    effects: VecDeque<(Effect<H>, Option<Instant>)>,
-    /// That time for the effect that was polled last.
+    effects: VecDeque<QueuedEffect<H>>,
+    /// If the effect that was polled last is a delivery, when its message reached this member.
     pub(crate) received_at: Option<Instant>,
 }
 
@@ -29,23 +37,30 @@ impl<H> EffectQueue<H> {
     }
 
     pub(crate) fn push(&mut self, effect: Effect<H>) {
-        self.effects.push_back((effect, None));
+        self.effects.push_back(QueuedEffect {
+            effect,
+            received_at: None,
+        });
     }
 
     /// Delivers a message to a call that this member owns.
     pub(crate) fn deliver(&mut self, key: CallId, routed: RoutedMessage) {
         let RoutedMessage { message, since, .. } = routed;
-        let effect = Effect::Deliver { key, message };
-        self.effects.push_back((effect, Some(since)));
+        self.effects.push_back(QueuedEffect {
+            effect: Effect::Deliver { key, message },
+            received_at: Some(since),
+        });
     }
 
-    /// Takes back the deliveries to a call that have not been polled. Those that do not fit the
-    /// queue are counted in `dropped`. Its released outputs are dropped like held ones, because the
-    /// shard would execute them with the former state under the next ballot.
+    /// Takes back the deliveries to `call` that have not been polled. Messages that do not fit the
+    /// returned queue are counted in `dropped`.
+    ///
+    /// The call's released outputs are dropped like held ones, because the shard would execute them
+    /// with the former state under the next ballot.
     pub(crate) fn recall(&mut self, call: CallId, dropped: &mut u64) -> MessageQueue {
         let mut recalled = MessageQueue::default();
-        for effect in std::mem::take(&mut self.effects) {
-            match effect {
+        for queued in std::mem::take(&mut self.effects) {
+            match (queued.effect, queued.received_at) {
                 (Effect::Deliver { key, message }, Some(since)) if key == call => {
                     if !recalled.push(RoutedMessage::local(message, since)) {
                         *dropped += 1;
@@ -54,16 +69,21 @@ impl<H> EffectQueue<H> {
                 (Effect::Release { key, output, .. }, _) if key == call => {
                     self.push(Effect::Drop { key, output });
                 }
-                other => self.effects.push_back(other),
+                (effect, received_at) => {
+                    self.effects.push_back(QueuedEffect {
+                        effect,
+                        received_at,
+                    });
+                }
             }
         }
         recalled
     }
 
     pub(crate) fn poll(&mut self) -> Option<Effect<H>> {
-        let (effect, received_at) = self.effects.pop_front()?;
-        self.received_at = received_at;
-        Some(effect)
+        let queued = self.effects.pop_front()?;
+        self.received_at = queued.received_at;
+        Some(queued.effect)
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -8,6 +8,9 @@
 //!
 //! It also tracks echoes (rule 6). An echoed timestamp proves that the shard received from this
 //! member after that time, and so cannot have found it silent since.
+//!
+//! After this member has itself stalled or been isolated, its timeouts prove nothing. In the
+//! [`GracePeriod`] that follows, each shard is *unconfirmed* until it echoes a new timestamp.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +19,9 @@ use super::topology::MemberShard;
 use callring_base::ids::MemberId;
 use callring_base::time::{Duration, Instant};
 
+/// The multiple of the smoothed round-trip time after which a shard is silent, if that is more
+/// than `floor`.
+const SILENCE_ROUND_TRIPS: u32 = 8;
 /// The highest power of two by which repeated false alarms multiply `silence`.
 const BACKOFF_MAX: u32 = 4;
 /// The multiple of `floor` beyond which false alarms do not raise `silence`, and for which a shard
@@ -31,17 +37,17 @@ const FIRST_CONTACT_FACTOR: u32 = 20;
 /// Probes within this interval share one ping.
 const PING_SPACING: Duration = Duration::from_millis(1);
 /// How many times in a row a timeout is restarted because this member handled it late.
-const LATE_MAX: u8 = 3;
+const LATE_RESTARTS_MAX: u8 = 3;
 
 /// The failure detector's state for one member shard.
 #[derive(Clone, Debug)]
 struct ContactState {
     /// When the latest frame arrived.
-    received: Option<Instant>,
+    received_at: Option<Instant>,
     /// The time of the oldest probe that no echo has covered.
     due_since: Option<Instant>,
     /// When the latest ping was sent.
-    pinged: Option<Instant>,
+    pinged_at: Option<Instant>,
     /// The latest timestamp echoed.
     echo: Option<Instant>,
     /// From this timestamp to `echo`, no gap was long enough for the shard to find this member
@@ -68,7 +74,7 @@ struct ContactState {
     /// The shard has kept sending frames but no echo, so only an echo is a sign of life.
     is_one_way: bool,
     /// How many times in a row the timeout was restarted because this member handled it late.
-    late: u8,
+    late_restarts: u8,
 }
 
 /// The echo that a caller of [`FailureDetector::expect_reply`] waits for.
@@ -101,6 +107,15 @@ impl ContactState {
     }
 }
 
+/// A shard whose timeout has expired.
+#[derive(Debug)]
+struct ExpiredTimeout {
+    shard: MemberShard,
+    deadline: Instant,
+    /// The length of the timeout.
+    silence: Duration,
+}
+
 /// The result of running the timeouts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Timeouts {
@@ -115,7 +130,8 @@ pub(crate) struct Timeouts {
 /// Tracks contact with each member shard.
 #[derive(Debug)]
 pub(crate) struct FailureDetector {
-    /// The minimum time after which a shard that owes a reply is silent.
+    /// The configured minimum of `silence`, the time after which a shard that owes a reply is
+    /// silent.
     floor: Duration,
     contacts: BTreeMap<MemberShard, ContactState>,
     /// The shards from which a reply is due, in order. Only they can have a deadline.
@@ -147,12 +163,13 @@ impl FailureDetector {
         }
     }
 
+    /// Returns the state for `shard`, which is created on first use.
     fn contact(&mut self, shard: MemberShard) -> &mut ContactState {
         let in_grace = self.grace.is_some();
         self.contacts.entry(shard).or_insert(ContactState {
-            received: None,
+            received_at: None,
             due_since: None,
-            pinged: None,
+            pinged_at: None,
             echo: None,
             unbroken_since: Instant::START,
             silent: false,
@@ -165,13 +182,14 @@ impl FailureDetector {
             alarm_at: Instant::START,
             returned_at: Instant::START,
             is_one_way: false,
-            late: 0,
+            late_restarts: 0,
         })
     }
 
     /// Returns `max(floor, 8 x smoothed RTT)`, on which both ends of a link roughly agree.
     fn base_timeout(&self, contact: &ContactState) -> Duration {
-        self.floor.max(contact.rtt.unwrap_or_default() * 8)
+        self.floor
+            .max(contact.rtt.unwrap_or_default() * SILENCE_ROUND_TRIPS)
     }
 
     /// Returns the time after which `shard` can find this member silent.
@@ -182,7 +200,7 @@ impl FailureDetector {
 
     /// Returns how long the shard may owe a reply before it is silent.
     fn silence(&self, contact: &ContactState) -> Duration {
-        if contact.received.is_none() {
+        if contact.received_at.is_none() {
             return self.floor * FIRST_CONTACT_FACTOR;
         }
 
@@ -191,6 +209,7 @@ impl FailureDetector {
         backed_off.min(self.silence_max(contact))
     }
 
+    /// Returns the limit up to which false alarms raise the timeout of a shard.
     fn silence_max(&self, contact: &ContactState) -> Duration {
         (self.floor * SILENCE_MAX_FACTOR).max(self.base_timeout(contact) * 2)
     }
@@ -224,12 +243,12 @@ impl FailureDetector {
     /// Notes that a reply is due from `shard`.
     pub(crate) fn expect_reply(&mut self, shard: MemberShard, now: Instant) -> ExpectedEcho {
         let contact = self.contact(shard);
-        if let Some(pinged) = contact.pinged
-            && now.since(pinged) < PING_SPACING
+        if let Some(pinged_at) = contact.pinged_at
+            && now.since(pinged_at) < PING_SPACING
             && contact.due_since.is_some()
         {
             return ExpectedEcho {
-                stamp: pinged,
+                stamp: pinged_at,
                 must_ping: false,
             };
         }
@@ -249,10 +268,12 @@ impl FailureDetector {
         }
 
         let contact = self.contact(shard);
-        contact.received = Some(now);
+        contact.received_at = Some(now);
         contact.port_closed = false;
         contact.missed_grace = false;
 
+        // A silent shard that responds was a false alarm, which doubles its timeout. Each
+        // `BACKOFF_DECAY` without another undoes one doubling.
         let was_silent = std::mem::take(&mut contact.silent);
         if was_silent {
             contact.false_alarms = (contact.false_alarms + 1).min(BACKOFF_MAX);
@@ -279,6 +300,7 @@ impl FailureDetector {
             .get(&shard)
             .map_or(floor, |contact| self.base_timeout(contact));
         let contact = self.contact(shard);
+        // Ignore an echo that is not the latest, or whose timestamp cannot have been sent yet.
         if contact.echo.is_some_and(|echo| echo >= stamp) || stamp > now {
             return;
         }
@@ -293,13 +315,15 @@ impl FailureDetector {
         }
 
         contact.echo = Some(stamp);
-        contact.late = 0;
+        contact.late_restarts = 0;
         contact.unconfirmed &= !proves_liveness;
-        if contact.due_since.is_some_and(|asked| asked <= stamp) {
-            contact.due_since = contact.pinged.filter(|pinged| *pinged > stamp);
+        // The oldest probe is answered. If a later ping is in flight, its reply is due next.
+        if contact.due_since.is_some_and(|since| since <= stamp) {
+            contact.due_since = contact.pinged_at.filter(|pinged_at| *pinged_at > stamp);
         }
 
         contact.sample_round_trip(stamp, floor, now);
+        // The pings that were sent during an outage arrive in a burst; see `sample_round_trip`.
         let is_outage = now.since(stamp) > floor * OUTAGE_FACTOR;
         if !in_grace && is_outage && stamp >= contact.returned_at {
             contact.returned_at = now;
@@ -313,7 +337,7 @@ impl FailureDetector {
     /// Notes that a frame was sent with the timestamp `now`, which the reply will echo.
     pub(crate) fn on_stamp_sent(&mut self, shard: MemberShard, now: Instant) {
         let contact = self.contact(shard);
-        contact.pinged = Some(now);
+        contact.pinged_at = Some(now);
         contact.due_since.get_or_insert(now);
         if let Err(at) = self.awaited.binary_search(&shard) {
             self.awaited.insert(at, shard);
@@ -354,7 +378,7 @@ impl FailureDetector {
     pub(crate) fn is_falling_silent(&self, now: Instant) -> bool {
         let is_quiet = |contact: &ContactState| {
             contact
-                .received
+                .received_at
                 .is_none_or(|at| now.since(at) >= self.floor)
         };
 
@@ -405,7 +429,7 @@ impl FailureDetector {
         self.grace.is_some() || now < self.abstain_until
     }
 
-    /// Returns whether time has passed since this shard last ran.
+    /// Returns whether time has passed since this shard last ran, so that it may have stalled.
     pub(crate) fn is_later(&self, now: Instant) -> bool {
         now > self.ran_at
     }
@@ -422,14 +446,14 @@ impl FailureDetector {
 
     /// Starts a grace period, and marks the other members as unconfirmed.
     pub(super) fn start_grace_period(&mut self, grace: GracePeriod, now: Instant) {
-        let forgets_silence = grace.forgets_silence();
+        let clears_silence = grace.clears_silence();
         for contact in self.contacts.values_mut() {
-            if forgets_silence || !contact.silent {
+            if clears_silence || !contact.silent {
                 contact.silent = false;
                 contact.unconfirmed = true;
-                contact.late = 0;
+                contact.late_restarts = 0;
                 contact.due_since = Some(now);
-                contact.pinged = Some(now);
+                contact.pinged_at = Some(now);
             }
         }
 
@@ -456,8 +480,10 @@ impl FailureDetector {
                 break;
             }
 
-            let base = self.floor.max(contact.rtt.unwrap_or_default() * 8);
-            let is_overdue = |due: Instant| match contact.received {
+            let base = self
+                .floor
+                .max(contact.rtt.unwrap_or_default() * SILENCE_ROUND_TRIPS);
+            let is_overdue = |due: Instant| match contact.received_at {
                 Some(at) if contact.unconfirmed => now.since(at) >= base,
                 Some(at) => now.since(at.max(due)) >= base,
                 None => true,
@@ -470,6 +496,7 @@ impl FailureDetector {
             contact.port_closed = true;
         }
 
+        // A refusal shows that this member's own network works.
         if !silent.is_empty()
             && let Some(grace) = &mut self.grace
         {
@@ -493,12 +520,13 @@ impl FailureDetector {
         let mut members = self
             .contacts
             .iter()
-            .filter(|(_, contact)| contact.received.is_some() && matches(contact))
+            .filter(|(_, contact)| contact.received_at.is_some() && matches(contact))
             .map(|(shard, _)| shard.member);
         let first = members.next();
         members.any(|member| Some(member) != first)
     }
 
+    /// Returns when the grace period ends, if one is in progress.
     fn grace_deadline(&self) -> Option<Instant> {
         let grace = self.grace.as_ref()?;
         Some(grace.until(self.has_several(|_| true), self.floor))
@@ -512,7 +540,7 @@ impl FailureDetector {
         };
         let is_recent = |contact: &ContactState| {
             contact
-                .received
+                .received_at
                 .is_some_and(|at| now.since(at) < self.base_timeout(contact))
         };
         !self.alone && self.has_several(owes) && !self.contacts.values().any(is_recent)
@@ -522,7 +550,7 @@ impl FailureDetector {
     #[must_use]
     pub(crate) fn has_responded(&self, shard: MemberShard) -> bool {
         let contact = self.contacts.get(&shard);
-        contact.is_some_and(|contact| contact.received.is_some())
+        contact.is_some_and(|contact| contact.received_at.is_some())
     }
 
     /// Returns whether `shard` has echoed a timestamp at or after `since`.
@@ -555,13 +583,13 @@ impl FailureDetector {
 
     /// Returns when `shard` was last pinged.
     #[must_use]
-    pub(crate) fn pinged(&self, shard: MemberShard) -> Option<Instant> {
-        self.contacts.get(&shard)?.pinged
+    pub(crate) fn pinged_at(&self, shard: MemberShard) -> Option<Instant> {
+        self.contacts.get(&shard)?.pinged_at
     }
 
     /// Returns when the latest frame from `shard` arrived.
-    pub(super) fn received(&self, shard: MemberShard) -> Option<Instant> {
-        self.contacts.get(&shard)?.received
+    pub(super) fn received_at(&self, shard: MemberShard) -> Option<Instant> {
+        self.contacts.get(&shard)?.received_at
     }
 
     /// Returns the smoothed round-trip time to `shard`.
@@ -584,8 +612,8 @@ impl FailureDetector {
             return None;
         }
 
-        let asked = contact.due_since?;
-        let due = asked.max(contact.received.unwrap_or(asked)) + self.silence(contact);
+        let due_since = contact.due_since?;
+        let due = due_since.max(contact.received_at.unwrap_or(due_since)) + self.silence(contact);
         Some(due.max(self.grace_ended_at))
     }
 
@@ -596,7 +624,7 @@ impl FailureDetector {
             let contact = self.contacts.get(shard)?;
             let since = contact
                 .due_since?
-                .max(contact.received.unwrap_or(Instant::START));
+                .max(contact.received_at.unwrap_or(Instant::START));
             let lead = self.base_timeout(contact) / 4 * 3;
             // A grace period may end at any moment.
             let timeout = if contact.unconfirmed {
@@ -635,37 +663,47 @@ impl FailureDetector {
     pub(crate) fn expire(&mut self, stalled: bool, now: Instant) -> Timeouts {
         self.end_grace_period(now);
 
-        let mut expired = Timeouts::default();
-        let due: Vec<(MemberShard, Instant, Duration)> = self
+        let mut timeouts = Timeouts::default();
+        let expired: Vec<ExpiredTimeout> = self
             .awaited
             .iter()
             .filter_map(|shard| {
                 let contact = self.contacts.get(shard)?;
-                Some((*shard, self.due(contact)?, self.silence(contact)))
+                Some(ExpiredTimeout {
+                    shard: *shard,
+                    deadline: self.due(contact)?,
+                    silence: self.silence(contact),
+                })
             })
-            .filter(|(_, due, _)| *due <= now)
+            .filter(|timeout| timeout.deadline <= now)
             .collect();
 
-        if !due.is_empty() && !stalled && self.seems_isolated(now) {
-            expired.isolated = true;
-            return expired;
+        // Rule 26: if nothing arrives from any member, the fault is probably local.
+        if !expired.is_empty() && !stalled && self.seems_isolated(now) {
+            timeouts.isolated = true;
+            return timeouts;
         }
 
-        for (shard, due, silence) in due {
+        for ExpiredTimeout {
+            shard,
+            deadline,
+            silence,
+        } in expired
+        {
             let contact = self.contact(shard);
             // A timeout that this member handles late may be its own fault, so it starts again.
-            let is_handled_late = stalled || now.since(due) > silence / 4;
-            if is_handled_late && contact.late < LATE_MAX {
-                contact.late += 1;
+            let is_handled_late = stalled || now.since(deadline) > silence / 4;
+            if is_handled_late && contact.late_restarts < LATE_RESTARTS_MAX {
+                contact.late_restarts += 1;
                 contact.due_since = Some(now);
-                contact.pinged = Some(now);
-                expired.ping_again.push(shard);
+                contact.pinged_at = Some(now);
+                timeouts.ping_again.push(shard);
             } else {
                 contact.silent = true;
-                expired.silent.push(shard);
+                timeouts.silent.push(shard);
             }
         }
-        expired
+        timeouts
     }
 
     /// Ends the grace period if its deadline has passed.

@@ -20,6 +20,7 @@ const fn greatest_common_divisor(one: u16, other: u16) -> u16 {
     }
 }
 
+/// Returns whether `at` is set, and less than `span` ago.
 fn is_within(at: Option<Instant>, span: Duration, now: Instant) -> bool {
     at.is_some_and(|at| now.since(at) < span)
 }
@@ -32,7 +33,8 @@ impl<H> ClusterContext<H> {
         self.sends_heartbeats = !is_empty || self.streams.releases.due(self.view()) > 0;
 
         if !self.sends_heartbeats {
-            if self.streams.clocks.take_idle_turn(now) {
+            // Stamps still keep the clock estimates of the other members current (rule 24).
+            if self.streams.clocks.poll_idle_stamps(now) {
                 self.links().send_stamps(now);
             }
         } else if self.detector.suspects_no_shard() && self.paths.is_empty() {
@@ -43,7 +45,7 @@ impl<H> ClusterContext<H> {
 
         self.settle_view();
         self.update_initiative(now);
-        self.timers.arm(now + interval, ClusterTimer::Pings);
+        self.timers.arm(now + interval, ClusterTimer::Heartbeats);
     }
 
     /// Returns the interval at which each of `count` shards can be pinged within the capped rate.
@@ -72,15 +74,15 @@ impl<H> ClusterContext<H> {
 
     /// Pings each linked shard that has not been pinged within `period`.
     fn ping_idle(&mut self, period: Duration, now: Instant) {
-        let is_due = |cx: &Self, shard| !is_within(cx.detector.pinged(shard), period, now);
+        let is_due = |cx: &Self, shard| !is_within(cx.detector.pinged_at(shard), period, now);
         self.ping_if(is_due, now);
     }
 
     /// Pings the shards that can have calls in common with this one, and have sent nothing lately.
     fn ping_quiet(&mut self, interval: Duration, now: Instant) {
         let is_due = |cx: &Self, shard| {
-            let pinged = cx.detector.pinged(shard);
-            let received = cx.detector.received(shard);
+            let pinged = cx.detector.pinged_at(shard);
+            let received = cx.detector.received_at(shard);
             let is_in_contact =
                 is_within(received, interval * 3 / 2, now) && is_within(pinged, ECHO_INTERVAL, now);
             !is_within(pinged, interval / 2, now) && !is_in_contact && cx.shares_calls_with(shard)
@@ -88,7 +90,9 @@ impl<H> ClusterContext<H> {
         self.ping_if(is_due, now);
     }
 
-    /// Returns whether some ring position maps both to this shard and to `other`.
+    /// Returns whether some ring position maps both to this shard and to `other`. A position
+    /// selects a shard modulo the member's number of shards, so the two indexes must be equal
+    /// modulo the greatest common divisor of those numbers.
     fn shares_calls_with(&self, other: MemberShard) -> bool {
         let ours = self.topology.own_info().map_or(1, |info| info.meta.shards);
         let theirs = self.topology.shards.get(&other.member).copied();
@@ -108,8 +112,16 @@ impl<H> ClusterContext<H> {
     /// member's own evidence (rule 11). The cap applies, because under load many are overdue.
     pub(super) fn ping_suspect(&mut self, shard: MemberShard, now: Instant) {
         if self.sends_heartbeats
-            && !is_within(self.detector.received(shard), self.policy.silence / 4, now)
-            && !is_within(self.detector.pinged(shard), self.heartbeat_interval(), now)
+            && !is_within(
+                self.detector.received_at(shard),
+                self.policy.silence / 4,
+                now,
+            )
+            && !is_within(
+                self.detector.pinged_at(shard),
+                self.heartbeat_interval(),
+                now,
+            )
         {
             self.links().ping(shard, now);
         }

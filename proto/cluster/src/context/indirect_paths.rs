@@ -2,7 +2,7 @@
 //! their direct links do not (PROTOCOL.md rule 35). All state is per member shard, none per call.
 //!
 //! ```text
-//!   New -> AskedFew -> AskedAll -> Failed
+//!   New -> PingedFew -> PingedAll -> Failed
 //!           ^     |        |         |
 //!           |     v  echo  v         v
 //!      Checking <-> Confirmed <------+
@@ -16,15 +16,19 @@ use crate::token_bucket::TokenBucket;
 use callring_base::ids::MemberId;
 use callring_base::time::Instant;
 
+/// The rate at which searches may ping all witnesses (rule 35a).
+const SEARCH_PINGS_PER_SECOND: u32 = 100;
+const SEARCH_PINGS_BURST: u32 = 1_024;
+
 /// The progress of the search for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The search is about to start.
     New,
     /// The most likely witnesses have been sent a ping.
-    AskedFew,
+    PingedFew,
     /// All witnesses have been sent a ping.
-    AskedAll,
+    PingedAll,
     /// No echo has returned, in the search and in this many retries.
     Failed(u32),
     /// The latest ping was echoed.
@@ -39,12 +43,14 @@ pub(super) struct Path {
     pub(super) phase: Phase,
     /// When the next step is due. It is `None` for a member that is not live.
     pub(super) due: Option<Instant>,
+    /// The shard of a third member through which frames are sent.
     pub(super) witness: Option<MemberShard>,
     /// The latest timestamp echoed on the path. Without one, `witness` has only delivered a frame
     /// from the shard.
     pub(super) echo: Option<Instant>,
     /// Echoes of earlier timestamps prove nothing.
     pub(super) since: Instant,
+    /// When the latest step was taken, in which witnesses were pinged.
     pub(super) pinged: Instant,
     /// The shard finds this member silent, although its own frames may still arrive.
     pub(super) is_requested: bool,
@@ -67,7 +73,7 @@ impl Path {
     }
 
     pub(super) fn is_searching(&self) -> bool {
-        matches!(self.phase, Phase::New | Phase::AskedFew | Phase::AskedAll)
+        matches!(self.phase, Phase::New | Phase::PingedFew | Phase::PingedAll)
     }
 }
 
@@ -83,7 +89,7 @@ impl Default for IndirectPaths {
     fn default() -> Self {
         Self {
             all: BTreeMap::new(),
-            budget: TokenBucket::new(100, 1_024),
+            budget: TokenBucket::new(SEARCH_PINGS_PER_SECOND, SEARCH_PINGS_BURST),
         }
     }
 }
@@ -110,8 +116,8 @@ impl IndirectPaths {
         self.all.get(&shard).is_some_and(|path| path.echo.is_some())
     }
 
-    /// Returns the shards of `member` that count towards the majority through a witness. That must
-    /// respond itself, because an isolated member does not check its paths.
+    /// Returns the shards of `member` that count towards the majority through a witness. The
+    /// witness must respond itself, because an isolated member does not check its paths.
     pub(super) fn witnessed(
         &self,
         member: MemberId,

@@ -1,8 +1,14 @@
 //! Decides whether this member may act for a call on its own initiative: run its timers, adopt it
 //! or move it (PROTOCOL.md rule 36).
 //!
-//! That needs the majority. One of two members cannot tell a failed peer from its own lost network,
-//! so contact with endpoints decides between the two.
+//! That needs the majority. A period in which at most half of the members respond is a *minority*.
+//! One of two members cannot tell a failed peer from its own lost network, so *contact* decides: a
+//! message from an endpoint since the minority began. To obtain one, the shard *probes* a few
+//! endpoints with OPTIONS.
+//!
+//! Contact that begins late suggests that this member's network was down, and that the others have
+//! taken its calls over. It therefore counts only after a *probation*, in which their links return
+//! and they can fence this member.
 
 use callring_base::time::{Duration, Instant};
 
@@ -53,12 +59,15 @@ struct Minority {
     changed_at: Instant,
     /// The number of members that count towards the majority.
     total: usize,
+    /// The probes so far, or `None` before the first.
     probes: Option<ProbeSchedule>,
     /// An action has been refused since the last probe.
     wants_probe: bool,
+    /// The warning about unanswered probes has been logged.
     has_warned: bool,
     /// From when contact with endpoints counts.
     contact_from: Option<Instant>,
+    /// `contact_from` has been reached.
     has_contact: bool,
     /// The wait before the next contact counts, if this member has stepped aside (rule 39).
     probation: Option<Probation>,
@@ -112,6 +121,7 @@ impl Initiative {
         } = headcount;
         self.resumes_at.take_if(|at| *at <= now);
         self.has_met_others |= responding > 1;
+        // The two are equal if a minority begins or ends with this update.
         if is_majority == self.minority.is_some() {
             tracing::debug!(
                 responding,
@@ -153,6 +163,7 @@ impl Initiative {
         };
         self.regained_at = Some(now);
 
+        // The majority can also return because a lost member no longer counts, which is no heal.
         let is_healed = responding > past.responding;
         let has_acted = past.has_contact && total == 2;
         if is_healed && now.since(past.since) >= ADOPTION_AFTER && !has_acted {
@@ -293,6 +304,8 @@ impl Initiative {
             PROBE_TIMEOUT_AFTER_START
         };
 
+        // Rules 36 and 39: contact counts at once only if nothing suggests that this member's own
+        // network was down.
         let probation = match minority.probation {
             Some(Probation::Waived) => Duration::ZERO,
             Some(Probation::ShortSince(at)) if now.since(at) < ADDRESS_RETURN => PROBATION,
@@ -308,7 +321,8 @@ impl Initiative {
         minority.has_contact
     }
 
-    /// Notes that an address has moved to this node, which earlier probes could not use.
+    /// Notes that a virtual IP has moved to this node. Earlier probes could not use it, so their
+    /// lack of a response proves nothing and the schedule starts again.
     pub(crate) fn on_address_arrived(&mut self, now: Instant) {
         if let Some(minority) = &mut self.minority
             && now.since(minority.since) < ADDRESS_FAILOVER

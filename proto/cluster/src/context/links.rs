@@ -58,6 +58,7 @@ impl<H> LinkHandler<'_, H> {
         let Some(session) = stream.session() else {
             return;
         };
+        // Rule 26: a ping would count as a sign of life, and keep the others from taking over.
         if self.detector.is_isolated() {
             return self.effects.send(to, Frame::Deaf(Isolated { session }));
         }
@@ -84,6 +85,7 @@ impl<H> LinkHandler<'_, H> {
     pub(super) fn on_received(&mut self, from: MemberShard, now: Instant) -> bool {
         let was_isolated = self.detector.is_isolated();
         let was_silent = self.detector.on_received(from, now);
+        // The first frame ends the isolation, and the others have had no ping during it.
         if was_isolated {
             self.ping_all(now);
         }

@@ -1,5 +1,9 @@
 //! Decides whether this member reaches a majority of the last view in which all members responded
 //! (PROTOCOL.md section 4). A member in a minority does not act for others.
+//!
+//! Such a view is *settled*. The current view cannot serve for this, because a partition removes
+//! members from it, and each side would soon be the majority of its own view. A view therefore
+//! replaces the settled one only if it keeps most of the members that may still be running.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +17,7 @@ use callring_base::time::Instant;
 pub(super) struct Headcount {
     /// Their number, counting this member.
     pub(super) responding: usize,
-    /// They are more than half. One of two is, if the port of the other is closed.
+    /// They are more than half. One of two members also is, if the other's port is closed.
     pub(super) is_majority: bool,
 }
 
@@ -51,21 +55,21 @@ impl Majority {
             return false;
         }
 
-        let mut before = self.settled.clone();
-        before.retain(|node| view.node(*node).is_none_or(|info| !self.has_stopped(info)));
+        let mut previous = self.settled.clone();
+        previous.retain(|node| view.node(*node).is_none_or(|info| !self.has_stopped(info)));
         let live: BTreeSet<NodeId> = view.live().map(|info| info.id.node).collect();
         let are_most_live =
             |nodes: &BTreeSet<NodeId>| live.intersection(nodes).count() * 2 > nodes.len();
         // An operator who starts replacements for lost members has chosen the side that continues.
         let are_enough =
-            before.len() <= 1 || are_most_live(&before) || are_most_live(&(&before | &live));
+            previous.len() <= 1 || are_most_live(&previous) || are_most_live(&(&previous | &live));
 
         let was_held = self.is_held(topology, &responds);
         // A partition removes members one by one, and an idle shard may not find the rest silent.
-        let may_lose_more =
-            !before.is_subset(&live) && view.live().any(|info| info.state == MemberState::Suspect);
+        let may_lose_more = !previous.is_subset(&live)
+            && view.live().any(|info| info.state == MemberState::Suspect);
         let settles = are_enough && !may_lose_more && topology.others().all(&responds);
-        self.settled = if settles { live } else { before };
+        self.settled = if settles { live } else { previous };
         self.expects_others &= self.settled.len() <= 1;
 
         !was_held && self.is_held(topology, responds)
@@ -83,6 +87,7 @@ impl Majority {
         self.settled.len() + usize::from(self.expects_others)
     }
 
+    /// Returns whether exactly two members count towards the majority.
     pub(super) fn is_of_two(&self) -> bool {
         self.total() == 2
     }

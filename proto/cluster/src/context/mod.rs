@@ -3,6 +3,13 @@
 //! Each part owns its state. [`ClusterContext`] holds the parts, and has the operations that need
 //! several of them. It knows a call only as a key with a ring position that may wait for other
 //! members.
+//!
+//! The predicates about another member combine several kinds of evidence:
+//!
+//! - *gone*: membership reports it as Down, departed or replaced by a later incarnation.
+//! - *silent*: it owes this member a reply, and the failure detector's timeout has expired.
+//! - *absent*: gone or silent. It is *present* if it is linked and not absent.
+//! - *unreachable*: absent, and no third member (a *witness*) can forward frames to it.
 
 mod ack_validity;
 mod clocks;
@@ -70,7 +77,7 @@ const WORK_WINDOW_PER_MS: usize = 128;
 const WORK_WINDOW_MAX: usize = 2_048;
 /// The number of waiting calls above which REGISTERs and handovers are delayed. It amounts to a few
 /// milliseconds of work.
-const CONGESTED: usize = 1_024;
+const CONGESTED_WAITERS: usize = 1_024;
 /// How many members are pinged at once to check that this one is not isolated.
 const ISOLATION_PROBES: usize = 4;
 /// How often a call is re-evaluated while this member may not act for it, in nanoseconds.
@@ -87,19 +94,31 @@ pub(crate) enum Urgency {
     MayLinger,
 }
 
+/// A record that this member has given up, and must report to the call's next owner.
+#[derive(Debug)]
+pub(crate) struct DiscardedRecord {
+    pub(crate) record: Record,
+    /// The lowest ballot that the next owner can have.
+    pub(crate) next_ballot: Ballot,
+}
+
 /// The state shared by all handlers. `H` is the type of the outputs held at the gate.
 #[derive(Debug)]
 pub(crate) struct ClusterContext<H> {
     pub(crate) policy: Replication,
+    /// How each kind of named record is merged.
     pub(crate) kinds: RecordKinds,
     pub(crate) sabotage: Sabotage,
     pub(crate) topology: Topology,
     pub(crate) majority: Majority,
     pub(crate) initiative: Initiative,
+    /// Whether this member has stepped aside (rule 39).
     pub(crate) readiness: Readiness,
     pub(crate) detector: FailureDetector,
+    /// The paths through witnesses to silent members (rule 35).
     pub(crate) paths: IndirectPaths,
     pub(crate) streams: Streams,
+    /// The commits and acks that wait for the store.
     pub(crate) writes: DurableWrites,
     pub(crate) waiters: Waiters,
     pub(crate) timers: Timers,
@@ -110,12 +129,13 @@ pub(crate) struct ClusterContext<H> {
     sends_heartbeats: bool,
     /// The number of outputs held at all gates.
     pub(crate) held: usize,
-    /// Whether to emit [`Effect::Outbid`].
+    /// Whether to emit [`Effect::Outbid`] for a record that a higher ballot has superseded.
     pub(crate) reports_superseded: bool,
     /// Whether to fill `discarded` instead of emitting [`Effect::EndedHere`].
     pub(crate) reports_discarded: bool,
-    /// The records given up here whose steps the next owner may lack, each with its ballot.
-    pub(crate) discarded: VecDeque<(Record, Ballot)>,
+    /// The records that this member has given up, and whose steps the next owner may lack (rule
+    /// 22).
+    pub(crate) discarded: VecDeque<DiscardedRecord>,
     pub(crate) stats: Stats,
     pub(crate) rng: Rng,
 }
@@ -190,7 +210,8 @@ impl<H> ClusterContext<H> {
         self.sabotage.breaks(rule)
     }
 
-    /// Compares by ballot, then by version (rule 2).
+    /// Returns whether the rank `one` is above `other`. Ranks compare by ballot, then by version
+    /// (rule 2).
     pub(crate) fn is_newer(&self, one: (Ballot, Version), other: (Ballot, Version)) -> bool {
         if self.breaks(Break::VersionBeforeBallot) {
             let (ballot, version) = one;
@@ -210,13 +231,13 @@ impl<H> ClusterContext<H> {
 
     /// Returns the time allowed for a claim over the link to `member`. A change of owner takes up
     /// to four round trips, and each can take twice the estimate.
-    pub(crate) fn claim_time(&self, member: MemberId, key: CallId) -> Duration {
+    pub(crate) fn claim_timeout(&self, member: MemberId, key: CallId) -> Duration {
         let rtt = self.detector.rtt(self.topology.shard_of(member, key));
         rtt.unwrap_or_default() * 8
     }
 
     /// Returns how long a fenced owner waits for a record of the higher ballot (rule 15).
-    pub(crate) fn orphan_after(&self) -> Duration {
+    pub(crate) fn fenced_wait(&self) -> Duration {
         self.policy.silence * 2
     }
 
@@ -262,6 +283,7 @@ impl<H> ClusterContext<H> {
     /// Starts a session with each shard of `member`.
     pub(crate) fn link_up(&mut self, member: MemberId, session: u64, shards: u16, now: Instant) {
         let previous_shards = self.topology.shards.insert(member, shards);
+        // Drop the streams to shards that the member no longer has.
         if previous_shards != Some(shards) {
             self.streams
                 .senders
@@ -272,7 +294,7 @@ impl<H> ClusterContext<H> {
             self.links().up(MemberShard { member, shard }, session, now);
         }
 
-        self.timers.arm(now, ClusterTimer::Pings);
+        self.timers.arm(now, ClusterTimer::Heartbeats);
         self.timers.arm(now, ClusterTimer::Readiness);
     }
 
@@ -389,6 +411,7 @@ impl<H> ClusterContext<H> {
             return true;
         }
 
+        // A named record's ack also survives a gap in which the replica reported no silence.
         let is_valid = |session| self.streams.ack_validity.is_valid(shard, session, stamp);
         key.is_name()
             && self.detector.is_fresh(shard, now)
@@ -410,7 +433,7 @@ impl<H> ClusterContext<H> {
         };
         if self.majority.settle(&self.topology, responds) {
             // No frame has arrived, so nothing else would release the outputs that timers caused.
-            self.work.add(Work::Sweep);
+            self.work.add(Work::Repair);
         }
     }
 
@@ -452,7 +475,7 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns whether `owner` has restarted or left, and so cannot be across a partition.
-    fn has_ceased(&self, owner: MemberId) -> bool {
+    fn has_restarted_or_left(&self, owner: MemberId) -> bool {
         self.view().node(owner.node).is_some_and(|known| {
             let current = known.id.incarnation;
             let has_restarted =
@@ -464,7 +487,7 @@ impl<H> ClusterContext<H> {
     /// Returns whether this member may respond in place of `owner`: the owner has restarted or
     /// left, or this member holds the majority.
     pub(crate) fn may_act_for(&self, owner: MemberId, key: CallId) -> bool {
-        self.has_ceased(owner) || self.holds_majority(key)
+        self.has_restarted_or_left(owner) || self.holds_majority(key)
     }
 
     // ---- initiative (rule 36) ----
@@ -483,6 +506,8 @@ impl<H> ClusterContext<H> {
             return holds_majority;
         }
 
+        // One of two members always holds the majority, so only contact with endpoints shows that
+        // it is not the one that is cut off.
         if self.majority.is_of_two() {
             self.update_initiative(now);
         }
@@ -523,11 +548,12 @@ impl<H> ClusterContext<H> {
         }
 
         // An owner that has restarted or left cannot be serving the call across a partition.
-        if self.has_ceased(owner) {
+        if self.has_restarted_or_left(owner) {
             if is_reverted || !self.initiative.is_resuming(now) {
                 return true;
             }
-            if self.present_as(owner, key).is_some() && self.initiative.is_lasting(now) {
+            if self.responding_incarnation(owner, key).is_some() && self.initiative.is_lasting(now)
+            {
                 return true;
             }
         }
@@ -550,8 +576,8 @@ impl<H> ClusterContext<H> {
         may_wait && self.majority.total() > 2 && self.initiative.is_flapping(now)
     }
 
-    /// Re-evaluates a call for which this member could not act. All such calls share the times, so
-    /// each has one timer.
+    /// Schedules another evaluation of a call for which this member could not act. The time is
+    /// rounded up to a multiple of the interval, so that repeated attempts set only one timer.
     pub(crate) fn retry_initiative(&mut self, key: CallId, now: Instant) {
         let next = (now.as_nanos() / INITIATIVE_RETRY_NS + 1) * INITIATIVE_RETRY_NS;
         self.timers.revisit(Instant::from_nanos(next), key);
@@ -559,12 +585,13 @@ impl<H> ClusterContext<H> {
 
     // ---- absent holders (rules 20 and 22) ----
 
-    /// Returns whether `member` is absent although its process may be running.
+    /// Returns whether `member` is absent although its process may be running. `MemberId::DARK`,
+    /// the placeholder owner of a stored record, never is.
     pub(crate) fn may_run_unseen(&self, member: MemberId, key: CallId) -> bool {
         self.is_absent(member, key)
             && member != MemberId::DARK
             && member.node != self.me().node
-            && !self.has_ceased(member)
+            && !self.has_restarted_or_left(member)
             && !self.majority.port_closed.contains(&member)
     }
 
@@ -583,7 +610,7 @@ impl<H> ClusterContext<H> {
     }
 
     /// Returns the current incarnation of the node of `member`, if that responds.
-    pub(crate) fn present_as(&self, member: MemberId, key: CallId) -> Option<MemberId> {
+    pub(crate) fn responding_incarnation(&self, member: MemberId, key: CallId) -> Option<MemberId> {
         let current = self.view().node(member.node)?.id;
         let shard = self.topology.shard_of(current, key);
         let responds = self.detector.is_responsive(shard) && self.detector.has_responded(shard);
@@ -659,7 +686,7 @@ impl<H> ClusterContext<H> {
 
     /// Returns whether so many calls are waiting that deferrable work should not start.
     pub(crate) fn is_congested(&self) -> bool {
-        self.active_waits() >= CONGESTED
+        self.active_waits() >= CONGESTED_WAITERS
     }
 
     // ---- replicas ----
@@ -806,6 +833,14 @@ impl<H> ClusterContext<H> {
 
     // ---- outputs ----
 
+    /// Queues `record` for the shard, which reports it to an owner of at least `next_ballot`.
+    pub(crate) fn report_discarded(&mut self, record: Record, next_ballot: Ballot) {
+        self.discarded.push_back(DiscardedRecord {
+            record,
+            next_ballot,
+        });
+    }
+
     /// Notifies the winning ballot that an endpoint ended the call at a losing one (rule 22). An
     /// end caused by a timer is not reported.
     pub(crate) fn report_ended(&mut self, former: &Record, ballot: Ballot) {
@@ -814,7 +849,7 @@ impl<H> ClusterContext<H> {
         }
 
         if self.reports_discarded {
-            self.discarded.push_back((former.clone(), ballot));
+            self.report_discarded(former.clone(), ballot);
         } else if ballot.owner != self.me() {
             let key = former.key;
             self.effects.push(Effect::EndedHere { key, ballot });
@@ -831,7 +866,8 @@ impl<H> ClusterContext<H> {
             self.report_ended(former, ballot);
         }
 
-        // The owner of that record reports it whole, and the call may yet continue from it.
+        // The owner of `former`, if it is in contact, reports the whole record itself, and the call
+        // may yet continue from that record.
         let owner = former.ballot.owner;
         let is_same_process =
             |current: MemberId| current.incarnation.boot == owner.incarnation.boot;
@@ -839,7 +875,7 @@ impl<H> ClusterContext<H> {
             && owner.node != self.me().node
             && owner.node != ballot.owner.node
             && self
-                .present_as(owner, former.key)
+                .responding_incarnation(owner, former.key)
                 .is_some_and(is_same_process);
 
         if self.reports_superseded && !is_reported {
@@ -853,6 +889,7 @@ impl<H> ClusterContext<H> {
         self.send_shard(self.topology.shard_of(to, key), frame);
     }
 
+    /// Sends a frame to a shard, through its witness if the direct link has failed.
     pub(crate) fn send_shard(&mut self, to: MemberShard, frame: Frame) {
         if let Some(witness) = self.paths.witness(to, &self.detector) {
             return self.witnesses().send(witness, to, &frame);

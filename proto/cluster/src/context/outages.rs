@@ -15,9 +15,11 @@ const HOLD: Duration = Duration::from_secs(1);
 /// The longest wait of one message, if several outages end one after the other.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 
+/// The direct link to one node.
 #[derive(Debug)]
 struct Link {
     session: u64,
+    /// When its latest frame arrived.
     received_at: Instant,
     /// When an outage that the session has survived ended. Its buffered frames arrive then.
     resumed_at: Option<Instant>,
@@ -32,18 +34,19 @@ pub(crate) struct Outages {
 }
 
 impl Outages {
-    /// Notes a frame on the direct link. `was_missed` distinguishes an outage from an idle link.
+    /// Notes a frame on the direct link. `was_unresponsive` distinguishes an outage from an idle
+    /// link.
     pub(crate) fn on_frame(
         &mut self,
         from: NodeId,
         session: u64,
-        was_missed: impl FnOnce() -> bool,
+        was_unresponsive: impl FnOnce() -> bool,
         now: Instant,
     ) {
         if let Some(link) = self.links.get_mut(&from)
             && link.session == session
         {
-            if now.since(link.received_at) >= OUTAGE_MIN && was_missed() {
+            if now.since(link.received_at) >= OUTAGE_MIN && was_unresponsive() {
                 link.resumed_at = Some(now);
                 self.reconnected_at = Some(now);
             }
@@ -61,6 +64,8 @@ impl Outages {
 
     /// Returns until when a message must wait if another member may yet report a state of its call.
     pub(crate) fn hold_until(&self, routed: &RoutedMessage, now: Instant) -> Option<Instant> {
+        // A SIP message may have been buffered in the link from its ingress. A named record's
+        // response may follow a merge, which any link can have brought.
         let ended_at = match &routed.message {
             RelayPayload::Sip { flow, .. } => self.links.get(&flow.ingress)?.resumed_at?,
             signal if is_record_response(signal) => self.reconnected_at?,

@@ -1,8 +1,13 @@
 //! Decides when a member that is cut off steps aside, so that endpoints move to the others
 //! (PROTOCOL.md rule 39).
 //!
-//! It counts rounds in which enough members must echo a stamp. The failure detector is not enough:
-//! its timeouts grow with the latency, and it does not watch the links of a shard without calls.
+//! It counts *rounds*, in each of which enough members must echo a stamp. If a round is overdue,
+//! the member *steps aside*: it reports that it is not ready, and stops serving SIP. It returns
+//! when the round completes or, unless `minority = "wait"`, when the others have had time to
+//! reconnect.
+//!
+//! The failure detector is not enough for this: its timeouts grow with the latency, and it does not
+//! watch the links of a shard without calls.
 
 use super::{ClusterContext, ClusterTimer, MemberShard};
 use crate::sabotage::Revert;
@@ -14,10 +19,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// time, so that a stall of this member counts only once.
 const OVERDUE_CHECKS: u32 = 5;
 
+/// Whether this member serves endpoints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
     Serving,
+    /// The member has stepped aside.
     Aside,
     /// The member has stepped aside, and serves again without the majority since this time.
     Returned(Instant),
@@ -153,9 +160,11 @@ impl<H> ClusterContext<H> {
         }
 
         // Members that reach each other still replicate, and serve their calls without a pause.
+        // This member steps aside only if it reaches none, and those whose port is not closed are a
+        // majority without it. The count includes this member.
         let is_closed = |member| self.majority.port_closed.contains(&member);
-        let accounted_for = self.majority.count(&self.topology, is_closed).responding;
-        headcount.responding <= 1 && (total - accounted_for) * 2 > total
+        let closed_and_me = self.majority.count(&self.topology, is_closed).responding;
+        headcount.responding <= 1 && (total - closed_and_me) * 2 > total
     }
 
     /// Returns whether rules 26 and 36 still keep this member from continuing without the others.

@@ -25,13 +25,22 @@ const IN_FLIGHT_MAX: usize = 1_024;
 /// The ballot and version up to which a replica is released.
 pub(crate) type ReleaseMark = (Ballot, Version);
 
+/// A release that has been sent and is not confirmed.
+#[derive(Clone, Copy, Debug)]
+struct SentRelease {
+    mark: ReleaseMark,
+    /// The echo of any later timestamp confirms it.
+    sent_at: Instant,
+}
+
 /// The releases that one member shard has not confirmed.
 #[derive(Debug, Default)]
 struct ReleaseQueue {
     /// Not yet sent in this session.
     unsent: BTreeMap<CallId, ReleaseMark>,
-    /// Sent in this session, with the time.
-    sent: BTreeMap<CallId, (ReleaseMark, Instant)>,
+    /// Sent in this session.
+    sent: BTreeMap<CallId, SentRelease>,
+    /// The session to which `sent` refers.
     session: u64,
 }
 
@@ -42,8 +51,8 @@ impl ReleaseQueue {
 
     /// Marks all releases as unsent.
     fn requeue(&mut self) {
-        for (key, (mark, _)) in std::mem::take(&mut self.sent) {
-            self.unsent.entry(key).or_insert(mark);
+        for (key, sent) in std::mem::take(&mut self.sent) {
+            self.unsent.entry(key).or_insert(sent.mark);
         }
     }
 
@@ -59,7 +68,7 @@ impl ReleaseQueue {
         }
 
         let (key, mark) = self.unsent.pop_first()?;
-        self.sent.insert(key, (mark, now));
+        self.sent.insert(key, SentRelease { mark, sent_at: now });
         Some((key, mark))
     }
 }
@@ -98,7 +107,7 @@ impl PendingReleases {
         self.0.keys().copied()
     }
 
-    /// Returns how many of them belong to members that are not gone.
+    /// Returns how many shards of members that are not gone have unconfirmed releases.
     pub(crate) fn due(&self, view: &View) -> usize {
         self.shards().filter(|to| !view.is_gone(to.member)).count()
     }
@@ -111,10 +120,10 @@ impl PendingReleases {
             let Some(member) = later else { continue };
 
             queue.requeue();
-            let known = self.0.entry(MemberShard { member, ..shard }).or_default();
+            let inherited = self.0.entry(MemberShard { member, ..shard }).or_default();
             for (key, mark) in queue.unsent {
-                if !known.sent.contains_key(&key) {
-                    known.unsent.entry(key).or_insert(mark);
+                if !inherited.sent.contains_key(&key) {
+                    inherited.unsent.entry(key).or_insert(mark);
                 }
             }
         }
@@ -123,7 +132,7 @@ impl PendingReleases {
     /// Returns the mark of a release of `key` that `to` has not confirmed.
     pub(super) fn mark(&self, to: MemberShard, key: CallId) -> Option<ReleaseMark> {
         let queue = self.0.get(&to)?;
-        let sent = || queue.sent.get(&key).map(|(mark, _)| *mark);
+        let sent = || queue.sent.get(&key).map(|sent| sent.mark);
         queue.unsent.get(&key).copied().or_else(sent)
     }
 
@@ -144,7 +153,7 @@ impl PendingReleases {
         };
 
         if queue.session == session {
-            queue.sent.retain(|_, (_, at)| *at >= echo);
+            queue.sent.retain(|_, sent| sent.sent_at >= echo);
         }
         if queue.is_empty() {
             self.0.remove(&shard);

@@ -18,33 +18,35 @@ use callring_base::time::{Duration, Instant};
 const AT_ONCE: Instant = Instant::from_nanos(0);
 /// A stream is busy if batches leave at this interval or faster. A record may then wait for the
 /// next one.
-const BUSY: Duration = Duration::from_millis(15);
+const BUSY_INTERVAL: Duration = Duration::from_millis(15);
 /// The longest that a record waits for the next batch.
-const LINGER: Duration = Duration::from_millis(25);
+const LINGER_MAX: Duration = Duration::from_millis(25);
 /// The cap on a sample of the interval between batches.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// Measures the interval between batches.
 #[derive(Debug)]
 struct BatchPace {
     /// The smoothed interval.
-    pause: Duration,
+    interval: Duration,
+    /// When the latest batch was sent.
     last: Instant,
 }
 
 impl Default for BatchPace {
     fn default() -> Self {
         Self {
-            pause: PAUSE_MAX,
+            interval: INTERVAL_MAX,
             last: AT_ONCE,
         }
     }
 }
 
 impl BatchPace {
+    /// Notes a batch, and updates the exponential moving average.
     fn note(&mut self, now: Instant) {
-        let pause = now.since(self.last).min(PAUSE_MAX);
-        self.pause = (self.pause * 7 + pause) / 8;
+        let interval = now.since(self.last).min(INTERVAL_MAX);
+        self.interval = (self.interval * 7 + interval) / 8;
         self.last = now;
     }
 }
@@ -71,6 +73,7 @@ pub(crate) struct ReplicationStream {
     in_flight: VecDeque<InFlight>,
     /// The keys whose latest version must be sent, in FIFO order.
     queue: VecDeque<CallId>,
+    /// The keys in `queue`, so that each is queued only once.
     queued: BTreeSet<CallId>,
     /// When the queued keys must be sent, or `None` if there are none.
     due: Option<Instant>,
@@ -108,8 +111,8 @@ impl ReplicationStream {
 
     /// Queues `key`, which may wait for the next batch if the stream is busy.
     pub(crate) fn enqueue_lazily(&mut self, key: CallId, now: Instant) {
-        let is_busy = self.pace.pause <= BUSY;
-        self.enqueue_by(key, if is_busy { now + LINGER } else { AT_ONCE });
+        let is_busy = self.pace.interval <= BUSY_INTERVAL;
+        self.enqueue_by(key, if is_busy { now + LINGER_MAX } else { AT_ONCE });
     }
 
     fn enqueue_by(&mut self, key: CallId, by: Instant) {
@@ -268,8 +271,8 @@ mod tests {
             stream.pace.note(now);
         }
         stream.enqueue_lazily(key(1), now);
-        assert_eq!(stream.lingers_until(now), Some(now + LINGER));
-        assert_eq!(stream.lingers_until(now + LINGER), None);
+        assert_eq!(stream.lingers_until(now), Some(now + LINGER_MAX));
+        assert_eq!(stream.lingers_until(now + LINGER_MAX), None);
         stream.enqueue(key(2));
         assert_eq!(stream.lingers_until(now), None);
         assert_eq!(
@@ -279,7 +282,7 @@ mod tests {
         stream.enqueue_lazily(key(1), now);
         assert_eq!(
             stream.lingers_until(now),
-            Some(now + LINGER),
+            Some(now + LINGER_MAX),
             "the delay restarts"
         );
     }

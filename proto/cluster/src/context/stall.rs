@@ -64,7 +64,7 @@ impl GracePeriod {
     }
 
     /// Returns whether earlier findings of silence are too old to keep.
-    pub(super) fn forgets_silence(&self) -> bool {
+    pub(super) fn clears_silence(&self) -> bool {
         self.isolated || self.span >= LONG_STALL
     }
 

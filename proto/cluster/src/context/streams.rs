@@ -1,5 +1,10 @@
 //! The replication streams between this shard and the shards of other members, with their releases.
 //! Each frame on a stream belongs to one session of the link (PROTOCOL.md rule 18).
+//!
+//! A *session* lasts from the establishment of a link to its loss. The sending end of each stream
+//! is a [`ReplicationStream`]. The receiving end is only the next expected position, because a
+//! batch that is out of order or from another session is dropped, and a new session resends current
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +22,7 @@ use callring_base::time::Instant;
 /// Both ends of all replication streams of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Streams {
+    /// The sending end of the stream to each member shard.
     pub(super) senders: BTreeMap<MemberShard, ReplicationStream>,
     /// The streams that may have something to send, in order. Only they are flushed, so that the
     /// cost of a call does not grow with the number of members.
@@ -150,6 +156,7 @@ impl Streams {
             let later = topology
                 .live_incarnation(member)
                 .filter(|later| *later != member);
+            // A member that is only Down may return with its replicas, so its releases are kept.
             if later.is_none() && !is_unknown(member) && topology.may_return(member) {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! The timers of the cluster layer.
+//! The timers of the cluster layer: one ordered set per shard, whose first entry is the next
+//! deadline.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +11,13 @@ use callring_base::time::Instant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ClusterTimer {
     /// Re-evaluate a call's claim, lookup or orphaned promise.
-    Key(CallId),
+    Revisit(CallId),
     /// Purge a tombstone.
     Purge(CallId),
     /// Continue to repair under-replicated calls.
-    Sweep,
+    Repair,
     /// Send heartbeat pings.
-    Pings,
+    Heartbeats,
     /// Check whether enough members respond for this one to serve endpoints.
     Readiness,
     /// Continue to hand calls over.
@@ -26,9 +27,9 @@ pub(crate) enum ClusterTimer {
     /// Run anti-entropy on the next segment of the ring.
     AntiEntropy,
     /// Continue to move replicas to their ring positions.
-    Rebalance,
+    RebalanceReplicas,
     /// Hand some calls over to members that own few.
-    Balance,
+    RebalanceOwners,
     /// Run the call setup tick.
     Setup,
     /// Log recent takeovers.
@@ -64,9 +65,9 @@ impl Timers {
         self.due.insert((at, timer));
     }
 
-    /// Sets the [`ClusterTimer::Key`] of a call.
+    /// Sets the [`ClusterTimer::Revisit`] of a call.
     pub(crate) fn revisit(&mut self, at: Instant, key: CallId) {
-        self.set(at, ClusterTimer::Key(key));
+        self.set(at, ClusterTimer::Revisit(key));
     }
 
     /// Cancels a timer set by [`Timers::set`].

@@ -1,5 +1,8 @@
 //! This member's identity and membership view, and what follows from them without any evidence from
 //! the failure detector.
+//!
+//! Besides the current view it keeps the previous one, because views change at different moments on
+//! different members, and a record may still be where the previous ring placed it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +48,7 @@ pub(crate) struct Topology {
     pub(super) shards: BTreeMap<MemberId, u16>,
     /// When this member last rejoined after a false Down. Older replicas may be stale.
     rejoined_at: Option<Instant>,
+    /// Since when no other member has been live.
     alone_since: Option<Instant>,
 }
 
@@ -186,8 +190,9 @@ impl Topology {
             .collect()
     }
 
-    /// Returns the members whose metadata has not arrived. They may have any named record, but are
-    /// not yet on the ring of a node that has just started.
+    /// For a named record, returns the members whose metadata has not arrived. They may have any
+    /// named record, but are not yet on the ring of a node that has just started. For a call,
+    /// returns none.
     pub(crate) fn unplaced(&self, key: CallId) -> impl Iterator<Item = MemberId> {
         let unknown = move |info: &&MemberInfo| key.is_name() && !info.known;
         self.view.live().filter(unknown).map(|info| info.id)

@@ -3,6 +3,11 @@
 //!
 //! Only an echo from the shard itself proves a path, so no witness is waited for. The search starts
 //! as soon as a reply is overdue, and normally ends before the shard becomes silent.
+//!
+//! A *witness* is a third member that forwards frames. The search first pings the shard through the
+//! two most likely witnesses, then through all, and then retries with a growing interval. The
+//! witness that returns the first echo is used, and is checked periodically. [`Phase`] lists the
+//! steps, and this module also has the witness's side, which keeps no state.
 
 use super::indirect_paths::{Path, Phase};
 use super::{ClusterContext, MemberShard};
@@ -68,6 +73,7 @@ impl<H> WitnessHandler<'_, H> {
             .filter(|(_, path)| path.due.is_some_and(|due| due <= now))
             .map(|(shard, _)| *shard)
             .collect();
+        // Rule 38: from the start of a search, every link is pinged.
         if paths.len() > paths_before {
             self.cx.ping_linked(now);
         }
@@ -89,7 +95,7 @@ impl<H> WitnessHandler<'_, H> {
         };
 
         let was_searching = path.is_searching();
-        if stalled && path.phase == Phase::AskedAll && path.restarts < RESTARTS_MAX {
+        if stalled && path.phase == Phase::PingedAll && path.restarts < RESTARTS_MAX {
             // The echo may be waiting in a buffer.
             path.phase = Phase::New;
             path.restarts += 1;
@@ -100,6 +106,7 @@ impl<H> WitnessHandler<'_, H> {
             witnesses,
             wait,
         } = self.plan(shard, &path, now);
+        // A forwarded ping belongs to no session.
         for witness in witnesses {
             let stamp = now.as_nanos();
             self.send(witness, shard, &Frame::Ping(Ping { session: 0, stamp }));
@@ -141,12 +148,12 @@ impl<H> WitnessHandler<'_, H> {
             Phase::New | Phase::Confirmed | Phase::Checking if !witnesses.is_empty() => {
                 witnesses.truncate(FIRST_WITNESSES);
                 Step {
-                    phase: Phase::AskedFew,
+                    phase: Phase::PingedFew,
                     witnesses,
                     wait: silence / 4,
                 }
             }
-            Phase::AskedFew if !witnesses.is_empty() => {
+            Phase::PingedFew if !witnesses.is_empty() => {
                 let mut wait = self.round_trip(shard, &witnesses);
                 wait += match path.echo {
                     Some(_) => silence * PROVEN_PATH_WAIT,
@@ -158,7 +165,7 @@ impl<H> WitnessHandler<'_, H> {
                 others.retain(|_| self.cx.paths.budget.take(now));
                 witnesses.append(&mut others);
                 Step {
-                    phase: Phase::AskedAll,
+                    phase: Phase::PingedAll,
                     witnesses,
                     wait,
                 }
@@ -179,6 +186,7 @@ impl<H> WitnessHandler<'_, H> {
                     wait,
                 }
             }
+            // All witnesses have been asked in vain, or there is none.
             _ => Step {
                 phase: Phase::Failed(0),
                 witnesses: Vec::new(),
@@ -293,7 +301,8 @@ impl<H> WitnessHandler<'_, H> {
     }
 
     /// Handles a [`Forwarded`] from `sender`, as its witness or as its destination. Returns the
-    /// origin and the frame if that is for the caller to handle. A `Pong` has confirmed the path.
+    /// origin and the frame if the dispatcher must handle it. A `Pong` is returned only if it has
+    /// confirmed the path.
     pub(crate) fn on_forwarded(
         &mut self,
         sender: MemberShard,
@@ -368,6 +377,7 @@ impl<H> WitnessHandler<'_, H> {
         }
     }
 
+    /// Counts and logs an invalid forwarded frame.
     fn discard(&mut self, sender: MemberShard) {
         self.cx.stats.dropped += 1;
         tracing::warn!(from = ?sender.member, "dropping an invalid forwarded frame");
@@ -420,7 +430,7 @@ impl<H> WitnessHandler<'_, H> {
         if is_new && self.cx.detector.is_silent(origin) {
             self.log_path(origin);
             // The path may restore the majority, for which outputs of timers wait.
-            self.cx.work.add(Work::Sweep);
+            self.cx.work.add(Work::Repair);
         }
         true
     }

@@ -87,7 +87,7 @@ impl Liveness {
 
     #[must_use]
     pub fn pinged(&self, peer: Peer) -> Option<Instant> {
-        self.0.pinged(peer.id())
+        self.0.pinged_at(peer.id())
     }
 
     #[must_use]

@@ -35,7 +35,7 @@ pub(super) struct QueryBatcher {
     /// Queries are batched until this time.
     until: Instant,
     /// The queries of the next batch, by receiver.
-    gathered: BTreeMap<MemberShard, Vec<CallId>>,
+    next_batch: BTreeMap<MemberShard, Vec<CallId>>,
 }
 
 impl Default for QueryBatcher {
@@ -45,7 +45,7 @@ impl Default for QueryBatcher {
             broadcasts: TokenBucket::new(4_096, 4_096),
             retransmissions: TokenBucket::new(2_000, 8_000),
             until: Instant::START,
-            gathered: BTreeMap::new(),
+            next_batch: BTreeMap::new(),
         }
     }
 }
@@ -65,7 +65,9 @@ impl QueryBatcher {
 /// A negative cache of calls that no member had.
 #[derive(Debug, Default)]
 pub(super) struct NotFoundCache {
+    /// When each entry expires.
     until: BTreeMap<CallId, Instant>,
+    /// The entries with their expiry times, oldest first.
     order: VecDeque<(Instant, CallId)>,
 }
 
@@ -103,7 +105,7 @@ impl<H> LookupHandler<'_, H> {
         }
 
         let to = self.cx.topology.shard_of(member, key);
-        let keys = self.lookups.batcher.gathered.entry(to).or_default();
+        let keys = self.lookups.batcher.next_batch.entry(to).or_default();
         if keys.len() < KEYS_MAX {
             keys.push(key);
         }
@@ -113,8 +115,9 @@ impl<H> LookupHandler<'_, H> {
             .arm(now + BATCH_INTERVAL, ClusterTimer::Queries);
     }
 
+    /// Sends the collected queries, in one frame per member shard.
     pub(crate) fn send_batched(&mut self, now: Instant) {
-        for (shard, keys) in std::mem::take(&mut self.lookups.batcher.gathered) {
+        for (shard, keys) in std::mem::take(&mut self.lookups.batcher.next_batch) {
             if !self.cx.view().is_gone(shard.member) {
                 self.cx.links().ping(shard, now);
                 self.cx.send_shard(shard, Frame::LocateAll(Keys { keys }));
@@ -122,6 +125,7 @@ impl<H> LookupHandler<'_, H> {
         }
     }
 
+    /// Handles the reply to a batch, which lists the calls that `from` does not know.
     pub(crate) fn on_unknown(&mut self, from: MemberId, unknown: Keys, now: Instant) {
         for key in unknown.keys {
             let located = Located {

@@ -2,13 +2,13 @@
 //! its owner. A finished lookup serves as the route for later messages.
 //!
 //! ```text
-//!   route -> Asking -> Relayed(to) -> idle route
-//!              |  ^        | silent: successor, or this member
-//!              v  |        v
-//!           Everyone    Paused (rejected, colliding claims)
+//!   route -> QueryingHolders -> Relayed(to) -> idle route
+//!              |  ^               | silent: successor, or this member
+//!              v  |               v
+//!           QueryingAll         Paused (rejected, colliding claims)
 //!              |
 //!              v
-//!           NotFound
+//!           not found
 //! ```
 
 use smallvec::SmallVec;
@@ -28,9 +28,9 @@ pub(super) enum LookupPhase {
     /// Nothing is in progress.
     Idle,
     /// The members at the position and the hinted owner have been queried.
-    Asking,
+    QueryingHolders,
     /// All members have been queried.
-    Everyone,
+    QueryingAll,
     /// The queued messages have been relayed.
     Relayed(RelayAttempt),
     /// Waits until this time, after colliding claims or a rejection.
@@ -72,21 +72,24 @@ pub(super) struct Lookup {
     /// The members whose replies are awaited in this attempt, and when they were last queried.
     pub(super) asked: MemberList,
     pub(super) asked_at: Instant,
+    /// The members that have replied in this attempt.
     pub(super) answered: MemberList,
     /// One of the members that have answered has the record.
     pub(super) has_holder: bool,
-    pub(super) known: Option<KnownOwner>,
+    /// The highest ballot that replies or the local replica have shown.
+    pub(super) known_owner: Option<KnownOwner>,
     /// The ballot whose owner a replica has reported as silent.
-    pub(super) reported: Option<Ballot>,
+    pub(super) reported_silent: Option<Ballot>,
     /// Members that turned out neither to own the call nor to be able to take it over.
     pub(super) excluded: SmallVec<[MemberId; 4]>,
+    /// The messages that wait for the owner, or have been relayed and may need resending.
     pub(super) queue: MessageQueue,
     /// When the queued messages began to wait.
     pub(super) since: Instant,
     /// When the latest message was routed.
     pub(super) used_at: Instant,
     /// The initiator limits its own rate, so the shared rate limit does not apply.
-    pub(super) paced: bool,
+    pub(super) is_paced: bool,
 }
 
 impl Lookup {
@@ -98,13 +101,13 @@ impl Lookup {
             asked_at: now,
             answered: SmallVec::new(),
             has_holder: false,
-            known: None,
-            reported: None,
+            known_owner: None,
+            reported_silent: None,
             excluded: SmallVec::new(),
             queue: MessageQueue::default(),
             since: now,
             used_at: now,
-            paced: false,
+            is_paced: false,
         }
     }
 
@@ -114,16 +117,16 @@ impl Lookup {
 
     /// Notes a ballot of the call and, if it is known, its replica set. A lower ballot is ignored.
     pub(super) fn learn(&mut self, ballot: Ballot, members: Option<&Members>) {
-        match &mut self.known {
-            Some(known) if known.ballot > ballot => {}
-            Some(known) if known.ballot == ballot => {
+        match &mut self.known_owner {
+            Some(known_owner) if known_owner.ballot > ballot => {}
+            Some(known_owner) if known_owner.ballot == ballot => {
                 if let Some(members) = members {
-                    known.members = members.clone();
+                    known_owner.members = members.clone();
                 }
             }
-            known => {
+            known_owner => {
                 let members = members.cloned().unwrap_or_default();
-                *known = Some(KnownOwner { ballot, members });
+                *known_owner = Some(KnownOwner { ballot, members });
             }
         }
     }

@@ -1,6 +1,11 @@
 //! Lookups: route a message to its call's owner when the call is owned elsewhere or orphaned.
 //!
 //! A lookup never changes ownership. If this member is the successor, it queues a claim.
+//!
+//! Each call with waiting messages has one [`Lookup`]. It takes the owner from a local replica, or
+//! else queries the members at the call's ring position and then all members (`query`). It relays
+//! the messages and keeps them until their receipt is confirmed (`route`). It then stays for a
+//! while as a cached route.
 
 mod batching;
 mod lookup;
@@ -28,6 +33,7 @@ const NAMES_WINDOW: usize = 512;
 /// All lookups of one shard.
 #[derive(Debug)]
 pub(super) struct Lookups {
+    /// The lookups in progress, and the finished ones that are cached as routes.
     open: Map<CallId, Lookup>,
     not_found: NotFoundCache,
     batcher: QueryBatcher,
@@ -67,7 +73,8 @@ impl Lookups {
         self.names.push_back(key);
     }
 
-    /// Returns whether a full window of such messages has followed one that is not served yet.
+    /// Returns whether the oldest of the last [`NAMES_WINDOW`] messages for named records still
+    /// waits for an owner.
     pub(super) fn is_behind<H>(&self, records: &RecordTable<H>) -> bool {
         let is_unserved =
             |key: &CallId| records.claiming(*key).is_some() || self.has_messages(*key);
@@ -119,8 +126,8 @@ impl Lookups {
     }
 
     /// Returns the last known owner of a call.
-    fn known(&self, key: CallId) -> Option<&KnownOwner> {
-        self.open.get(&key)?.known.as_ref()
+    fn known_owner(&self, key: CallId) -> Option<&KnownOwner> {
+        self.open.get(&key)?.known_owner.as_ref()
     }
 }
 

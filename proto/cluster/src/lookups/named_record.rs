@@ -63,6 +63,7 @@ impl<H> LookupHandler<'_, H> {
 
     /// Starts a claim, which finds the record if any member has it and creates it otherwise.
     pub(super) fn claim_for(&mut self, key: CallId, messages: Vec<RoutedMessage>) {
+        // This is a request to originate a call.
         if !key.is_name() {
             // The shard decides whether it has capacity for a new call.
             let (originates, others): (Vec<_>, _) = messages

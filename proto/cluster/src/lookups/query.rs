@@ -1,6 +1,11 @@
 //! Queries other members for a call that is unknown here, and decides when it does not exist.
 //!
 //! Queries are rate-limited, and only requests with an authentic locator cause them.
+//!
+//! A lookup first queries the likely holders of the record, and then all members. Concluding that a
+//! call does not exist is the delicate step, because the resulting 481 makes an endpoint hang up.
+//! That needs a [`Denial`]: negative replies from enough members that one would have had a replica.
+//! Without it the lookup is retried, and the endpoint gets no response and retransmits.
 
 use super::LookupHandler;
 use super::lookup::{LookupPhase, MemberList};
@@ -63,6 +68,7 @@ impl<H> LookupHandler<'_, H> {
             return;
         };
 
+        // Wait for the replies of the current step before taking the next.
         let pending: MemberList = lookup
             .asked
             .iter()
@@ -77,15 +83,18 @@ impl<H> LookupHandler<'_, H> {
             return self.await_replies(key, &pending, retransmit, now);
         }
 
+        // No reply has led to an owner, so widen the query.
         let phase = lookup.phase;
         let hint = lookup.hint;
-        let is_paced = lookup.paced;
+        let is_paced = lookup.is_paced;
         let targets: MemberList = match phase {
-            LookupPhase::Asking | LookupPhase::Everyone if self.routes_by_position(key) => {
+            LookupPhase::QueryingHolders | LookupPhase::QueryingAll
+                if self.routes_by_position(key) =>
+            {
                 return self.on_named_not_found(key);
             }
-            LookupPhase::Everyone => return self.not_found(key, now),
-            LookupPhase::Asking => {
+            LookupPhase::QueryingAll => return self.not_found(key, now),
+            LookupPhase::QueryingHolders => {
                 self.lookups.batcher.note_miss(now);
                 if !is_paced && !self.lookups.batcher.broadcasts.take(now) {
                     return self.drop_lookup(key, now);
@@ -100,10 +109,10 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
             return;
         };
-        lookup.phase = if phase == LookupPhase::Asking {
-            LookupPhase::Everyone
+        lookup.phase = if phase == LookupPhase::QueryingHolders {
+            LookupPhase::QueryingAll
         } else {
-            LookupPhase::Asking
+            LookupPhase::QueryingHolders
         };
 
         let mut unasked = MemberList::new();
@@ -183,7 +192,8 @@ impl<H> LookupHandler<'_, H> {
 
     /// Retries the lookup later. No response is safer than a 481, because the UA retransmits.
     pub(super) fn retry_later(&mut self, key: CallId, now: Instant) {
-        let is_flood = self.lookups.known(key).is_none() && self.lookups.batcher.is_active(now);
+        let is_flood =
+            self.lookups.known_owner(key).is_none() && self.lookups.batcher.is_active(now);
         let pause = if is_flood {
             RETRY_DELAY
         } else {
@@ -195,13 +205,14 @@ impl<H> LookupHandler<'_, H> {
     /// Drops a lookup under overload, because a retry would add to the load. The UA retransmits. A
     /// call known to have existed is retried anyway.
     fn drop_lookup(&mut self, key: CallId, now: Instant) {
-        if self.lookups.known(key).is_some() {
+        if self.lookups.known_owner(key).is_some() {
             return self.retry_later(key, now);
         }
 
         self.cx.stats.dropped += self.lookups.close(key).take().len() as u64;
     }
 
+    /// Ends the current attempt, and starts another after `pause`.
     fn retry_in(&mut self, key: CallId, pause: Duration, now: Instant) {
         let until = now + pause;
         if let Some(lookup) = self.lookups.open.get_mut(&key) {
@@ -214,7 +225,7 @@ impl<H> LookupHandler<'_, H> {
 
     /// Handles a lookup in which all members have been queried, and none leads to an owner.
     pub(super) fn not_found(&mut self, key: CallId, now: Instant) {
-        let was_known = self.lookups.known(key).is_some();
+        let was_known = self.lookups.known_owner(key).is_some();
         let denial = match self.denial(key, now) {
             // No third member can deny it, and a caller must not wait until the other is down.
             Denial::None if self.cx.continues_without_other(key, now) => Denial::ByMost,
@@ -268,11 +279,11 @@ impl<H> LookupHandler<'_, H> {
     /// Forgets the owner if it is absent and was the only source of information. It may have died
     /// before the call had a replica, so the other members' replies are evaluated again without it.
     fn forget_unconfirmed_owner(&mut self, key: CallId) {
-        let is_unconfirmed = self.lookups.known(key).is_some_and(|known| {
-            known.members.is_empty() && self.cx.is_unreachable(known.ballot.owner, key)
+        let is_unconfirmed = self.lookups.known_owner(key).is_some_and(|known_owner| {
+            known_owner.members.is_empty() && self.cx.is_unreachable(known_owner.ballot.owner, key)
         });
         if is_unconfirmed && let Some(lookup) = self.lookups.open.get_mut(&key) {
-            lookup.known = None;
+            lookup.known_owner = None;
         }
     }
 
@@ -282,12 +293,13 @@ impl<H> LookupHandler<'_, H> {
         if let Some(lookup) = self.lookups.open.get_mut(&key)
             && now.since(lookup.since) >= STALE_ROUTE_AFTER
         {
-            lookup.known = None;
+            lookup.known_owner = None;
         }
     }
 
     // ---- replies ----
 
+    /// Handles a member's reply to a query.
     pub(crate) fn on_located(&mut self, from: MemberId, located: Located, now: Instant) {
         let key = located.key;
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
@@ -302,7 +314,7 @@ impl<H> LookupHandler<'_, H> {
         match located.standing {
             LocateResult::Owner { ballot } => {
                 lookup.excluded.retain(|member| *member != from);
-                lookup.reported = None;
+                lookup.reported_silent = None;
                 lookup.learn(ballot, None);
             }
             LocateResult::Copy {
@@ -311,20 +323,24 @@ impl<H> LookupHandler<'_, H> {
                 owner_silent,
             } => {
                 lookup.learn(ballot, Some(&members));
-                let known = lookup.known.as_ref().map(|known| known.ballot);
-                if owner_silent && known == Some(ballot) {
+                let known_ballot = lookup.known_owner.as_ref().map(|known| known.ballot);
+                if owner_silent && known_ballot == Some(ballot) {
                     // That replica's evidence decides the claim, so no local evidence is needed.
-                    lookup.reported = Some(ballot);
+                    lookup.reported_silent = Some(ballot);
                 }
             }
             LocateResult::Unknown { .. } => {}
         }
 
-        if matches!(lookup.phase, LookupPhase::Asking | LookupPhase::Everyone) {
+        if matches!(
+            lookup.phase,
+            LookupPhase::QueryingHolders | LookupPhase::QueryingAll
+        ) {
             self.advance_lookup(key, now);
         }
     }
 
+    /// Handles the reply that the member to which messages were relayed does not own the call.
     pub(crate) fn on_not_owner(&mut self, from: MemberId, not_owner: &NotOwner, now: Instant) {
         let key = not_owner.key;
         let Some(lookup) = self.lookups.open.get_mut(&key) else {
@@ -337,11 +353,11 @@ impl<H> LookupHandler<'_, H> {
         lookup.reset();
         lookup.excluded.push(from);
 
-        let owner = lookup.known.as_ref().map(|known| known.ballot.owner);
+        let owner = lookup.known_owner.as_ref().map(|known| known.ballot.owner);
         match not_owner.ballot {
             Some(ballot) if ballot.owner != from => lookup.learn(ballot, None),
             // The member has forgotten the call, so the route is obsolete.
-            _ if owner == Some(from) => lookup.known = None,
+            _ if owner == Some(from) => lookup.known_owner = None,
             _ => {}
         }
 

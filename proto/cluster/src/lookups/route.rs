@@ -2,6 +2,11 @@
 //!
 //! If the owner is unreachable, the successor is asked to take over (rule 9). If this member is the
 //! successor, it starts a claim.
+//!
+//! A relayed message has no ack of its own. It is sent with a ping, and stays in the lookup until
+//! that is echoed, so that it can be sent again if the link or the receiver fails.
+
+use std::ops::Range;
 
 use rand::RngExt as _;
 
@@ -15,13 +20,15 @@ use crate::work_queue::{RateLimit, Work};
 use callring_base::ids::{Ballot, CallId, MemberId};
 use callring_base::time::{Duration, Instant};
 
+/// The range of the random delay after a failed claim, in microseconds.
+const RETRY_JITTER_US: Range<u64> = 2_000..12_000;
 /// The maximum number of members that a relayed message may pass. It goes further only while
 /// records are moving, and is then dropped.
 const HOPS_MAX: u8 = 3;
 /// How long a relayed message is kept for resending.
-const RELAY_KEEP: Duration = Duration::from_millis(250);
+const RELAY_RETENTION: Duration = Duration::from_millis(250);
 /// How long an idle lookup is cached as a route.
-const ROUTE_KEEP: Duration = Duration::from_secs(64);
+const ROUTE_RETENTION: Duration = Duration::from_secs(64);
 /// The maximum number of lookups cached as routes. Beyond that, a lookup is removed as soon as it
 /// is idle.
 const LOOKUPS_MAX: usize = 65_536;
@@ -39,7 +46,7 @@ impl<H> LookupHandler<'_, H> {
             return;
         }
 
-        let pause = Duration::from_micros(self.cx.rng.random_range(2_000..12_000));
+        let pause = Duration::from_micros(self.cx.rng.random_range(RETRY_JITTER_US));
         let me = self.cx.me();
         let lookup = self.lookups.entry(key, None, now);
         if lookup.is_idle() {
@@ -48,6 +55,7 @@ impl<H> LookupHandler<'_, H> {
             lookup.since = lookup.since.max(oldest.unwrap_or(now));
         }
 
+        // A ballot of epoch 0 names no owner.
         if ballot.owner != me && ballot.epoch > 0 {
             lookup.learn(ballot, None);
         }
@@ -90,6 +98,7 @@ impl<H> LookupHandler<'_, H> {
             Some(Role::Claiming(claim)) => claim.enqueue(routed),
             role @ (Some(Role::Replica(_) | Role::None) | None) => {
                 let has_replica = matches!(role, Some(Role::Replica(_)));
+                // The negative cache does not apply to a request that originates the call.
                 if !has_replica
                     && self.lookups.not_found.has(key, now)
                     && routed.message.order().is_none()
@@ -106,7 +115,7 @@ impl<H> LookupHandler<'_, H> {
         if rate_limit == RateLimit::BySender
             && let Some(lookup) = self.lookups.open.get_mut(&key)
         {
-            lookup.paced = true;
+            lookup.is_paced = true;
         }
     }
 
@@ -157,9 +166,9 @@ impl<H> LookupHandler<'_, H> {
             return;
         };
 
-        let until = lookup.used_at + ROUTE_KEEP;
+        let until = lookup.used_at + ROUTE_RETENTION;
         let is_redundant =
-            key.is_name() && (lookup.known.is_none() || self.records.record(key).is_some());
+            key.is_name() && (lookup.known_owner.is_none() || self.records.record(key).is_some());
         if is_redundant || now >= until || self.lookups.open.len() > LOOKUPS_MAX {
             self.lookups.open.remove(&key);
         } else {
@@ -176,6 +185,7 @@ impl<H> LookupHandler<'_, H> {
         }
 
         let replica_route = match self.records.role(key) {
+            // This member has or claims the call now, so the messages are routed locally.
             Some(Role::Owned(_) | Role::Claiming(_)) => {
                 return self.cx.work.route_all(key, self.lookups.close(key).take());
             }
@@ -212,6 +222,7 @@ impl<H> LookupHandler<'_, H> {
     /// Returns whether relayed messages were not sent, or may have been lost with the link or the
     /// witness.
     fn needs_resending(&self, key: CallId, sent: &RelayAttempt) -> bool {
+        // Nothing can be sent while the isolation lasts, so a resend would be of no use.
         let is_held = sent.session.is_none() && self.cx.detector.is_isolated();
         (self.cx.session(sent.to, key) != sent.session && !is_held)
             || sent.is_rerouted(self.cx.witness(sent.to, key))
@@ -230,7 +241,7 @@ impl<H> LookupHandler<'_, H> {
             // Rule 9 and SIP.md S3.6: resend unanswered messages to the next owner.
             lookup.reset();
             if lookup
-                .known
+                .known_owner
                 .as_ref()
                 .is_some_and(|known| known.ballot.owner != to)
             {
@@ -243,10 +254,12 @@ impl<H> LookupHandler<'_, H> {
         } else if !self.cx.detector.echoed_since(shard, stamp)
             && !self.cx.paths.echoed_since(shard, stamp)
         {
+            // The receipt is not confirmed yet.
             self.cx.watch(to, key);
-            self.cx.timers.revisit(now + RELAY_KEEP, key);
-        } else if now.since(stamp) < RELAY_KEEP {
-            self.cx.timers.revisit(stamp + RELAY_KEEP, key);
+            self.cx.timers.revisit(now + RELAY_RETENTION, key);
+        } else if now.since(stamp) < RELAY_RETENTION {
+            // They have arrived, but are kept a little longer in case the receiver fails.
+            self.cx.timers.revisit(stamp + RELAY_RETENTION, key);
         } else {
             lookup.queue.take();
             lookup.phase = LookupPhase::Idle;
@@ -260,7 +273,7 @@ impl<H> LookupHandler<'_, H> {
         let Some(lookup) = self.lookups.open.get(&key) else {
             return;
         };
-        let Some(known) = lookup.known.clone() else {
+        let Some(known_owner) = lookup.known_owner.clone() else {
             if self.routes_by_position(key) {
                 self.route_to_first(key, now);
             } else {
@@ -271,7 +284,8 @@ impl<H> LookupHandler<'_, H> {
 
         // A replica trusts only its own failure detector (rule 11).
         let has_replica = self.records.replica(key).is_some();
-        let owner = known.ballot.owner;
+        let owner = known_owner.ballot.owner;
+        // A replica that names this member as the owner is left from a handover or from fencing.
         if has_replica && owner == self.cx.me() {
             match self.handed_to(key) {
                 Some(successor) if !lookup.excluded.contains(&successor) => {
@@ -283,26 +297,26 @@ impl<H> LookupHandler<'_, H> {
         }
 
         let excluded = lookup.excluded.clone();
-        let is_reported_silent = !has_replica && lookup.reported == Some(known.ballot);
+        let is_reported_silent = !has_replica && lookup.reported_silent == Some(known_owner.ballot);
         let is_reachable = !is_reported_silent && !self.cx.is_unreachable(owner, key);
         if owner != self.cx.me() && !excluded.contains(&owner) && is_reachable {
             return self.relay_all(key, owner, None, now);
         }
 
-        if known.members.is_empty() {
+        if known_owner.members.is_empty() {
             // Only the owner is known, and it is silent. Look for a replica.
             return self.query_members(key, now);
         }
 
         // Rule 9: the successor is the first listed member that is not silent.
-        let successor = known
+        let successor = known_owner
             .members
             .iter()
             .copied()
             .find(|member| !excluded.contains(member) && !self.cx.is_unreachable(*member, key));
         match successor {
             Some(successor) if successor == self.cx.me() => self.take_over(key, now),
-            Some(successor) => self.relay_all(key, successor, Some(known.ballot), now),
+            Some(successor) => self.relay_all(key, successor, Some(known_owner.ballot), now),
             None => self.query_members(key, now),
         }
     }
@@ -317,7 +331,7 @@ impl<H> LookupHandler<'_, H> {
     /// (rule 15).
     fn reclaim(&mut self, key: CallId, now: Instant) {
         let since = self.records.get(key).map_or(now, |entry| entry.since);
-        let until = since + self.cx.orphan_after();
+        let until = since + self.cx.fenced_wait();
         if now >= until {
             self.take_over(key, now);
         } else if let Some(lookup) = self.lookups.open.get_mut(&key) {
@@ -415,7 +429,7 @@ impl<H> LookupHandler<'_, H> {
                 session,
                 witness,
             });
-            self.cx.timers.revisit(now + RELAY_KEEP, key);
+            self.cx.timers.revisit(now + RELAY_RETENTION, key);
         }
     }
 
@@ -452,6 +466,7 @@ impl<H> LookupHandler<'_, H> {
     }
 }
 
+/// Builds the frame that relays a message.
 fn relay(key: CallId, routed: &RoutedMessage) -> Frame {
     Frame::Relay(Relay {
         key,

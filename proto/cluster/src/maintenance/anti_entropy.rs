@@ -1,9 +1,12 @@
 //! Anti-entropy: an owner and each replica compare their records in the background (PROTOCOL.md
 //! rule 21).
 //!
-//! It resends lagging replicas and repeats earlier releases, but infers nothing from absence. One
-//! segment of the ring is compared at a time, as one hash per pair of shards. Only a mismatch costs
-//! more.
+//! It resends lagging replicas and repeats earlier releases, but infers nothing from absence.
+//!
+//! The ring is divided into equal ranges of positions, called *segments*. For one segment at a
+//! time, the owner sends each linked shard the count and hash of the records that it should hold
+//! (`Frame::Digest`). Only if they differ does that shard reply with the ballot and version, or
+//! *mark*, of each of its replicas (`Frame::Gaps`).
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
@@ -22,9 +25,9 @@ const RING_SEGMENTS: u8 = 32;
 /// The interval between segments. The whole ring takes a little over a minute.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The interval after a link has come up, which covers the ring in under two seconds. It starts
-/// after `CATCH_UP_FROM`, when the resends are done.
-const CATCH_UP: Duration = Duration::from_millis(50);
-const CATCH_UP_FROM: Duration = Duration::from_millis(500);
+/// after `CATCH_UP_DELAY`, when the resends are done.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
+const CATCH_UP_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of marks in one reply. The rest follow after the next mismatch.
 const MARKS_MAX: usize = 4_096;
 
@@ -47,6 +50,7 @@ struct SegmentSum {
 }
 
 impl SegmentSum {
+    /// Adds a record. The hashes are summed, so the order of the records does not matter.
     fn add(&mut self, record: &Record) {
         let mut hash = SipHasher13::new();
         hash.write(&record.key.to_bytes());
@@ -62,9 +66,9 @@ impl SegmentSum {
 
 impl<H> MaintenanceHandler<'_, H> {
     /// Schedules a fast comparison of the whole ring after a link has come up.
-    pub(crate) fn compare_soon(&mut self, now: Instant) {
+    pub(crate) fn start_anti_entropy_catch_up(&mut self, now: Instant) {
         self.jobs.anti_entropy.catch_up_segments = RING_SEGMENTS;
-        self.schedule_summaries(now + CATCH_UP_FROM);
+        self.schedule_summaries(now + CATCH_UP_DELAY);
     }
 
     fn schedule_summaries(&mut self, at: Instant) {
@@ -104,7 +108,7 @@ impl<H> MaintenanceHandler<'_, H> {
 
         let schedule = &mut self.jobs.anti_entropy;
         let pause = if schedule.catch_up_segments > 0 {
-            CATCH_UP
+            CATCH_UP_INTERVAL
         } else {
             INTERVAL
         };
@@ -128,7 +132,7 @@ impl<H> MaintenanceHandler<'_, H> {
                 let Some(sum) = sums.get_mut(&self.cx.topology.shard_of(member, key)) else {
                     continue;
                 };
-                if !owned.is_known_to(member) {
+                if !owned.is_acked_by(member) {
                     *sum = None;
                 } else if let Some(sum) = sum {
                     sum.add(owned.record());
@@ -203,7 +207,7 @@ impl<H> MaintenanceHandler<'_, H> {
         let is_lacking = |owned: &OwnedCall<H>| {
             owned.record().lists(shard.member)
                 && self.cx.topology.shard_of(shard.member, owned.record().key) == shard
-                && owned.is_known_to(shard.member)
+                && owned.is_acked_by(shard.member)
                 && lacks(owned.record())
         };
 
@@ -237,7 +241,8 @@ impl<H> MaintenanceHandler<'_, H> {
         now: Instant,
     ) {
         for (key, mark) in marks {
-            let known = match self.records.owned(key) {
+            // Find the highest rank for which this member knows that the replica is not needed.
+            let obsolete_up_to = match self.records.owned(key) {
                 Some(owned) if owned.record().lists(shard.member) => None,
                 Some(owned) => Some(owned.record().rank()),
                 None => {
@@ -250,7 +255,7 @@ impl<H> MaintenanceHandler<'_, H> {
                     self.records.mark(key).max(later.map(Record::rank))
                 }
             };
-            if known.is_some_and(|known| known >= mark) {
+            if obsolete_up_to.is_some_and(|rank| rank >= mark) {
                 self.cx.release_replica(shard.member, key, mark, now);
             }
         }

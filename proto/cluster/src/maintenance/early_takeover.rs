@@ -4,6 +4,9 @@
 //!
 //! This decides only when successors claim. As for any claim, each replica promises on its own
 //! evidence.
+//!
+//! A member with such a hint is called *abandoned*. The hint alone proves nothing, so the member is
+//! pinged, and its calls are adopted only if it then becomes silent.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +20,15 @@ use callring_base::time::{Duration, Instant};
 /// Silence that begins later than this after a hint is unrelated to it.
 const HINT_LIFETIME: Duration = Duration::from_secs(2);
 
+/// The evidence that a live member has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Abandonment {
-    /// A hint arrived at this time, from the given member or, if `None`, from this one.
-    Hinted(Instant, Option<MemberId>),
+    /// A hint has arrived.
+    Hinted {
+        at: Instant,
+        /// The member that sent it, or `None` if it arose on this one.
+        reporter: Option<MemberId>,
+    },
     /// The member has also become silent.
     Confirmed,
 }
@@ -62,7 +70,7 @@ impl<H> MaintenanceHandler<'_, H> {
         self.jobs
             .abandonments
             .0
-            .insert(member, Abandonment::Hinted(now, reporter));
+            .insert(member, Abandonment::Hinted { at: now, reporter });
 
         let first = MemberShard::first(member);
         let further: Vec<_> = self
@@ -82,23 +90,24 @@ impl<H> MaintenanceHandler<'_, H> {
     /// Confirms a hint if a shard of `member` is silent. Each call still depends on the silence of
     /// its own shard.
     pub(crate) fn check_abandoned(&mut self, member: MemberId, now: Instant) {
-        let known = &mut self.jobs.abandonments.0;
-        let (at, reporter) = match known.get(&member) {
-            Some(&Abandonment::Hinted(at, reporter)) => (at, reporter),
+        let abandonments = &mut self.jobs.abandonments.0;
+        let (hinted_at, reporter) = match abandonments.get(&member) {
+            Some(&Abandonment::Hinted { at, reporter }) => (at, reporter),
             Some(Abandonment::Confirmed) => return self.handle_abandoned(now),
             None => return,
         };
-        if now.since(at) > HINT_LIFETIME
-            || self
-                .cx
+
+        let is_silent = || {
+            self.cx
                 .detector
                 .silent()
-                .all(|shard| shard.member != member)
-        {
+                .any(|shard| shard.member == member)
+        };
+        if now.since(hinted_at) > HINT_LIFETIME || !is_silent() {
             return;
         }
 
-        known.insert(member, Abandonment::Confirmed);
+        abandonments.insert(member, Abandonment::Confirmed);
         // A reporter has notified all members, but not its own other shards.
         self.report_abandoned(member, reporter);
         self.handle_abandoned(now);

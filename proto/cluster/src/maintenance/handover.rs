@@ -43,6 +43,7 @@ impl<H> MaintenanceHandler<'_, H> {
         }
     }
 
+    /// Withdraws the handover requests of a drain that has been cancelled.
     fn cancel_handovers(&mut self, now: Instant) {
         let cursor = &mut self.jobs.draining.cursor;
         cursor.scan_owned(self.records, usize::MAX, |_| true);

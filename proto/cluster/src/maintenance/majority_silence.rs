@@ -1,5 +1,9 @@
 //! Detects that a member is silent to a majority, which starts the adoption of its calls before
 //! membership reports it Down (PROTOCOL.md rule 34).
+//!
+//! While a shard stays silent, this member asks the others in rounds whether it is silent to them
+//! too. Those that confirm it are the *witnesses* of that round. The replies of different rounds
+//! are not added up, so the majority must find the shard silent at about the same time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,5 +1,8 @@
 //! Background maintenance: repair, adoption, rebalancing, handover, expiry and anti-entropy. Each
 //! job runs in bounded rounds, so that no event-loop iteration grows with the number of calls.
+//!
+//! A job keeps its progress in [`Maintenance`], usually as a cursor over the ring. Its timer calls
+//! a method named `…_some`, which does one round and sets the timer again if work remains.
 
 mod anti_entropy;
 mod early_takeover;
@@ -23,14 +26,14 @@ use callring_base::ids::MemberId;
 /// The progress of all maintenance jobs.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
-    sweep: repair::Sweep,
+    repair: repair::RepairProgress,
     /// The progress of the resend to each member.
     resends: BTreeMap<MemberId, ring_cursor::RingCursor>,
     adoption: orphans::Adoption,
     abandonments: early_takeover::Abandonments,
     suspicions: BTreeMap<MemberShard, majority_silence::Suspicion>,
-    rebalancing: rebalance_replicas::ReplicaRebalance,
-    balancing: rebalance_owners::OwnerRebalance,
+    replica_rebalance: rebalance_replicas::ReplicaRebalance,
+    owner_rebalance: rebalance_owners::OwnerRebalance,
     draining: handover::DrainProgress,
     expiry: expire::ExpiryScan,
     anti_entropy: anti_entropy::AntiEntropySchedule,

@@ -23,6 +23,9 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(2);
 /// Undecided claims may fill one part in this many of the work window. Each causes further waits
 /// once it is won, and is retransmitted until then.
 const UNDECIDED_SHARE: usize = 4;
+/// For each place in the record's list, a member lets this many scans pass before it claims an
+/// orphan in place of the successor.
+const SCANS_PER_RANK: usize = 3;
 /// The longest random delay, in milliseconds, added to `RESCAN_INTERVAL`.
 const RESCAN_JITTER_MS: u64 = 200;
 
@@ -34,11 +37,11 @@ pub(super) struct Adoption {
     /// The current scan has found an orphan.
     found_any: bool,
     /// Calls of this node's previous incarnation, which it claims first.
-    own: VecDeque<CallId>,
+    own_calls: VecDeque<CallId>,
     /// Calls whose claims may still be undecided.
     claimed: Vec<CallId>,
     /// For each orphan that another member should adopt, the number of scans that it has survived.
-    passed: BTreeMap<CallId, u32>,
+    scans_survived: BTreeMap<CallId, u32>,
 }
 
 impl<H> MaintenanceHandler<'_, H> {
@@ -50,7 +53,7 @@ impl<H> MaintenanceHandler<'_, H> {
 
     /// Schedules a claim for a call that this node's previous incarnation owned.
     pub(crate) fn schedule_reclaim(&mut self, key: CallId) {
-        self.jobs.adoption.own.push_back(key);
+        self.jobs.adoption.own_calls.push_back(key);
     }
 
     /// Claims up to `limit` calls of the previous incarnation that no other member has taken over.
@@ -58,7 +61,7 @@ impl<H> MaintenanceHandler<'_, H> {
     fn claim_own(&mut self, limit: usize) -> usize {
         let mut claims = 0;
         while claims < limit
-            && let Some(key) = self.jobs.adoption.own.pop_front()
+            && let Some(key) = self.jobs.adoption.own_calls.pop_front()
         {
             let replica = self.records.replica(key);
             if replica.is_some_and(|replica| replica.record.ballot.owner.node == self.cx.me().node)
@@ -76,11 +79,11 @@ impl<H> MaintenanceHandler<'_, H> {
         let found = self.find_orphans();
         self.claim_orphans(now);
 
-        let pause = if !self.jobs.adoption.own.is_empty() {
+        let pause = if !self.jobs.adoption.own_calls.is_empty() {
             ROUND_INTERVAL
         } else if self.jobs.adoption.cursor.is_over() {
             if !std::mem::take(&mut self.jobs.adoption.found_any) {
-                self.jobs.adoption.passed.clear();
+                self.jobs.adoption.scans_survived.clear();
                 return;
             }
 
@@ -130,7 +133,7 @@ impl<H> MaintenanceHandler<'_, H> {
             && let Some(key) = self.jobs.adoption.cursor.pop()
         {
             if self.may_adopt(key, now) {
-                self.jobs.adoption.passed.remove(&key);
+                self.jobs.adoption.scans_survived.remove(&key);
                 self.cx.work.claim(key, None);
                 self.jobs.adoption.claimed.push(key);
                 claims += 1;
@@ -162,8 +165,8 @@ impl<H> MaintenanceHandler<'_, H> {
             .position(|member| *member == self.cx.me())
             .unwrap_or(listed.len());
 
-        let rounds = self.jobs.adoption.passed.entry(key).or_insert(0);
-        *rounds = rounds.saturating_add(1);
-        usize::try_from(*rounds).is_ok_and(|rounds| rounds > 3 * (rank + 1))
+        let scans = self.jobs.adoption.scans_survived.entry(key).or_insert(0);
+        *scans = scans.saturating_add(1);
+        usize::try_from(*scans).is_ok_and(|scans| scans > SCANS_PER_RANK * (rank + 1))
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! Their records share the replication streams with those that outputs wait for. A sudden queue
 //! also makes every ack too old to count (rule 6), so that no call commits until it has drained.
+//!
+//! The size of a round is therefore controlled like a congestion window: it grows by an eighth
+//! after each full round, and is halved while any reply is later than the link's latency explains.
 
 use crate::context::ClusterContext;
 use callring_base::time::{Duration, Instant};

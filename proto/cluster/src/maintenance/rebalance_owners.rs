@@ -3,6 +3,10 @@
 //!
 //! The numbers follow from the advertised loads, once per change of the ring. Small differences are
 //! ignored, so that calls do not keep moving.
+//!
+//! The job waits for the replicas to move, counts the calls that can be handed over, and derives a
+//! quota for each member that lacks calls. It then requests handovers in rounds until it has tried
+//! every such call.
 
 use super::MaintenanceHandler;
 use super::ring_cursor::{RingCursor, STEP_INTERVAL};
@@ -30,10 +34,10 @@ pub(super) struct OwnerRebalance {
     /// The movable calls are still being counted.
     counting: bool,
     /// The earliest start.
-    from: Option<Instant>,
+    not_before: Option<Instant>,
 }
 
-/// A fraction of a member's calls.
+/// The fraction `calls / total` of a member's calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Fraction {
     calls: u64,
@@ -42,50 +46,55 @@ struct Fraction {
 
 impl<H> MaintenanceHandler<'_, H> {
     /// Schedules ownership to be rebalanced, after the replicas have been.
-    pub(super) fn plan_balance(&mut self, now: Instant) {
-        self.jobs.balancing.from = Some(now + START_DELAY);
-        self.jobs.balancing.cursor.stop();
-        self.cx.timers.arm(now + START_DELAY, ClusterTimer::Balance);
+    pub(super) fn plan_owner_rebalance(&mut self, now: Instant) {
+        self.jobs.owner_rebalance.not_before = Some(now + START_DELAY);
+        self.jobs.owner_rebalance.cursor.stop();
+        self.cx
+            .timers
+            .arm(now + START_DELAY, ClusterTimer::RebalanceOwners);
     }
 
     /// Cancels the plan because the ring has changed again.
-    pub(super) fn cancel_balance(&mut self) {
-        self.jobs.balancing.from = None;
-        self.jobs.balancing.cursor.stop();
+    pub(super) fn cancel_owner_rebalance(&mut self) {
+        self.jobs.owner_rebalance.not_before = None;
+        self.jobs.owner_rebalance.cursor.stop();
     }
 
     /// Hands a bounded number of calls over to members that own less than their share.
-    pub(crate) fn balance_some(&mut self, now: Instant) {
-        if let Some(from) = self.jobs.balancing.from {
-            if now < from {
-                return self.cx.timers.arm(from, ClusterTimer::Balance);
+    pub(crate) fn rebalance_owners_some(&mut self, now: Instant) {
+        if let Some(not_before) = self.jobs.owner_rebalance.not_before {
+            if now < not_before {
+                return self
+                    .cx
+                    .timers
+                    .arm(not_before, ClusterTimer::RebalanceOwners);
             }
-            self.jobs.balancing.from = None;
-            if parts_to_give(self.cx.view(), self.cx.me()).is_empty() {
+            self.jobs.owner_rebalance.not_before = None;
+            if handover_shares(self.cx.view(), self.cx.me()).is_empty() {
                 return;
             }
-            self.jobs.balancing.cursor.begin();
-            self.jobs.balancing.counting = true;
+            self.jobs.owner_rebalance.cursor.begin();
+            self.jobs.owner_rebalance.counting = true;
         }
 
-        if self.jobs.balancing.counting && !self.count_movable() {
+        if self.jobs.owner_rebalance.counting && !self.count_movable() {
             self.cx
                 .timers
-                .arm(now + STEP_INTERVAL, ClusterTimer::Balance);
+                .arm(now + STEP_INTERVAL, ClusterTimer::RebalanceOwners);
             return;
         }
 
         let mut requested = 0;
         while requested < HANDOVERS_PER_ROUND
-            && let Some(key) = self.jobs.balancing.cursor.pop()
+            && let Some(key) = self.jobs.owner_rebalance.cursor.pop()
         {
             requested += usize::from(self.try_hand_over(key, now));
         }
 
-        if !self.jobs.balancing.cursor.is_over() {
+        if !self.jobs.owner_rebalance.cursor.is_over() {
             self.cx
                 .timers
-                .arm(now + ROUND_INTERVAL, ClusterTimer::Balance);
+                .arm(now + ROUND_INTERVAL, ClusterTimer::RebalanceOwners);
         }
     }
 
@@ -95,7 +104,7 @@ impl<H> MaintenanceHandler<'_, H> {
             let record = owned.record();
             owned.is_quiescent() && !record.has_ended() && !record.key.is_name()
         };
-        let cursor = &mut self.jobs.balancing.cursor;
+        let cursor = &mut self.jobs.owner_rebalance.cursor;
         cursor.scan_owned(self.records, usize::MAX, is_movable);
         if !cursor.has_seen_all() {
             return false;
@@ -103,13 +112,13 @@ impl<H> MaintenanceHandler<'_, H> {
 
         // The load is that of the whole node, and this is one of its shards.
         let movable = cursor.found() as u64;
-        let parts = parts_to_give(self.cx.view(), self.cx.me());
+        let parts = handover_shares(self.cx.view(), self.cx.me());
         let share = |part: Fraction| movable.saturating_mul(part.calls) / part.total.max(1);
-        self.jobs.balancing.quotas = parts
+        self.jobs.owner_rebalance.quotas = parts
             .into_iter()
             .map(|(to, part)| (to, share(part)))
             .collect();
-        self.jobs.balancing.counting = false;
+        self.jobs.owner_rebalance.counting = false;
         true
     }
 
@@ -129,7 +138,7 @@ impl<H> MaintenanceHandler<'_, H> {
         };
         let successor = self
             .jobs
-            .balancing
+            .owner_rebalance
             .quotas
             .iter_mut()
             .find(|(member, quota)| *quota > 0 && may_take(*member));
@@ -146,7 +155,7 @@ impl<H> MaintenanceHandler<'_, H> {
 /// Returns the fraction of its calls that `me` should hand to each member, to make shares follow
 /// weights. Only a member that lacks over a quarter of its share gets any, because loads are not
 /// advertised more precisely.
-fn parts_to_give(view: &View, me: MemberId) -> Vec<(MemberId, Fraction)> {
+fn handover_shares(view: &View, me: MemberId) -> Vec<(MemberId, Fraction)> {
     let members: Vec<&MemberInfo> = view
         .live()
         .filter(|info| info.takes_calls() && info.meta.weight > 0 && info.meta.intake > 0)
@@ -216,7 +225,7 @@ mod tests {
         };
         let infos = members.iter().zip(1..).map(info);
         let view = View::new(1, member_id(1), infos.collect());
-        let parts = parts_to_give(&view, view.me).into_iter();
+        let parts = handover_shares(&view, view.me).into_iter();
         parts.map(|(to, part)| (to.node.0, part.calls)).collect()
     }
 

@@ -12,7 +12,7 @@ use crate::owner::OwnedCall;
 use callring_base::time::{Duration, Instant};
 
 /// How long the view must be stable first, because members join one after another.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The delay before misplaced named records are checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The most calls handled per round. With `ROUND_INTERVAL` that is 6,400 a second.
@@ -25,7 +25,7 @@ pub(super) struct ReplicaRebalance {
     cursor: RingCursor,
     pace: Pace,
     /// The earliest start.
-    from: Option<Instant>,
+    not_before: Option<Instant>,
     /// The current scan has found misplaced named records.
     misplaced: bool,
     /// The current scan is a repeat, for named records only.
@@ -34,30 +34,35 @@ pub(super) struct ReplicaRebalance {
 
 impl<H> MaintenanceHandler<'_, H> {
     /// Schedules a rebalance for when the view has been stable for a while.
-    pub(crate) fn plan_rebalance(&mut self, now: Instant) {
-        self.jobs.rebalancing.cursor.stop();
-        self.cancel_balance();
-        self.jobs.rebalancing.from = Some(now + SETTLE);
-        self.jobs.rebalancing.named_only = false;
-        self.cx.timers.arm(now + SETTLE, ClusterTimer::Rebalance);
+    pub(crate) fn plan_replica_rebalance(&mut self, now: Instant) {
+        self.jobs.replica_rebalance.cursor.stop();
+        self.cancel_owner_rebalance();
+        self.jobs.replica_rebalance.not_before = Some(now + SETTLE_TIME);
+        self.jobs.replica_rebalance.named_only = false;
+        self.cx
+            .timers
+            .arm(now + SETTLE_TIME, ClusterTimer::RebalanceReplicas);
     }
 
     /// Rebalances a bounded number of owned calls.
-    pub(crate) fn rebalance_some(&mut self, now: Instant) {
-        if let Some(from) = self.jobs.rebalancing.from {
-            if now < from {
-                return self.cx.timers.arm(from, ClusterTimer::Rebalance);
+    pub(crate) fn rebalance_replicas_some(&mut self, now: Instant) {
+        if let Some(not_before) = self.jobs.replica_rebalance.not_before {
+            if now < not_before {
+                return self
+                    .cx
+                    .timers
+                    .arm(not_before, ClusterTimer::RebalanceReplicas);
             }
-            self.jobs.rebalancing.from = None;
-            self.jobs.rebalancing.pace = Pace::default();
-            self.jobs.rebalancing.cursor.begin();
+            self.jobs.replica_rebalance.not_before = None;
+            self.jobs.replica_rebalance.pace = Pace::default();
+            self.jobs.replica_rebalance.cursor.begin();
         }
 
-        let named_only = self.jobs.rebalancing.named_only;
+        let named_only = self.jobs.replica_rebalance.named_only;
         let is_candidate = |owned: &OwnedCall<H>| {
             owned.is_active() && (!named_only || owned.record().key.is_name())
         };
-        let cursor = &mut self.jobs.rebalancing.cursor;
+        let cursor = &mut self.jobs.replica_rebalance.cursor;
         cursor.scan_owned(self.records, CALLS_PER_ROUND, is_candidate);
         let pause = if cursor.found() > 0 {
             ROUND_INTERVAL
@@ -68,11 +73,11 @@ impl<H> MaintenanceHandler<'_, H> {
             return self.end_rebalance(now);
         }
 
-        let pace = &mut self.jobs.rebalancing.pace;
+        let pace = &mut self.jobs.replica_rebalance.pace;
         let room = pace.begin_round(self.cx, self.records.len(), now);
         let mut changed = 0;
         for _ in 0..self.cx.work_budget(CALLS_PER_ROUND) {
-            let Some(key) = self.jobs.rebalancing.cursor.pop() else {
+            let Some(key) = self.jobs.replica_rebalance.cursor.pop() else {
                 break;
             };
             let Some(owned) = self.records.owned_mut(key) else {
@@ -82,7 +87,7 @@ impl<H> MaintenanceHandler<'_, H> {
             let version = owned.record().version;
             if key.is_name() {
                 let in_place = owned.follow_ring(self.cx, now);
-                self.jobs.rebalancing.misplaced |= !in_place;
+                self.jobs.replica_rebalance.misplaced |= !in_place;
             } else {
                 owned.move_replicas(self.cx, now);
             }
@@ -93,22 +98,24 @@ impl<H> MaintenanceHandler<'_, H> {
             }
         }
 
-        self.jobs.rebalancing.pace.end_round(changed);
-        self.cx.timers.arm(now + pause, ClusterTimer::Rebalance);
+        self.jobs.replica_rebalance.pace.end_round(changed);
+        self.cx
+            .timers
+            .arm(now + pause, ClusterTimer::RebalanceReplicas);
     }
 
     /// Finishes a scan. Named records may need another, because their replicas move first and
     /// ownership second.
     fn end_rebalance(&mut self, now: Instant) {
-        if !self.jobs.rebalancing.named_only {
-            self.plan_balance(now);
+        if !self.jobs.replica_rebalance.named_only {
+            self.plan_owner_rebalance(now);
         }
-        if std::mem::take(&mut self.jobs.rebalancing.misplaced) {
-            self.jobs.rebalancing.named_only = true;
-            self.jobs.rebalancing.from = Some(now + RETRY_DELAY);
+        if std::mem::take(&mut self.jobs.replica_rebalance.misplaced) {
+            self.jobs.replica_rebalance.named_only = true;
+            self.jobs.replica_rebalance.not_before = Some(now + RETRY_DELAY);
             self.cx
                 .timers
-                .arm(now + RETRY_DELAY, ClusterTimer::Rebalance);
+                .arm(now + RETRY_DELAY, ClusterTimer::RebalanceReplicas);
         }
     }
 }

@@ -1,6 +1,9 @@
-//! Repair. Scans for under-replicated calls whenever a member joins, leaves or becomes silent. When
-//! a session starts, resends the records that the member lacks, beginning with those that outputs
-//! wait for (PROTOCOL.md rule 18).
+//! Repair of under-replicated calls, and the resend of records to a member that is linked again.
+//!
+//! Whenever a member joins, leaves or becomes silent, a scan of the owned calls finds those whose
+//! replica set must change, and changes them at the rate that [`Pace`] allows. When a session
+//! starts, the records that the member lacks are sent again, beginning with those that outputs wait
+//! for (PROTOCOL.md rule 18).
 
 use std::collections::BTreeSet;
 
@@ -21,7 +24,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The progress of repair.
 #[derive(Debug, Default)]
-pub(super) struct Sweep {
+pub(super) struct RepairProgress {
     /// The scan for under-replicated calls.
     cursor: RingCursor,
     pace: Pace,
@@ -32,58 +35,59 @@ pub(super) struct Sweep {
 
 /// Returns whether `member` is a replica that has not acknowledged the current version.
 fn lacks<H>(owned: &OwnedCall<H>, member: MemberId) -> bool {
-    owned.record().lists(member) && !owned.is_known_to(member)
+    owned.record().lists(member) && !owned.is_acked_by(member)
 }
 
 impl<H> MaintenanceHandler<'_, H> {
     /// Starts a scan for under-replicated calls.
-    pub(crate) fn start_sweep(&mut self, now: Instant) {
-        self.jobs.sweep.cursor.begin();
+    pub(crate) fn start_repair_scan(&mut self, now: Instant) {
+        self.jobs.repair.cursor.begin();
         self.cx
             .timers
-            .arm(now + ROUND_INTERVAL, ClusterTimer::Sweep);
+            .arm(now + ROUND_INTERVAL, ClusterTimer::Repair);
     }
 
     /// Repairs a bounded number of calls.
-    pub(crate) fn sweep_some(&mut self, now: Instant) {
-        let sweep = &mut self.jobs.sweep;
-        sweep
+    pub(crate) fn repair_some(&mut self, now: Instant) {
+        let repair = &mut self.jobs.repair;
+        repair
             .cursor
             .scan_owned(self.records, CALLS_PER_ROUND, |owned| {
                 owned.is_under_replicated(self.cx)
                     || owned.is_over_replicated(self.cx)
                     || owned.has_returned_holder(self.cx)
             });
-        let found = sweep.cursor.found() + sweep.postponed.len() > 0;
+        let found = repair.cursor.found() + repair.postponed.len() > 0;
 
-        let room = sweep.pace.begin_round(self.cx, self.records.len(), now);
+        let room = repair.pace.begin_round(self.cx, self.records.len(), now);
         let mut changed = 0;
         for _ in 0..self.cx.work_budget(CALLS_PER_ROUND) {
-            let sweep = &mut self.jobs.sweep;
+            let repair = &mut self.jobs.repair;
             let has_room = changed < room;
-            let mut next = sweep.cursor.pop();
+            let mut next = repair.cursor.pop();
             if next.is_none() && has_room {
-                next = sweep.postponed.pop_first();
+                next = repair.postponed.pop_first();
             }
             let Some(key) = next else {
                 break;
             };
 
+            // A call that may also be running on a returning member is repaired beyond the pace.
             let owned = self.records.owned(key);
             if has_room || owned.is_some_and(|owned| owned.has_surviving_holder(self.cx)) {
                 changed += usize::from(self.repair_call(key, now));
             } else {
-                sweep.postponed.insert(key);
+                repair.postponed.insert(key);
             }
         }
 
-        let sweep = &mut self.jobs.sweep;
-        sweep.pace.end_round(changed);
-        if sweep.cursor.is_over() && sweep.postponed.is_empty() {
-            sweep.pace = Pace::default();
+        let repair = &mut self.jobs.repair;
+        repair.pace.end_round(changed);
+        if repair.cursor.is_over() && repair.postponed.is_empty() {
+            repair.pace = Pace::default();
         } else {
             let pause = if found { ROUND_INTERVAL } else { STEP_INTERVAL };
-            self.cx.timers.arm(now + pause, ClusterTimer::Sweep);
+            self.cx.timers.arm(now + pause, ClusterTimer::Repair);
         }
     }
 
@@ -91,7 +95,9 @@ impl<H> MaintenanceHandler<'_, H> {
     fn repair_call(&mut self, key: CallId, now: Instant) -> bool {
         let mut is_changed = false;
         if let Some(owned) = self.records.owned_mut(key) {
-            if owned.is_unshared() {
+            // The call has no record yet, because no member could hold one. The shard must write
+            // it.
+            if owned.awaits_replica_target() {
                 self.cx.effects.push(Effect::Expose { key });
                 return true;
             }

@@ -1,5 +1,9 @@
 //! The roster of known nodes, from which views are built. It only records states and never detects
 //! them.
+//!
+//! foca decides who is alive, and `Membership::reconcile` copies its results here. The roster adds
+//! what foca lacks: metadata, the difference between Down and Left, verdicts that hold only in this
+//! view (rule 37), and the nodes that are known only from other members' reports.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,7 +16,7 @@ use callring_base::sort::DynSort as _;
 use callring_base::time::{Duration, Instant};
 
 /// How long a node that is gone, and its highest incarnation, are remembered.
-const GONE_FOR: Duration = Duration::from_secs(24 * 60 * 60);
+const GONE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// The maximum number of nodes remembered that are gone. The oldest is evicted.
 const GONE_MAX: usize = 1_024;
 /// The maximum number of names kept of forgotten nodes. The oldest is evicted.
@@ -20,7 +24,7 @@ const NAMES_MAX: usize = 1_024;
 /// With metadata for this many nodes, that of unknown nodes is rejected.
 const METADATA_MAX: usize = 4_096;
 /// If no node has responded for longer than this, links may have been lost.
-const SILENT_TOO_LONG: Duration = Duration::from_secs(1);
+const LINK_LOSS_SILENCE: Duration = Duration::from_secs(1);
 /// The maximum number of rejected names remembered. Beyond that their warnings are logged again.
 const REFUSED_MAX: usize = 64;
 
@@ -47,6 +51,7 @@ pub(super) struct Roster {
     nodes: BTreeMap<NodeId, RosterEntry>,
     /// The nodes that are known only from reports that they are Down, and when each is forgotten.
     absentees: BTreeMap<NodeId, Instant>,
+    /// The latest metadata of each node, and the incarnation that sent it.
     metadata: BTreeMap<NodeId, (Incarnation, Metadata)>,
     /// The names of forgotten nodes, and the order in which they were forgotten.
     names: Arc<BTreeMap<NodeId, Arc<str>>>,
@@ -236,7 +241,7 @@ impl Roster {
     pub(super) fn note_contact(&mut self, at: Instant) {
         if self
             .last_contact
-            .is_some_and(|last| at.since(last) > SILENT_TOO_LONG)
+            .is_some_and(|last| at.since(last) > LINK_LOSS_SILENCE)
         {
             self.reconnected_at = Some(at);
         }
@@ -320,7 +325,7 @@ impl Roster {
         self.nodes
             .iter()
             .filter(|(_, node)| node.state == MemberState::Down && !node.revocable)
-            .map(|(id, node)| (*id, node.since + GONE_FOR))
+            .map(|(id, node)| (*id, node.since + GONE_RETENTION))
             .chain(self.absentees.iter().map(|(id, until)| (*id, *until)))
     }
 
@@ -329,7 +334,8 @@ impl Roster {
         let is_known = self.nodes.contains_key(&node) || self.absentees.contains_key(&node);
         let is_added = !is_known && !remaining.is_zero() && self.absentees.len() < GONE_MAX;
         if is_added {
-            self.absentees.insert(node, now + remaining.min(GONE_FOR));
+            self.absentees
+                .insert(node, now + remaining.min(GONE_RETENTION));
         }
         is_added
     }
@@ -353,7 +359,7 @@ impl Roster {
         let surplus = gone.len().saturating_sub(GONE_MAX);
         let expired = gone
             .iter()
-            .take_while(|(since, _)| now.since(*since) >= GONE_FOR)
+            .take_while(|(since, _)| now.since(*since) >= GONE_RETENTION)
             .count();
         gone.into_iter()
             .take(surplus.max(expired))

@@ -58,6 +58,7 @@ impl Membership {
         }
     }
 
+    /// Passes the plausible part of a SWIM message to foca. Returns whether it was accepted.
     pub(super) fn on_swim(&mut self, from: NodeId, message: &[u8], now: Instant) -> bool {
         let Some(filtered) = self.filter_gossip(from, message, now) else {
             return false;
@@ -70,6 +71,8 @@ impl Membership {
         result.is_ok()
     }
 
+    /// Handles a member's announcement that it leaves. Returns whether it was accepted, which it is
+    /// only from that member itself.
     pub(super) fn on_leaving(&mut self, from: NodeId, identity: &[u8]) -> bool {
         let Ok(identity) = postcard::from_bytes::<Identity>(identity) else {
             return false;
@@ -118,6 +121,7 @@ impl Membership {
             self.report_absentees(&header.src, now);
         }
 
+        // A message without a count has no entries to filter.
         let Some((count, mut rest)) = body.split_first_chunk() else {
             return Some(message.to_vec());
         };
@@ -161,6 +165,7 @@ impl Membership {
             now.since(*at) <= self.config.contact_window() && *linked < incarnation
         });
 
+        // The first matching arm decides. An older incarnation is harmless, because it loses.
         match self.roster.identity(node) {
             Some(known) if incarnation < known.incarnation => None,
             Some(known) if incarnation == known.incarnation => {

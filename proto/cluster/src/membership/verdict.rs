@@ -1,9 +1,10 @@
 //! Decides whether Down is declared for the whole cluster or only in this member's view
 //! (PROTOCOL.md rule 37).
 //!
-//! A member that reaches half of the members or fewer may itself be the one that is cut off. Its
-//! verdicts are *revocable*: foca keeps the member as a suspect and goes on probing it, so no other
-//! member learns of them and the suspect keeps its incarnation.
+//! Declaring a member Down is called a *verdict* here. A member that reaches half of the members or
+//! fewer may itself be the one that is cut off. Its verdicts are *revocable*: foca keeps the member
+//! as a suspect and goes on probing it, so no other member learns of them and the suspect keeps its
+//! incarnation.
 
 use foca::{Member, State};
 

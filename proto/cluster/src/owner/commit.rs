@@ -2,6 +2,12 @@
 //! (PROTOCOL.md rules 5, 6 and 7).
 //!
 //! Time alone never releases an output. It only makes members silent, and those are not waited for.
+//!
+//! Each replica's latest ack names a version. The committed version is the highest that one, or
+//! all, of the present replicas have acknowledged, depending on the policy. During a change of
+//! replicas that must hold in both the new and the old list. An ack counts only while it is
+//! *fresh*: contact has been unbroken since, so its sender cannot have promised the call to a
+//! claimant. A stale ack is refreshed with a ping, or by sending the record again.
 
 use smallvec::SmallVec;
 
@@ -110,8 +116,8 @@ impl Acks {
         self.0.retain(|ack| ack.member != member);
     }
 
-    /// Returns the highest version for which `list` meets the condition, or `None` if none of it is
-    /// present. Adds members whose ack is too old to `stale`.
+    /// Returns the highest version for which the members in `list` meet the condition, or `None` if
+    /// none of them is present. Adds members whose ack is too old to `stale`.
     fn covered<H>(
         &self,
         cx: &ClusterContext<H>,
@@ -213,6 +219,7 @@ impl<H> OwnedCall<H> {
         let by_old = self.acks.covered(cx, *key, old, condition, now, stale);
 
         CommitPoint {
+            // A list without a present member does not hold the version up (rule 7).
             version: by_members.unwrap_or(latest).min(by_old.unwrap_or(latest)),
             is_alone: by_members.is_none() && by_old.is_none(),
         }

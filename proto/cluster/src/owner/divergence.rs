@@ -1,5 +1,11 @@
 //! Tracks what an owner does while another member may be running the same call, and brings the two
 //! together when that member returns (PROTOCOL.md rules 20 and 22).
+//!
+//! An *absent holder* is a former owner or replica that is out of contact and may be running. The
+//! owner lists those in the call's [`Lineage`], and keeps even a tombstone until each has returned
+//! or stopped. It also tracks the last *served step*: the last version that an endpoint caused or
+//! saw. At the heal, [`OwnedCall::fork`] shows which side has served steps that the other lacks,
+//! and the shard selects the state with which [`OwnedCall::reconcile`] continues.
 
 use std::cmp::Ordering;
 
@@ -89,8 +95,8 @@ pub struct Reconciled {
 }
 
 impl<H> OwnedCall<H> {
-    /// Returns the lineage of a call whose steps have not been tracked. All committed steps count
-    /// as served.
+    /// Returns the initial divergence of a call whose steps have not been tracked. All committed
+    /// steps count as served.
     fn untracked(&self) -> Box<Divergence> {
         let ballot = self.record.ballot;
         let mut divergence = Divergence::new(Lineage::new((ballot, self.committed)), None);
@@ -164,7 +170,7 @@ impl<H> OwnedCall<H> {
             .as_ref()
             .and_then(|divergence| divergence.ended_by);
         let knows_end =
-            self.record.has_ended() && (self.is_known_to(member) || ended_by == Some(member));
+            self.record.has_ended() && (self.is_acked_by(member) || ended_by == Some(member));
         let is_new = !key.is_name() && !knows_end && !self.absent().contains(&member);
 
         if is_new && cx.may_run_unseen(member, key) {
@@ -183,15 +189,16 @@ impl<H> OwnedCall<H> {
 
     /// Returns whether an absent holder is in contact again.
     pub(crate) fn has_returned_holder(&self, cx: &ClusterContext<H>) -> bool {
-        self.absent()
-            .iter()
-            .any(|holder| cx.present_as(*holder, self.record.key).is_some())
+        self.absent().iter().any(|holder| {
+            cx.responding_incarnation(*holder, self.record.key)
+                .is_some()
+        })
     }
 
     /// Returns whether an absent holder is in contact again, and has not restarted meanwhile.
     pub(crate) fn has_surviving_holder(&self, cx: &ClusterContext<H>) -> bool {
         self.absent().iter().any(|holder| {
-            let current = cx.present_as(*holder, self.record.key);
+            let current = cx.responding_incarnation(*holder, self.record.key);
             current.is_some_and(|current| current.incarnation.boot == holder.incarnation.boot)
         })
     }
@@ -200,12 +207,14 @@ impl<H> OwnedCall<H> {
     /// the record or a release then reaches such a member, and the lower ballot yields.
     pub(super) fn settle_holders(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         let key = self.record.key;
+        // Iterate backwards, because settled holders are removed.
         for index in (0..self.absent().len()).rev() {
             let member = self.absent()[index];
-            // A tombstone must outlast the report of that member's state.
-            let report_time = match cx.present_as(member, key) {
+            // A tombstone must outlast the report of that member's state. `report_time` is the time
+            // allowed for it, or `None` if the member cannot be forgotten yet.
+            let report_time = match cx.responding_incarnation(member, key) {
                 Some(current) if self.record.lists(current) => {
-                    self.is_known_to(current).then_some(REPORT_TIME)
+                    self.is_acked_by(current).then_some(REPORT_TIME)
                 }
                 // Rule 18: other members must have the record first.
                 Some(current) if self.is_quiescent() => {
@@ -227,6 +236,8 @@ impl<H> OwnedCall<H> {
             } else {
                 Some(now)
             };
+            // The purge is due 64*T1 after `ended_at`, so this moves it to the end of
+            // `report_time`.
             if let Some(ended_at) = &mut self.ended_at {
                 *ended_at = (*ended_at).max(now + report_time - T1_X64);
                 cx.timers.set(*ended_at + T1_X64, ClusterTimer::Purge(key));
@@ -259,7 +270,7 @@ impl<H> OwnedCall<H> {
             .is_some_and(|divergence| divergence.had_absent);
         // This member may not have noticed that a replica was cut off.
         let is_other_node = next.node != self.record.ballot.owner.node;
-        let may_lack = had_absent || (is_other_node && !self.is_known_to(next));
+        let may_lack = had_absent || (is_other_node && !self.is_acked_by(next));
 
         if !may_lack || self.stage != Stage::Active || self.record.key.is_name() {
             return None;

@@ -11,16 +11,16 @@ use crate::work_queue::Work;
 use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
 
-/// How far the first record of a call has come.
+/// Whether the first record of a call is committed. Until it is, the call is *tentative*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FirstRecord {
     /// It is committed, or the call needs no guard.
     Settled,
-    /// It was written at `released_at`.
+    /// It was written at the call's `released_at`, and is not committed yet.
     Written,
     /// The arbiters are being asked again.
     InDoubt,
-    /// They granted the reservation again at `released_at`.
+    /// The arbiters granted the reservation again at the call's `released_at`.
     Granted,
 }
 

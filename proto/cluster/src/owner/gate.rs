@@ -9,9 +9,12 @@ use std::collections::VecDeque;
 use callring_base::ids::Version;
 use callring_base::time::Instant;
 
+/// An output that waits at the gate.
 #[derive(Debug)]
 struct Held<H> {
+    /// The version that must be committed first.
     version: Version,
+    /// When the output was held.
     since: Instant,
     /// Only a timer caused the output, so it is not released without a majority.
     by_timer: bool,

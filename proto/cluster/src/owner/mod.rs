@@ -3,6 +3,11 @@
 //!
 //! An [`OwnedCall`] uses only the context. It knows no other call, and does not decide when
 //! ownership is gained or lost.
+//!
+//! A new call starts in [`Stage::Early`] without replicas, and a claimed one in
+//! [`Stage::Activating`]. Every change increments the version and queues the record for the listed
+//! replicas. [`OwnedCall::advance`] runs after each change and each ack: it commits what the acks
+//! cover, releases the outputs up to there, and replaces absent replicas.
 
 mod commit;
 mod divergence;
@@ -73,7 +78,8 @@ pub(super) struct OwnedCall<H> {
     written_at: Instant,
     stage: Stage,
     /// The call needs replicas but no member is available. It stays [`Stage::Early`] until one is.
-    unshared: bool,
+    awaits_replica_target: bool,
+    /// Whether the first record may still lose to another call of the same INVITE.
     first_record: FirstRecord,
     /// A commit has been withheld for lack of contact (rule 36).
     is_withheld: bool,
@@ -97,7 +103,8 @@ pub(super) struct OwnedCall<H> {
     lease_version: Version,
     gate: Gate<H>,
     transient: LazyTransient,
-    /// Set once the call has changed owner or has had an absent holder. `record` is bare.
+    /// Set once the call has changed owner or has had an absent holder. The lineage is kept here,
+    /// and is added to `record` only when that is sent or stored.
     divergence: Option<Box<Divergence>>,
     /// When an output was last released. [`FirstRecord`] gives its meaning before that.
     released_at: Instant,
@@ -126,7 +133,7 @@ impl<H> OwnedCall<H> {
             record,
             written_at: now,
             stage,
-            unshared: false,
+            awaits_replica_target: false,
             first_record: FirstRecord::Settled,
             is_withheld: false,
             has_committed_alone: false,
@@ -163,6 +170,8 @@ impl<H> OwnedCall<H> {
         } else {
             None
         };
+        // Rule 14: the new ballot begins with a change of replicas, in the version that `begin`
+        // writes.
         let transient = TransientState {
             change: Some(won.record.version + 1),
             stray: won.stray,
@@ -221,8 +230,8 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns whether the call is unreplicated only because no other member was available.
-    pub(crate) fn is_unshared(&self) -> bool {
-        self.unshared
+    pub(crate) fn awaits_replica_target(&self) -> bool {
+        self.awaits_replica_target
     }
 
     /// Returns whether the call is running and replicated, as far as members are available.
@@ -255,7 +264,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns whether `member` has acknowledged the current version.
-    pub(super) fn is_known_to(&self, member: MemberId) -> bool {
+    pub(super) fn is_acked_by(&self, member: MemberId) -> bool {
         self.acks.version(member) == Some(self.record.version)
     }
 
@@ -274,6 +283,7 @@ impl<H> OwnedCall<H> {
         end: Ending,
         now: Instant,
     ) {
+        // Once the last served version is committed, the next one counts only if it is served too.
         self.is_serving &= self.committed < self.record.version;
 
         self.keep_state(state, now);
@@ -284,7 +294,8 @@ impl<H> OwnedCall<H> {
         let ends_call = end > self.record.end;
         self.record.end = self.record.end.max(end);
 
-        if self.stage == Stage::Early && !self.unshared {
+        // SIP.md S3.9: this is the first record, and its commit is timed from now.
+        if self.stage == Stage::Early && !self.awaits_replica_target {
             self.first_record = FirstRecord::Written;
             self.released_at = now;
         }
@@ -323,14 +334,14 @@ impl<H> OwnedCall<H> {
     pub(super) fn start_replication(&mut self, cx: &ClusterContext<H>) {
         if self.stage == Stage::Early {
             self.stage = Stage::Active;
-            self.unshared = false;
+            self.awaits_replica_target = false;
             self.record.members = cx.propose(self.record.key, &Members::new());
         }
     }
 
     /// Notes that the call needs replicas but no member is available, and whether it has ended.
-    pub(super) fn mark_unshared(&mut self, end: Ending, copies: usize) {
-        self.unshared = true;
+    pub(super) fn mark_awaiting_replica_target(&mut self, end: Ending, copies: usize) {
+        self.awaits_replica_target = true;
         self.record.end = self.record.end.max(end);
         self.record.degraded = copies > 1;
     }
@@ -342,7 +353,7 @@ impl<H> OwnedCall<H> {
     }
 
     /// Returns whether `member` has acknowledged a version that contains the current lease.
-    pub(super) fn is_lease_known_to(&self, member: MemberId) -> bool {
+    pub(super) fn is_lease_acked_by(&self, member: MemberId) -> bool {
         self.acks.version(member) >= Some(self.lease_version)
     }
 
@@ -371,7 +382,7 @@ impl<H> OwnedCall<H> {
     /// Releases committed outputs, and advances any reconfiguration.
     pub(super) fn advance(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         if self.stage == Stage::Early {
-            let is_degraded = self.unshared && cx.policy.copies > 1;
+            let is_degraded = self.awaits_replica_target && cx.policy.copies > 1;
             return self.release(cx, 0, is_degraded, now);
         }
 
@@ -409,6 +420,7 @@ impl<H> OwnedCall<H> {
         self.stage = Stage::Active;
 
         let first_message_at = self.transient.queue.oldest();
+        // Rule 23: the claim has leased one block above all that earlier owners may have used.
         let cseq_floor = if cx.breaks(Break::NoLeaseFloor) {
             0
         } else {
@@ -484,7 +496,7 @@ impl<H> OwnedCall<H> {
         if !is_handover {
             match diverged {
                 Some(diverged) if cx.reports_discarded => {
-                    cx.discarded.push_back((diverged, ballot));
+                    cx.report_discarded(diverged, ballot);
                 }
                 _ => cx.report_ended(&record, ballot),
             }
@@ -539,7 +551,7 @@ impl<H> OwnedCall<H> {
         let all_acked = self
             .record
             .listed()
-            .all(|member| cx.view().is_gone(member) || self.is_known_to(member));
+            .all(|member| cx.view().is_gone(member) || self.is_acked_by(member));
         let is_due = now.since(ended_at) >= T1_X64 && all_acked;
         if !is_due && !cx.breaks(Break::PurgeEarly) {
             cx.timers.set(now + T1_X64 / 8, ClusterTimer::Purge(key));
@@ -624,7 +636,7 @@ impl<H> OwnedCall<H> {
     ) {
         let key = self.record.key;
         if ballot > self.record.ballot {
-            let deadline = now + cx.orphan_after();
+            let deadline = now + cx.fenced_wait();
             let rejected = self.transient.rejected_claim.get_or_insert(RejectedClaim {
                 ballot,
                 supersede_at: deadline,

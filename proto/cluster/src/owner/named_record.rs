@@ -40,6 +40,7 @@ impl<H> OwnedCall<H> {
         }
 
         let key = self.record.key;
+        // A state that adds anything is acknowledged only on a retransmission, after the merge.
         if !cx.kinds.has_all(key, self.as_aged(now), request.into()) {
             let merged = cx.kinds.merge(key, self.as_aged(now), request.into());
             cx.stats.names_merged += 1;

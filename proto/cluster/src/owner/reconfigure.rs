@@ -1,6 +1,11 @@
 //! Changes the replica set of an owned call (PROTOCOL.md rules 3 and 17).
 //!
 //! A silent replica is replaced at once. Moving replicas to match the ring is left to maintenance.
+//!
+//! A change takes two versions, like joint consensus. The first lists the new replicas as `members`
+//! and the previous ones as `old`, and outputs then need acks from both lists. Once it is
+//! committed, the second empties `old`, and the members that have left are told to drop their
+//! replicas. *Stray* members, which have a replica without being listed, are released with them.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +40,9 @@ impl<H> OwnedCall<H> {
     /// could have one.
     pub(crate) fn is_under_replicated(&self, cx: &ClusterContext<H>) -> bool {
         let record = &self.record;
-        let awaits_member =
-            self.unshared && !record.has_ended() && cx.topology.alone_since().is_none();
+        let awaits_member = self.awaits_replica_target
+            && !record.has_ended()
+            && cx.topology.alone_since().is_none();
         if self.stage == Stage::Early && !awaits_member {
             return false;
         }
@@ -149,7 +155,7 @@ impl<H> OwnedCall<H> {
 
         self.note_holders(cx);
         if cx.policy.copies > 1 && self.has_no_acks() {
-            self.keep_old(cx, now);
+            self.keep_silent_replicas(cx, now);
             return true;
         }
 
@@ -203,7 +209,7 @@ impl<H> OwnedCall<H> {
 
     /// Keeps the silent members listed, because none has replaced them. If this member fails next,
     /// their replicas are all that is left of the call.
-    fn keep_old(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
+    fn keep_silent_replicas(&mut self, cx: &mut ClusterContext<H>, now: Instant) {
         let others: BTreeSet<_> = self
             .record
             .listed()

@@ -1,5 +1,8 @@
 //! State that an owned call needs only during a reconfiguration, claim or handover. It is boxed
 //! because most calls have none.
+//!
+//! Through [`LazyTransient`], reading the state never allocates it, and any mutable access does.
+//! Callers therefore read a field before they clear it.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::LazyLock;

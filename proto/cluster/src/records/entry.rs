@@ -10,6 +10,9 @@ use crate::wire::Record;
 use callring_base::ids::{Ballot, MemberId};
 use callring_base::time::Instant;
 
+/// How often the wait between competing claims doubles at most (rule 15).
+const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+
 /// This member's role for a call.
 #[derive(Debug)]
 pub(crate) enum Role<H> {
@@ -120,7 +123,8 @@ impl<H> RecordEntry<H> {
             && self.seen_epoch >= self.promised.epoch
             && claimant != cx.me()
             && !cx.view().is_gone(claimant);
-        is_contended.then(|| self.since + cx.orphan_after() * (1 << claims.min(4)))
+        is_contended
+            .then(|| self.since + cx.fenced_wait() * (1 << claims.min(BACKOFF_DOUBLINGS_MAX)))
     }
 
     /// Raises the promise to `ballot`.

@@ -1,5 +1,9 @@
 //! The table of the calls and named records that a shard knows, and the release marks of replicas
 //! that it has dropped.
+//!
+//! A *release mark* is the ballot and version up to which the owner allowed a replica to be
+//! dropped. It outlives the entry and is sent with promises, so that a claim from a stale replica
+//! cannot resurrect the call (PROTOCOL.md rule 13).
 
 mod entry;
 mod pending_claim;
@@ -27,6 +31,7 @@ const RELEASE_MARKS_MAX: usize = 65_536;
 #[derive(Debug, Default)]
 struct ReleaseMarks {
     marks: BTreeMap<CallId, ReleaseMark>,
+    /// The keys in `marks`, oldest first.
     order: VecDeque<CallId>,
 }
 
@@ -197,8 +202,7 @@ impl<H> RecordTable<H> {
         self.entries.iter().map(|(key, entry)| (*key, entry))
     }
 
-    /// Iterates over the entries in one segment of the ring, which is divided into `count`
-    /// segments.
+    /// Iterates over the entries in one of `count` equal ranges of ring positions.
     pub(super) fn segment(
         &self,
         segment: u8,

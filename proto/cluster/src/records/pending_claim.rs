@@ -1,5 +1,10 @@
 //! The state of a claim in progress: which members it asks, their promises and the resulting
 //! decision (PROTOCOL.md rules 10, 12, 13 and 14).
+//!
+//! No quorum decides a claim. It succeeds only when every member that was asked has promised or is
+//! unreachable, because any one of them may have the only copy of the latest version. A promise
+//! with a newer record can list further members, which are then asked too. A promise with a release
+//! mark can show that the best record is obsolete.
 
 use smallvec::SmallVec;
 
@@ -27,6 +32,14 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(4);
 /// A promise that arrives within this time of the claim cannot have aged noticeably.
 const PROMISE_WAIT_MAX: Duration = Duration::from_millis(200);
 
+/// The transmission of a claim to one member.
+#[derive(Clone, Copy, Debug)]
+struct Transmission {
+    to: MemberId,
+    /// The timestamp of the ping that accompanied it.
+    stamp: Instant,
+}
+
 /// A claim by this member that is not decided yet.
 #[derive(Debug)]
 pub(crate) struct PendingClaim {
@@ -37,11 +50,11 @@ pub(crate) struct PendingClaim {
     best: Replica,
     /// The members that have been sent the claim.
     asked: Members,
-    /// The timestamp of the ping that accompanied the latest transmission to each member.
-    stamps: SmallVec<[(MemberId, Instant); 4]>,
+    /// The transmissions whose ping may not have been echoed yet. They are not repeated until then.
+    in_flight: SmallVec<[Transmission; 4]>,
     retransmit_at: Instant,
     /// The members that have promised.
-    granted: Members,
+    promised_by: Members,
     /// Members that promised without a record, each with its release mark (rule 13).
     released: SmallVec<[(MemberId, ReleaseMark); 2]>,
     /// Members that promised with a record.
@@ -50,6 +63,7 @@ pub(crate) struct PendingClaim {
     ask_all: bool,
     /// The owner that requested a handover. It must promise before the others are asked (rule 16).
     handover_from: Option<MemberId>,
+    /// The messages that wait for the outcome.
     queue: MessageQueue,
     /// When the latest message arrived, including duplicates.
     last_arrival: Option<Instant>,
@@ -96,9 +110,9 @@ impl PendingClaim {
             best: replica.clone(),
             replica,
             asked: Members::new(),
-            stamps: SmallVec::new(),
+            in_flight: SmallVec::new(),
             retransmit_at: now + RETRANSMIT_INTERVAL,
-            granted: Members::new(),
+            promised_by: Members::new(),
             released: SmallVec::new(),
             holders: Members::new(),
             ask_all,
@@ -161,16 +175,17 @@ impl PendingClaim {
         let mut targets = self.required_members(cx);
 
         // Until the echo, the claim or its reply may be waiting behind other frames.
-        self.stamps
-            .retain(|(to, stamp)| cx.awaits_echo(*to, key, *stamp));
+        self.in_flight
+            .retain(|sent| cx.awaits_echo(sent.to, key, sent.stamp));
         targets.retain(|member| {
             let was_asked = self.asked.contains(member);
-            let is_in_flight = self.stamps.iter().any(|(to, _)| to == member);
-            !was_asked || (retransmit && !self.granted.contains(member) && !is_in_flight)
+            let is_in_flight = self.in_flight.iter().any(|sent| sent.to == *member);
+            !was_asked || (retransmit && !self.promised_by.contains(member) && !is_in_flight)
         });
 
         for member in targets {
-            self.stamps.push((member, cx.probe(member, key, now)));
+            let stamp = cx.probe(member, key, now);
+            self.in_flight.push(Transmission { to: member, stamp });
             cx.send(member, key, Frame::Claim(Claim { key, ballot }));
             if !self.asked.contains(&member) {
                 self.asked.push(member);
@@ -239,15 +254,15 @@ impl PendingClaim {
     }
 
     /// Records a promise.
-    pub(crate) fn grant<H>(
+    pub(crate) fn add_promise<H>(
         &mut self,
         cx: &mut ClusterContext<H>,
         from: MemberId,
         record: PromiseRecord,
         now: Instant,
     ) {
-        if !self.granted.contains(&from) {
-            self.granted.push(from);
+        if !self.promised_by.contains(&from) {
+            self.promised_by.push(from);
         }
 
         match record {
@@ -274,7 +289,8 @@ impl PendingClaim {
         let latency_ms = millis(cx.streams.clocks.latency(shard));
         record.age_ms = record.age_ms.saturating_add(latency_ms);
 
-        // Rule 31: a stored record does not name its owner, so its version decides.
+        // Rule 31: a record from a store has the placeholder owner `DARK`, so within one epoch its
+        // version decides.
         let best = &self.best.record;
         let is_stored = [record.ballot.owner, best.ballot.owner].contains(&MemberId::DARK);
         let is_newer = if is_stored && record.ballot.epoch == best.ballot.epoch {
@@ -319,6 +335,7 @@ impl PendingClaim {
         let key = self.replica.record.key;
         let best = self.best.record.ballot;
 
+        // Rule 12: another claim has already reached this epoch.
         if best.epoch >= self.ballot.epoch {
             return ClaimStatus::Lost(best);
         }
@@ -329,7 +346,7 @@ impl PendingClaim {
         }
 
         let missing = self.missing(cx);
-        let has_promise = !self.granted.is_empty();
+        let has_promise = !self.promised_by.is_empty();
         let wins_by_sabotage = cx.breaks(Break::FirstPromiseWins) && has_promise;
         // Without any promise, this member may be the one that is isolated.
         let is_complete =
@@ -350,7 +367,7 @@ impl PendingClaim {
         };
         let timeout = missing
             .iter()
-            .map(|member| cx.claim_time(*member, key))
+            .map(|member| cx.claim_timeout(*member, key))
             .fold(min_timeout, Duration::max);
         if now.since(self.since) >= timeout {
             return ClaimStatus::Lost(self.replica.record.ballot);
@@ -379,7 +396,7 @@ impl PendingClaim {
         let other_may_serve = self
             .asked
             .iter()
-            .any(|member| !self.granted.contains(member) && cx.may_run_unseen(*member, key));
+            .any(|member| !self.promised_by.contains(member) && cx.may_run_unseen(*member, key));
         let is_outnumbered = other_may_serve && cx.must_await_majority(now);
         is_outnumbered || cx.seems_disconnected(now) || self.awaits_retransmission(cx)
     }
@@ -440,7 +457,7 @@ impl PendingClaim {
             .flatten()
             .chain(self.owner())
             .chain(self.asked.iter().copied())
-            .filter(|member| *member != cx.me() && !self.granted.contains(member))
+            .filter(|member| *member != cx.me() && !self.promised_by.contains(member))
             .filter(|member| !cx.is_unreachable(*member, best.key))
             .collect()
     }
@@ -450,13 +467,14 @@ impl PendingClaim {
     pub(crate) fn win<H>(self, cx: &ClusterContext<H>, now: Instant) -> WonClaim {
         let me = cx.me();
         let owner = self.owner();
-        let owner_has_promised = owner.is_none_or(|owner| self.granted.contains(&owner));
+        let owner_has_promised = owner.is_none_or(|owner| self.promised_by.contains(&owner));
 
         let mut best = self.best.aged(now);
         if best.is_nothing() && best.key.is_name() {
             // NAMES.md N2: this member never uses a version twice.
             best.version = now.as_nanos();
         } else if best.key.is_name() && !owner_has_promised {
+            // NAMES.md N10: the previous owner may have granted refreshes without replicating them.
             best.state = cx.kinds.inherit(best.key, self.best.as_aged(now));
             best.age_ms = 0;
         }
@@ -466,7 +484,8 @@ impl PendingClaim {
         let listed: Members = best.listed().filter(|member| *member != me).collect();
         let members = cx.propose(best.key, &listed);
 
-        // A later incarnation of a member that is gone may have kept its replica.
+        // Collect the other members that may have a replica, to be released later. A later
+        // incarnation of a member that is gone may have kept its replica.
         let (gone, old): (Members, Members) =
             listed.into_iter().partition(|old| cx.view().is_gone(*old));
         let mut stray = self.holders;

@@ -1,4 +1,8 @@
 //! A replica: a record held for another owner.
+//!
+//! A record carries the age of its state instead of a time, because members share no clock
+//! (PROTOCOL.md rule 24). The replica remembers when the record arrived, and adds the time since
+//! whenever it passes the record on.
 
 use bytes::Bytes;
 

@@ -1,4 +1,8 @@
 //! Tracks which records a store lacks (PROTOCOL.md rule 31).
+//!
+//! Every mutable access to a record marks its key as *touched*, although most change nothing that
+//! is stored. When the shard asks for changes, each touched record is compared with a fingerprint
+//! of what was last written, and only those that differ are returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher as _;
@@ -7,11 +11,15 @@ use crate::wire::Record;
 use callring_base::ids::CallId;
 use callring_base::map::KeyedState;
 
+/// Stands for an entry whose content is unknown. No record has this fingerprint.
+const UNKNOWN_CONTENT: u64 = 0;
+
 /// Tracks what the store holds, and which records may differ from it.
 #[derive(Debug, Default)]
 pub(crate) struct StoreTracker {
+    /// The keys whose records may differ from the store.
     touched: BTreeSet<CallId>,
-    /// The fingerprint of each record as last written, or 0 if the stored content is unknown.
+    /// The fingerprint of each record as last written, or [`UNKNOWN_CONTENT`].
     written: BTreeMap<CallId, u64>,
     /// Where the last scan stopped, so that busy calls at the start of the ring do not starve
     /// others.
@@ -23,7 +31,7 @@ impl StoreTracker {
     pub(crate) fn new(known: impl Iterator<Item = CallId>, stored: &[CallId]) -> Self {
         Self {
             touched: known.chain(stored.iter().copied()).collect(),
-            written: stored.iter().map(|key| (*key, 0)).collect(),
+            written: stored.iter().map(|key| (*key, UNKNOWN_CONTENT)).collect(),
             ..Self::default()
         }
     }
@@ -47,7 +55,7 @@ impl StoreTracker {
 
     /// Notes that the store has an entry for `key`.
     pub(crate) fn note_stored(&mut self, key: CallId) {
-        self.written.entry(key).or_insert(0);
+        self.written.entry(key).or_insert(UNKNOWN_CONTENT);
         self.touch(key);
     }
 
@@ -60,7 +68,8 @@ impl StoreTracker {
     }
 }
 
-/// Returns a hash that changes whenever the record must be written again. It is never 0.
+/// Returns a hash that changes whenever the record must be written again. Its lowest bit is set, so
+/// it is never [`UNKNOWN_CONTENT`].
 fn fingerprint(record: &Record) -> u64 {
     // Replicas of a named record are merged, and can differ at the same version.
     let state = record.key.is_name().then_some(&record.state);

@@ -1,4 +1,13 @@
 //! Decides for each stored record how old it is, and whether its call may have changed since.
+//!
+//! A stored call may have continued or ended on other members while this node was down. Each member
+//! therefore tracks when it last saw each node *serve* ([`Activity`]), and reports that to a
+//! restarted node ([`Evidence`]). A record is *outdated* if a node that it lists has served well
+//! after the store was written. It is then restored only if an endpoint confirms the call
+//! (PROTOCOL.md rule 31b).
+//!
+//! All times here are wall-clock times since 1970. A clock may be wrong after a power cut, so a
+//! long downtime counts only if two clocks agree on it.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +37,9 @@ const NODES_MAX: usize = 1_024;
 /// Tracks when each node was last seen to serve. Call [`Activity::observe`] every second.
 #[derive(Clone, Debug, Default)]
 pub struct Activity {
+    /// Since when each member has been able to serve, on the monotonic clock.
     serving_since: BTreeMap<MemberId, Instant>,
+    /// When each node was last seen to serve, on the wall clock.
     served: BTreeMap<NodeId, Duration>,
 }
 
@@ -238,7 +249,8 @@ impl Evidence {
         }
     }
 
-    /// How long after `current_at` the node was seen to serve. `None`: no report mentions it.
+    /// Returns how long after `current_at` the node was seen to serve, or `None` if no report
+    /// mentions it.
     fn served_after(&self, node: NodeId, current_at: Duration) -> Option<Duration> {
         let seen = self.reports.values().filter_map(|received| {
             let served = received.report.served.get(&node)?;

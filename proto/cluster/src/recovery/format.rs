@@ -3,6 +3,10 @@
 //! A value is the format number, a wall-clock time, and a head or a record, all in postcard.
 //! One section follows it, which release 3bb3eee neither writes nor reads. Extension fields follow
 //! that section, and release 46a28dd8 ignores them.
+//!
+//! The *head* is the one entry that describes the store. It is rewritten periodically, and its time
+//! shows that all records were still current then, so unchanged records need not be rewritten. A
+//! record that was loaded and is not decided yet is *pinned*: it keeps its own time instead.
 
 use std::collections::BTreeMap;
 
@@ -38,11 +42,13 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<(Duration, T, Suffix<'_>)
     Some((time, value, suffix))
 }
 
-/// The section after a record. Release 46a28dd8 reads it as a `bool`, and takes any other value for
-/// a record that is not pinned.
+/// The section after a record, which states whether it is pinned. Release 46a28dd8 reads it as a
+/// `bool`, and takes any other value for a record that is not pinned.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Pin {
+    /// Pinned, and not known to be outdated.
     Current,
+    /// Pinned, and known to be outdated.
     Outdated,
     /// Written only before extension fields.
     Unpinned,

@@ -2,6 +2,12 @@
 //!
 //! A pending record is not a replica: it fences no owner and is never claimed from. All members are
 //! queried about it first, so that a restart does not disturb running calls.
+//!
+//! The record is dropped if the call has an owner or has ended, and stays pending while a running
+//! member has a replica. Otherwise it is restored as a replica of the placeholder owner
+//! `MemberId::DARK`, which counts as gone, so that the ordinary takeover follows. An outdated
+//! record is restored only if an endpoint confirms the call in a probe. Messages for the call are
+//! *parked* here until the decision (PROTOCOL.md rule 31, c to f).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,10 +35,11 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// The retransmission interval of a query, for members that have not replied.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay before a record that cannot be decided yet is queried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The CSeq blocks that later owners may have leased since an outdated record was written.
 const LEASES_SKIPPED: u32 = 256;
 
+/// How far the decision about a pending record has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The members are being asked.
@@ -43,9 +50,11 @@ enum Stage {
     Probing,
 }
 
+/// A record from the store that is not decided yet.
 #[derive(Debug)]
-struct Pending {
+struct PendingRecord {
     replica: Replica,
+    /// The call may have changed or ended since the record was written.
     outdated: bool,
     stage: Stage,
     /// Until then, listed nodes that are down and members that are silent are waited for.
@@ -80,6 +89,8 @@ impl From<&LocateResult> for RecoveryReply {
         match *result {
             LocateResult::Unknown { let_go } => let_go.map_or(Self::Unknown, Self::Ended),
             LocateResult::Owner { ballot } => Self::Owner(ballot),
+            // A pending record is reported with the placeholder owner, and `owner_silent` then
+            // means that it is not outdated; see `PendingRecords::locate_result`.
             LocateResult::Copy {
                 ballot,
                 owner_silent,
@@ -119,8 +130,10 @@ pub struct RecoveryCounts {
 /// The pending records of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRecords {
-    records: BTreeMap<CallId, Pending>,
+    records: BTreeMap<CallId, PendingRecord>,
+    /// The records by the time at which they are next handled.
     due: BTreeSet<(Instant, CallId)>,
+    /// The work for the shard's probes.
     pub(crate) probes: VecDeque<ProbeEvent>,
     counts: RecoveryCounts,
 }
@@ -172,6 +185,7 @@ impl PendingRecords {
 
         let is_first = pending.parked.is_empty() && pending.stage == Stage::Querying;
         let has_room = pending.parked.push(routed);
+        // An endpoint is waiting, so this record is handled first.
         if is_first {
             self.schedule(key, Instant::START);
         }
@@ -203,7 +217,7 @@ impl PendingRecords {
         now: Instant,
     ) -> Option<Record> {
         let pending = self.records.get(&key)?;
-        Some(as_orphan(pending.replica.aged(now), cx))
+        Some(with_placeholder_owner(pending.replica.aged(now), cx))
     }
 
     /// The epoch of the record, or 0.
@@ -213,6 +227,7 @@ impl PendingRecords {
             .map_or(0, |pending| pending.replica.record.ballot.epoch)
     }
 
+    /// Sets when a record is next handled.
     fn schedule(&mut self, key: CallId, at: Instant) {
         if let Some(pending) = self.records.get_mut(&key) {
             self.due.remove(&(pending.due, key));
@@ -232,6 +247,7 @@ impl PendingRecords {
     }
 }
 
+/// The decision about a pending record; see [`RecoveryCounts`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Restored,
@@ -264,7 +280,7 @@ impl<H> RecoveryHandler<'_, H> {
             self.cx.update_initiative(now);
         }
 
-        let pending = Pending {
+        let pending = PendingRecord {
             replica: Replica { record, at: now },
             outdated,
             stage: Stage::Querying,
@@ -387,11 +403,13 @@ impl<H> RecoveryHandler<'_, H> {
                 .node(holder.node)
                 .is_some_and(|info| info.state.is_live())
         };
+        // No member owns the call.
         let record = &pending.replica.record;
         if self.records.has_role(key) {
             self.defer(key, now);
         } else if waits && !key.is_name() && holders(record).any(is_down) {
-            self.pending.restart(key, Stage::Querying, now + RETRY);
+            self.pending
+                .restart(key, Stage::Querying, now + RETRY_DELAY);
         } else if !pending.outdated {
             self.resolve(key, Outcome::Restored, now);
         } else if record.has_ended() {
@@ -400,7 +418,8 @@ impl<H> RecoveryHandler<'_, H> {
             self.start_probe(key);
         } else {
             // Rule 36: the probe uses a CSeq number of a call that may be running elsewhere.
-            self.pending.restart(key, Stage::Querying, now + RETRY);
+            self.pending
+                .restart(key, Stage::Querying, now + RETRY_DELAY);
         }
 
         Members::new()
@@ -421,7 +440,8 @@ impl<H> RecoveryHandler<'_, H> {
 
     /// Handles a record that a running member holds. It stays pending until it has an owner.
     fn defer(&mut self, key: CallId, now: Instant) {
-        self.pending.restart(key, Stage::HeldElsewhere, now + RETRY);
+        self.pending
+            .restart(key, Stage::HeldElsewhere, now + RETRY_DELAY);
         if let Some(pending) = self.pending.records.get_mut(&key) {
             self.cx.work.route_all(key, pending.parked.take());
         }
@@ -522,10 +542,8 @@ impl<H> RecoveryHandler<'_, H> {
         parked.retain(|routed| now.since(routed.since) < T1_X64);
         if must_report {
             let ballot = Ballot::default();
-            self.cx
-                .discarded
-                .push_back((pending.replica.aged(now), ballot));
-            self.cx.work.add(Work::Later {
+            self.cx.report_discarded(pending.replica.aged(now), ballot);
+            self.cx.work.add(Work::RouteLater {
                 key,
                 queue: parked,
                 ballot,
@@ -538,7 +556,7 @@ impl<H> RecoveryHandler<'_, H> {
     /// Inserts a stored record as a replica, from which the call will be claimed. The members in
     /// `lacking` have no replica, so they are listed last and are not waited for.
     pub(crate) fn insert_orphan(&mut self, record: Record, lacking: &[MemberId], now: Instant) {
-        let mut record = as_orphan(record, self.cx);
+        let mut record = with_placeholder_owner(record, self.cx);
         record
             .members
             .dyn_sort_by_key(|member| lacking.contains(member));
@@ -552,7 +570,7 @@ impl<H> RecoveryHandler<'_, H> {
 
 /// Rewrites a stored record for the present members. Its former owner is listed first, so that the
 /// endpoints find the call at the address that they know.
-fn as_orphan<H>(mut record: Record, cx: &ClusterContext<H>) -> Record {
+fn with_placeholder_owner<H>(mut record: Record, cx: &ClusterContext<H>) -> Record {
     let view = cx.view();
     let former_holders = || std::iter::once(record.ballot.owner).chain(record.listed());
 

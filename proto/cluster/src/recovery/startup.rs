@@ -1,4 +1,8 @@
 //! Which nodes and stores are still expected back after an outage.
+//!
+//! A restarted node waits for the nodes that its store's head lists. A running member also needs to
+//! know whether a store is missing: a call that no member has may then still come back, and must
+//! not be denied with 481 (PROTOCOL.md rule 31).
 
 use std::collections::BTreeMap;
 
@@ -73,6 +77,7 @@ impl AbsentStores {
 
     /// Whether a call that no member has may be in an absent store.
     pub(crate) fn may_hold_calls(&self, view: &View, copies: usize, now: Instant) -> bool {
+        // All copies of a call can be missing only if as many members are.
         let recently_lost = self
             .lost
             .iter()

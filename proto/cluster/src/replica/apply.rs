@@ -2,6 +2,11 @@
 //! 21).
 //!
 //! A replica never decides anything from the absence of a record.
+//!
+//! It stores a record unless it has promised a higher ballot, and its ack then carries that ballot,
+//! which fences the sender. A record or a release of a higher ballot also ends this member's own
+//! ownership or claim. A replica is dropped only on a *release* from the owner, which names the
+//! ballot and version up to which it applies.
 
 use super::ReplicaHandler;
 use crate::context::{ENDED, MemberShard};
@@ -19,6 +24,7 @@ use callring_base::time::{Instant, millis};
 impl<H> ReplicaHandler<'_, H> {
     // ---- storing ----
 
+    /// Applies the next batch of a replication stream, and acknowledges it.
     pub(crate) fn on_batch(
         &mut self,
         shard: MemberShard,
@@ -72,6 +78,7 @@ impl<H> ReplicaHandler<'_, H> {
             return Some(entry.promised);
         }
 
+        // Rule 18: a late record must not recreate a replica that was released.
         let is_released = entry
             .released
             .as_deref()

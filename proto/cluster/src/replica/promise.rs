@@ -1,6 +1,11 @@
 //! Decides whether to promise a call to a claimant (PROTOCOL.md rules 11 and 13).
 //!
 //! Only the local failure detector decides whether the owner is silent, never the claimant's.
+//!
+//! A claim is rejected at once if its epoch is not higher than all that this member knows, or if
+//! this member owns the call and has not requested a handover. It is promised at once if the owner
+//! is unreachable. Otherwise it is *deferred*: this member queries the owner, and decides when that
+//! has replied or has become silent.
 
 use super::{DeferredClaim, OwnerReply, ReplicaHandler};
 use crate::owner::OwnedCall;
@@ -85,6 +90,7 @@ impl<H> ReplicaHandler<'_, H> {
 
     /// Returns the reason to reject a claim of `ballot`, whatever the state of the owner.
     fn rejection(&self, key: CallId, ballot: Ballot, now: Instant) -> Option<RejectionReason> {
+        // Rule 31: a record that was loaded from the store has used its epoch too.
         let stored_epoch = self.pending.epoch(key);
         if ballot.epoch <= stored_epoch && self.records.record(key).is_none() {
             let stored = Ballot {
@@ -208,6 +214,7 @@ impl<H> ReplicaHandler<'_, H> {
         let mark = self.records.mark(key);
         let stored = self.pending.promised(key, self.cx, now);
         let entry = self.records.entry(key, now);
+        // Rule 15: note when the competing claim arrived, so that this member backs off from it.
         if ballot > entry.promised && entry.replica().is_some() {
             entry.since = now;
             entry.seen_epoch = entry.seen_epoch.max(ballot.epoch);
@@ -243,7 +250,7 @@ impl<H> ReplicaHandler<'_, H> {
                 self.cx.stats.handed_over += 1;
             }
             self.owner().yield_to(key, ballot, now);
-            self.cx.timers.revisit(now + self.cx.orphan_after(), key);
+            self.cx.timers.revisit(now + self.cx.fenced_wait(), key);
         }
     }
 }

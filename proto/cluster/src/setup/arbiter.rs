@@ -3,6 +3,10 @@
 //! The first responsive member at the call's ring position grants the first reservation for the
 //! transaction and rejects later ones (SIP.md S3.1, S3.2). It uses only its reservations and the
 //! failure detector, never call state.
+//!
+//! Two members can each be granted the INVITE if they have asked different arbiters. An arbiter
+//! therefore also sends *objections* to owners that expect no verdict from it. After a stall it
+//! *abstains*: it may object, but leaves a grant to the next arbiter (PROTOCOL.md rule 27).
 
 use super::pending::{Arbiters, OwnReservation};
 use super::{AUTHENTICATED, SetupHandler};
@@ -46,7 +50,7 @@ impl<H> SetupHandler<'_, H> {
     ) {
         let member = to.member;
         let must_resend = |key: CallId, own: &OwnReservation| {
-            (!own.decided || is_ours(key))
+            (!own.is_granted || is_ours(key))
                 && own.arbiters.contains(&member)
                 && self.cx.topology.shard_of(member, key) == to
         };
@@ -105,7 +109,7 @@ impl<H> SetupHandler<'_, H> {
         // The new owners are responsible for calls that have moved.
         self.setup
             .own
-            .retain(|key, own| !own.decided || is_ours(*key));
+            .retain(|key, own| !own.is_granted || is_ours(*key));
 
         let keys: Vec<CallId> = self.setup.own.keys().copied().collect();
         for key in keys {
@@ -123,8 +127,11 @@ impl<H> SetupHandler<'_, H> {
         // Rule 27: after a stall this member may object to a reservation, but not grant one.
         let has_authority = !batch.asks || !self.cx.detector.must_abstain(now);
         // A request that has waited in the link may be from a member that has skipped this one.
-        let is_late =
-            batch.asks && (self.cx.detector).is_overdue(from, self.cx.policy.silence, now);
+        let is_late = batch.asks
+            && self
+                .cx
+                .detector
+                .is_overdue(from, self.cx.policy.silence, now);
 
         let mut abstained = Vec::new();
         for reservation in batch.notices {
@@ -141,6 +148,8 @@ impl<H> SetupHandler<'_, H> {
                 continue;
             };
 
+            // If the winner is this member's own call, remember the loser. The next arbiter may
+            // still hold the loser's reservation; see `OwnReservation::resolve_verdict`.
             if batch.asks
                 && decides
                 && let ReservationResult::Taken { key: winner, .. } = result
@@ -297,6 +306,7 @@ impl<H> SetupHandler<'_, H> {
             })
     }
 
+    /// Stores the outcomes that an owner reports for its INVITE transactions.
     pub(super) fn on_outcomes(&mut self, outcomes: OutcomeBatch, now: Instant) {
         for (key, outcome) in outcomes.calls {
             self.setup.table.set_outcome(key, outcome, now);

@@ -7,8 +7,8 @@
 use callring_base::sort::DynSort as _;
 use smallvec::SmallVec;
 
-use super::SetupHandler;
 use super::pending::Arbiters;
+use super::{SetupHandler, TransactionKey};
 use crate::context::MemberShard;
 use crate::wire::{Frame, SilenceQuery, SilenceReply};
 use callring_base::ids::{CallId, MemberId};
@@ -35,7 +35,7 @@ struct WitnessReply {
 /// The reservations of an absent owner that needed attention at the last complete scan.
 #[derive(Debug)]
 pub(super) struct UnsettledScan {
-    pub(super) transactions: Vec<u128>,
+    pub(super) transactions: Vec<TransactionKey>,
     pub(super) at: Instant,
 }
 
@@ -169,6 +169,7 @@ impl<H> SetupHandler<'_, H> {
         self.cx.send_shard(from, Frame::Vouched(reply));
     }
 
+    /// Stores a witness's reply, in place of its previous one.
     pub(super) fn on_silence_reply(&mut self, from: MemberId, reply: SilenceReply, now: Instant) {
         let SilenceReply { member, shard, .. } = reply;
         let subject = MemberShard { member, shard };

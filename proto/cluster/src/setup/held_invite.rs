@@ -3,6 +3,11 @@
 //! A caller without a response retransmits or fails over, and another member may have served it.
 //! Serving the held copy as well would ring the callee twice. A copy that arrives later shows that
 //! the caller is still waiting, and starts a new call.
+//!
+//! Here a call is *held* while its reservation has no verdict. The predicates in this module are
+//! the cases that S3.8 lists. Each compares the time for which the INVITE has been held with T1,
+//! after which the caller has retransmitted, or with [`HOLD_MAX`], after which it may have failed
+//! over.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +15,7 @@ use bytes::Bytes;
 
 use super::SetupHandler;
 use super::pending::OwnReservation;
-use super::placement::KeptRequest;
+use super::resubmission::KeptRequest;
 use crate::context::stall::GracePeriod;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
@@ -112,9 +117,10 @@ impl<H> SetupHandler<'_, H> {
             && self.cx.awaits_flapping_link(now)
     }
 
-    /// Returns whether a forwarded request was held while this member was isolated, and the member
-    /// that it was meant for may be serving it on the other side of a partition.
-    pub(super) fn is_kept_in_isolation(&self, kept: &KeptRequest) -> bool {
+    /// Returns whether this member was isolated T1 or more after it forwarded a request, and is now
+    /// in a minority. The member that the request was meant for may be serving it on the other side
+    /// of the partition, so it must not be submitted again.
+    pub(super) fn may_be_served_across_partition(&self, kept: &KeptRequest) -> bool {
         let was_held = self.setup.isolated_at >= Some(kept.since + T1) && !self.serves_held();
         was_held && self.cx.may_be_cut_off(kept.to.member) && self.cx.is_in_minority()
     }

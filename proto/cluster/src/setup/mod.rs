@@ -16,6 +16,7 @@ mod pending;
 mod placement;
 mod reservations;
 mod reserve;
+mod resubmission;
 mod transaction_lookup;
 mod used_nonces;
 
@@ -25,10 +26,11 @@ use self::confirm_silence::Absence;
 use self::contact_gaps::ContactGaps;
 use self::owner_failure::Refreshes;
 use self::pending::OwnReservation;
-use self::placement::KeptRequests;
 pub use self::placement::PlacementConstraint;
-pub(super) use self::placement::{Destination, place};
+pub(super) use self::placement::place;
 use self::reservations::ReservationTable;
+pub(super) use self::resubmission::Destination;
+use self::resubmission::KeptRequests;
 use self::transaction_lookup::TransactionLookups;
 pub(super) use self::transaction_lookup::key_at;
 pub use self::used_nonces::AUTHENTICATED;
@@ -41,6 +43,9 @@ use crate::wire::{
 use callring_base::ids::{CallId, MemberId};
 use callring_base::map::{BoxMap, KeyedState, Map};
 use callring_base::time::{Duration, Instant};
+
+/// A keyed hash that identifies an INVITE transaction: its branch, sent-by and method.
+type TransactionKey = u128;
 
 /// The interval between ticks while work is pending.
 const TICK: Duration = Duration::from_millis(50);
@@ -77,7 +82,9 @@ pub(super) struct SetupState {
     /// `outcomes` must be sent at once. It holds a rejection, after which the caller may fail over
     /// immediately, or a used nonce.
     urgent: bool,
+    /// The queries for the owners of transactions that are unknown here.
     pub(super) queries: TransactionLookups,
+    /// The requests that this member has forwarded, and may have to submit again.
     pub(super) kept: KeptRequests,
     /// Owners of reservations that are silent or gone.
     absent: BTreeMap<MemberShard, Absence>,
@@ -92,6 +99,7 @@ pub(super) struct SetupState {
     isolated_at: Option<Instant>,
     /// After a long stall, the INVITEs that are read before this time may be as old.
     backlog_until: Option<Instant>,
+    /// When the reservations of this member's ringing calls are next sent again.
     refreshes: Refreshes,
     /// The time of the next tick.
     due: Option<Instant>,
@@ -125,7 +133,7 @@ impl SetupState {
     /// Notes that `arbiter` abstained. Returns whether it was the one asked about an undecided
     /// reservation of this member.
     fn note_abstention(&mut self, key: CallId, arbiter: MemberId) -> bool {
-        let Some(own) = self.own.get_mut(&key).filter(|own| !own.decided) else {
+        let Some(own) = self.own.get_mut(&key).filter(|own| !own.is_granted) else {
             return false;
         };
 
@@ -141,7 +149,7 @@ impl SetupState {
     fn reopen(&mut self, is_early: impl Fn(CallId) -> bool, now: Instant) -> Vec<CallId> {
         let mut reopened = Vec::new();
         for (key, own) in self.own.iter_mut() {
-            if !own.decided {
+            if !own.is_granted {
                 own.forget_verdicts();
             } else if own.awaits_final_response() && is_early(*key) {
                 own.reopen(now);
@@ -165,7 +173,7 @@ impl SetupState {
             return false;
         }
 
-        own.decided = false;
+        own.is_granted = false;
         own.was_granted = true;
         own.asked = None;
         self.undecided.insert(key);
@@ -173,7 +181,7 @@ impl SetupState {
     }
 
     /// Stops a call whose first record is overdue from displacing another at the arbiters.
-    pub(super) fn forgo_disputes(&mut self, key: CallId) {
+    pub(super) fn mark_tentative(&mut self, key: CallId) {
         if let Some(own) = self.own.get_mut(&key) {
             own.is_tentative = true;
         }
@@ -194,7 +202,7 @@ impl SetupState {
     }
 
     /// Returns the call and owner of a transaction, from the reservations or the kept requests.
-    pub(super) fn call_of(&self, transaction: u128) -> Option<(CallId, MemberId)> {
+    pub(super) fn call_of(&self, transaction: TransactionKey) -> Option<(CallId, MemberId)> {
         self.table
             .owner_of(transaction)
             .or_else(|| self.kept.call(transaction))
@@ -264,6 +272,7 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Sends the queued outcomes of INVITE transactions to their arbiters.
     fn flush_outcomes(&mut self) {
         for (shard, calls) in std::mem::take(&mut self.setup.outcomes) {
             self.cx
@@ -271,6 +280,7 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Starts the periodic tick, because there is state that it must check.
     fn start_ticking(&mut self, now: Instant) {
         self.setup.ticked_at.get_or_insert(now);
         self.tick_by(now + TICK);
@@ -294,6 +304,7 @@ impl<H> SetupHandler<'_, H> {
         if self.cx.detector.is_isolated() {
             self.setup.isolated_at = Some(now);
         }
+        // Outcomes that owners send in this time may be missed (S3.3).
         if self.cx.detector.is_in_grace_period() || self.cx.is_in_minority() {
             let from = self.setup.ticked_at.unwrap_or(now);
             self.setup.gaps.add(from, now);

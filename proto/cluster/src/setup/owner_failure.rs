@@ -1,7 +1,9 @@
 //! Handles an owner that fails during call setup (SIP.md S3.3).
 //!
-//! If no member has a record of the call, an arbiter sends the reservation's fallback response, so
-//! that the caller does not wait for ever. Otherwise the lookup makes the successor take over.
+//! Each reservation carries a *fallback response*, a complete 500. If no member has a record of the
+//! call, an arbiter sends that response, so that the caller does not wait for ever. Otherwise the
+//! lookup for the record makes the successor take over. The arbiters act one after another, in the
+//! order of their *rank* at the ring position.
 //!
 //! A caller without any response retransmits, and a retransmission starts the call again on another
 //! member. The fallback response waits for that unless the owner has refreshed the reservation,
@@ -13,7 +15,7 @@ use super::confirm_silence::{Absence, MIN_ABSENCE, UnsettledScan};
 use super::contact_gaps::ContactGaps;
 use super::pending::Arbiters;
 use super::reservations::{Fallback, ReservationEntry, Transmissions};
-use super::{ExpectedReply, SetupHandler};
+use super::{ExpectedReply, SetupHandler, TransactionKey};
 use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
@@ -110,6 +112,7 @@ impl<H> SetupHandler<'_, H> {
                 continue;
             };
 
+            // A reservation that replaces itself is a refresh.
             let refresh = Reservation {
                 instead: Some(key),
                 ..own.reservation.clone()
@@ -165,6 +168,7 @@ impl<H> SetupHandler<'_, H> {
     fn check_owner(&mut self, owner: MemberShard, now: Instant) {
         let is_gone = self.cx.is_gone_for_good(owner);
         if !is_gone && !self.cx.is_cut_off(owner) {
+            // The owner responds. If it was absent, outcomes may have been missed meanwhile.
             if let Some(absence) = self.setup.absent.remove(&owner) {
                 let until = self.setup.ticked_at.unwrap_or(now);
                 let gaps = self.setup.owner_gaps.entry(owner).or_default();
@@ -213,7 +217,7 @@ impl<H> SetupHandler<'_, H> {
     }
 
     fn forget_reservations_of(&mut self, owner: MemberShard) {
-        let transactions: Vec<u128> = self.setup.table.transactions_of(owner).collect();
+        let transactions: Vec<TransactionKey> = self.setup.table.transactions_of(owner).collect();
         for transaction in transactions {
             self.setup.table.remove(transaction);
         }
@@ -221,7 +225,7 @@ impl<H> SetupHandler<'_, H> {
 
     /// Returns the reservations of an absent owner that may need a fallback response. A busy owner
     /// leaves very many settled ones, so they are scanned only once per `LOOKUP_INTERVAL`.
-    fn unsettled_transactions(&mut self, owner: MemberShard, now: Instant) -> Vec<u128> {
+    fn unsettled_transactions(&mut self, owner: MemberShard, now: Instant) -> Vec<TransactionKey> {
         let Some(absence) = self.setup.absent.get_mut(&owner) else {
             return Vec::new();
         };
@@ -232,12 +236,13 @@ impl<H> SetupHandler<'_, H> {
         }
 
         let table = &self.setup.table;
-        let is_unsettled = |transaction: &u128| {
+        let is_unsettled = |transaction: &TransactionKey| {
             table
                 .get(*transaction)
                 .is_some_and(|entry| entry.outcome.is_none() || entry.fallback_sent().is_some())
         };
-        let transactions: Vec<u128> = table.transactions_of(owner).filter(is_unsettled).collect();
+        let transactions: Vec<TransactionKey> =
+            table.transactions_of(owner).filter(is_unsettled).collect();
         absence.unsettled = Some(UnsettledScan {
             transactions: transactions.clone(),
             at: now,
@@ -274,6 +279,7 @@ impl<H> SetupHandler<'_, H> {
             if entry.outcome.is_some() || has_recent_lookup || lookups_started >= LOOKUPS_PER_TICK {
                 continue;
             }
+            // Each arbiter waits for those before it, so that normally only one responds.
             if self
                 .rank(key)
                 .is_none_or(|rank| failed_for < RANK_DELAY * rank)
@@ -353,6 +359,7 @@ impl<H> SetupHandler<'_, H> {
 
         if self.is_relayed_too_long_ago(&routed, now) {
             self.cx.stats.dropped += 1;
+            // The ingress can reject a request on a connection. A datagram is retransmitted.
             if !routed.is_datagram() {
                 let message = routed.message;
                 self.cx.effects.push(Effect::Nowhere { message });
@@ -384,7 +391,6 @@ impl<H> SetupHandler<'_, H> {
         let owner = entry.owner;
 
         // During the lookup the transaction may have completed, or the owner may have responded.
-
         if entry.outcome.is_some() || entry.fallback_sent().is_some() {
             return;
         }

@@ -1,4 +1,8 @@
 //! The owner's state for one of its reservations, from the INVITE until the transaction ends.
+//!
+//! A reservation is *undecided* until an arbiter's verdict grants it, and the call sends nothing
+//! with its To tag meanwhile. After a stall or a partition, a granted reservation is *reopened* and
+//! arbitrated again (SIP.md S3.1, PROTOCOL.md rule 27).
 
 use smallvec::SmallVec;
 
@@ -13,6 +17,13 @@ const WITHDRAWAL_WAITS_MAX: u8 = 5;
 /// The arbiters of a reservation, in order of precedence.
 pub(super) type Arbiters = SmallVec<[MemberId; 4]>;
 
+/// An arbiter that holds the reservation of a competing call for the same transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Dispute {
+    pub(super) arbiter: MemberId,
+    pub(super) rival: CallId,
+}
+
 /// A reservation made by this member, kept until its INVITE transaction ends.
 #[derive(Debug)]
 pub(super) struct OwnReservation {
@@ -20,7 +31,7 @@ pub(super) struct OwnReservation {
     /// The arbiters that were sent the reservation, in order of precedence.
     pub(super) arbiters: Arbiters,
     /// The reservation is granted.
-    pub(super) decided: bool,
+    pub(super) is_granted: bool,
     /// The reservation was granted once and then reopened, so the caller may have seen its To tag.
     pub(super) was_granted: bool,
     /// When the reservation was made or reopened.
@@ -46,11 +57,12 @@ pub(super) struct OwnReservation {
     pub(super) postponed: bool,
     /// A late grant has been discarded. Under overload every grant is late, so that happens once.
     pub(super) has_asked_again: bool,
-    /// Overruled arbiters, each with the competing call that it holds.
-    pub(super) disputes: Vec<(MemberId, CallId)>,
+    /// The objections of arbiters that were not asked for the verdict. Once the reservation is
+    /// granted, each is asked to replace the rival's reservation with this one.
+    pub(super) disputes: Vec<Dispute>,
     /// Disputes that have been sent. Each is sent only once, because the other owner may insist
     /// too.
-    pub(super) disputed: Vec<(MemberId, CallId)>,
+    pub(super) sent_disputes: Vec<Dispute>,
 }
 
 impl OwnReservation {
@@ -58,7 +70,7 @@ impl OwnReservation {
         Self {
             reservation,
             arbiters,
-            decided: false,
+            is_granted: false,
             was_granted: false,
             open_since: now,
             in_doubt: false,
@@ -72,7 +84,7 @@ impl OwnReservation {
             postponed: false,
             has_asked_again: false,
             disputes: Vec::new(),
-            disputed: Vec::new(),
+            sent_disputes: Vec::new(),
         }
     }
 
@@ -80,7 +92,7 @@ impl OwnReservation {
     /// arbiters.
     pub(super) fn inherited(reservation: Reservation, now: Instant) -> Self {
         Self {
-            decided: true,
+            is_granted: true,
             was_granted: true,
             ..Self::new(reservation, Arbiters::new(), now)
         }
@@ -94,7 +106,7 @@ impl OwnReservation {
 
     /// Returns whether the reservation is granted, and the caller has no final response yet.
     pub(super) fn is_ringing(&self) -> bool {
-        self.decided && self.awaits_final_response()
+        self.is_granted && self.awaits_final_response()
     }
 
     /// Returns whether `member` is the arbiter that was last asked for a verdict.
@@ -104,7 +116,7 @@ impl OwnReservation {
 
     /// Makes a granted reservation undecided again, as of `since`.
     pub(super) fn reopen(&mut self, since: Instant) {
-        self.decided = false;
+        self.is_granted = false;
         self.was_granted = true;
         self.open_since = since;
         self.forget_verdicts();

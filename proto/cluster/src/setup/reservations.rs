@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
+use super::TransactionKey;
 use super::used_nonces::{AUTHENTICATED, UsedNonces};
 use crate::context::MemberShard;
 use crate::wire::{InviteOutcome, Reservation};
@@ -20,7 +21,9 @@ use callring_base::time::Instant;
 /// [`Reservation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RequestId {
+    /// A hash of the Call-ID, From tag and CSeq number, or of the digest nonce.
     attempt: u64,
+    /// A hash of the Request-URI, or [`AUTHENTICATED`].
     target: u64,
 }
 
@@ -47,6 +50,7 @@ pub(crate) struct ReservationEntry {
     request: RequestId,
     /// Boxed, because most entries outlive it by 32 s.
     pub(super) fallback: Option<Box<Fallback>>,
+    /// The final response that the owner has reported, if any.
     pub(crate) outcome: Option<InviteOutcome>,
     /// When the reservation arrived.
     pub(super) since: Instant,
@@ -103,15 +107,15 @@ impl ReservationEntry {
 #[derive(Debug)]
 pub(crate) struct ReservationTable {
     /// The reservations, by transaction.
-    entries: BoxMap<u128, ReservationEntry>,
+    entries: BoxMap<TransactionKey, ReservationEntry>,
     /// The transaction of each call.
-    keys: Map<CallId, u128>,
+    keys: Map<CallId, TransactionKey>,
     /// The newest transaction for each attempt and target.
-    attempts: Map<RequestId, u128>,
+    attempts: Map<RequestId, TransactionKey>,
     /// The transactions of each owner that have not ended.
-    owners: BTreeMap<MemberShard, BTreeSet<u128>>,
+    owners: BTreeMap<MemberShard, BTreeSet<TransactionKey>>,
     /// The transactions by sequence number, and so oldest first.
-    order: BTreeMap<u64, u128>,
+    order: BTreeMap<u64, TransactionKey>,
     /// The expiry time and sequence number of each terminated entry.
     expiries: VecDeque<(Instant, u64)>,
     next_sequence: u64,
@@ -140,7 +144,7 @@ impl ReservationTable {
         self.entries.len()
     }
 
-    pub(super) fn get(&self, transaction: u128) -> Option<&ReservationEntry> {
+    pub(super) fn get(&self, transaction: TransactionKey) -> Option<&ReservationEntry> {
         self.entries.get(&transaction)
     }
 
@@ -196,6 +200,7 @@ impl ReservationTable {
         let request = RequestId::of(&reservation);
         let fallback_response = reservation.end;
 
+        // The owner has sent the same reservation again.
         if let Some(known) = self.entries.get_mut(&transaction)
             && known.key == reservation.key
         {
@@ -237,7 +242,7 @@ impl ReservationTable {
         self.entries.insert(transaction, entry);
     }
 
-    pub(super) fn remove(&mut self, transaction: u128) {
+    pub(super) fn remove(&mut self, transaction: TransactionKey) {
         let Some(entry) = self.entries.remove(&transaction) else {
             return;
         };
@@ -248,7 +253,7 @@ impl ReservationTable {
     }
 
     /// Removes a transaction from the attempt and owner indexes.
-    fn unindex(&mut self, transaction: u128, request: RequestId, owner: MemberShard) {
+    fn unindex(&mut self, transaction: TransactionKey, request: RequestId, owner: MemberShard) {
         if self.attempts.get(&request) == Some(&transaction) {
             self.attempts.remove(&request);
         }
@@ -323,7 +328,7 @@ impl ReservationTable {
     }
 
     /// Returns the call of a transaction and the member that reserved it.
-    pub(super) fn owner_of(&self, transaction: u128) -> Option<(CallId, MemberId)> {
+    pub(super) fn owner_of(&self, transaction: TransactionKey) -> Option<(CallId, MemberId)> {
         let entry = self.entries.get(&transaction)?;
         Some((entry.key, entry.owner.member))
     }
@@ -340,7 +345,7 @@ mod tests {
         MemberShard { member, shard: 0 }
     }
 
-    fn reservation(nonce: u64, transaction: u128) -> Reservation {
+    fn reservation(nonce: u64, transaction: TransactionKey) -> Reservation {
         Reservation {
             key: CallId { position: 7, nonce },
             transaction,

@@ -1,9 +1,17 @@
-//! Reserves an initial INVITE's transaction with the arbiters, so that a retransmission to another
-//! member starts no second call (SIP.md S3). The first arbiter that is not silent decides.
+//! The owner's side of a reservation, which keeps a retransmission of an initial INVITE to another
+//! member from starting a second call (SIP.md S3).
+//!
+//! The owner sends the reservation to all *arbiters*, the members at the call's ring position. It
+//! asks the first that is not silent for a *verdict*, and the others reply only to object. If the
+//! owner is itself the first, it asks the second as a *witness*, so that another member holds the
+//! reservation before the caller sees a To tag. An arbiter that objects to a granted reservation is
+//! overruled by a *dispute*, which replaces the competing reservation there.
+//!
+//! On the wire, `ReservationResult::First` is the grant, and `Taken` names the competing call.
 
 use bytes::Bytes;
 
-use super::pending::{Arbiters, OwnReservation};
+use super::pending::{Arbiters, Dispute, OwnReservation};
 use super::{AUTHENTICATED, ExpectedReply, SetupHandler};
 use crate::effect::Effect;
 use crate::wire::{Abstention, InviteOutcome, Reservation, ReservationResult, Verdict, Verdicts};
@@ -29,6 +37,7 @@ impl<H> SetupHandler<'_, H> {
         let count = self.cx.policy.copies * if must_abstain { 2 } else { 1 };
         let arbiters = self.cx.view().holders(key.position, count);
         let has_others = arbiters.iter().any(|arbiter| *arbiter != self.cx.me());
+        // S3.8: this INVITE may have waited in a buffer throughout a long stall.
         if has_others && self.setup.backlog_until.is_some_and(|until| now < until) {
             return self.end_held_call(key, reservation.end);
         }
@@ -73,11 +82,11 @@ impl<H> SetupHandler<'_, H> {
 
         let asked = own.asked.map(|(member, _)| member);
         let reservation = own.reservation.clone();
-        let decided = own.decided;
+        let is_granted = own.is_granted;
         for member in to.unwrap_or(&own.arbiters).clone() {
             if member == self.cx.me() {
                 // If it is decided, the local table has it already.
-                if !decided {
+                if !is_granted {
                     self.arbitrate(self.cx.me(), reservation.clone(), now);
                 }
             } else if Some(member) != asked && self.cx.is_reachable(member, key) {
@@ -105,7 +114,7 @@ impl<H> SetupHandler<'_, H> {
         let Some(own) = self.setup.own.get(&key) else {
             return;
         };
-        if own.decided || now < own.not_before {
+        if own.is_granted || now < own.not_before {
             return;
         }
 
@@ -248,13 +257,13 @@ impl<H> SetupHandler<'_, H> {
             "INVITE reservation decided"
         );
         if result == ReservationResult::First {
-            own.decided = true;
+            own.is_granted = true;
             self.setup.refreshes.on_granted(key, now);
             if std::mem::take(&mut own.is_tentative) {
                 self.cx.work.add(Work::Granted(key));
             }
-            for (member, other) in std::mem::take(&mut own.disputes) {
-                self.dispute(member, key, other);
+            for dispute in std::mem::take(&mut own.disputes) {
+                self.send_dispute(key, dispute);
             }
         } else {
             let reservation = own.reservation.clone();
@@ -270,17 +279,17 @@ impl<H> SetupHandler<'_, H> {
         });
     }
 
-    /// Requests that an overruled arbiter replace the reservation of `other` with this one.
-    fn dispute(&mut self, member: MemberId, key: CallId, other: CallId) {
+    /// Requests that an overruled arbiter replace the rival's reservation with that of `key`.
+    fn send_dispute(&mut self, key: CallId, dispute: Dispute) {
         if let Some(own) = self.setup.own.get_mut(&key)
-            && !own.disputed.contains(&(member, other))
+            && !own.sent_disputes.contains(&dispute)
         {
-            own.disputed.push((member, other));
+            own.sent_disputes.push(dispute);
             let reservation = Reservation {
-                instead: Some(other),
+                instead: Some(dispute.rival),
                 ..own.reservation.clone()
             };
-            self.queue_reservation(member, ExpectedReply::ObjectionOnly, reservation);
+            self.queue_reservation(dispute.arbiter, ExpectedReply::ObjectionOnly, reservation);
         }
     }
 
@@ -319,7 +328,7 @@ impl<H> SetupHandler<'_, H> {
             ReservationResult::Ended => true,
             ReservationResult::First | ReservationResult::Merged => false,
         };
-        if is_binding && !own.decided && !own.was_granted {
+        if is_binding && !own.is_granted && !own.was_granted {
             return self.conclude(key, result, now);
         }
 
@@ -328,26 +337,45 @@ impl<H> SetupHandler<'_, H> {
             return;
         }
         // A grant that has waited in the link may predate the replacement of this call (S3.2).
-        let is_late_grant = result == ReservationResult::First && is_overdue && !own.decided;
+        let is_late_grant = result == ReservationResult::First && is_overdue && !own.is_granted;
         if is_late_grant && !own.has_asked_again {
             own.has_asked_again = true;
             own.asked = None;
             return;
         }
 
-        if !own.decided && own.has_asked(from) {
+        if !own.is_granted && own.has_asked(from) {
             return match own.resolve_verdict(result) {
                 Some(resolved) => self.conclude(key, resolved, now),
                 None => self.retry_later(key, now),
             };
         }
 
-        // From here on the verdict was not awaited, and only a competing call matters.
-        let ReservationResult::Taken { key: other, owner } = result else {
+        self.on_unrequested_verdict(from, key, result, now);
+    }
+
+    /// Handles a verdict that was not awaited. It matters only if it names a competing call, to
+    /// which this one then either gives way or is preferred by a dispute.
+    fn on_unrequested_verdict(
+        &mut self,
+        from: MemberId,
+        key: CallId,
+        result: ReservationResult,
+        now: Instant,
+    ) {
+        let ReservationResult::Taken { key: rival, owner } = result else {
             return;
         };
-        if !own.decided {
-            return own.disputes.push((from, other));
+        let Some(own) = self.setup.own.get_mut(&key) else {
+            return;
+        };
+
+        let dispute = Dispute {
+            arbiter: from,
+            rival,
+        };
+        if !own.is_granted {
+            return own.disputes.push(dispute);
         }
 
         // After a partition, a ringing call must not displace one that the other side answered.
@@ -361,7 +389,7 @@ impl<H> SetupHandler<'_, H> {
             self.cx.effects.push(Effect::Unsure { key });
             self.conclude(key, result, now);
         } else if may_dispute || is_withdrawn {
-            self.dispute(from, key, other);
+            self.send_dispute(key, dispute);
         }
     }
 
@@ -372,6 +400,7 @@ impl<H> SetupHandler<'_, H> {
             Some(own) => {
                 urgent |=
                     outcome == InviteOutcome::Answered && own.reservation.target == AUTHENTICATED;
+                // No fallback response is needed any more.
                 own.reservation.end = Bytes::new();
                 own.arbiters.clone()
             }

@@ -6,8 +6,8 @@
 
 use smallvec::SmallVec;
 
-use super::SetupHandler;
 use super::pending::Arbiters;
+use super::{SetupHandler, TransactionKey};
 use crate::context::MemberShard;
 use crate::effect::Effect;
 use crate::message_queue::RoutedMessage;
@@ -41,7 +41,7 @@ struct PendingQuery {
 /// The transaction queries in progress.
 #[derive(Debug)]
 pub(crate) struct TransactionLookups {
-    open: Map<u128, PendingQuery>,
+    open: Map<TransactionKey, PendingQuery>,
     /// The allowance for new queries.
     pub(crate) tokens: TokenBucket,
     /// The allowance for retransmitted queries.
@@ -67,7 +67,7 @@ impl<H> SetupHandler<'_, H> {
     pub(crate) fn route_by_transaction(
         &mut self,
         position: u64,
-        transaction: u128,
+        transaction: TransactionKey,
         message: RelayPayload,
         now: Instant,
     ) {
@@ -113,7 +113,7 @@ impl<H> SetupHandler<'_, H> {
         self.start_ticking(now);
     }
 
-    fn send_queries(&mut self, transaction: u128, pending: &PendingQuery) {
+    fn send_queries(&mut self, transaction: TransactionKey, pending: &PendingQuery) {
         let position = pending.position;
         for member in &pending.waiting {
             let query = TransactionQuery {
@@ -152,8 +152,9 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Emits `Effect::Nowhere` for the queued requests once no arbiter is left to reply.
-    fn conclude_query(&mut self, transaction: u128) {
+    /// Reports the queued requests as unroutable ([`Effect::Nowhere`]) once no arbiter is left to
+    /// reply.
+    fn conclude_query(&mut self, transaction: TransactionKey) {
         let queries = &mut self.setup.queries.open;
         let pending = queries.get(&transaction);
         if pending.is_none_or(|pending| !pending.waiting.is_empty()) {
@@ -166,12 +167,13 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
+    /// Retransmits the open queries, and ends those that have timed out or have no arbiter left.
     pub(super) fn advance_queries(&mut self, now: Instant) {
         if self.setup.queries.is_empty() {
             return;
         }
 
-        let mut open: Vec<u128> = self.setup.queries.open.keys().copied().collect();
+        let mut open: Vec<TransactionKey> = self.setup.queries.open.keys().copied().collect();
         open.sort_unstable();
         for transaction in open {
             let Some(mut pending) = self.setup.queries.open.remove(&transaction) else {
@@ -198,7 +200,8 @@ impl<H> SetupHandler<'_, H> {
         }
     }
 
-    /// Routes a message whose owner is known and which may start a new call if this one is lost.
+    /// Routes a message whose owner is known. If the call turns out to be lost, the message may
+    /// start a new one.
     pub(crate) fn route_to_owner(
         &mut self,
         key: CallId,

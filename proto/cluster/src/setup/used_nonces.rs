@@ -20,6 +20,7 @@ const RETENTION: Duration = Duration::from_secs(60);
 /// The nonces of the answered calls that one shard knows.
 #[derive(Debug)]
 pub(super) struct UsedNonces {
+    /// The call that was answered with each nonce, by the nonce's hash.
     calls: Map<u64, CallId>,
     /// Oldest first.
     order: VecDeque<(Instant, u64)>,

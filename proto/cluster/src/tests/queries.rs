@@ -76,7 +76,7 @@ impl World {
                 .record()
                 .members
                 .iter()
-                .all(|member| owned.is_known_to(*member))
+                .all(|member| owned.is_acked_by(*member))
     }
 
     /// Describes each node's role for the call.

@@ -1,15 +1,26 @@
 //! Encodes and decodes frames. Decoding never panics, and checks every length against the available
 //! bytes.
+//!
+//! A frame is a header and a postcard body. The numbers in the header are big-endian:
+//!
+//! ```text
+//!   0       2         3      4            6          8             12
+//!   | magic | version | kind | from shard | to shard | body length |
+//! ```
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::frame::Frame;
-use super::{EXTENSIONS, VERSION, VERSION_MIN};
+use super::{EXTENSIONS, NAMES_FLOWS, VERSION, VERSION_MIN};
 use callring_base::limits::FRAME_BYTES_MAX;
 
 const MAGIC: u16 = 0xCA11;
+/// The offset of the body length in the header.
+const LENGTH_OFFSET: usize = 8;
+/// The kind number of `Frame::Submit`.
+const KIND_SUBMIT: u8 = 53;
 
 /// The length of the fixed header in bytes.
 pub const HEADER_BYTES: usize = 12;
@@ -122,12 +133,13 @@ fn write<T: Serialize>(address: Address, version: u8, kind: u8, body: &T) -> Byt
 
     // The length is known only now.
     let length = u32::try_from(out.len().saturating_sub(HEADER_BYTES)).unwrap_or(u32::MAX);
-    if let Some(field) = out.get_mut(8..HEADER_BYTES) {
+    if let Some(field) = out.get_mut(LENGTH_OFFSET..HEADER_BYTES) {
         field.copy_from_slice(&length.to_be_bytes());
     }
     Bytes::from(out)
 }
 
+/// Decodes a body, which must have no trailing bytes.
 fn read<T: DeserializeOwned>(kind: u8, body: &[u8]) -> Result<T, DecodeError> {
     let (value, rest) =
         postcard::take_from_bytes(body).map_err(|source| DecodeError::Body { kind, source })?;
@@ -145,7 +157,7 @@ macro_rules! kinds {
         #[must_use]
         pub fn encode(address: Address, frame: &Frame, version: u8) -> Option<Bytes> {
             let version = version.clamp(VERSION_MIN, VERSION);
-            if version < 3 && frame.has_stream_flow() {
+            if version < NAMES_FLOWS && frame.has_stream_flow() {
                 return None;
             }
             let bare = (version < EXTENSIONS).then(|| frame.without_extensions()).flatten();
@@ -237,14 +249,15 @@ impl Header {
     /// Returns whether this is a `Submit` frame, which may start a call.
     #[must_use]
     pub fn is_submit(&self) -> bool {
-        self.kind == 53
+        self.kind == KIND_SUBMIT
     }
 
     /// Returns whether the frame travels on the ordered replication stream. Others use short
     /// streams.
     #[must_use]
     pub fn is_lane(&self) -> bool {
-        // Reservations, verdicts and outcomes share packets with the records of their calls.
+        // Kinds up to 15 belong to replication and liveness. Kinds 48 to 50 are reservations,
+        // verdicts and outcomes, which share packets with the records of their calls.
         matches!(self.kind, 0..=15 | 48..=50)
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! *Ordered* frames travel on the replication stream, and keep their order within a session. All
 //! others may be reordered, duplicated or lost with a connection.
+//!
+//! The names of variants and fields are part of the released API. Where a variant's name is not the
+//! usual term, the type of its payload has that term, as in `Births(ReservationBatch)`.
 
 use serde::{Deserialize, Serialize};
 

@@ -20,6 +20,8 @@ pub const HELLO_HEAD_BYTES: usize = 6;
 pub const HELLO_BYTES_MAX: usize = 1_024;
 
 const MAGIC: [u8; 3] = [0xCA, 0x11, 0x0E];
+/// The offset of the body length in the head, after the magic number and the format.
+const LENGTH_OFFSET: usize = 4;
 
 /// A handshake message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +107,7 @@ impl Greeting {
 
         let mut out = postcard::to_extend(self, out).expect("writing to a Vec cannot fail");
         let length = u16::try_from(out.len().saturating_sub(HELLO_HEAD_BYTES)).unwrap_or(u16::MAX);
-        if let Some(field) = out.get_mut(4..HELLO_HEAD_BYTES) {
+        if let Some(field) = out.get_mut(LENGTH_OFFSET..HELLO_HEAD_BYTES) {
             field.copy_from_slice(&length.to_be_bytes());
         }
         out

@@ -33,7 +33,7 @@ pub enum RelayPayload {
         asker: MemberId,
         /// That member's shard.
         shard: u16,
-        /// The sender's request ID, returned in [`SignalAnswer`].
+        /// The sender's request ID, returned in [`SignalAnswer`]. It is 0 if no reply is expected.
         ask: u64,
         /// The signal's content.
         body: Bytes,
