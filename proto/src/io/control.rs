@@ -1,5 +1,9 @@
 //! Control requests to a shard, and their responses. Members exchange them as JSON, so every added
 //! field needs a default.
+//!
+//! The runtime passes a [`ControlRequest`] to a shard as [`Input::Ask`](super::Input::Ask), and
+//! later receives exactly one [`ControlResponse`] under the same ID. Statistics and listings cover
+//! only that shard.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,8 @@
 //! Trace filters and the trace events of a call, other than its SIP messages. Members exchange them
 //! as JSON.
+//!
+//! A [`Step`] is one such event. The [`TraceRules`] select the calls for which a shard reports
+//! every step. For the other calls it reports only rare ones, such as a takeover.
 
 use std::net::SocketAddr;
 

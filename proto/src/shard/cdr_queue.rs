@@ -27,11 +27,11 @@ const GRACE: Duration = Duration::from_secs(1);
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// How often the purge of an undelivered CDR's tombstone is postponed. It must be well below 64*T1.
-const KEEP_INTERVAL: Duration = Duration::from_secs(15);
+const POSTPONE_INTERVAL: Duration = Duration::from_secs(15);
 /// How often the parked CDRs are checked.
 const PARK_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of purges postponed at one time.
-const KEEPS_MAX: usize = 1_000;
+const POSTPONEMENTS_MAX: usize = 1_000;
 
 /// Returns the maximum number of CDRs in one task. Those for a URL are posted concurrently.
 const fn batch_max(sink: CdrSink) -> usize {
@@ -63,6 +63,7 @@ pub(crate) struct QueuedCdr {
 }
 
 impl QueuedCdr {
+    /// Returns the CDR as a sink gets it, with the call's current age.
     fn aged(&self, now: Instant) -> RevisedCdr {
         let aged = AgedCdr {
             age_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
@@ -82,6 +83,14 @@ impl QueuedCdr {
     }
 }
 
+/// The backoff of a sink whose deliveries fail.
+struct Failure {
+    /// The current pause between attempts.
+    pause: Duration,
+    /// Why the last attempt failed.
+    error: String,
+}
+
 /// The delivery state of one sink.
 #[derive(Default)]
 struct SinkQueue {
@@ -98,8 +107,8 @@ struct SinkQueue {
     number: u32,
     /// When the running task times out, or else when the next may start.
     deadline: Option<Instant>,
-    /// The current pause between attempts, and why the last one failed.
-    failure: Option<(Duration, String)>,
+    /// Set from a failed delivery until no failed CDR is left.
+    failure: Option<Failure>,
     delivered: u64,
     dropped: u64,
 }
@@ -141,7 +150,7 @@ pub(crate) struct CdrQueue {
     check_parked_at: Option<Instant>,
     sinks: [SinkQueue; CdrSink::ALL.len()],
     /// When each tombstone's purge must next be postponed, earliest first.
-    keeps: VecDeque<(Instant, CallId)>,
+    purge_postponements: VecDeque<(Instant, CallId)>,
     /// The calls whose records must be updated, with the sinks that are still pending.
     confirmed: Vec<(CallId, u8)>,
 }
@@ -190,7 +199,8 @@ impl CdrQueue {
         if cdr.pending != 0 {
             self.cdrs.insert(key, cdr);
             cx.cluster.postpone_purge(key, now);
-            self.keeps.push_back((now + KEEP_INTERVAL, key));
+            self.purge_postponements
+                .push_back((now + POSTPONE_INTERVAL, key));
             self.start_tasks(cx, now);
         }
     }
@@ -266,7 +276,7 @@ impl CdrQueue {
     /// Ends the running task of a sink. Only the failed CDRs wait for the next attempt, unless the
     /// task has failed as a whole. One that the sink always rejects thus delays no other.
     fn finish(&mut self, sink: CdrSink, receipt: Result<CdrReceipt, String>, now: Instant) {
-        let other_fails = CdrSink::ALL
+        let is_other_sink_failing = CdrSink::ALL
             .into_iter()
             .zip(&self.sinks)
             .filter(|(other, _)| *other != sink)
@@ -295,7 +305,7 @@ impl CdrQueue {
             queue.delivered += 1;
             cdr.pending &= !bit(sink);
             // While both sinks work, one update of the record is enough.
-            if cdr.pending == 0 || other_fails {
+            if cdr.pending == 0 || is_other_sink_failing {
                 self.confirmed.push((key, cdr.pending));
             }
             if cdr.pending == 0 {
@@ -304,6 +314,7 @@ impl CdrQueue {
         }
 
         queue.deadline = None;
+        // This task has succeeded, but earlier failures still wait for their retry.
         if failed.is_empty() && !queue.failed.is_empty() {
             return;
         }
@@ -328,20 +339,22 @@ impl CdrQueue {
             self.confirmed.extend(pending);
         }
 
-        let pause = match previous_failure {
-            Some((pause, _)) if !queue.is_retrying => pause,
-            Some((pause, _)) if queue.delivered == delivered_before => (pause * 2).min(RETRY_MAX),
+        // The pause doubles only after a retry that has delivered nothing.
+        let pause = match previous_failure.map(|failure| failure.pause) {
+            Some(pause) if !queue.is_retrying => pause,
+            Some(pause) if queue.delivered == delivered_before => (pause * 2).min(RETRY_MAX),
             _ => RETRY_MIN,
         };
         if queue.is_retrying || queue.retry_at.is_none() {
             queue.retry_at = Some(now + pause);
         }
+        // If the whole task has failed, new CDRs wait for the retry too.
         queue.deadline = if is_outage { queue.retry_at } else { None };
-        queue.failure = Some((pause, error));
+        queue.failure = Some(Failure { pause, error });
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        let keep = self.keeps.front().map(|(at, _)| *at);
+        let keep = self.purge_postponements.front().map(|(at, _)| *at);
         self.sinks
             .iter()
             .filter_map(SinkQueue::next_deadline)
@@ -361,15 +374,16 @@ impl CdrQueue {
             }
         }
 
-        for _ in 0..KEEPS_MAX {
+        for _ in 0..POSTPONEMENTS_MAX {
             // The entries of delivered CDRs are removed early, so that each costs no wake-up.
             let is_due = |(at, key): &mut (Instant, _)| *at <= now || !self.cdrs.contains_key(key);
-            let Some((_, key)) = self.keeps.pop_front_if(is_due) else {
+            let Some((_, key)) = self.purge_postponements.pop_front_if(is_due) else {
                 break;
             };
             if self.cdrs.contains_key(&key) {
                 cx.cluster.postpone_purge(key, now);
-                self.keeps.push_back((now + KEEP_INTERVAL, key));
+                self.purge_postponements
+                    .push_back((now + POSTPONE_INTERVAL, key));
             }
         }
 
@@ -431,7 +445,7 @@ impl CdrQueue {
                 pending: (queue.len() + queue.running.len() + self.parked.len()) as u64,
                 delivered_total: queue.delivered,
                 dropped_total: queue.dropped,
-                error: queue.failure.as_ref().map(|(_, error)| error.clone()),
+                error: queue.failure.as_ref().map(|failure| failure.error.clone()),
             }
         };
         cx.apps.cdr_sinks().iter().map(summary).collect()

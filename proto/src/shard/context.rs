@@ -48,9 +48,11 @@ pub(crate) struct ShardContext {
     pub(crate) ids: Identifiers,
     pub(crate) transport: TransportLayer,
     pub(crate) dns: DnsLookups,
+    /// The admission state: load per source address, the shedding threshold and the bans.
     pub(crate) sources: Admission,
     pub(crate) auth: AuthState,
     pub(crate) tracer: Tracer,
+    /// The subscriptions that were recently reported to their records.
     pub(crate) sent_reports: SentReports,
     pub(crate) stats: ShardStats,
     pub(crate) outbox: Outbox,
@@ -204,7 +206,7 @@ impl ShardContext {
         }
     }
 
-    /// Adds a problem that has been logged to `callring why`.
+    /// Adds a problem that has been logged to the call's trace, where `callring why` shows it.
     pub(crate) fn explain(&mut self, key: CallId, text: String) {
         self.trace_step(key, Step::Warning { text });
     }
@@ -257,13 +259,16 @@ impl ShardContext {
         before
     }
 
-    /// Reconciles whole records only while every linked member can (PROTOCOL.md rule 22).
+    /// Applies a change of the lowest wire version among the linked members. Discarded records are
+    /// reported to their next owner only while every member can reconcile them (PROTOCOL.md rule
+    /// 22).
     pub(crate) fn on_wire_change(&mut self) {
         let has_lineage = self.node.common_wire() >= wire::EXTENSIONS;
         self.cluster.report_discarded(has_lineage);
     }
 
-    /// Returns whether `calls` legless calls reach this shard's part of the limit.
+    /// Returns whether `calls` reaches this shard's part of the limit on legless calls, which are
+    /// those that continue without any dialog.
     pub(crate) fn is_legless_limit_reached(&self, calls: u32) -> bool {
         let max = self.apps.granted().map(|quotas| quotas.legless_calls);
         max.is_some_and(|max| calls >= max.div_ceil(self.node.shards.into()))

@@ -22,6 +22,7 @@ use callring_sip::method::Method;
 use callring_sip::orphan_2xx::request_in;
 use callring_sip::transaction::client_non_invite::ClientNonInvite;
 
+/// The OPTIONS transaction in one dialog.
 struct Request {
     branch: Box<str>,
     flow: Flow,
@@ -46,9 +47,11 @@ enum Verdict {
 /// The probes of one shard. They start at a fixed pace.
 #[derive(Default)]
 pub(crate) struct DialogProbes {
+    /// The calls whose probe has not started, with their confirmed dialogs.
     queue: VecDeque<(CallId, Vec<Dialog>)>,
     next_start: Option<Instant>,
     running: BTreeMap<CallId, Probe>,
+    /// When each running probe next retransmits or gives up.
     deadlines: BTreeSet<(Instant, CallId)>,
 }
 
@@ -99,6 +102,8 @@ impl DialogProbes {
             return;
         };
 
+        // A request from an endpoint proves that the call exists. It is routed again, so that the
+        // restored call receives it.
         let Some(status) = parsed.status() else {
             self.queue.retain(|(queued, _)| *queued != key);
             self.finish(cx, key, Verdict::Confirmed, now);

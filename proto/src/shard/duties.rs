@@ -1,5 +1,9 @@
 //! Coordinates the cluster singletons ("duties"): OPTIONS pings, trunk registrations and periodic
 //! tasks.
+//!
+//! A duty runs on exactly one shard of the cluster. Pings and registrations belong to the first
+//! member at the ring position of the peer's name, so they move whenever the membership changes. A
+//! periodic task belongs to the owner of its named record.
 
 use super::common::earliest;
 use super::context::ShardContext;

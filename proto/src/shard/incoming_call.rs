@@ -66,7 +66,7 @@ pub(crate) fn create(
     }
 
     let authenticated = selected.nonce_hash.is_some();
-    cx.stats.offered += 1;
+    cx.stats.calls_offered += 1;
     let call_id = invite.call_id();
     let position = cx.ids.position(call_id);
     let nonce = cx.ids.random_nonce();
@@ -93,6 +93,7 @@ pub(crate) fn create(
     }
 
     let tag = cx.ids.seal_tag(key, call_id);
+    // The arbiters send this 500 if this member fails before the call has a record.
     let fallback = if cx.cluster.has_other_arbiters(position) {
         encode_fallback(invite, flow, &tag)
     } else {
@@ -128,7 +129,7 @@ pub(crate) fn create(
         call.accounting.on_peer(call.sip.first_name(), peer);
     }
 
-    call.early = selected.early;
+    call.replicates_early = selected.early;
     call.send_budget = budget;
     let first = call.sip.first_name();
     call.user = selected.user.map(|user| Box::new((first, user)));
@@ -137,6 +138,9 @@ pub(crate) fn create(
     Some((key, call))
 }
 
+/// Builds the reservation by which the arbiters recognise other calls for the same INVITE. Equal
+/// `transaction` hashes mean a retransmission. Equal `attempt` and `target` hashes mean a merged
+/// request or, if the caller has authenticated, a second use of its nonce (SIP.md S3.2).
 fn reservation_for(
     cx: &ShardContext,
     key: CallId,

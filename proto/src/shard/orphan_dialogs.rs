@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::common::position_key;
 use super::context::ShardContext;
 use callring_base::flow::Flow;
 use callring_base::ids::CallId;
@@ -33,9 +34,11 @@ const REJECTION_COPIES: u8 = 4;
 
 /// A re-INVITE whose 491 is to be sent again.
 struct Rejection {
+    /// When the 491 is next sent.
     at: Instant,
     invite: Message,
     flow: Flow,
+    /// How often it has been sent.
     sent: u8,
 }
 
@@ -83,7 +86,7 @@ fn is_out_of_order(response: &Message) -> bool {
 
 /// Returns a branch whose responses are routed to this shard, and not to the owner of the call.
 fn bye_branch(cx: &mut ShardContext, key: CallId, call_id: &str) -> Box<str> {
-    cx.ids.seal_branch(CallId { nonce: 0, ..key }, call_id)
+    cx.ids.seal_branch(position_key(key.position), call_id)
 }
 
 impl OrphanBye {
@@ -121,11 +124,12 @@ impl OrphanBye {
 #[derive(Default)]
 pub(crate) struct OrphanDialogs {
     pending: Vec<OrphanBye>,
-    /// Earliest first.
-    rejections: VecDeque<Rejection>,
+    /// The 491 responses to send again, earliest first.
+    pending_rejections: VecDeque<Rejection>,
     /// The re-INVITEs that got 491, each with the time until which it can be retransmitted.
     /// Earliest first.
-    rejected: VecDeque<(TransactionKey, Instant)>,
+    rejected_invites: VecDeque<(TransactionKey, Instant)>,
+    /// The earliest deadline of the BYEs and the 491 responses.
     next: Option<Instant>,
 }
 
@@ -141,7 +145,10 @@ impl OrphanDialogs {
     fn update_deadline(&mut self) {
         let deadline = |bye: &OrphanBye| bye.transaction.next_deadline();
         self.pending.retain(|bye| deadline(bye).is_some());
-        let rejection = self.rejections.front().map(|rejection| rejection.at);
+        let rejection = self
+            .pending_rejections
+            .front()
+            .map(|rejection| rejection.at);
         self.next = self
             .pending
             .iter()
@@ -160,9 +167,10 @@ impl OrphanDialogs {
         now: Instant,
     ) {
         let has_expired = |(_, until): &mut (TransactionKey, Instant)| *until <= now;
-        while self.rejected.pop_front_if(has_expired).is_some() {}
-        if self.rejected.len() < ORPHAN_BYES_MAX {
-            self.rejected.push_back((server_key(&invite), now + T1_X64));
+        while self.rejected_invites.pop_front_if(has_expired).is_some() {}
+        if self.rejected_invites.len() < ORPHAN_BYES_MAX {
+            self.rejected_invites
+                .push_back((server_key(&invite), now + T1_X64));
         }
 
         let rejection = Rejection {
@@ -178,13 +186,16 @@ impl OrphanDialogs {
     /// Returns whether `request` is a copy of a re-INVITE that got 491 here. The call must not
     /// handle it, because a transaction has only one final response (RFC 3261 17.2.1).
     pub(crate) fn has_rejected(&self, request: &Message, now: Instant) -> bool {
-        let is_idle = self.rejected.back().is_none_or(|(_, until)| *until <= now);
+        let is_idle = self
+            .rejected_invites
+            .back()
+            .is_none_or(|(_, until)| *until <= now);
         if is_idle || *request.method() != Method::Invite {
             return false;
         }
 
         let key = server_key(request);
-        self.rejected
+        self.rejected_invites
             .iter()
             .any(|(rejected, until)| *rejected == key && now < *until)
     }
@@ -193,9 +204,9 @@ impl OrphanDialogs {
         cx.sender().respond(&rejection.invite, &rejection.flow, 491);
         rejection.at = now + T1;
         rejection.sent += 1;
-        let has_room = self.rejections.len() < ORPHAN_BYES_MAX;
+        let has_room = self.pending_rejections.len() < ORPHAN_BYES_MAX;
         if rejection.sent < REJECTION_COPIES && !rejection.flow.is_stream() && has_room {
-            self.rejections.push_back(rejection);
+            self.pending_rejections.push_back(rejection);
         }
     }
 
@@ -399,7 +410,7 @@ impl OrphanDialogs {
         }
 
         while let Some(rejection) = self
-            .rejections
+            .pending_rejections
             .pop_front_if(|rejection| rejection.at <= now)
         {
             self.send_rejection(cx, rejection, now);

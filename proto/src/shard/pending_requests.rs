@@ -26,9 +26,16 @@ pub(crate) enum PendingOp {
     OriginateOnce(CallId),
 }
 
-/// The pending control requests by id, with their deadlines.
+/// A control request that has no response yet.
+#[derive(Debug)]
+struct PendingRequest {
+    op: PendingOp,
+    deadline: Instant,
+}
+
+/// The pending control requests by id.
 #[derive(Debug, Default)]
-pub(crate) struct PendingRequests(BTreeMap<u64, (PendingOp, Instant)>);
+pub(crate) struct PendingRequests(BTreeMap<u64, PendingRequest>);
 
 impl PendingRequests {
     pub(crate) fn len(&self) -> usize {
@@ -36,11 +43,12 @@ impl PendingRequests {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.0.values().map(|(_, until)| *until).min()
+        self.0.values().map(|request| request.deadline).min()
     }
 
     pub(crate) fn wait_for(&mut self, request_id: u64, op: PendingOp, now: Instant) {
-        self.0.insert(request_id, (op, now + REQUEST_TIMEOUT));
+        let deadline = now + REQUEST_TIMEOUT;
+        self.0.insert(request_id, PendingRequest { op, deadline });
     }
 
     /// Sends the response, if the request is still pending.
@@ -50,7 +58,7 @@ impl PendingRequests {
         request_id: u64,
         response: ControlResponse,
     ) {
-        let Some((op, _)) = self.0.remove(&request_id) else {
+        let Some(PendingRequest { op, .. }) = self.0.remove(&request_id) else {
             return;
         };
 
@@ -69,7 +77,8 @@ impl PendingRequests {
 
     /// Handles the outcome of a signal that this shard sent.
     pub(crate) fn on_signal_answer(&mut self, cx: &mut ShardContext, answer: SignalAnswer) {
-        if let Some(&(PendingOp::OriginateOnce(key), _)) = self.0.get(&answer.ask) {
+        let op = self.0.get(&answer.ask).map(|request| request.op);
+        if let Some(PendingOp::OriginateOnce(key)) = op {
             let begun = originate::outcome(answer.refusal).map(|is_new| (key, is_new));
             return self.respond(cx, answer.ask, ControlResponse::BegunOnce(begun));
         }
@@ -86,8 +95,8 @@ impl PendingRequests {
         let expired: Vec<_> = self
             .0
             .iter()
-            .filter(|(_, (_, until))| *until <= now)
-            .map(|(id, (op, _))| (*id, *op))
+            .filter(|(_, request)| request.deadline <= now)
+            .map(|(id, request)| (*id, request.op))
             .collect();
         for (request_id, op) in expired {
             let response = match op {

@@ -6,7 +6,8 @@ use super::context::ShardContext;
 use callring_base::time::{Duration, Instant};
 use callring_cluster::cold_start::ColdStartState;
 
-const RECHECK: Duration = Duration::from_millis(200);
+/// While a member waits for stores, the hold is extended by this much at a time.
+const COLD_START_EXTENSION: Duration = Duration::from_millis(200);
 
 /// Holds SIP back at start-up.
 pub(crate) struct StartupHold {
@@ -22,9 +23,10 @@ impl StartupHold {
             return false;
         };
 
+        // `night` is the member's cold start state.
         if cx.node.view.live().any(|member| member.meta.night.waits()) {
             // Any call may be in that member's store (PROTOCOL.md rule 31).
-            self.until = Some(until.max(now + RECHECK));
+            self.until = Some(until.max(now + COLD_START_EXTENSION));
         } else if now >= until || has_joined(cx) {
             self.until = None;
         }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::common::{GatedCluster, GatedOutput};
+use super::common::{GatedCluster, GatedOutput, position_key};
 use crate::io::{Step, TraceRules};
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::Flow;
@@ -58,8 +58,8 @@ impl Tracer {
             || (!rules.peers.is_empty() && of_peer())
     }
 
-    /// Returns the call of a traced message. The nonce is 0 if the message has no sealed tag of
-    /// ours.
+    /// Returns the call of a traced message. If the message has no tag of ours, the key has only
+    /// the ring position of its Call-ID.
     pub(crate) fn traced(
         &self,
         apps: &Apps,
@@ -72,10 +72,7 @@ impl Tracer {
         let tags = [message.to_tag(), message.from_tag()].into_iter().flatten();
         let mut sealed = tags.filter_map(|tag| sealer.open_tag(call_id, tag));
 
-        let bare = || CallId {
-            position: sealer.position(call_id),
-            nonce: 0,
-        };
+        let bare = || position_key(sealer.position(call_id));
         let key = sealed.next().map_or_else(bare, |locator| locator.call);
         let is_traced =
             self.is_fully_traced(key) || self.traces(apps, peers, key.position, message, flow);

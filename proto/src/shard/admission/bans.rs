@@ -1,5 +1,9 @@
 //! The ban list. Every shard of every member has a full copy, and the higher version of an entry
 //! wins.
+//!
+//! An entry bans a network until a deadline. Members exchange the remaining time instead of that
+//! deadline, because their clocks differ. Lifting a ban writes a higher version of its entry, which
+//! stays as a tombstone until the ban would have ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,9 +12,9 @@ use callring_base::quota::{Ban, BanStatus, Net, Quotas};
 use callring_base::time::{Duration, Instant, millis};
 
 /// The list size above which no flood ban is added. The source is still throttled.
-const FLOODS_MAX: usize = 4_096;
+const FLOOD_BANS_MAX: usize = 4_096;
 /// The list size above which no operator ban is added.
-const ALL_MAX: usize = 16_384;
+const BANS_MAX: usize = 16_384;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry {
@@ -22,18 +26,20 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct BanList {
     entries: BTreeMap<Net, Entry>,
-    ends: BTreeSet<(Instant, Net)>,
-    /// The prefix lengths used since the list was last empty.
-    lengths: BTreeSet<u8>,
+    /// The entries by their expiry, earliest first.
+    expiries: BTreeSet<(Instant, Net)>,
+    /// The prefix lengths used since the list was last empty. A lookup tries the address under
+    /// each.
+    prefix_lengths: BTreeSet<u8>,
 }
 
 impl BanList {
     fn expire(&mut self, now: Instant) {
-        while let Some(&(until, net)) = self.ends.first().filter(|(until, _)| *until <= now) {
-            self.ends.remove(&(until, net));
+        while let Some(&(until, net)) = self.expiries.first().filter(|(until, _)| *until <= now) {
+            self.expiries.remove(&(until, net));
             self.entries.remove(&net);
             if self.entries.is_empty() {
-                self.lengths.clear();
+                self.prefix_lengths.clear();
             }
         }
     }
@@ -41,7 +47,10 @@ impl BanList {
     /// Returns the strongest reason for which `address` is banned, if any.
     pub(super) fn lookup(&mut self, address: IpAddr, now: Instant) -> Option<BanStatus> {
         self.expire(now);
-        let nets = self.lengths.iter().map(|bits| Net::around(address, *bits));
+        let nets = self
+            .prefix_lengths
+            .iter()
+            .map(|bits| Net::around(address, *bits));
         nets.filter_map(|net| Some(self.entries.get(&net)?.kind))
             .filter(|kind| *kind != BanStatus::Lifted)
             .max()
@@ -53,23 +62,26 @@ impl BanList {
         &mut self,
         net: Net,
         kind: BanStatus,
-        span: Duration,
+        duration: Duration,
         now: Instant,
     ) -> Option<Ban> {
         self.expire(now);
-        let known = self.entries.get(&net);
-        let span = match kind {
+        let existing = self.entries.get(&net);
+        let duration = match kind {
             // Keep the tombstone for as long as a member that missed it could restore the ban.
-            BanStatus::Lifted => known.filter(|entry| entry.kind != kind)?.until.since(now),
-            BanStatus::Flood | BanStatus::Operator => span,
+            BanStatus::Lifted => existing
+                .filter(|entry| entry.kind != kind)?
+                .until
+                .since(now),
+            BanStatus::Flood | BanStatus::Operator => duration,
         };
 
-        let version = known.map_or(1, |entry| entry.version.saturating_add(1));
+        let version = existing.map_or(1, |entry| entry.version.saturating_add(1));
         let ban = Ban {
             net,
             version,
             word: kind,
-            left_ms: millis(span),
+            left_ms: millis(duration),
         };
         self.merge(ban, now).then_some(ban)
     }
@@ -82,9 +94,9 @@ impl BanList {
         let kind = ban.word;
 
         let applies = match self.entries.get(&net) {
-            Some(known) => (known.version, known.kind) < (version, kind),
-            None if kind == BanStatus::Flood => self.entries.len() < FLOODS_MAX,
-            None => self.entries.len() < ALL_MAX,
+            Some(existing) => (existing.version, existing.kind) < (version, kind),
+            None if kind == BanStatus::Flood => self.entries.len() < FLOOD_BANS_MAX,
+            None => self.entries.len() < BANS_MAX,
         };
         if !applies {
             return false;
@@ -97,10 +109,10 @@ impl BanList {
             until,
         };
         if let Some(old) = self.entries.insert(net, entry) {
-            self.ends.remove(&(old.until, net));
+            self.expiries.remove(&(old.until, net));
         }
-        self.ends.insert((until, net));
-        self.lengths.insert(net.length());
+        self.expiries.insert((until, net));
+        self.prefix_lengths.insert(net.length());
         true
     }
 

@@ -11,6 +11,7 @@ use callring_sip::method::Method;
 
 /// Nothing is blocked below this many failures within `WINDOW`.
 const FAILURES_MAX: usize = 20;
+/// The time for which a failure counts.
 const WINDOW: Duration = Duration::from_mins(1);
 /// A single failure blocks no endpoint, because a server may reject a nonce from before its restart
 /// without calling it stale.
@@ -22,7 +23,7 @@ const ENDPOINTS_MAX: usize = 20;
 /// The number of registered endpoints that are remembered.
 const REGISTERED_MAX: usize = 256;
 
-/// One account on one device behind the source's address.
+/// A hash that identifies the account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) login: u64,
@@ -58,6 +59,7 @@ struct FailingEndpoint {
 #[derive(Clone, Debug, Default)]
 struct Failures {
     endpoints: Vec<FailingEndpoint>,
+    /// Until when every endpoint is blocked for this kind of failure.
     all_blocked_until: Option<Instant>,
 }
 
@@ -65,7 +67,7 @@ impl Failures {
     fn of_login(&self, login: u64) -> impl Iterator<Item = &FailingEndpoint> {
         self.endpoints
             .iter()
-            .filter(move |known| known.endpoint.login == login)
+            .filter(move |entry| entry.endpoint.login == login)
     }
 
     /// Returns the entry that counts for an endpoint. Further ports share the login's last entry.
@@ -73,7 +75,7 @@ impl Failures {
         let index_of = |endpoint| {
             self.endpoints
                 .iter()
-                .position(|known| known.endpoint == endpoint)
+                .position(|entry| entry.endpoint == endpoint)
         };
         index_of(endpoint).or_else(|| {
             let shared = self.of_login(endpoint.login).nth(PORTS_MAX - 1)?;
@@ -82,22 +84,23 @@ impl Failures {
     }
 
     fn blocks(&self, endpoint: Endpoint, now: Instant) -> bool {
-        let own = self
+        let blocked_until = self
             .position(endpoint)
             .and_then(|at| self.endpoints[at].blocked_until);
-        own.max(self.all_blocked_until) > Some(now)
+        blocked_until.max(self.all_blocked_until) > Some(now)
     }
 
     fn expire(&mut self, now: Instant) {
-        self.endpoints.retain_mut(|known| {
-            known.failures.retain(|(_, at)| now.since(*at) < WINDOW);
-            known
+        self.endpoints.retain_mut(|entry| {
+            entry.failures.retain(|(_, at)| now.since(*at) < WINDOW);
+            entry
                 .blocked_until
-                .map_or(!known.failures.is_empty(), |until| until > now)
+                .map_or(!entry.failures.is_empty(), |until| until > now)
         });
     }
 
-    fn add(&mut self, attempt: Attempt<'_>, span: Duration) -> Option<Block> {
+    /// Counts a failure, and returns what it blocks. An endpoint stays blocked for `block_time`.
+    fn add(&mut self, attempt: Attempt<'_>, block_time: Duration) -> Option<Block> {
         self.expire(attempt.at);
         let position = self.position(attempt.endpoint).unwrap_or_else(|| {
             self.endpoints.push(FailingEndpoint {
@@ -115,20 +118,21 @@ impl Failures {
         let earlier: usize = self
             .endpoints
             .iter()
-            .map(|known| known.failures.len())
+            .map(|entry| entry.failures.len())
             .sum();
-        let own = &mut self.endpoints[position];
-        if own.blocked_until.is_some() {
+        let failing = &mut self.endpoints[position];
+        if failing.blocked_until.is_some() {
             return None;
         }
 
-        own.failures.push((attempt.request, attempt.at));
-        let is_blocked = earlier + 1 >= FAILURES_MAX && own.failures.len() >= ENDPOINT_FAILURES_MIN;
+        failing.failures.push((attempt.request, attempt.at));
+        let is_blocked =
+            earlier + 1 >= FAILURES_MAX && failing.failures.len() >= ENDPOINT_FAILURES_MIN;
         if !is_blocked {
             return None;
         }
 
-        own.blocked_until = Some(attempt.at + span);
+        failing.blocked_until = Some(attempt.at + block_time);
         Some(Block::Endpoint)
     }
 }
@@ -136,7 +140,8 @@ impl Failures {
 /// What one shard knows of the logins of one source.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FailedLogins {
-    wrong: Failures,
+    /// The responses that mean a wrong password.
+    wrong_passwords: Failures,
     /// The 403 responses, for each method that a route can pass.
     forbidden: Vec<(Method, Failures)>,
     /// The endpoints whose REGISTER was accepted, oldest first.
@@ -144,24 +149,27 @@ pub(super) struct FailedLogins {
 }
 
 impl FailedLogins {
+    /// Returns whether the endpoint's requests with this method must not reach a server now.
     pub(super) fn blocks(&self, endpoint: Endpoint, method: &Method, now: Instant) -> bool {
         let is_forbidden = self
             .forbidden
             .iter()
-            .any(|(own, failures)| own == method && failures.blocks(endpoint, now));
-        self.wrong.blocks(endpoint, now) || (is_forbidden && !self.registered.contains(&endpoint))
+            .any(|(listed, failures)| listed == method && failures.blocks(endpoint, now));
+        self.wrong_passwords.blocks(endpoint, now)
+            || (is_forbidden && !self.registered.contains(&endpoint))
     }
 
     /// Cancels the endpoint's failures of the same request. The server may accept another request,
     /// such as an OPTIONS or an emergency call, without checking the password.
     pub(super) fn on_accepted(&mut self, attempt: Attempt<'_>) {
-        if let Some(own) = self
-            .wrong
+        if let Some(failing) = self
+            .wrong_passwords
             .endpoints
             .iter_mut()
-            .find(|known| known.endpoint == attempt.endpoint)
+            .find(|entry| entry.endpoint == attempt.endpoint)
         {
-            own.failures
+            failing
+                .failures
                 .retain(|(request, _)| *request != attempt.request);
         }
 
@@ -174,31 +182,39 @@ impl FailedLogins {
     }
 
     /// Counts a wrong password. For [`Block::Source`], the caller must ban the source.
-    pub(super) fn on_wrong(&mut self, attempt: Attempt<'_>, span: Duration) -> Option<Block> {
-        self.wrong.add(attempt, span)
+    pub(super) fn on_wrong_password(
+        &mut self,
+        attempt: Attempt<'_>,
+        block_time: Duration,
+    ) -> Option<Block> {
+        self.wrong_passwords.add(attempt, block_time)
     }
 
     /// Counts a 403, which may mean a wrong password or a missing right. It can block only its own
     /// method, and no endpoint that has registered.
-    pub(super) fn on_forbidden(&mut self, attempt: Attempt<'_>, span: Duration) -> Option<Block> {
+    pub(super) fn on_forbidden(
+        &mut self,
+        attempt: Attempt<'_>,
+        block_time: Duration,
+    ) -> Option<Block> {
         if self.registered.contains(&attempt.endpoint) {
             return None;
         }
 
-        let known = self
+        let entry = self
             .forbidden
             .iter()
             .position(|(method, _)| method == attempt.method);
-        let position = known.unwrap_or_else(|| {
+        let position = entry.unwrap_or_else(|| {
             self.forbidden
                 .push((attempt.method.clone(), Failures::default()));
             self.forbidden.len() - 1
         });
 
         let (_, failures) = &mut self.forbidden[position];
-        let block = failures.add(attempt, span);
+        let block = failures.add(attempt, block_time);
         if block == Some(Block::Source) {
-            failures.all_blocked_until = Some(attempt.at + span);
+            failures.all_blocked_until = Some(attempt.at + block_time);
         }
         block
     }

@@ -2,13 +2,19 @@
 //!
 //! A keyed hash selects the set, and a new source evicts the lightest entry. Spoofed sources
 //! therefore cannot fill the table or displace a heavy source.
+//!
+//! A *source* is an IP address or, for IPv6, its network. Load is counted in the work units of the
+//! parent module, per *tick* of 50 ms. No timer runs: an entry catches up with the current tick
+//! whenever it is used.
 
 use super::failed_logins::FailedLogins;
 use callring_base::map::{KeyedState, hash_untrusted};
 use callring_base::quota::Net;
 
-const ROWS: usize = 512;
-const SLOTS: usize = 4;
+/// The number of sets in the table.
+const SETS: usize = 512;
+/// The number of sources that one set holds.
+const ENTRIES_PER_SET: usize = 4;
 pub(super) const TICKS_PER_SECOND: u64 = 20;
 /// Rejections per second that count as a flood, if few of the source's requests are served.
 const REJECTED_MAX: u32 = 200;
@@ -102,20 +108,25 @@ pub(super) struct UnverifiedUse {
 pub(super) struct SourceEntry {
     pub(super) net: Net,
     pub(super) class: SourceClass,
+    /// The tick up to which the loads and counts have been aged.
     tick: u64,
     pub(super) load: Load,
     /// The in-dialog part of `load`.
     pub(super) in_dialog: Load,
     /// The fractional throttling credit of each traffic class.
     pub(super) credit: [u32; 3],
+    /// The counts of the running second.
     pub(super) current: SecondCounts,
+    /// The counts of the second before it.
     pub(super) last: SecondCounts,
     /// Consecutive seconds of flooding.
-    pub(super) strikes: u8,
+    pub(super) flooding_seconds: u8,
     /// The estimated memory of its recent calls.
     pub(super) bytes: u64,
     pub(super) unverified: UnverifiedUse,
+    /// The messages received since the entry was created.
     pub(super) messages: u64,
+    /// The rejections since the entry was created.
     pub(super) rejected: u64,
 }
 
@@ -143,11 +154,12 @@ impl SourceEntry {
             } else {
                 SecondCounts::default()
             };
-            self.strikes = if self.last.is_flood() {
-                self.strikes.saturating_add(1)
+            self.flooding_seconds = if self.last.is_flood() {
+                self.flooding_seconds.saturating_add(1)
             } else {
                 0
             };
+            // Each second releases one part in `BYTES_DECAY_S` of the memory estimate.
             self.bytes = self.bytes / BYTES_DECAY_S * BYTES_DECAY_S.saturating_sub(seconds);
         }
     }
@@ -156,6 +168,7 @@ impl SourceEntry {
     pub(super) fn weight(&self) -> (u64, u64) {
         let recent = u64::from(self.current.messages) + u64::from(self.last.messages);
         let load = u64::from(self.load.per_tick());
+        // 64 KiB of memory weigh as much as one message. The total only breaks ties.
         (recent + load + (self.bytes >> 16), self.messages)
     }
 }
@@ -164,21 +177,21 @@ impl SourceEntry {
 pub(super) struct SourceTable {
     hasher: KeyedState,
     /// Allocated on first use.
-    rows: Vec<Vec<SourceEntry>>,
+    sets: Vec<Vec<SourceEntry>>,
 }
 
 impl SourceTable {
     pub(super) const fn new(hasher: KeyedState) -> Self {
         Self {
             hasher,
-            rows: Vec::new(),
+            sets: Vec::new(),
         }
     }
 
-    fn row(&mut self, net: Net) -> &mut Vec<SourceEntry> {
-        self.rows.resize_with(ROWS, Vec::new);
-        let hash = hash_untrusted(&net.bits(), &self.hasher) % ROWS as u64;
-        &mut self.rows[usize::try_from(hash).unwrap_or(0)]
+    fn set(&mut self, net: Net) -> &mut Vec<SourceEntry> {
+        self.sets.resize_with(SETS, Vec::new);
+        let hash = hash_untrusted(&net.bits(), &self.hasher) % SETS as u64;
+        &mut self.sets[usize::try_from(hash).unwrap_or(0)]
     }
 
     /// Finds or inserts a source and advances it to `tick`. `classify` is evaluated once a second.
@@ -188,44 +201,44 @@ impl SourceTable {
         tick: u64,
         classify: impl FnOnce() -> SourceClass,
     ) -> &mut SourceEntry {
-        let row = self.row(net);
-        let known = row.iter().position(|entry| entry.net == net);
-        if known.is_none() {
-            if row.len() == SLOTS {
-                for entry in row.iter_mut() {
+        let set = self.set(net);
+        let existing = set.iter().position(|entry| entry.net == net);
+        if existing.is_none() {
+            if set.len() == ENTRIES_PER_SET {
+                for entry in set.iter_mut() {
                     entry.advance(tick);
                 }
-                let lightest = (0..SLOTS).min_by_key(|at| row[*at].weight());
-                row.swap_remove(lightest.unwrap_or(0));
+                let lightest = (0..ENTRIES_PER_SET).min_by_key(|at| set[*at].weight());
+                set.swap_remove(lightest.unwrap_or(0));
             }
-            row.push(SourceEntry {
+            set.push(SourceEntry {
                 net,
                 ..SourceEntry::default()
             });
         }
 
-        let slot = known.unwrap_or(row.len() - 1);
-        let sender = &mut row[slot];
-        sender.advance(tick);
-        if sender.current.messages == 0 {
-            sender.class = classify();
+        let index = existing.unwrap_or(set.len() - 1);
+        let entry = &mut set[index];
+        entry.advance(tick);
+        if entry.current.messages == 0 {
+            entry.class = classify();
         }
-        sender
+        entry
     }
 
     /// Returns the source's entry, if it has one.
     pub(super) fn find(&mut self, net: Net) -> Option<&mut SourceEntry> {
-        if self.rows.is_empty() {
+        if self.sets.is_empty() {
             return None;
         }
-        self.row(net).iter_mut().find(|entry| entry.net == net)
+        self.set(net).iter_mut().find(|entry| entry.net == net)
     }
 
     pub(super) fn all(&mut self, tick: u64) -> Vec<&SourceEntry> {
-        for entry in self.rows.iter_mut().flatten() {
+        for entry in self.sets.iter_mut().flatten() {
             entry.advance(tick);
         }
-        self.rows.iter().flatten().collect()
+        self.sets.iter().flatten().collect()
     }
 }
 
@@ -249,7 +262,7 @@ mod tests {
                 send(0);
             }
         }
-        assert_eq!(table.all(1).len(), ROWS * SLOTS);
+        assert_eq!(table.all(1).len(), SETS * ENTRIES_PER_SET);
         assert_eq!(table.find(net(0)).unwrap().current.messages, 500);
     }
 }

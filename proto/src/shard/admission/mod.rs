@@ -1,7 +1,14 @@
 //! Per-source admission control and load shedding (docs/security.md).
 //!
-//! A source above the shedding threshold first loses its new calls, which get 503. Next its other
-//! out-of-dialog requests are dropped unparsed, and last its in-dialog messages.
+//! Every message is charged to its source address in *work units*, which estimate the cost of
+//! serving it. Under overload, [`shedding`] sets a threshold on the work per source and tick. A
+//! source above it first loses its new calls, which get 503. Next its other out-of-dialog requests
+//! are dropped unparsed, and last its in-dialog messages. A source that keeps flooding despite
+//! rejections is banned in the whole cluster.
+//!
+//! The checks run in this order: [`AdmissionControl::admits`] before any message is parsed, then
+//! [`AdmissionControl::check_load`] and [`AdmissionControl::check_capacity`] for a new call. The
+//! limits come from `Apps::granted`. If it returns `None`, no source is limited individually.
 
 mod bans;
 mod failed_logins;
@@ -29,27 +36,29 @@ use callring_cluster::wire::{Address, Bans, Frame};
 use callring_sip::locator::Sealer;
 use callring_sip::message::Message;
 
-/// Work units. An ACK, a BYE or a response costs one, and each kilobyte one more.
+/// The work units of a request. An ACK, a BYE or a response costs one, and each kilobyte one more.
 const WORK_REQUEST: u32 = 4;
+/// The further work of a request that starts a call.
 const WORK_CALL: u32 = 6;
+/// The further work of a request that causes a lookup at other members.
 const WORK_LOOKUP: u32 = 4;
 /// The work per tick below which no message of an unknown source is dropped unparsed: 320 requests
 /// a second.
-const READ_FLOOR: u32 = 64;
+const DROP_THRESHOLD_MIN: u32 = 64;
 /// The work per tick above which a source is heavy, whatever the threshold.
-const HEAVY: u32 = 128;
+const HEAVY_WORK_PER_TICK: u32 = 128;
 /// In-dialog messages above this size count against memory, because responses echo them and are
 /// kept for 64*T1.
-const LARGE: usize = 2_048;
+const LARGE_MESSAGE_BYTES: usize = 2_048;
 /// The minimum budget per source for such messages, so that established calls continue when memory
 /// is exhausted.
-const LARGE_BYTES: u64 = 1 << 20;
+const LARGE_MESSAGE_BUDGET_MIN: u64 = 1 << 20;
 /// Consecutive seconds of flooding after which a source is banned.
-const STRIKES: u8 = 3;
-/// Memory estimates: a hibernated call, and a new call in addition to `INVITE_COPIES` times its
-/// INVITE.
-const HIBERNATED_BYTES: u64 = 2_048;
-const NEW_BYTES: u64 = 4_096;
+const FLOODING_SECONDS_MAX: u8 = 3;
+/// The estimated memory of a hibernated call.
+const HIBERNATED_CALL_BYTES: u64 = 2_048;
+/// The estimated memory of a new call, in addition to `INVITE_COPIES` times its INVITE.
+const NEW_CALL_BYTES: u64 = 4_096;
 const INVITE_COPIES: u64 = 4;
 
 /// The classes of traffic that are throttled separately.
@@ -77,9 +86,9 @@ pub(crate) struct Admission {
     shedder: LoadShedder,
     bans: BanList,
     reports: ReportBudget,
-    /// See [`crate::io::Input::Room`].
+    /// The memory that the node has left for new calls: see [`crate::io::Input::Room`].
     pub(crate) free_bytes: u64,
-    /// See [`crate::shard::Shard::set_behind`].
+    /// Whether inputs are queued for too long: see [`crate::shard::Shard::set_behind`].
     pub(crate) is_behind: bool,
 }
 
@@ -95,6 +104,7 @@ impl Admission {
         }
     }
 
+    /// Advances the shedder and the report budget to `now`, and returns the current tick.
     fn tick(&mut self, now: Instant) -> u64 {
         let tick = now.as_nanos() / (1_000_000_000 / TICKS_PER_SECOND);
         self.shedder.advance(tick);
@@ -109,7 +119,7 @@ impl Admission {
 
     /// Returns whether overload or lack of memory prevents originating a call.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.shedder.rejects_others() || self.free_bytes == 0
+        self.shedder.rejects_non_peers() || self.free_bytes == 0
     }
 
     /// Returns whether less than 1 MiB is left for new calls.
@@ -123,16 +133,16 @@ impl Admission {
 
     /// Counts a rejection that the source caused.
     fn count_rejection(&mut self, flow: &Flow) {
-        if let Some(sender) = self.table.find(Net::source(flow.remote.ip())) {
-            sender.count_rejection();
+        if let Some(entry) = self.table.find(Net::source(flow.remote.ip())) {
+            entry.count_rejection();
         }
     }
 
     /// Counts a failed login of the source.
     pub(crate) fn count_failed_login(&mut self, flow: &Flow) {
-        if let Some(sender) = self.table.find(Net::source(flow.remote.ip())) {
-            sender.count_rejection();
-            sender.current.failed_logins = sender.current.failed_logins.saturating_add(1);
+        if let Some(entry) = self.table.find(Net::source(flow.remote.ip())) {
+            entry.count_rejection();
+            entry.current.failed_logins = entry.current.failed_logins.saturating_add(1);
         }
     }
 
@@ -147,16 +157,17 @@ impl Admission {
 
     /// Charges the source for a cluster lookup that it caused.
     pub(crate) fn charge_lookup(&mut self, flow: &Flow) {
-        if let Some(sender) = self.table.find(Net::source(flow.remote.ip())) {
-            sender.load.add(WORK_LOOKUP);
-            sender.in_dialog.add(WORK_LOOKUP);
+        if let Some(entry) = self.table.find(Net::source(flow.remote.ip())) {
+            entry.load.add(WORK_LOOKUP);
+            entry.in_dialog.add(WORK_LOOKUP);
         }
     }
 
     /// Returns whether the source sends enough to fill a queue by itself.
     pub(crate) fn is_heavy(&mut self, flow: &Flow) -> bool {
-        let sender = self.table.find(Net::source(flow.remote.ip()));
-        sender.is_some_and(|sender| sender.load.per_tick() / sender.class.weight() > HEAVY)
+        let entry = self.table.find(Net::source(flow.remote.ip()));
+        entry
+            .is_some_and(|entry| entry.load.per_tick() / entry.class.weight() > HEAVY_WORK_PER_TICK)
     }
 
     /// Lists the heaviest sources, each with its number of `calls`, and the bans.
@@ -206,33 +217,33 @@ fn classify(apps: &Apps, peers: &PeerTable, flow: &Flow) -> SourceClass {
 }
 
 /// Charges a message to its source. Returns its traffic class and the load that applies to it.
-fn charge(sender: &mut SourceEntry, bytes: &[u8], in_dialog: bool) -> (TrafficClass, Load) {
+fn charge(entry: &mut SourceEntry, bytes: &[u8], in_dialog: bool) -> (TrafficClass, Load) {
     let is_light = matches!(bytes.first_chunk(), Some(b"SIP/" | b"ACK " | b"BYE "));
     let work =
         u32::try_from(bytes.len() >> 10).unwrap_or(64) + if is_light { 1 } else { WORK_REQUEST };
 
-    sender.messages += 1;
-    sender.current.messages = sender.current.messages.saturating_add(1);
-    sender.load.add(work);
+    entry.messages += 1;
+    entry.current.messages = entry.current.messages.saturating_add(1);
+    entry.load.add(work);
 
     if in_dialog {
-        sender.in_dialog.add(work);
-        (TrafficClass::InDialog, sender.in_dialog)
+        entry.in_dialog.add(work);
+        (TrafficClass::InDialog, entry.in_dialog)
     } else {
-        sender.current.out_of_dialog = sender.current.out_of_dialog.saturating_add(1);
-        (TrafficClass::OutOfDialog, sender.load)
+        entry.current.out_of_dialog = entry.current.out_of_dialog.saturating_add(1);
+        (TrafficClass::OutOfDialog, entry.load)
     }
 }
 
 /// Returns whether the source's memory budget allows an in-dialog message, and charges it if so.
-fn fits(sender: &mut SourceEntry, length: usize, free_bytes: u64) -> bool {
-    if length <= LARGE || sender.class.is_peer() {
+fn charge_memory(entry: &mut SourceEntry, length: usize, free_bytes: u64) -> bool {
+    if length <= LARGE_MESSAGE_BYTES || entry.class.is_peer() {
         return true;
     }
 
-    let fits = sender.bytes < free_bytes.max(LARGE_BYTES);
+    let fits = entry.bytes < free_bytes.max(LARGE_MESSAGE_BUDGET_MIN);
     if fits {
-        sender.bytes += INVITE_COPIES * length as u64;
+        entry.bytes += INVITE_COPIES * length as u64;
     }
     fits
 }
@@ -273,7 +284,7 @@ pub(crate) struct AdmissionControl<'a> {
 }
 
 impl AdmissionControl<'_> {
-    /// See [`crate::shard::Shard::admits`].
+    /// Charges an unparsed message to its source. Returns false if it must be dropped.
     pub(crate) fn admits(&mut self, flow: &Flow, bytes: &[u8], now: Instant) -> bool {
         if self.apps.granted().is_none() {
             return true;
@@ -285,50 +296,54 @@ impl AdmissionControl<'_> {
         let shedder = &mut self.sources.shedder;
         let net = Net::source(address);
         let current_class = || classify(self.apps, self.peers, flow);
-        let sender = self.sources.table.enter(net, tick, current_class);
+        let entry = self.sources.table.enter(net, tick, current_class);
         let in_dialog = looks_in_dialog(bytes);
-        let (class, load) = charge(sender, bytes, in_dialog);
+        let (class, load) = charge(entry, bytes, in_dialog);
 
         let is_banned = match self.sources.bans.lookup(address, now) {
             // A spoofer may have got a peer's address banned. Its certificate still identifies the
             // peer.
             Some(BanStatus::Flood) if flow.is_stream() => !current_class().is_peer(),
-            Some(BanStatus::Flood) => !sender.class.is_peer(),
+            Some(BanStatus::Flood) => !entry.class.is_peer(),
             kind => kind.is_some(),
         };
 
-        let weight = sender.class.weight();
-        let threshold = READ_FLOOR.max(if is_banned {
+        let weight = entry.class.weight();
+        // The threshold for dropping a message is twice that for rejecting a call, so that a source
+        // loses its new calls first.
+        let threshold = DROP_THRESHOLD_MIN.max(if is_banned {
             0
         } else {
             shedder.threshold() * 2
         });
-        let credit = &mut sender.credit[class as usize];
-        // Messages on a connection are not retransmitted, so it is read more slowly instead.
+        let credit = &mut entry.credit[class as usize];
         let is_eligible = in_dialog || !is_banned;
+        // Messages on a connection are not retransmitted, so it is read more slowly instead.
         let passes = is_eligible
             && (flow.is_stream() || shedder.admit(credit, load.per_tick() / weight, threshold))
-            && (!in_dialog || fits(sender, bytes.len(), free_bytes));
+            && (!in_dialog || charge_memory(entry, bytes.len(), free_bytes));
 
         if is_banned {
-            sender.strikes = 0;
+            entry.flooding_seconds = 0;
         } else {
-            shedder.observe(sender.load.per_tick() / weight);
+            shedder.observe(entry.load.per_tick() / weight);
         }
         shedder.count(passes);
         if !passes {
-            sender.count_rejection();
+            entry.count_rejection();
             let label = if is_banned { "banned" } else { "over_share" };
             self.stats.rejected.count(label);
         }
 
-        if sender.strikes >= STRIKES {
+        if entry.flooding_seconds >= FLOODING_SECONDS_MAX {
             self.ban_flood(flow, now);
         }
 
         if !is_banned {
             return passes;
         }
+        // A banned source may only continue its calls. Its connection is closed if it sends
+        // anything else.
         if !in_dialog && flow.is_stream() && !flow.is_ours() {
             self.outbox.push(Output::Close {
                 flow: flow.clone(),
@@ -336,12 +351,12 @@ impl AdmissionControl<'_> {
             });
         }
 
-        passes && self.has_our_seal(bytes)
+        passes && self.has_our_locator(bytes)
     }
 
-    /// Returns whether the message has our sealed tag or branch. Established calls continue despite
-    /// a ban.
-    fn has_our_seal(&self, bytes: &[u8]) -> bool {
+    /// Returns whether the message has a tag or branch that this cluster has issued, and thus
+    /// belongs to an established call. Such calls continue despite a ban.
+    fn has_our_locator(&self, bytes: &[u8]) -> bool {
         let Ok(message) = Message::parse(Bytes::copy_from_slice(bytes)) else {
             return false;
         };
@@ -362,7 +377,7 @@ impl AdmissionControl<'_> {
     /// overload.
     pub(crate) fn check_load(&mut self, flow: &Flow, now: Instant) -> Option<&'static str> {
         if self.apps.granted().is_none() {
-            let overloaded = self.sources.shedder.rejects_others();
+            let overloaded = self.sources.shedder.rejects_non_peers();
             return overloaded.then_some("overloaded");
         }
 
@@ -374,25 +389,25 @@ impl AdmissionControl<'_> {
             is_behind,
             ..
         } = &mut *self.sources;
-        let sender = table.enter(net, tick, || classify(self.apps, self.peers, flow));
-        sender.load.add(WORK_CALL);
-        let load = sender.load.per_tick() / sender.class.weight();
+        let entry = table.enter(net, tick, || classify(self.apps, self.peers, flow));
+        entry.load.add(WORK_CALL);
+        let load = entry.load.per_tick() / entry.class.weight();
         shedder.observe(load);
 
-        let credit = &mut sender.credit[TrafficClass::Calls as usize];
+        let credit = &mut entry.credit[TrafficClass::Calls as usize];
         let must_yield = *is_behind && shedder.is_among_heaviest(load);
         let reason = if shedder.admit(credit, load, shedder.threshold()) && !must_yield {
-            let is_overloaded = if sender.class.is_peer() {
+            let is_overloaded = if entry.class.is_peer() {
                 shedder.rejects_peers()
             } else {
-                shedder.rejects_others()
+                shedder.rejects_non_peers()
             };
             is_overloaded.then_some("overloaded")
         } else {
             Some("over_share")
         };
 
-        if sender.strikes >= STRIKES {
+        if entry.flooding_seconds >= FLOODING_SECONDS_MAX {
             self.ban_flood(flow, now);
         }
         reason
@@ -407,8 +422,9 @@ impl AdmissionControl<'_> {
         load: CallLoad,
     ) -> Option<&'static str> {
         let quotas = self.apps.granted()?;
-        let sender = self.sources.table.find(Net::source(flow.remote.ip()))?;
+        let entry = self.sources.table.find(Net::source(flow.remote.ip()))?;
 
+        // Unless the counts cover the whole node, each shard enforces its part of a limit.
         let parts = if load.is_node_wide {
             1
         } else {
@@ -417,29 +433,29 @@ impl AdmissionControl<'_> {
         let is_full =
             |calls, max: Option<u32>| max.is_some_and(|max| calls >= max.div_ceil(parts.into()));
         let per_source = quotas.calls_per_source;
-        let (max, weight) = match sender.class {
+        let (max, weight) = match entry.class {
             SourceClass::Unknown => (per_source.or(Some(Quotas::CALLS_PER_SOURCE)), 1),
             SourceClass::Loopback => (per_source, 1),
-            SourceClass::Peer(_) => (None, sender.class.weight()),
+            SourceClass::Peer(_) => (None, entry.class.weight()),
         };
 
         // A source may use as much as is still free (Choudhury and Hahne's dynamic thresholds), so
         // some memory always remains for the next source.
         let shard_calls =
             u64::from(load.of_source) * u64::from(parts) / u64::from(self.node.shards);
-        let taken = (sender.bytes + shard_calls * HIBERNATED_BYTES) / u64::from(weight);
+        let used_bytes = (entry.bytes + shard_calls * HIBERNATED_CALL_BYTES) / u64::from(weight);
         let free_bytes = self.sources.free_bytes / u64::from(self.node.shards);
 
         if is_full(load.of_source, max) {
             Some("calls_per_source")
         } else if is_full(load.total, quotas.calls) {
             Some("calls")
-        } else if taken >= free_bytes {
+        } else if used_bytes >= free_bytes {
             Some("memory")
         } else {
-            let bytes = NEW_BYTES + INVITE_COPIES * invite.bytes().len() as u64;
-            sender.bytes += bytes;
-            sender.current.calls_started = sender.current.calls_started.saturating_add(1);
+            let bytes = NEW_CALL_BYTES + INVITE_COPIES * invite.bytes().len() as u64;
+            entry.bytes += bytes;
+            entry.current.calls_started = entry.current.calls_started.saturating_add(1);
             // An estimate until the next measurement.
             let free = &mut self.sources.free_bytes;
             *free = free.saturating_sub(bytes * u64::from(self.node.shards));
@@ -456,10 +472,10 @@ impl AdmissionControl<'_> {
     }
 
     /// Returns how long an automatic ban of the source lasts. That of a peer is zero.
-    fn ban_span(&mut self, flow: &Flow) -> Duration {
+    fn ban_duration(&mut self, flow: &Flow) -> Duration {
         let configured = self.apps.granted().and_then(|quotas| quotas.ban);
-        let sender = self.sources.table.find(Net::source(flow.remote.ip()));
-        match sender.map(|sender| &sender.class) {
+        let entry = self.sources.table.find(Net::source(flow.remote.ip()));
+        match entry.map(|entry| &entry.class) {
             Some(SourceClass::Unknown) => configured.unwrap_or(Quotas::BAN),
             Some(SourceClass::Loopback) => configured.unwrap_or_default(),
             Some(SourceClass::Peer(_)) | None => Duration::ZERO,
@@ -470,19 +486,19 @@ impl AdmissionControl<'_> {
     fn ban_source(&mut self, flow: &Flow, reason: &str, now: Instant) {
         let address = flow.remote.ip();
         let net = Net::source(address);
-        if let Some(sender) = self.sources.table.find(net) {
-            sender.strikes = 0;
+        if let Some(entry) = self.sources.table.find(net) {
+            entry.flooding_seconds = 0;
         }
 
-        let span = self.ban_span(flow);
-        if !span.is_zero()
+        let duration = self.ban_duration(flow);
+        if !duration.is_zero()
             && self.sources.bans.lookup(address, now).is_none()
-            && self.issue_ban(net, BanStatus::Flood, span, now)
+            && self.issue_ban(net, BanStatus::Flood, duration, now)
         {
             tracing::warn!(
                 target: "callring::refused",
                 source = %flow.remote,
-                seconds = span.as_secs(),
+                seconds = duration.as_secs(),
                 why = reason,
                 "source banned"
             );
@@ -500,8 +516,8 @@ impl AdmissionControl<'_> {
     }
 
     /// Issues a ban and distributes it to every other shard, on this node and on linked members.
-    fn issue_ban(&mut self, net: Net, kind: BanStatus, span: Duration, now: Instant) -> bool {
-        let Some(ban) = self.sources.bans.issue(net, kind, span, now) else {
+    fn issue_ban(&mut self, net: Net, kind: BanStatus, duration: Duration, now: Instant) -> bool {
+        let Some(ban) = self.sources.bans.issue(net, kind, duration, now) else {
             return false;
         };
 

@@ -1,4 +1,9 @@
 //! The reason codes and explanations of rejected messages, by their counter label.
+//!
+//! Code that rejects a message names the cause with a short static *label*, which is also its label
+//! in the metrics. The tables here turn that label into the reason code and the sentence that the
+//! log and `callring why` show. Some labels cover several causes, which the status code then
+//! distinguishes.
 
 use callring_base::reason::Reason;
 

@@ -1,4 +1,7 @@
 //! Counts and logs rejected requests, and reports them as trace events for `callring why`.
+//!
+//! A rejection normally counts against its source, which is banned if it keeps causing them. A 503
+//! for a limit of this node is not the source's fault, and does not count against it.
 
 use std::net::SocketAddr;
 
@@ -6,9 +9,9 @@ use super::AdmissionControl;
 use super::reasons::{explain, reason_of};
 use crate::io::{Output, RejectedRequest, Step};
 use crate::shard::call_state::bounded;
+use crate::shard::common::position_key;
 use callring_base::escape::Escaped;
 use callring_base::flow::Flow;
-use callring_base::ids::CallId;
 use callring_base::quota::Net;
 use callring_base::reason::Reason;
 use callring_sip::message::Message;
@@ -34,6 +37,7 @@ impl ReportBudget {
     }
 }
 
+/// Returns the URIs in From and To.
 fn parties(request: &Message) -> [&str; 2] {
     [request.from(), request.to()].map(|end| end.map_or("", |end| end.uri.as_str()))
 }
@@ -84,7 +88,7 @@ impl AdmissionControl<'_> {
         if status != 503 || is_source_limit {
             self.sources.count_rejection(flow);
         } else if matches!(label, "gate" | "calls" | "setups" | "alone") {
-            self.stats.failed += 1; // this member's fault, not the source's
+            self.stats.calls_failed += 1; // this member's fault, not the source's
         }
 
         // The label's explanation fits only its usual reason.
@@ -193,7 +197,7 @@ impl AdmissionControl<'_> {
             reason,
             text: text.to_owned(),
         }));
-        let key = CallId { position, nonce: 0 };
+        let key = position_key(position);
         self.outbox.push(Output::Step(key, Box::new(step)));
     }
 }

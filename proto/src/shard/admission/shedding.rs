@@ -7,8 +7,8 @@
 //! The machine's capacity is unknown, so the threshold adapts. It starts at the heaviest source,
 //! falls while the shard is overloaded, and otherwise rises until it has no effect.
 
-/// The lowest threshold: two calls per tick.
-const FLOOR: u32 = 24;
+/// The floor, or lowest threshold: two calls per tick.
+const THRESHOLD_MIN: u32 = 24;
 /// A threshold that limits nothing.
 const UNLIMITED: u32 = 1 << 24;
 /// Overloaded ticks at the floor after which all unknown sources are rejected, even if one source
@@ -17,14 +17,17 @@ const FLOOR_TICKS_MAX: u32 = 20;
 /// The approximate cost of serving a message, relative to dropping it.
 const SERVED_COST: u32 = 32;
 /// The fixed-point credit for one request.
-const ONE: u64 = 1 << 24;
+const CREDIT_PER_REQUEST: u64 = 1 << 24;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct TickStats {
+    /// The highest load of any source.
     heaviest: u32,
     served: u32,
     dropped: u32,
+    /// Whether some source has exceeded the threshold.
     throttled: bool,
+    /// Whether the threshold has already been lowered in this tick.
     lowered: bool,
 }
 
@@ -67,8 +70,8 @@ impl LoadShedder {
 
     /// Returns whether throttling is not enough, so that all new calls are rejected except those of
     /// peers.
-    pub(super) fn rejects_others(&self) -> bool {
-        let has_heavy_source = self.heaviest() > 2 * FLOOR;
+    pub(super) fn rejects_non_peers(&self) -> bool {
+        let has_heavy_source = self.heaviest() > 2 * THRESHOLD_MIN;
         let ticks_max = if has_heavy_source { FLOOR_TICKS_MAX } else { 0 };
         self.overloaded && self.floor_ticks > ticks_max
     }
@@ -80,7 +83,7 @@ impl LoadShedder {
 
     /// Returns whether `load` is above the floor, and at least half of the heaviest.
     pub(super) fn is_among_heaviest(&self, load: u32) -> bool {
-        load > FLOOR && load >= self.heaviest() / 2
+        load > THRESHOLD_MIN && load >= self.heaviest() / 2
     }
 
     fn heaviest(&self) -> u32 {
@@ -114,6 +117,7 @@ impl LoadShedder {
         }
     }
 
+    /// Cuts the threshold by 30%, or by 10% while the shard is catching up.
     fn lower(&mut self) {
         self.current.lowered = true;
         self.calm_ticks = 0;
@@ -125,9 +129,9 @@ impl LoadShedder {
         // If the heaviest source is already throttled hard, the shard is probably catching up.
         let catching_up = self.threshold < self.heaviest() / 8;
         let tenths = if catching_up { 9 } else { 7 };
-        self.threshold = (self.threshold.min(self.heaviest()) * tenths / 10).max(FLOOR);
+        self.threshold = (self.threshold.min(self.heaviest()) * tenths / 10).max(THRESHOLD_MIN);
 
-        let at_floor = self.threshold == FLOOR;
+        let at_floor = self.threshold == THRESHOLD_MIN;
         self.floor_ticks = self.floor_ticks.saturating_add(at_floor.into());
     }
 
@@ -147,6 +151,9 @@ impl LoadShedder {
     }
 
     /// Returns whether to serve a request from a source with `load`, given the allowed `threshold`.
+    ///
+    /// Each request above the threshold adds (threshold / load)² of a request to the source's
+    /// `credit`, and is served if that completes a whole one. This needs no random numbers.
     pub(super) fn admit(&mut self, credit: &mut u32, load: u32, threshold: u32) -> bool {
         if load <= threshold {
             return true;
@@ -155,8 +162,9 @@ impl LoadShedder {
         self.current.throttled = true;
         let load = u64::from(load);
         let threshold = u64::from(threshold);
-        let saved = u64::from(*credit) + ONE * threshold / load * threshold / load;
-        *credit = u32::try_from(saved % ONE).unwrap_or(0);
-        saved >= ONE
+        let total_credit =
+            u64::from(*credit) + CREDIT_PER_REQUEST * threshold / load * threshold / load;
+        *credit = u32::try_from(total_credit % CREDIT_PER_REQUEST).unwrap_or(0);
+        total_credit >= CREDIT_PER_REQUEST
     }
 }

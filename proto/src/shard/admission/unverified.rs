@@ -1,5 +1,8 @@
 //! Limits the sources that only a server authenticates (SIP.md S14). The server gets all their
 //! requests from callring's address, so it can neither limit nor ban them itself.
+//!
+//! Such a source is *unverified*. Its requests are limited to `unverified_per_s`, and the server's
+//! responses show which of its logins fail. Those are then blocked here.
 
 use super::failed_logins::{Attempt, Block, Endpoint};
 use super::heavy_hitters::SourceEntry;
@@ -51,6 +54,10 @@ impl AdmissionControl<'_> {
     }
 
     /// Returns false if the source has exceeded its rate.
+    ///
+    /// This is a token bucket, kept as one time: each request moves `used_until_us` forward by its
+    /// cost, and that time may be at most `BURST_S` ahead of the clock. Each shard allows its part
+    /// of the rate.
     fn charge_rate(&mut self, flow: &Flow, now: Instant) -> bool {
         let Some(quotas) = self.apps.granted() else {
             return true;
@@ -90,8 +97,9 @@ impl AdmissionControl<'_> {
         };
 
         let tick = self.sources.tick(now);
+        // The ban's duration depends on the source's class, so its entry must exist first.
         self.entry(flow, tick);
-        let span = self.ban_span(flow);
+        let ban_time = self.ban_duration(flow);
         let logins = self
             .entry(flow, tick)
             .unverified
@@ -103,8 +111,8 @@ impl AdmissionControl<'_> {
                 logins.on_accepted(attempt);
                 None
             }
-            LoginOutcome::Wrong => logins.on_wrong(attempt, span),
-            LoginOutcome::Forbidden => logins.on_forbidden(attempt, span),
+            LoginOutcome::Wrong => logins.on_wrong_password(attempt, ban_time),
+            LoginOutcome::Forbidden => logins.on_forbidden(attempt, ban_time),
             LoginOutcome::OtherFailure => None,
         };
 
@@ -112,7 +120,7 @@ impl AdmissionControl<'_> {
         self.stats
             .auth
             .count(if is_wrong { "wrong" } else { "right" });
-        if span.is_zero() {
+        if ban_time.is_zero() {
             return;
         }
 
@@ -124,7 +132,7 @@ impl AdmissionControl<'_> {
                 target: "callring::refused",
                 source = %flow.remote,
                 %method,
-                seconds = span.as_secs(),
+                seconds = ban_time.as_secs(),
                 "login blocked, because a server has rejected it too often"
             ),
             None => {}

@@ -1,9 +1,10 @@
 //! Connection authentication: a UA that has registered over a connection is not challenged on it
 //! again (NAMES.md N20).
 //!
-//! Only the shard that holds the connection knows of the login. It adds a sealed Authorization
-//! field to the request. Any member can verify that field, and none forwards it, as with all
-//! credentials for our realms.
+//! Only the shard that holds the connection knows of the login, but another member may serve the
+//! request. That shard therefore adds an *assertion*: an Authorization field with a MAC over the
+//! connection, the user and the request's identifiers. Any member can verify that field, and none
+//! forwards it, as with all credentials for our realms.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +21,21 @@ use callring_sip::method::Method;
 use callring_sip::registrar::{aor_among, aor_in};
 use callring_sip::stateless_proxy::with_field;
 
+/// An address-of-record that a connection may use without credentials, until its binding expires.
+#[derive(Clone, Copy, Debug)]
+struct RegisteredAor {
+    /// See [`aor_hash`].
+    hash: u64,
+    expires_at: Instant,
+}
+
 /// The authentication state of one connection.
 #[derive(Debug, Default)]
 struct ConnectionLogin {
     /// A hash of the Contact in the last REGISTER.
     contact: u64,
-    /// A hash of the registered address-of-record, and the binding's expiry.
-    bound: Option<(u64, Instant)>,
+    /// The binding that was registered over the connection, if it has one.
+    binding: Option<RegisteredAor>,
     /// A hash of the last nonce with which a REGISTER was challenged on this connection.
     nonce: Option<u64>,
     /// Set if the connection has registered for another party, as a proxy does, or used a nonce
@@ -106,7 +115,10 @@ impl ConnectionLogins {
             .flat_map(NameAddr::parse)
             .find(|contact| ids.position(contact.uri.as_str()) == login.contact)
             .and_then(|contact| contact.params.value("expires")?.parse().ok());
-        login.bound = seconds.map(|seconds| (aor, now + Duration::from_secs(seconds)));
+        login.binding = seconds.map(|seconds| RegisteredAor {
+            hash: aor,
+            expires_at: now + Duration::from_secs(seconds),
+        });
         Some(())
     }
 
@@ -132,11 +144,10 @@ impl ConnectionLogins {
             return None;
         }
 
-        let (bound, until) = login.bound?;
-
+        let registered = login.binding?;
         let users = auth.users.as_ref()?;
         let (aor, value) = identity_assertion(users, &ids.sealer, request, flow)?;
-        if now >= until || aor_hash(users, ids, &aor) != bound {
+        if now >= registered.expires_at || aor_hash(users, ids, &aor) != registered.hash {
             return None;
         }
         Message::parse(with_field(request, "Authorization", &value)).ok()
@@ -165,8 +176,8 @@ fn identity_assertion(
     let call_id = request.call_id();
     let tag = request.from_tag();
     let cseq = request.cseq_number();
-    let names = (flow.id()?, &aor, call_id, tag, cseq);
-    let seal = sealer.fingerprint(&[b"vouched", &postcard::to_stdvec(&names).ok()?]);
+    let covered = (flow.id()?, &aor, call_id, tag, cseq);
+    let seal = sealer.fingerprint(&[b"vouched", &postcard::to_stdvec(&covered).ok()?]);
 
     let (_, realm) = aor.rsplit_once('@')?;
     let value = format!("Digest realm=\"{realm}\", vouched={seal:x}");

@@ -1,5 +1,10 @@
 //! Digest authentication of incoming requests (FLOWS.md F8.4). Any member can verify the response
 //! to another member's challenge. Authorisation is left to the callers.
+//!
+//! A nonce needs no shared state: it is authenticated under the cluster key, and covers the
+//! Call-ID, the source address and the nonce epoch. The password hash comes from the user table or,
+//! for a user who is not listed there, from the HTTP directory. A caller must therefore run
+//! [`Authenticator::ensure_credentials`] before [`Authenticator::authenticate`].
 
 use super::connection_auth::asserted_identity;
 use super::http_directory::{Account, LookupStatus};
@@ -49,7 +54,7 @@ impl Authenticator<'_> {
         let address = flow.remote.ip();
         let source = Source { request, address };
         let account = state.account(sealer, request, flow);
-        if let Some(claim) = state.claim_for_url(sealer, request, flow)
+        if let Some(claim) = state.directory_claim(sealer, request, flow)
             && account.is_none_or(|account| account.hash().is_some_and(|hash| hash != claim.hash))
         {
             return (AuthResult::Stale, None); // challenge again, with the right algorithm
@@ -84,8 +89,10 @@ impl Authenticator<'_> {
 
         let address = flow.remote.ip();
         let source = Source { request, address };
-        let known = state.account(sealer, request, flow).and_then(Account::hash);
-        let hashes = known.map_or_else(|| users.hashes(request, server.realm), |hash| vec![hash]);
+        // A user of the directory has a hash for only one algorithm, so only that is offered.
+        let account_hash = state.account(sealer, request, flow).and_then(Account::hash);
+        let hashes =
+            account_hash.map_or_else(|| users.hashes(request, server.realm), |hash| vec![hash]);
         let stale = *auth == AuthResult::Stale;
         let challenges = server.challenges(&source, &hashes, stale, &mut rng);
 
@@ -94,7 +101,7 @@ impl Authenticator<'_> {
             AuthResult::Stale => "stale",
             AuthResult::Wrong { user } => {
                 let is_listed = |hash: &_| users.secret(user, server.realm, *hash).is_some();
-                let exists = known.is_some() || hashes.iter().any(is_listed);
+                let exists = account_hash.is_some() || hashes.iter().any(is_listed);
                 let reason = if exists {
                     Reason::WrongPassword
                 } else {

@@ -108,11 +108,12 @@ impl Account {
 
 /// A request that waits for its lookup.
 struct PendingLookup {
+    /// The request's [`request_hash`].
     hash: u128,
     flow: Flow,
     bytes: Bytes,
     /// Whether a new nonce epoch has started since.
-    old: bool,
+    is_from_previous_epoch: bool,
 }
 
 /// A request whose lookup has finished.
@@ -127,8 +128,10 @@ pub(crate) struct FinishedLookup {
 #[derive(Default)]
 pub(crate) struct Directory {
     url: String,
+    /// The pending lookups, by the number of their task.
     open: BTreeMap<u32, PendingLookup>,
-    count: u32,
+    /// The number of the latest task.
+    last_task_number: u32,
     /// Results by request hash, newer generation first. `None` marks a failed lookup.
     cache: [BTreeMap<u128, Option<Account>>; 2],
     /// Whether the last lookup failed.
@@ -156,9 +159,9 @@ impl Directory {
 
     /// Expires old entries at the start of a nonce epoch.
     pub(super) fn on_new_epoch(&mut self) {
-        self.open.retain(|_, lookup| !lookup.old);
+        self.open.retain(|_, lookup| !lookup.is_from_previous_epoch);
         for lookup in self.open.values_mut() {
-            lookup.old = true;
+            lookup.is_from_previous_epoch = true;
         }
         self.rotate_cache();
     }
@@ -167,6 +170,7 @@ impl Directory {
         self.cache[1] = std::mem::take(&mut self.cache[0]);
     }
 
+    /// Returns `None` if there is no result yet, and `Some(None)` if the lookup has failed.
     pub(super) fn cached(&self, hash: u128) -> Option<&Option<Account>> {
         self.cache
             .iter()
@@ -204,18 +208,18 @@ impl Directory {
             return LookupStatus::Pending;
         }
 
-        self.count = self.count.wrapping_add(1);
+        self.last_task_number = self.last_task_number.wrapping_add(1);
         let pending = PendingLookup {
             hash,
             flow: flow.clone(),
             bytes: request.bytes().clone(),
-            old: false,
+            is_from_previous_epoch: false,
         };
-        self.open.insert(self.count, pending);
+        self.open.insert(self.last_task_number, pending);
 
         sender.outbox.push(Output::Task(TaskRun {
             key: DIRECTORY,
-            number: self.count,
+            number: self.last_task_number,
             epoch: 0,
             task: Task::post(&self.url, query).timeout(TIMEOUT),
         }));

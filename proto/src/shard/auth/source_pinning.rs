@@ -41,10 +41,15 @@ pub(crate) enum OldAddress {
 #[derive(Debug)]
 struct PinProbe {
     old: OldAddress,
+    /// The flow to the old address.
     flow: Flow,
+    /// The Call-ID of the OPTIONS request.
     call_id: String,
+    /// That request, for retransmission.
     bytes: Bytes,
+    /// The intervals of T1 since the probe started.
     ticks: u8,
+    /// The requests from the new address, which are redelivered when the probe has a result.
     waiting: Vec<(Flow, Bytes)>,
 }
 
@@ -64,9 +69,11 @@ impl PinProbe {
     }
 }
 
+/// The probes of one shard, at most one for each leg.
 #[derive(Debug, Default)]
 pub(crate) struct PinProbes {
     open: BTreeMap<LegKey, PinProbe>,
+    /// The next tick of each probe. All ticks are T1 apart, so appending keeps the order.
     due: VecDeque<(Instant, LegKey)>,
 }
 

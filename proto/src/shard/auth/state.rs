@@ -1,4 +1,8 @@
 //! The users, realms and nonce epoch against which requests are authenticated.
+//!
+//! The *nonce epoch* is a counter that the members raise together every 15 s, and a nonce is valid
+//! for two epochs (FLOWS.md F8.4). The realms are the domains of the user table. Challenges and
+//! credentials for those realms are removed from every message that is passed on.
 
 use std::sync::Arc;
 
@@ -103,7 +107,7 @@ impl AuthState {
     }
 
     /// Returns the identity that `request` claims, if only the directory can know that user.
-    pub(super) fn claim_for_url(
+    pub(super) fn directory_claim(
         &self,
         sealer: &Sealer,
         request: &Message,
@@ -138,7 +142,7 @@ impl AuthState {
         flow: &Flow,
     ) -> Option<UserQuery> {
         // Require our nonce, so that a spoofed source cannot cause a lookup.
-        let claim = self.claim_for_url(sealer, request, flow);
+        let claim = self.directory_claim(sealer, request, flow);
         let claim = claim.filter(|claim| claim.was_asked)?;
 
         let users = self.users.as_ref()?;

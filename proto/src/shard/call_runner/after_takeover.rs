@@ -1,4 +1,8 @@
 //! The transactions that the previous owner left pending in a call (SIP.md S4).
+//!
+//! A record lists the transactions that were in progress when it was written. After a takeover, our
+//! own requests are sent again. The UA's requests are offered to the application, and those that it
+//! does not resume are rejected with a status that makes the UA retry.
 
 use callring_app::Reply;
 use callring_sip::call::SipCall;
@@ -10,12 +14,14 @@ use callring_sip::method::Method;
 /// The transactions that the previous owner left pending in one leg.
 pub(crate) struct PendingLeg {
     pub(crate) id: LegId,
-    pub(super) unanswered: Vec<PendingRequest>,
+    /// Our requests that had no final response.
+    pub(super) sent_requests: Vec<PendingRequest>,
     /// Whether an INVITE of ours had no final response.
-    pub(crate) unsettled: bool,
+    pub(crate) has_pending_invite: bool,
     /// Whether the dialog is early.
     is_early: bool,
-    open: Vec<(RequestId, Method)>,
+    /// The UA's requests that had no final response.
+    received_requests: Vec<(RequestId, Method)>,
 }
 
 impl PendingLeg {
@@ -28,10 +34,10 @@ impl PendingLeg {
             };
             pending.push(Self {
                 id,
-                unanswered: leg.take_unanswered(),
-                unsettled: leg.abandon_reinvites(),
+                sent_requests: leg.take_unanswered(),
+                has_pending_invite: leg.abandon_reinvites(),
                 is_early: leg.dialog().stage == DialogState::Early,
-                open: leg.open_requests(),
+                received_requests: leg.open_requests(),
             });
         }
         pending
@@ -39,17 +45,17 @@ impl PendingLeg {
 
     /// Rejects the UA's pending requests that the application did not keep.
     pub(super) fn reject_unresumed(&self, sip: &mut SipCall, kept: &[(LegId, RequestId)]) {
-        for (id, method) in &self.open {
+        for (id, method) in &self.received_requests {
             if kept.contains(&(self.id, *id)) {
                 continue;
             }
 
-            // After a 491, the UA retries its re-INVITE (RFC 3261 14.1).
             let is_invite = *method == Method::Invite;
             if self.is_early && is_invite {
                 continue; // the initial INVITE keeps ringing
             }
 
+            // After a 491, the UA retries its re-INVITE (RFC 3261 14.1).
             let reply = if is_invite {
                 Reply::new(491)
             } else {

@@ -1,5 +1,10 @@
 //! Delivers events to a call's application and executes its commands. An application fault ends
 //! only that call.
+//!
+//! The application's handler returns commands, which are executed in order. If a leg that it dials
+//! cannot be started, that leg's `Ended` event is delivered next, and may cause further commands. A
+//! *fault* is a panic, a state that cannot be stored, or an endless chain of such events. The
+//! application is then disabled, and all legs are hung up.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,7 +13,7 @@ use std::sync::Arc;
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
 use crate::io::Step;
-use crate::shard::call_state::bounded;
+use crate::shard::call_state::{InstantCount, bounded};
 use crate::shard::registrar::{keep_best_flows, request_bindings};
 use crate::shard::transport::DnsResult;
 use callring_app::{
@@ -85,10 +90,10 @@ impl CallRunner<'_> {
         }
         if let Some(lingering) = &mut call.lingering {
             // The only request that an ended call receives is the NOTIFY for a REFER.
-            if lingering.over && !matches!(event, Event::Request { .. }) {
+            if lingering.has_ended && !matches!(event, Event::Request { .. }) {
                 return commands;
             }
-            lingering.touched = true;
+            lingering.is_dirty = true;
         }
 
         let app = Arc::clone(&call.app);
@@ -181,11 +186,11 @@ impl CallRunner<'_> {
         let mut outcome = Ok(());
         match command {
             Command::Dial(mut dial) => {
-                let peer = entered_peer(id, later);
+                let peer = peer_assigned_by(id, later);
                 call.accounting.on_dial(id, &dial);
                 return Some((id, self.dialer().dial(id, &mut dial, peer, now)?));
             }
-            Command::Keep(request) => call.kept.push((id, request)),
+            Command::Keep(request) => call.resumed_requests.push((id, request)),
             // Any BYE is sent when the call is driven.
             Command::HangUp(options) => {
                 call.accounting.on_hang_up(Some(id));
@@ -253,6 +258,7 @@ impl CallRunner<'_> {
         None
     }
 
+    /// Counts a server's response to the credentials in the INVITE of the incoming `leg`.
     fn on_login(&mut self, leg: LegId, login: u64, outcome: LoginOutcome, now: Instant) {
         if let Some(leg) = self.call.sip.leg(leg)
             && let Some((_, invite)) = leg.open_invite()
@@ -269,7 +275,7 @@ impl CallRunner<'_> {
         self.cx.peers.wanted(&peer, true, now);
         self.call.accounting.on_peer(leg, &peer);
         if self.call.peers.len() < PEERS_PER_CALL_MAX {
-            if self.call.index.counted {
+            if self.call.index.is_counted {
                 self.cx.peers.begin(&peer, now);
             }
             self.call.peers.push((leg, peer));
@@ -317,9 +323,13 @@ impl CallRunner<'_> {
             return;
         }
 
-        let (failed_at, count) = self.call.dns_failures;
-        let count = if failed_at == now { count + 1 } else { 1 };
-        self.call.dns_failures = (now, count);
+        let failures = &mut self.call.dns_failures;
+        let count = if failures.at == now {
+            failures.count + 1
+        } else {
+            1
+        };
+        *failures = InstantCount { at: now, count };
         if count > EVENT_CHAIN_MAX {
             self.on_endless_dials();
         }
@@ -346,7 +356,7 @@ impl CallRunner<'_> {
 }
 
 /// Returns the peer against which one of the commands counts a leg.
-fn entered_peer(id: LegId, commands: &[(LegId, Command)]) -> Option<&str> {
+fn peer_assigned_by(id: LegId, commands: &[(LegId, Command)]) -> Option<&str> {
     commands.iter().find_map(|(leg, command)| match command {
         Command::Enter(peer) if *leg == id => Some(peer.as_str()),
         _ => None,

@@ -1,4 +1,8 @@
 //! Reports the end of a call: its counters, its log entry and its CDR.
+//!
+//! When the call ends, the sinks that must receive its CDR are written to its record. The CDR then
+//! passes through the gate like any other output. Each later owner submits it again until the
+//! record shows that all sinks have confirmed it (PROTOCOL.md rule 33).
 
 use super::CallRunner;
 use crate::io::{CallEnd, Output};
@@ -23,6 +27,7 @@ impl CallRunner<'_> {
         }
     }
 
+    /// Returns how often the call has changed its owner. The first owner has epoch 1.
     fn takeovers(&self) -> u32 {
         let record = self.cx.cluster.record(self.key);
         record.map_or(0, |(record, _)| record.ballot.epoch.saturating_sub(1))
@@ -129,7 +134,7 @@ impl CallRunner<'_> {
             let from_callee = callees.any(|(_, leg)| leg.status() >= Some(500));
             // A trunk that is down does not count against this node.
             let is_external = from_callee || outcome.reason == Reason::PeerDown;
-            self.cx.stats.failed += u64::from(!is_external);
+            self.cx.stats.calls_failed += u64::from(!is_external);
         }
 
         if !self.cx.reports_ends {
@@ -142,6 +147,7 @@ impl CallRunner<'_> {
         let dialog = first.dialog();
         let (from, to) = from_and_to(dialog);
         let callees = self.call.sip.legs().skip(1);
+        // Report the callee that has answered, or else the last one.
         let callee = callees.max_by_key(|(_, leg)| leg.status().is_some_and(|status| status < 300));
 
         let end = CallEnd {

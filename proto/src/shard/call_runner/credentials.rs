@@ -1,4 +1,8 @@
 //! Selects the credentials with which a call responds to a peer's challenge.
+//!
+//! The credentials belong to a `[[peer]]`, and are chosen by the address that has sent the
+//! challenge. A dialog's next hop is under the UA's control, however, so the address alone does not
+//! entitle a leg to them.
 
 use callring_base::flow::Flow;
 use callring_sip::digest::ChallengeOutcome;
@@ -16,6 +20,7 @@ impl CallRunner<'_> {
         let call = &mut *self.call;
         let apps = &self.cx.apps;
         let table = &self.cx.peers;
+        // The peer that the challenged leg is, or was, counted for.
         let peer = call
             .peers
             .iter()
@@ -26,6 +31,7 @@ impl CallRunner<'_> {
             });
         let source_at = |flow: &Flow| table.source_as(peer, flow.remote.ip());
 
+        // The credentials for the address with which the leg was set up.
         let leg = call
             .sip
             .find(|leg| leg.matches_response(response))
@@ -41,6 +47,7 @@ impl CallRunner<'_> {
             }
         });
 
+        // The SIP layer asks for the credentials for the flow that the request was sent on.
         let login = |flow: &Flow| {
             let source = source_at(flow);
             let is_bye = *response.method() == Method::Bye;

@@ -1,5 +1,9 @@
 //! Starts outgoing legs: generates their identifiers, resolves the next hop and selects the
 //! INVITE's flow (SIP.md S6).
+//!
+//! A leg to a registered binding or to a UDP address sends its INVITE at once. Any other leg is
+//! created without one (`SipCall::seek`), and sends it when it has targets. That also applies if a
+//! peer's rules may select another listener or transport.
 
 use std::net::SocketAddr;
 
@@ -21,6 +25,7 @@ use callring_sip::resolve::{Target, TargetSet, retry_after};
 pub(crate) struct Dialer<'a> {
     pub(super) key: CallId,
     pub(super) sip: &'a mut SipCall,
+    /// See `ActiveCall::inherited_targets`.
     pub(super) inherited_targets: &'a mut Vec<(String, TargetSet)>,
     pub(super) cx: &'a mut ShardContext,
 }
@@ -36,11 +41,12 @@ impl Dialer<'_> {
         now: Instant,
     ) -> Option<Event> {
         let has_pbx_rules = peer.is_some_and(|peer| self.cx.apps.pbx_rules().contains_key(peer));
-        let is_deferred = apply_peer_rules(self.cx, dial, peer) || has_pbx_rules;
+        let defers_flow = apply_peer_rules(self.cx, dial, peer) || has_pbx_rules;
 
+        // `way` is the flow of a binding, if the leg calls a registered endpoint.
         let started = match udp_destination(&dial.target, &dial.routes) {
             _ if dial.way.is_some() => self.begin_to_binding(id, dial),
-            Some(remote) => self.begin_leg(id, dial, remote, is_deferred),
+            Some(remote) => self.begin_leg(id, dial, remote, defers_flow),
             None => self.begin_unresolved(id, dial, now),
         };
 
@@ -55,14 +61,14 @@ impl Dialer<'_> {
         })
     }
 
-    /// Starts a leg to an IP address. If `is_deferred`, its flow is selected when the INVITE is
+    /// Starts a leg to an IP address. If `defers_flow`, its flow is selected when the INVITE is
     /// built.
     fn begin_leg(
         &mut self,
         id: LegId,
         dial: &Dial,
         remote: SocketAddr,
-        is_deferred: bool,
+        defers_flow: bool,
     ) -> Result<(), CallError> {
         let first_flow = &self.sip.first().dialog().flow;
         let flow = self
@@ -71,7 +77,7 @@ impl Dialer<'_> {
             .flow_near(first_flow, remote)
             .ok_or_else(|| CallError::NoAddress(dial.target.clone()))?;
 
-        if !is_deferred && !self.cx.peers.is_overloaded(remote) {
+        if !defers_flow && !self.cx.peers.is_overloaded(remote) {
             return self.begin_on(id, dial, flow);
         }
 

@@ -1,5 +1,12 @@
 //! Runs one call: its application, its own requests and its record. The runner has no access to
 //! other calls or to the call table, so calls are isolated from each other.
+//!
+//! [`CallRunner::run`] follows every input. It executes the effects of the SIP layer, which deliver
+//! events to the application, whose commands cause further effects. When none are left, it sends
+//! the requests that have become due, and repeats. It then writes the record, and returns the
+//! messages and tasks that must pass through the *gate*, which holds an output until the state
+//! behind it is replicated (SIP.md S5). [`CallRunner::emit`] sends a message that the gate has
+//! released.
 
 mod after_takeover;
 mod app_events;
@@ -20,7 +27,7 @@ pub(crate) use self::dial::{apply_peer_rules, note_overload};
 pub(crate) use self::in_dialog_auth::InDialogAuth;
 use self::reconnect::FlowRepair;
 use self::requests::RequestSender;
-use super::call_state::ActiveCall;
+use super::call_state::{ActiveCall, InstantCount};
 use super::common::{GatedOutput, Trigger, earliest};
 use super::context::ShardContext;
 use callring_app::Event;
@@ -41,7 +48,7 @@ const ROUNDS_MAX: u16 = 1_000;
 const TIMER_ROUNDS_MAX: u8 = 100;
 
 /// The retry delay for timer-driven actions while this member is cut off.
-const POSTPONE: Duration = Duration::from_secs(1);
+const CUT_OFF_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of [`CallRunner::run`].
 pub(crate) struct RunResult {
@@ -95,7 +102,8 @@ impl CallRunner<'_> {
     /// deferred (see `Cluster::hold`).
     pub(crate) fn run(&mut self, trigger: Trigger, now: Instant) -> RunResult {
         let mut outputs = Vec::new();
-        let mut touched = false;
+        // Whether anything outside the SIP state has changed, so that the record must be written.
+        let mut has_changed = false;
         let mut rounds = 0_u16;
 
         self.repair().reconnect_legs(now);
@@ -125,7 +133,7 @@ impl CallRunner<'_> {
                 }
 
                 if let Some(event) = self.call.tasks.take_rejected() {
-                    touched = true;
+                    has_changed = true;
                     self.deliver_call_event(event, now);
                     continue;
                 }
@@ -133,18 +141,18 @@ impl CallRunner<'_> {
             }
 
             for (leg, effect) in effects {
-                touched |= matches!(effect, Effect::Event(_));
+                has_changed |= matches!(effect, Effect::Event(_));
                 outputs.extend(self.apply_effect(leg, effect, now));
             }
         }
 
-        touched |= self.call.lingering.is_some() && self.linger();
-        touched |= self.update_accounting(now);
+        has_changed |= self.call.lingering.is_some() && self.linger();
+        has_changed |= self.update_accounting(now);
         if self.call.lingering.is_none() {
             self.call.sip.compact();
         }
 
-        let has_faulted = self.write_record_if_changed(touched, now);
+        let has_faulted = self.write_record_if_changed(has_changed, now);
         if let Some(expiry) = self.call.sip.refer_expiry() {
             // The record of an ended call is kept for as long as a NOTIFY may arrive.
             self.cx.cluster.postpone_purge(self.key, expiry - T1_X64);
@@ -270,6 +278,7 @@ impl CallRunner<'_> {
                 return self.cx.stats.rejected.count("unproven");
             }
             if !bytes.starts_with(b"SIP/2.0 ") {
+                // The caller's address is not validated, so requests go only where responses go.
                 flow = budget.reply_flow.clone();
             }
         }
@@ -281,13 +290,16 @@ impl CallRunner<'_> {
     /// Processes the expired timers. The call must then be driven. Their actions are deferred while
     /// this member is cut off from the majority, which may have taken the call over.
     pub(crate) fn on_deadline(&mut self, now: Instant) {
-        let (polled_at, rounds) = self.call.last_poll;
-        let rounds = if polled_at == now {
-            rounds.saturating_add(1)
+        let last = self.call.timer_rounds;
+        let rounds = if last.at == now {
+            last.count.saturating_add(1)
         } else {
             0
         };
-        self.call.last_poll = (now, rounds);
+        self.call.timer_rounds = InstantCount {
+            at: now,
+            count: rounds,
+        };
         if rounds == TIMER_ROUNDS_MAX {
             tracing::error!(
                 key = ?self.key,
@@ -304,22 +316,22 @@ impl CallRunner<'_> {
 
         let is_action_due = self.call.has_due(now) || self.call.sip.owes_bye();
         let postponed = is_action_due && !self.cx.cluster.may_act(self.key, now);
-        self.call.postponed = postponed.then(|| now + POSTPONE);
+        self.call.postponed = postponed.then(|| now + CUT_OFF_RETRY_DELAY);
         let events = if postponed {
             Vec::new()
         } else {
             self.call.take_due(now)
         };
 
-        let mut touched = !events.is_empty();
+        let mut has_changed = !events.is_empty();
         for event in events {
             self.deliver_call_event(event, now);
         }
 
         self.repair().watch_unresponsive(now);
         self.requests().retry_deferred(now);
-        touched |= self.expire_deferred(now);
-        if touched {
+        has_changed |= self.expire_deferred(now);
+        if has_changed {
             self.touch(now);
         }
     }
@@ -335,14 +347,15 @@ impl CallRunner<'_> {
             self.deliver_event(first, Event::Adopted, now);
         }
 
-        let kept = std::mem::take(&mut self.call.kept);
+        let kept = std::mem::take(&mut self.call.resumed_requests);
         for leg in pending {
             leg.reject_unresumed(&mut self.call.sip, &kept);
         }
     }
 
-    /// Updates a lingering call after it has run to completion, and ends it once it has no leg,
-    /// timer or task (PROTOCOL.md rule 28). Returns whether its record must be written.
+    /// Updates a lingering call, which is one that may outlive its legs, after it has run to
+    /// completion. Ends it once it has no leg, timer or task (PROTOCOL.md rule 28). Returns whether
+    /// its record must be written.
     fn linger(&mut self) -> bool {
         let call = &mut *self.call;
         let Some(lingering) = &mut call.lingering else {
@@ -363,17 +376,17 @@ impl CallRunner<'_> {
                 return true;
             }
         }
-        std::mem::take(&mut lingering.touched)
+        std::mem::take(&mut lingering.is_dirty)
     }
 
-    /// Stops counting the legs that have ended.
+    /// Removes the legs that have ended from the call counts of their peers.
     pub(crate) fn uncount_ended_legs(&mut self, now: Instant) {
         if self.call.peers.is_empty() {
             return;
         }
 
         let sip = &self.call.sip;
-        let counted = self.call.index.counted;
+        let counted = self.call.index.is_counted;
         self.call.peers.retain(|(leg, peer)| {
             let is_live = sip.is_standing(*leg);
             if !is_live && counted {
@@ -396,9 +409,15 @@ pub(crate) fn next_wakeup(
     let next = earliest([call.next_deadline(), idle_check]).map(|at| at.max(now));
 
     // A timer that stays due is a bug, and must not starve the shard's other calls.
-    let (polled_at, rounds) = call.last_poll;
-    let stuck = polled_at == now && rounds >= TIMER_ROUNDS_MAX;
-    next.map(|at| if stuck { at.max(now + POSTPONE) } else { at })
+    let rounds = call.timer_rounds;
+    let stuck = rounds.at == now && rounds.count >= TIMER_ROUNDS_MAX;
+    next.map(|at| {
+        if stuck {
+            at.max(now + CUT_OFF_RETRY_DELAY)
+        } else {
+            at
+        }
+    })
 }
 
 /// Converts an event of the SIP layer into the application's event.

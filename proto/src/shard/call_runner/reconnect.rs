@@ -1,6 +1,11 @@
 //! Finds a new flow for an established leg: reconnects after a lost connection (FLOWS.md F4.3),
 //! follows its UA's registrations, resolves a next hop that is a host name, fails over to another
 //! server, and replaces a local address that has gone.
+//!
+//! A UA that has lost its connection can be found in three ways. We connect to it, if it has named
+//! an address that we may use. It sends a request or response over a new connection. Or it
+//! registers again, which the owner of its bindings reports to this call (F4.2). Until one of these
+//! happens, the leg's own requests wait.
 
 use super::in_dialog_auth::{has_same_tls_identity, is_same_source};
 use crate::shard::context::ShardContext;
@@ -52,7 +57,7 @@ impl FlowRepair<'_> {
             .and_then(|id| sip.leg(id))
             .is_some_and(|leg| leg.dialog().flow == *flow);
         if has_moved && let Some(downtime) = downtime {
-            self.cx.stats.repair("request", downtime);
+            self.cx.stats.count_reconnect("request", downtime);
         } else if let Some((id, offer)) = id.zip(offer) {
             self.adopt_connection(id, &offer, flow, now);
         }
@@ -93,7 +98,9 @@ impl FlowRepair<'_> {
             && is_same_source(known, flow)
             && has_same_tls_identity(known, flow)
         {
-            self.cx.stats.repair("request", leg.disconnected_for(now));
+            self.cx
+                .stats
+                .count_reconnect("request", leg.disconnected_for(now));
             leg.adopt_connection(flow, message, now);
         }
     }
@@ -109,7 +116,7 @@ impl FlowRepair<'_> {
     }
 
     /// In-dialog failover (RFC 3263 4.3): if the next hop resolves to the silent server and to
-    /// others, tries the next one.
+    /// others, tries the one that follows it in the order of their addresses.
     fn try_next_server(&mut self, id: LegId, silent: &Flow, targets: &Targets) {
         let mut addresses: Vec<_> = targets
             .found()
@@ -236,6 +243,8 @@ impl FlowRepair<'_> {
         };
 
         let is_new_hop = leg.awaits_next_hop();
+        // There are three reasons for such a lookup: the next hop is new, the connection is lost,
+        // or the server does not respond. This is the third.
         let current = leg.dialog().flow.clone();
         if !is_new_hop && !leg.is_disconnected() {
             if let Ok(targets) = found
@@ -362,8 +371,9 @@ impl FlowRepair<'_> {
         let cx = &mut *self.cx;
         let key = self.key;
         for binding in phones {
-            // Silence is enough: a reset has no effect while the member is alive and has the
-            // address.
+            // `is_there` is false once the binding's connection is known to be closed. For a reset,
+            // silence of its member is enough: it has no effect while that member is alive and has
+            // the address.
             if binding.is_there && cx.flows(key).is_connection_unusable(&binding.flow) {
                 cx.sender().request_reset(&binding.flow, Some(key));
             }
@@ -401,7 +411,9 @@ impl FlowRepair<'_> {
                 let (Some(out_flow), Some(leg)) = (out_flow, leg) else {
                     break;
                 };
-                self.cx.stats.repair("register", leg.disconnected_for(now));
+                self.cx
+                    .stats
+                    .count_reconnect("register", leg.disconnected_for(now));
                 leg.move_to_registered_flow(&out_flow, now);
                 returned.push(id);
             }

@@ -1,5 +1,10 @@
 //! Decides when to write a call's record, which is what replicas store and a successor continues
 //! from.
+//!
+//! A call that is merely ringing may have no record: the `when` setting decides whether it gets one
+//! at its INVITE or at its answer (SIP.md S4). It gets one earlier if a successor would need it, as
+//! for outgoing legs, tasks or a CDR. From then on, every change is written. `Cluster::is_early`
+//! means that a call has no record yet, and is unrelated to early dialogs.
 
 use super::CallRunner;
 use crate::shard::call_state::ActiveCall;
@@ -29,24 +34,32 @@ impl CallRunner<'_> {
     /// Writes the record of a call that has changed. Returns whether the application's state could
     /// not be written, which ends the call.
     pub(crate) fn write_record(&mut self, now: Instant) -> bool {
-        let touched = true;
-        self.write_record_if_changed(touched, now)
+        let has_changed = true;
+        self.write_record_if_changed(has_changed, now)
     }
 
     /// Like [`CallRunner::write_record`], but only if the SIP state has changed or the rest of the
-    /// call was `touched`.
-    pub(super) fn write_record_if_changed(&mut self, touched: bool, now: Instant) -> bool {
-        self.record(touched, FirstRecord::WhenRequired, now)
+    /// call `has_changed`.
+    pub(super) fn write_record_if_changed(&mut self, has_changed: bool, now: Instant) -> bool {
+        self.write_record_if_needed(has_changed, FirstRecord::WhenRequired, now)
     }
 
     /// Like [`CallRunner::write_record`], but also for a ringing call, once its reservation is
     /// granted.
     pub(crate) fn replicate_early(&mut self, now: Instant) -> bool {
-        let touched = true;
-        self.call.pending_setup.is_none() && self.record(touched, FirstRecord::Now, now)
+        let has_changed = true;
+        self.call.pending_setup.is_none()
+            && self.write_record_if_needed(has_changed, FirstRecord::Now, now)
     }
 
-    fn record(&mut self, touched: bool, first: FirstRecord, now: Instant) -> bool {
+    /// Writes the record if the call has changed and needs one. Returns whether the application's
+    /// state was too large.
+    fn write_record_if_needed(
+        &mut self,
+        has_changed: bool,
+        first: FirstRecord,
+        now: Instant,
+    ) -> bool {
         let wire = self.cx.node.common_wire();
         let has_no_record = self.cx.cluster.is_early(self.key);
         let call = &mut *self.call;
@@ -55,11 +68,11 @@ impl CallRunner<'_> {
             return false;
         }
 
-        let changed = call.sip.take_changed() || touched;
+        let changed = call.sip.take_changed() || has_changed;
         // An existing record is always kept current. `when` only decides when the first one is
         // written (SIP.md S4).
         let by_policy = self.cx.policy.when == ReplicateFrom::Early;
-        let early = call.early.unwrap_or(by_policy);
+        let early = call.replicates_early.unwrap_or(by_policy);
         let is_recorded = early || !has_no_record || self.cx.cluster.is_unreplicated(self.key);
         // A successor that responds to the caller must know of the ringing outgoing legs.
         let is_needed_by_successor =
@@ -144,7 +157,7 @@ impl CallRunner<'_> {
         if let Some(lingering) = &mut self.call.lingering {
             // Defer the write, or a successor would find ended legs whose events the application
             // has not received.
-            lingering.touched = true;
+            lingering.is_dirty = true;
             return;
         }
 
@@ -154,13 +167,14 @@ impl CallRunner<'_> {
         }
     }
 
-    /// Records which sinks have yet to confirm the call's CDR.
+    /// Records which sinks have yet to confirm the call's CDR. `pending` has one bit for each.
     pub(crate) fn set_cdr_pending(&mut self, pending: u8, now: Instant) {
         let cdr = self.call.accounting.cdr.as_mut();
         let Some(delivery) = cdr.and_then(|cdr| cdr.delivery.as_mut()) else {
             return;
         };
 
+        // No sink has been confirmed since the record was written.
         if delivery.pending & !pending == 0 {
             return;
         }

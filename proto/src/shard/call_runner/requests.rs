@@ -1,6 +1,11 @@
 //! Sends a call's requests: its own, such as ACK, PRACK, NOTIFY, refreshes and BYE, and those of
 //! its application. Each waits until the CSeq lease covers it. The application's also wait while an
 //! offer is outstanding.
+//!
+//! The *lease* is a block of CSeq numbers that is replicated in advance (PROTOCOL.md rule 23). A
+//! successor continues above it, so it never reuses a number that this owner may have sent. A leg
+//! *owes* a request if its SIP state requires one that has not been sent.
+//! [`RequestSender::send_due`] sends one such request at a time, in a fixed order of priority.
 
 use std::net::SocketAddr;
 
@@ -32,6 +37,7 @@ pub(super) struct RequestSender<'a> {
     /// The peer that each leg counts for.
     pub(super) peers: &'a [(LegId, String)],
     pub(super) deferred: &'a mut Vec<DeferredRequest>,
+    /// Local CSeq numbers start above this. It is 0 until the call is taken over.
     pub(super) cseq_floor: u32,
     pub(super) cx: &'a mut ShardContext,
 }
@@ -167,6 +173,7 @@ impl RequestSender<'_> {
     /// Sends an INVITE that waited for its target, or retries one after a recoverable failure.
     fn send_invite(&mut self, now: Instant) -> bool {
         let later = now + LEASE_WAIT;
+        // An INVITE that keeps its CSeq, as at the next DNS target, needs no lease.
         let has_cseq = |leg: &Leg| leg.owes_invite(now) && !leg.needs_new_cseq();
         let next = self.sip.find(has_cseq).or_else(|| {
             self.next_sendable(|leg| leg.owes_invite(now), |leg| leg.delay_invite(later))
@@ -241,6 +248,8 @@ impl RequestSender<'_> {
 
     // ---- the application's requests ----
 
+    /// Sends an application's request, or defers it until `until` at the latest. `mark` is the
+    /// number by which the application recognises the response.
     pub(super) fn send_app_request(
         &mut self,
         id: LegId,
@@ -301,7 +310,7 @@ impl RequestSender<'_> {
 
     /// Resends the previous owner's requests, whose responses would go to its address.
     pub(super) fn resend_requests(&mut self, pending: &PendingLeg) {
-        for request in &pending.unanswered {
+        for request in &pending.sent_requests {
             let Some(egress) = self.egress(pending.id) else {
                 continue;
             };

@@ -1,4 +1,8 @@
 //! Sends the in-dialog probes of the server monitor, and reports the redials that follow.
+//!
+//! A probe is an OPTIONS request that shows whether a server still has a leg's dialog (SIP.md S11).
+//! It is sent like a request of the application, but under a reserved mark, by which its response
+//! is intercepted. The result is left in the call for the monitor to collect.
 
 use super::CallRunner;
 use super::requests::DEFER_TIMEOUT;
@@ -41,7 +45,7 @@ impl CallRunner<'_> {
         let is_open = self.call.sip.leg(leg).is_some_and(Leg::has_open_request);
         let may_overtake = self.cx.cluster.is_holding(self.key)
             || !self.call.deferred.is_empty()
-            || (is_open && self.call.request_left_at.is_some_and(is_recent));
+            || (is_open && self.call.request_sent_at.is_some_and(is_recent));
 
         self.set_probe_time(leg, None);
         if may_overtake || !self.cx.cluster.may_act(self.key, now) {
@@ -53,11 +57,12 @@ impl CallRunner<'_> {
             .is_ok()
     }
 
-    fn set_probe_time(&mut self, leg: LegId, left_at: Option<Instant>) {
-        let times = &mut self.call.probes_left_at;
+    /// Records when the leg's probe was sent. `None` means that it has not left the gate yet.
+    fn set_probe_time(&mut self, leg: LegId, sent_at: Option<Instant>) {
+        let times = &mut self.call.probes_sent_at;
         let sip = &self.call.sip;
         times.retain(|(other, _)| *other != leg && sip.leg(*other).is_some());
-        times.extend(left_at.map(|at| (leg, at)));
+        times.extend(sent_at.map(|at| (leg, at)));
     }
 
     /// Notes when a request leaves. Until then it cannot time out.
@@ -65,7 +70,7 @@ impl CallRunner<'_> {
         if request.starts_with(b"OPTIONS ") {
             self.set_probe_time(leg, Some(now));
         } else {
-            self.call.request_left_at = Some(now);
+            self.call.request_sent_at = Some(now);
         }
     }
 

@@ -22,13 +22,13 @@ use callring_sip::method::Method;
 
 /// In a record, the accounting is a pseudo-entry of the list of peers under this leg ID, which no
 /// leg has. Members that do not know it can therefore still take the call over.
-const CARRIER: LegId = LegId::NONE;
+const ACCOUNTING_ENTRY: LegId = LegId::NONE;
 
 /// The maximum number of causes that are remembered.
 const CAUSES_MAX: usize = 8;
 /// The maximum number of transfers in a CDR, and the tag of their extension field.
 const TRANSFERS_MAX: usize = 32;
-const TRANSFERS: Tag = 1;
+const TRANSFERS_TAG: Tag = 1;
 /// The maximum length of a text in a CDR, in bytes.
 const TEXT_BYTES_MAX: usize = 512;
 
@@ -48,8 +48,8 @@ pub(crate) struct CallAges {
 /// extension fields after it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Accounting {
-    /// The causes so far, oldest first. A cause with a status explains only a rejection with it.
-    causes: Vec<(Option<u16>, Outcome)>,
+    /// The causes so far, oldest first.
+    causes: Vec<Cause>,
     /// The main leg, once it is known.
     main: Option<LegId>,
     /// Milliseconds from the start of the call to the answer.
@@ -68,6 +68,15 @@ pub(crate) struct Accounting {
     pub(crate) transfers: Option<Box<Transfers>>,
 }
 
+/// Something that may end the main leg.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+struct Cause {
+    /// If set, the cause explains only a rejection with this status.
+    status: Option<u16>,
+    outcome: Outcome,
+}
+
+/// The transfers of a call, for its CDR.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Transfers {
     /// The outgoing leg before the first transfer, which the CDR keeps reporting.
@@ -300,17 +309,17 @@ impl Accounting {
                 bytes.push(0);
             }
             let mut fields = Extensions::default();
-            fields.set(TRANSFERS, transfers);
+            fields.set(TRANSFERS_TAG, transfers);
             bytes.extend(fields.encode());
         }
-        Some((CARRIER, BASE64_NOPAD.encode(&bytes)))
+        Some((ACCOUNTING_ENTRY, BASE64_NOPAD.encode(&bytes)))
     }
 
     /// Removes the entry from a record's list of peers, and decodes it.
     pub(super) fn take_from(
         peers: &mut Vec<(LegId, String)>,
     ) -> Result<Option<Self>, ExtensionError> {
-        let Some((_, text)) = peers.pop_if(|(leg, _)| *leg == CARRIER) else {
+        let Some((_, text)) = peers.pop_if(|(leg, _)| *leg == ACCOUNTING_ENTRY) else {
             return Ok(None);
         };
 
@@ -319,7 +328,7 @@ impl Accounting {
             .map_err(|_| postcard::Error::DeserializeBadEncoding)?;
         let (mut accounting, mut suffix) = Suffix::split::<Self>(&bytes)?;
         accounting.lost_legs = suffix.section()?.unwrap_or_default();
-        accounting.transfers = suffix.finish()?.get(TRANSFERS)?;
+        accounting.transfers = suffix.finish()?.get(TRANSFERS_TAG)?;
         Ok(Some(accounting))
     }
 
@@ -331,16 +340,16 @@ impl Accounting {
             return;
         }
 
-        self.causes.retain(|(other, _)| *other != status);
+        self.causes.retain(|cause| cause.status != status);
         if self.causes.len() >= CAUSES_MAX {
             self.causes.remove(0);
         }
-        self.causes.push((status, outcome));
+        self.causes.push(Cause { status, outcome });
     }
 
     fn cause(&self, status: Option<u16>) -> Option<Outcome> {
-        let found = self.causes.iter().find(|(other, _)| *other == status);
-        found.map(|(_, outcome)| *outcome)
+        let found = self.causes.iter().find(|cause| cause.status == status);
+        found.map(|cause| cause.outcome)
     }
 
     /// Forgets the causes that did not end the main leg.
@@ -353,7 +362,7 @@ impl Accounting {
     /// Notes an outgoing leg that the application is about to start.
     pub(crate) fn on_dial(&mut self, id: LegId, dial: &Dial) {
         // The call continues, so an earlier hang-up of another leg has not ended it.
-        self.causes.retain(|(status, _)| status.is_some());
+        self.causes.retain(|cause| cause.status.is_some());
         if let Some(cdr) = &mut self.cdr {
             let parties = CdrLeg {
                 from: bounded(&uri_of(&dial.from)),
@@ -440,6 +449,7 @@ impl Accounting {
     pub(crate) fn on_event(&mut self, sip: &SipCall, id: LegId, event: &Event, ages: CallAges) {
         let leg = sip.leg(id);
         match event {
+            // Mark 0 identifies the response to the leg's initial INVITE.
             Event::Response {
                 mark: 0,
                 method: Method::Invite,
@@ -513,7 +523,7 @@ impl Accounting {
         if self.answered_ms.is_none() && self.end.is_none() && leg.is_some_and(is_answered) {
             self.answered_ms = Some(age_ms);
             self.is_answer_held = leg.is_some_and(|leg| !leg.is_outgoing());
-            self.causes.retain(|(status, _)| status.is_none());
+            self.causes.retain(|cause| cause.status.is_none());
         }
     }
 
@@ -594,10 +604,10 @@ impl Accounting {
             // No leg of an originated call was answered, or the main leg ended under an owner that
             // kept no accounting.
             let main = self.main.and_then(|id| sip.leg(id)).and_then(Leg::status);
-            let failure = self.causes.iter().rev().find_map(|(status, _)| *status);
+            let failure = self.causes.iter().rev().find_map(|cause| cause.status);
             if self.main.is_none() && failure.is_some() {
-                self.causes.retain(|(status, cause)| {
-                    status.is_some() || cause.ended_by != EndedBy::Application
+                self.causes.retain(|cause| {
+                    cause.status.is_some() || cause.outcome.ended_by != EndedBy::Application
                 });
             }
 
@@ -619,7 +629,7 @@ mod tests {
     #[test]
     fn released_accounting_is_read_unless_it_is_damaged() {
         let golden = include_bytes!("../../../tests/golden/46a28dd8/accounting.bin");
-        let entry = |bytes: &[u8]| (CARRIER, BASE64_NOPAD.encode(bytes));
+        let entry = |bytes: &[u8]| (ACCOUNTING_ENTRY, BASE64_NOPAD.encode(bytes));
         let read = |bytes: &[u8]| Accounting::take_from(&mut vec![entry(bytes)]);
         let mut accounting = Accounting {
             main: Some(LegId::FIRST),
@@ -640,6 +650,6 @@ mod tests {
         for cut in (0..golden.len()).filter(|cut| *cut != original) {
             assert!(read(&golden[..cut]).is_err(), "{cut} bytes");
         }
-        assert!(Accounting::take_from(&mut vec![(CARRIER, "not base64".into())]).is_err());
+        assert!(Accounting::take_from(&mut vec![(ACCOUNTING_ENTRY, "not base64".into())]).is_err());
     }
 }

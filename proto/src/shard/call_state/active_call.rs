@@ -1,5 +1,11 @@
 //! An active call on its owner (SIP state, application and timers), and its encoding as a record's
 //! state.
+//!
+//! The encoded state is what replicas store, and what a takeover or the end of hibernation
+//! restores. Members of different releases must read each other's, so the layout has grown only at
+//! its end. Its first byte is the version: 1 is [`StateV1`], 2 is [`StateV2`] with optional
+//! trailing sections, and 3 is the same compressed. Times are stored as durations, because the
+//! members' clocks differ.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -29,11 +35,12 @@ use callring_sip::leg::{Leg, LegSnapshot, LegSnapshotExt, PendingInviteSnapshot}
 use callring_sip::message::Message;
 use callring_sip::resolve::TargetSet;
 
-/// The newest version of the state's layout, which is its first byte: [`PLAIN`], compressed.
-/// Readers accept all versions. A writer uses an older one while a linked member may need it.
+/// The newest version of the state's layout, which is its first byte. It is the layout of
+/// [`UNCOMPRESSED_VERSION`], compressed. Readers accept all versions. A writer uses an older one
+/// while a linked member may need it.
 const STATE_VERSION: u8 = 3;
 /// The newest uncompressed layout.
-const PLAIN: u8 = 2;
+const UNCOMPRESSED_VERSION: u8 = 2;
 
 /// The maximum number of application timers per call. Further timers are not set.
 const TIMERS_MAX: usize = 32;
@@ -44,6 +51,7 @@ pub(crate) struct ActiveCall {
     pub(crate) index: IndexEntry,
     pub(crate) sip: SipCall,
     pub(crate) app: Arc<dyn AnyApp>,
+    /// The application's own state for this call.
     pub(crate) state: Box<dyn Any + Send>,
     pub(crate) timers: Vec<(TimerId, Instant)>,
     pub(crate) tasks: Tasks,
@@ -61,7 +69,7 @@ pub(crate) struct ActiveCall {
     /// The anti-amplification budget, until the caller's address is validated.
     pub(crate) send_budget: Option<Box<SendBudget>>,
     /// Whether the call is replicated before it is answered. `None` follows the policy.
-    pub(crate) early: Option<bool>,
+    pub(crate) replicates_early: Option<bool>,
     /// Legs that count as calls of a peer.
     pub(crate) peers: Vec<(LegId, String)>,
     /// The peers of ended legs, whose BYE may still be challenged. Not replicated.
@@ -69,31 +77,39 @@ pub(crate) struct ActiveCall {
     /// The authenticated leg and its user: see [`callring_app::Source::user`].
     pub(crate) user: Option<Box<(LegId, String)>>,
     /// The previous owner's pending requests that the application has kept.
-    pub(crate) kept: Vec<(LegId, RequestId)>,
-    /// When the timers were last processed, and how often at that instant.
-    pub(crate) last_poll: (Instant, u8),
+    pub(crate) resumed_requests: Vec<(LegId, RequestId)>,
+    /// How often the timers were processed again at one instant, to detect one that stays due.
+    pub(crate) timer_rounds: InstantCount<u8>,
     /// Whether the application has faulted. It receives no further events.
     pub(crate) faulted: bool,
     /// Whether this member has sent the caller anything, after which it stops retransmitting.
     pub(crate) has_responded: bool,
     /// When the gate released the latest OPTIONS of each leg, unless another is waiting.
-    pub(crate) probes_left_at: Vec<(LegId, Instant)>,
+    pub(crate) probes_sent_at: Vec<(LegId, Instant)>,
     /// When it released the latest other request.
-    pub(crate) request_left_at: Option<Instant>,
+    pub(crate) request_sent_at: Option<Instant>,
     /// Why the application rejected the last signal.
     pub(crate) signal_rejection: Option<SignalRejection>,
     /// The application's requests that cannot be sent yet.
     pub(crate) deferred: Vec<DeferredRequest>,
-    /// When the first message for the orphan arrived. The first output measures the takeover time
-    /// and clears it.
+    /// When the first message arrived that found the call without an owner. The first output
+    /// measures the takeover time and clears it.
     pub(crate) takeover_started: Option<Instant>,
     /// The target sets of legs that were lost with the previous owner, by the URI that was
     /// resolved: see [`callring_sip::leg::Leg::inherited_targets`].
     pub(crate) inherited_targets: Vec<(String, TargetSet)>,
-    /// When a leg last failed to resolve, and how many failed at that instant.
-    pub(crate) dns_failures: (Instant, u16),
+    /// How many legs have failed to resolve at one instant, to detect endless redialling.
+    pub(crate) dns_failures: InstantCount<u16>,
     /// The legs whose probe has just finished.
     pub(crate) probe_results: Vec<(LegId, ProbeResult)>,
+}
+
+/// Counts repetitions during which no time has passed.
+#[derive(Clone, Copy)]
+pub(crate) struct InstantCount<T> {
+    /// When the latest one happened.
+    pub(crate) at: Instant,
+    pub(crate) count: T,
 }
 
 /// What a probe has shown about the dialog at a server.
@@ -108,6 +124,7 @@ pub(crate) enum ProbeResult {
 /// An application request that waits for its CSeq lease or for an outstanding offer.
 pub(crate) struct DeferredRequest {
     pub(crate) leg: LegId,
+    /// The number by which the application recognises the response.
     pub(crate) mark: u32,
     pub(crate) request: InDialogRequest,
     /// When the request times out.
@@ -119,10 +136,12 @@ pub(crate) struct DeferredRequest {
 /// Version 1 of a record's state. The layout is frozen.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StateV1 {
+    /// The first leg.
     pub(crate) sip: LegSnapshot,
     pub(crate) app: String,
     #[serde(with = "serde_bytes")]
     pub(crate) app_state: Vec<u8>,
+    /// Each timer with its remaining milliseconds.
     pub(crate) timers: Vec<(TimerId, u32)>,
     pub(crate) age_ms: u32,
 }
@@ -131,7 +150,9 @@ pub(crate) struct StateV1 {
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StateV2 {
     pub(crate) base: StateV1,
+    /// What version 1 lacks of the first leg.
     pub(crate) more: LegSnapshotExt,
+    /// All further legs.
     pub(crate) legs: OtherLegsSnapshot,
     /// Version of the application's state.
     pub(crate) app_version: u16,
@@ -206,7 +227,7 @@ fn read_plain(body: &[u8]) -> Result<StateV2, ExtensionError> {
 pub(crate) fn read_state(state: &[u8]) -> Result<StateV2, StateError> {
     match strip_envelope(state)?.split_first() {
         Some((&1, body)) => Ok(Suffix::split::<StateV1>(body)?.0.into()),
-        Some((&PLAIN, body)) => Ok(read_plain(body)?),
+        Some((&UNCOMPRESSED_VERSION, body)) => Ok(read_plain(body)?),
         Some((&STATE_VERSION, packed)) => {
             let body = compress::decompress(packed).ok_or(StateError::Compression)?;
             Ok(read_plain(&body)?)
@@ -223,7 +244,10 @@ pub fn plain_state(state: &[u8]) -> Vec<u8> {
     let state = strip_envelope(state).unwrap_or(state);
     let packed = state.strip_prefix(&[STATE_VERSION]);
     let plain = packed.and_then(compress::decompress);
-    plain.map_or_else(|| state.to_vec(), |body| [&[PLAIN], &*body].concat())
+    plain.map_or_else(
+        || state.to_vec(),
+        |body| [&[UNCOMPRESSED_VERSION], &*body].concat(),
+    )
 }
 
 impl ActiveCall {
@@ -262,22 +286,22 @@ impl ActiveCall {
             cseq_floor: 0,
             postponed: None,
             pending_setup: None,
-            early: None,
+            replicates_early: None,
             peers: Vec::new(),
             user: None,
-            kept: Vec::new(),
-            last_poll: (now, 0),
+            resumed_requests: Vec::new(),
+            timer_rounds: InstantCount { at: now, count: 0 },
             faulted: false,
             has_responded: false,
-            probes_left_at: Vec::new(),
-            request_left_at: None,
+            probes_sent_at: Vec::new(),
+            request_sent_at: None,
             signal_rejection: None,
             deferred: Vec::new(),
             ended_peers: Vec::new(),
             send_budget: None,
             takeover_started: None,
             inherited_targets: Vec::new(),
-            dns_failures: (now, 0),
+            dns_failures: InstantCount { at: now, count: 0 },
             probe_results: Vec::new(),
         }
     }
@@ -309,7 +333,7 @@ impl ActiveCall {
         peers.extend(self.accounting.encode(self.sip.ended().is_some()));
         let is_bare = self.tasks.is_empty() && peers.is_empty() && self.lingering.is_none();
         let fits_v1 = is_plain && is_bare && app_version == 1;
-        let min = if fits_v1 { 1 } else { PLAIN };
+        let min_version = if fits_v1 { 1 } else { UNCOMPRESSED_VERSION };
 
         // Compress only established calls and final tombstones: other states are soon replaced.
         let is_up = |leg: &Leg| leg.dialog().stage == DialogState::Confirmed && !leg.is_unacked();
@@ -318,13 +342,17 @@ impl ActiveCall {
             .legs()
             .all(|(_, leg)| is_up(leg) && !leg.is_refreshing());
         let is_lasting = established || self.sip.is_forgettable();
-        let max = if is_lasting { STATE_VERSION } else { PLAIN };
-        let version = wire.clamp(min, max);
+        let max_version = if is_lasting {
+            STATE_VERSION
+        } else {
+            UNCOMPRESSED_VERSION
+        };
+        let version = wire.clamp(min_version, max_version);
 
         if version < STATE_VERSION {
             out.push(version);
         }
-        let written = if version < PLAIN {
+        let written = if version < UNCOMPRESSED_VERSION {
             postcard::to_extend(&base, out)
         } else {
             let whole = StateV2 {
@@ -369,8 +397,8 @@ impl ActiveCall {
     /// time.
     pub(crate) fn close(&mut self) {
         if let Some(lingering) = &mut self.lingering {
-            lingering.over = true;
-            lingering.touched = false;
+            lingering.has_ended = true;
+            lingering.is_dirty = false;
             self.sip.keep_open(false);
             // The state is still needed to forward the outcome of a transfer.
             if !self.app.forwards_events() || self.sip.refer_expiry().is_none() {
@@ -417,7 +445,11 @@ impl ActiveCall {
 
         let written = now - age;
         let mut sip = SipCall::restore(state.sip, more, legs, written);
-        sip.keep_open(lingering.as_ref().is_some_and(|lingering| !lingering.over));
+        sip.keep_open(
+            lingering
+                .as_ref()
+                .is_some_and(|lingering| !lingering.has_ended),
+        );
         for (id, invite) in pending_invites {
             if let Some(leg) = sip.leg_mut(id) {
                 leg.restore_dial(invite, now);
@@ -453,11 +485,11 @@ impl ActiveCall {
             && self.takeover_started.is_none()
             && self.postponed.is_none();
         let is_waiting =
-            !self.tasks.is_idle() || !self.deferred.is_empty() || !self.kept.is_empty();
+            !self.tasks.is_idle() || !self.deferred.is_empty() || !self.resumed_requests.is_empty();
         is_settled
             && !is_waiting
             && !self.faulted
-            && self.index.source.is_none()
+            && self.index.setup_source.is_none()
             && self.sip.is_at_rest()
     }
 
@@ -518,6 +550,7 @@ impl ActiveCall {
     }
 }
 
+/// Returns the URI in a From or To value, or the whole value if it cannot be parsed.
 pub(crate) fn uri_of(value: &str) -> String {
     NameAddr::parse(value).map_or_else(|_| value.to_owned(), |name| name.uri.as_str().to_owned())
 }
@@ -545,7 +578,7 @@ mod tests {
         let user = (LegId::FIRST, "alice".to_owned());
         let lingering = Lingering {
             ticket: Some(300),
-            parted: vec![1, 2],
+            ended_dialogs: vec![1, 2],
             ..Lingering::default()
         };
         let sections = (PendingInvites::new(), &user, &lingering);

@@ -1,7 +1,7 @@
 //! Limits what is sent to a UDP caller whose address is not validated, because retransmissions to a
 //! spoofed source would flood a third party.
 //!
-//! Any message with our sealed tag or branch validates the address. Until then each message is sent
+//! Any message that echoes our tag or branch validates the address. Until then each message is sent
 //! once, and retransmissions are capped at twice the bytes received. The 2xx to INVITE is always
 //! retransmitted (RFC 3261 13.3.1.4). Our requests go where our responses go, whatever Contact and
 //! Record-Route specify.
@@ -19,22 +19,24 @@ use callring_sip::message::Message;
 
 /// The number of distinct messages that are sent regardless of the budget. Failure responses get
 /// twice as many.
-const FREE_MAX: usize = 6;
+const FIRST_SENDS_MAX: usize = 6;
 /// After this idle time any message may be sent, because a proxy needs a provisional response every
 /// minute.
 const IDLE_RESET: Duration = Duration::from_secs(50);
 /// The number of times that a 2xx is sent in 64*T1.
-const SUCCESSES: u8 = 11;
+const SUCCESS_SENDS_MAX: u8 = 11;
 
 /// The anti-amplification budget of a caller whose address is not yet validated.
 #[derive(Debug)]
 pub(crate) struct SendBudget {
+    /// The flow of our responses, which our requests use too.
     pub(crate) reply_flow: Flow,
     /// The bytes left for retransmissions. Negative if the first transmissions exceeded the budget.
     credit: i64,
-    successes: u8,
+    /// How many 2xx have been sent outside the budget.
+    success_sends: u8,
     /// Hashes of the messages sent so far. `last_sent` is the time of the latest.
-    sent: SmallVec<[u64; FREE_MAX]>,
+    sent: SmallVec<[u64; FIRST_SENDS_MAX]>,
     last_sent: Option<Instant>,
 }
 
@@ -56,7 +58,7 @@ impl SendBudget {
             credit: 2 * i64::from(size(request.bytes())),
             sent: SmallVec::new(),
             last_sent: None,
-            successes: 0,
+            success_sends: 0,
         }))
     }
 
@@ -74,19 +76,20 @@ impl SendBudget {
     /// would fail an answered call.
     pub(crate) fn try_send(&mut self, bytes: &[u8], is_held: bool, now: Instant) -> bool {
         let status = bytes.strip_prefix(b"SIP/2.0 ");
+        // The first digit of the status code, or `None` for a request.
         let class = status.and_then(|status| status.first());
         let counts_as_success = class == Some(&b'2') || (is_held && class == Some(&b'1'));
-        if counts_as_success && self.successes < SUCCESSES {
-            self.successes += 1;
+        if counts_as_success && self.success_sends < SUCCESS_SENDS_MAX {
+            self.success_sends += 1;
             return true;
         }
 
         let hash = SipHasher13::new().hash(bytes);
         let cost = i64::from(size(bytes));
         let max = if class > Some(&b'2') {
-            2 * FREE_MAX
+            2 * FIRST_SENDS_MAX
         } else {
-            FREE_MAX
+            FIRST_SENDS_MAX
         };
         let is_first = self.sent.len() < max && !self.sent.contains(&hash);
         if is_first {

@@ -1,5 +1,8 @@
 //! An active call's entry in the shard's indexes and counters. Only the `calls` module may change
 //! it, so that a running call cannot make them inconsistent.
+//!
+//! The entry records what has been counted, so that exactly that is undone when the call changes,
+//! hibernates or ends.
 
 use callring_base::time::Instant;
 use callring_cluster::wire::InviteOutcome;
@@ -15,15 +18,16 @@ pub(crate) struct IndexEntry {
     /// The INVITE's transaction key, while the transaction exists.
     pub(crate) invite: Option<TransactionKey>,
     /// The transaction's outcome, as last reported to the holders of its reservation.
-    pub(crate) reported: Option<InviteOutcome>,
-    /// The source whose setup count includes the call.
-    pub(crate) source: Option<SourceHash>,
+    pub(crate) reported_outcome: Option<InviteOutcome>,
+    /// The source whose count of calls in setup includes the call. `None` once the call is
+    /// established.
+    pub(crate) setup_source: Option<SourceHash>,
     /// Whether the per-position and per-peer counts include the call.
-    pub(crate) counted: bool,
+    pub(crate) is_counted: bool,
     /// Whether the call is counted as legless.
-    pub(crate) legless: bool,
+    pub(crate) is_legless: bool,
     /// Whether the cluster layer was notified of a pending request or task.
-    pub(crate) busy: bool,
+    pub(crate) is_busy: bool,
     /// The hash of the source that started the call, or 0 for an originated call.
     pub(crate) caller: u32,
     /// The call's entry in the deadline index.
@@ -37,7 +41,7 @@ impl IndexEntry {
     pub(crate) fn new(invite: Option<TransactionKey>, source: SourceHash) -> Self {
         Self {
             invite,
-            source: Some(source),
+            setup_source: Some(source),
             ..Self::default()
         }
     }

@@ -1,4 +1,9 @@
 //! The extra replicated state of a call that may outlive its legs (PROTOCOL.md rules 28 to 30).
+//!
+//! An application that *lingers* keeps its call after the last leg has ended, for as long as it has
+//! a timer or a task. Ended legs are removed from the call meanwhile. This state keeps what is
+//! needed to enforce the caller's limits, to recognise a repeated originate request, and to
+//! reconcile the call after a partition.
 
 use std::hash::Hasher as _;
 use std::net::IpAddr;
@@ -19,12 +24,12 @@ pub(crate) struct Lingering {
     /// Identifies the originate request that created the call, if any.
     pub(crate) ticket: Option<u64>,
     /// The most recent dialogs whose UA knows that they ended, by [`dialog_hash`].
-    pub(crate) parted: Vec<u64>,
+    pub(crate) ended_dialogs: Vec<u64>,
     /// Whether the call has finally ended: it has no leg, timer or task left.
-    pub(crate) over: bool,
+    pub(crate) has_ended: bool,
     /// Whether the record must be written when the call has finished running.
     #[serde(skip)]
-    pub(crate) touched: bool,
+    pub(crate) is_dirty: bool,
 }
 
 /// Returns a hash that identifies a dialog within its call, on every owner.
@@ -54,12 +59,12 @@ impl Lingering {
                 Some(EndCause::PeerBye | EndCause::OwnBye | EndCause::Cancelled)
             );
             let hash = dialog_hash(leg.dialog());
-            if signalled && !self.parted.contains(&hash) {
-                if self.parted.len() >= LEGS_PER_CALL_MAX {
-                    self.parted.remove(0);
+            if signalled && !self.ended_dialogs.contains(&hash) {
+                if self.ended_dialogs.len() >= LEGS_PER_CALL_MAX {
+                    self.ended_dialogs.remove(0);
                 }
-                self.parted.push(hash);
-                self.touched = true;
+                self.ended_dialogs.push(hash);
+                self.is_dirty = true;
             }
         }
     }

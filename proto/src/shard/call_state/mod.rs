@@ -12,7 +12,8 @@ mod tasks;
 pub(crate) use self::accounting::{CallAges, Delivery, MainLegEnd, bounded, remote_party};
 pub use self::active_call::plain_state;
 pub(crate) use self::active_call::{
-    ActiveCall, DeferredRequest, ProbeResult, StateV2, from_and_to, read_state, uri_of,
+    ActiveCall, DeferredRequest, InstantCount, ProbeResult, StateV2, from_and_to, read_state,
+    uri_of,
 };
 pub(crate) use self::anti_amplification::SendBudget;
 pub(crate) use self::index_entry::{IndexEntry, SourceHash};

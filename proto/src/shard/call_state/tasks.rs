@@ -1,5 +1,9 @@
 //! The durable tasks of a call. A task is an output, and its outcome is accepted once (PROTOCOL.md
 //! rule 24).
+//!
+//! A task is work that the runtime does for the application, such as an HTTP request. It is written
+//! to the record first, and starts when the gate releases it. It stays in the record until its
+//! outcome arrives, so a successor runs it again.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,10 +13,10 @@ use callring_base::task::{Task, TaskError, TaskId, TaskOutcome};
 use callring_base::time::{Duration, Instant, millis};
 
 /// How long after a task's timeout the core waits for the runtime to report it.
-const GRACE: Duration = Duration::from_secs(1);
+const TIMEOUT_GRACE: Duration = Duration::from_secs(1);
 
 /// In a record, prefixes the name of a task whose payload is built from the state.
-const OF_STATE: char = '\0';
+const PAYLOAD_FROM_STATE: char = '\0';
 
 /// A task's progress on this owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +31,9 @@ enum TaskStage {
 
 #[derive(Debug)]
 struct PendingTask {
+    /// Identifies the task towards the runtime. Unlike `id`, it is never reused within the call.
     number: u32,
+    /// The application's name for the task. A new task with the same ID replaces this one.
     id: TaskId,
     task: Task,
     stage: TaskStage,
@@ -36,6 +42,7 @@ struct PendingTask {
 /// The unfinished tasks of one call.
 #[derive(Debug, Default)]
 pub(crate) struct Tasks {
+    /// The number of the next task.
     next: u32,
     open: Vec<PendingTask>,
     /// Failure events of tasks that could not start, until they are delivered.
@@ -61,7 +68,7 @@ struct TaskSnapshot {
 
 impl TaskSnapshot {
     fn function(&self) -> &str {
-        self.name.trim_start_matches(OF_STATE)
+        self.name.trim_start_matches(PAYLOAD_FROM_STATE)
     }
 }
 
@@ -98,7 +105,7 @@ impl Tasks {
             number: pending.number,
             id: pending.id,
             name: if pending.task.of_state {
-                format!("{OF_STATE}{}", pending.task.name)
+                format!("{PAYLOAD_FROM_STATE}{}", pending.task.name)
             } else {
                 pending.task.name.clone()
             },
@@ -118,7 +125,7 @@ impl Tasks {
             id: saved.id,
             task: Task {
                 name: saved.function().to_owned(),
-                of_state: saved.name.starts_with(OF_STATE),
+                of_state: saved.name.starts_with(PAYLOAD_FROM_STATE),
                 payload: saved.payload.into(),
                 timeout: Duration::from_millis(u64::from(saved.timeout_ms)),
             },
@@ -192,7 +199,7 @@ impl Tasks {
             .open
             .iter_mut()
             .find(|pending| pending.number == number && pending.stage == TaskStage::Held)?;
-        pending.stage = TaskStage::Running(now + pending.task.timeout + GRACE);
+        pending.stage = TaskStage::Running(now + pending.task.timeout + TIMEOUT_GRACE);
         Some((pending.id, pending.task.clone()))
     }
 
@@ -207,7 +214,7 @@ impl Tasks {
         };
 
         if let TaskStage::Running(until) = &mut pending.stage {
-            *until = now + pending.task.timeout + GRACE;
+            *until = now + pending.task.timeout + TIMEOUT_GRACE;
         }
         true
     }

@@ -15,7 +15,7 @@ use callring_base::time::{Duration, Instant};
 
 /// A limit of at least this many calls per shard is split. The random imbalance is then at most a
 /// tenth.
-const SPLIT_FROM: u32 = 500;
+const SPLIT_LIMIT_MIN: u32 = 500;
 /// The interval between full reports. They repair updates that an overloaded shard has dropped.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -66,7 +66,7 @@ struct ShardCounts {
 
 /// The call counts of the node's other shards, and the changes to report to them.
 pub(crate) struct NodeCounts {
-    me: u16,
+    own_shard: u16,
     shards: u16,
     /// The other shards' counts, by shard.
     received: BTreeMap<u16, ShardCounts>,
@@ -78,16 +78,16 @@ pub(crate) struct NodeCounts {
 
 impl NodeCounts {
     /// Returns `None` unless there are several shards and a small limit is configured.
-    pub(crate) fn new(apps: &Apps, me: u16, shards: u16) -> Option<Box<Self>> {
+    pub(crate) fn new(apps: &Apps, own_shard: u16, shards: u16) -> Option<Box<Self>> {
         let quotas = apps.granted()?;
         let limits = [quotas.calls, quotas.calls_per_source];
         let smallest = limits.into_iter().flatten().min()?;
-        if shards <= 1 || smallest >= SPLIT_FROM * u32::from(shards) {
+        if shards <= 1 || smallest >= SPLIT_LIMIT_MIN * u32::from(shards) {
             return None;
         }
 
         Some(Box::new(Self {
-            me,
+            own_shard,
             shards,
             received: BTreeMap::new(),
             changed: Vec::new(),
@@ -129,6 +129,8 @@ impl NodeCounts {
         self.changed.push(caller);
     }
 
+    /// Returns the next report for another shard. `callers` and `all` are this shard's counts per
+    /// source and in total.
     pub(super) fn poll_report(
         &mut self,
         callers: &Counts,
@@ -145,13 +147,13 @@ impl NodeCounts {
             let counted = |caller| (caller, callers.get(caller));
             let callers = self.changed.drain(..).map(counted).collect();
             let counts = Arc::new(CallCounts {
-                shard: self.me,
+                shard: self.own_shard,
                 all,
                 callers,
                 is_full,
             });
 
-            for shard in (0..self.shards).filter(|shard| *shard != self.me) {
+            for shard in (0..self.shards).filter(|shard| *shard != self.own_shard) {
                 let input = Input::Counts(Arc::clone(&counts));
                 self.outbox.push(forward(shard, input));
             }

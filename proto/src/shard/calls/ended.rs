@@ -1,4 +1,9 @@
 //! Remembers the keys of recently ended calls, so that retransmissions for them are recognised.
+//!
+//! A call that has ended is dropped, but its messages may be retransmitted for another 64*T1. Its
+//! key is enough to respond to those without asking other members. The hashes of its dialogs
+//! distinguish a retransmitted 2xx, which needs only an ACK, from that of another fork, which needs
+//! a BYE as well.
 
 use std::collections::VecDeque;
 
@@ -79,6 +84,7 @@ impl EndedCalls {
             further_dialogs: Set::with_hasher(self.hasher),
         });
 
+        // A call with one dialog has its hash twice.
         let first = [dialogs.first(), dialogs.get(1).or(dialogs.first())];
         let first = first.map(|hash| hash.copied().unwrap_or_default());
         bucket.calls.insert(key, first);

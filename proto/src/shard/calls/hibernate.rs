@@ -160,7 +160,7 @@ impl CallsHandler<'_> {
         hibernated: HibernatedCall,
         now: Instant,
     ) {
-        if hibernated.counted {
+        if hibernated.is_counted {
             for (_, peer) in hibernated.peers.iter().flat_map(|peers| peers.iter()) {
                 self.cx.peers.end(peer, now);
             }
@@ -175,7 +175,7 @@ impl CallsHandler<'_> {
     }
 
     /// Retains the tombstone of an originated call that ended at `ended`, because its request may
-    /// be repeated (PROTOCOL.md rule 30).
+    /// be repeated (PROTOCOL.md rule 30). If there are too many, the oldest expires at once.
     pub(super) fn retain_tombstone(&mut self, key: CallId, ended: Instant, now: Instant) {
         let tombstones = &mut self.calls.tombstones;
         let cluster = &mut self.cx.cluster;

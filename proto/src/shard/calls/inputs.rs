@@ -1,5 +1,10 @@
 //! Delivers SIP messages, signals, timers and task outcomes to a call, resuming it first if it is
 //! hibernated.
+//!
+//! A request passes several checks before it reaches the SIP layer: the call must have room for its
+//! response at the gate, and its sender must be the leg's UA. A *signal* is a message to the call
+//! from outside SIP: from the API, another call or the registrar. After any input, the call must be
+//! *driven* (see [`CallsHandler::drive`]).
 
 use bytes::Bytes;
 
@@ -209,7 +214,8 @@ impl CallsHandler<'_> {
         }
     }
 
-    /// Delivers a signal whose sender waits for the outcome.
+    /// Delivers a signal whose sender waits for the outcome. Returns when that sender gets its
+    /// acknowledgement.
     pub(crate) fn on_awaited_signal(
         &mut self,
         key: CallId,

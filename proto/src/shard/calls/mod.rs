@@ -1,5 +1,9 @@
 //! The calls that this shard runs. Each runs to completion and passes its outputs to the gate
 //! (output commit). The indexes and counters are then updated to match it.
+//!
+//! To *drive* a call is to do all of that, and every input to a call is followed by it. A call is
+//! in one of three forms: *active* (decoded), *hibernated* (idle, and present only as the encoded
+//! state in its record), or *ended* (only its key is kept).
 
 mod counts;
 mod ended;
@@ -75,14 +79,15 @@ impl CallsHandler<'_> {
 
         self.refreshes.forget(key);
         self.calls.servers.forget(&mut self.cx.peers, key, now);
-        if call.index.counted {
+        if call.index.is_counted {
             for (_, peer) in &call.peers {
                 self.cx.peers.end(peer, now);
             }
         }
     }
 
-    /// Adds a new call and runs it. A call that was originated once first gets its `order`.
+    /// Adds a new call and runs it. `order` is the payload of the idempotent originate request that
+    /// has created the call, if any. The application receives it first.
     pub(crate) fn start(
         &mut self,
         key: CallId,
@@ -179,15 +184,17 @@ impl CallsHandler<'_> {
 
         let busy =
             !runner.call.tasks.is_empty() || runner.call.sip.find(Leg::has_open_request).is_some();
-        let was_busy = std::mem::replace(&mut runner.call.index.busy, busy);
+        let was_busy = std::mem::replace(&mut runner.call.index.is_busy, busy);
         if busy != was_busy {
             runner.cx.cluster.set_busy(key, busy);
         }
         self.refreshes.update(runner.cx, key, runner.call, now);
 
-        let reported = &runner.call.index.reported;
-        let outcome = outcome(runner.call).filter(|current| *reported != Some(*current));
-        runner.call.index.reported = outcome.or(*reported);
+        // Each outcome of the INVITE is reported only once.
+        let reported = &runner.call.index.reported_outcome;
+        let outcome =
+            invite_outcome(runner.call).filter(|new_outcome| *reported != Some(*new_outcome));
+        runner.call.index.reported_outcome = outcome.or(*reported);
 
         let has_just_ended = self.calls.recount(&mut self.cx.peers, key, now);
         if has_just_ended
@@ -216,7 +223,7 @@ impl CallsHandler<'_> {
 }
 
 /// Returns the INVITE transaction's outcome, if there is one to report.
-fn outcome(call: &ActiveCall) -> Option<InviteOutcome> {
+fn invite_outcome(call: &ActiveCall) -> Option<InviteOutcome> {
     let invite = call.index.invite.as_ref()?;
     match call.sip.outcome_of(invite) {
         None => Some(InviteOutcome::Over),

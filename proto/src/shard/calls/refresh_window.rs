@@ -1,7 +1,12 @@
 //! Paces target refreshes by their responses (SIP.md S1.2).
 //!
-//! A refresh needs a slot in its destination's window and one in the shard's. It keeps both until
-//! it has finished, so a destination receives refreshes as fast as it responds.
+//! After a takeover, thousands of legs may need a refresh at once, many of them at the same trunk.
+//! The number of unfinished refreshes is therefore limited per destination and per shard. A *slot*
+//! is the permission for one of them. A refresh needs a slot of each kind, and keeps both until it
+//! has finished, so a destination receives refreshes as fast as it responds.
+//!
+//! A refresh moves from `delayed` to its destination's `waiting` queue when its time has come, to
+//! `admitted` when it has the destination's slot, and to `running` when it has the shard's too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -17,7 +22,7 @@ const DESTINATION_SLOTS: usize = 32;
 const SHARD_SLOTS: usize = 256;
 /// While a queue of more legs is still growing, only an eighth of the slots is used. The takeover
 /// that fills it needs the processor more, because its calls lack an owner or a replica.
-const LONG_QUEUE: usize = 4_096;
+const LONG_QUEUE_LEGS: usize = 4_096;
 /// An unfinished refresh gives up its slots after this time, so that the queues always advance.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -32,6 +37,7 @@ struct QueuedRefresh {
 
 #[derive(Debug, Default)]
 struct DestinationWindow {
+    /// The slots that admitted and running refreshes hold.
     used: usize,
     waiting: VecDeque<QueuedRefresh>,
 }
@@ -42,13 +48,16 @@ struct DestinationWindow {
 pub(super) struct RefreshWindow {
     /// The `not_before` of each leg's latest entry. Its other entries are skipped.
     latest: BTreeMap<CallLeg, Instant>,
+    /// The refreshes whose `not_before` has not been processed, earliest first.
     delayed: BTreeSet<QueuedRefresh>,
     destinations: BTreeMap<SocketAddr, DestinationWindow>,
     /// The refreshes that have a destination's slot, each with the time at which it was granted.
     admitted: VecDeque<(Instant, QueuedRefresh)>,
     /// The refreshes that have both slots, each with the time at which they expire.
     running: BTreeMap<CallLeg, (Instant, SocketAddr)>,
+    /// The entries of `running` by their expiry.
     expiries: BTreeSet<(Instant, CallLeg)>,
+    /// When a running refresh last freed its slots.
     last_release: Option<Instant>,
 }
 
@@ -70,7 +79,7 @@ impl RefreshWindow {
 
     /// Returns how many of `slots` may be used now.
     fn usable(&self, slots: usize) -> usize {
-        let is_growing = self.latest.len() > LONG_QUEUE && !self.delayed.is_empty();
+        let is_growing = self.latest.len() > LONG_QUEUE_LEGS && !self.delayed.is_empty();
         if is_growing { slots / 8 } else { slots }
     }
 
@@ -114,6 +123,7 @@ impl RefreshWindow {
             let (_, refresh) = self.admitted.pop_front()?;
             let leg = refresh.leg;
             let expiry = now + SLOT_TIMEOUT;
+            // The leg has been queued again since, so this entry is outdated.
             if self.latest.get(&leg) != Some(&refresh.not_before) {
                 self.release_destination(refresh.destination, now);
                 continue;

@@ -1,5 +1,10 @@
 //! Executes the server monitor's actions, and repeats the BYEs that a server has missed while it
 //! was unreachable (SIP.md S11).
+//!
+//! A leg is given up only if the silence is the server's fault. This member may be the one that is
+//! cut off, or its shared address may not have moved yet, so `abandon_leg` rules those cases out
+//! first. A server that was only stalled still has the dialog when it returns, and gets another BYE
+//! then.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -23,7 +28,7 @@ use callring_sip::effect::{EndCause, LegId};
 const DIALOGS_MAX: usize = 10_000;
 const RETENTION: Duration = Duration::from_hours(1);
 /// A server that has returned by this time still receives a retransmission of the first BYE.
-const FIRST_BYE: Duration = Duration::from_secs(30);
+const FIRST_BYE_DURATION: Duration = Duration::from_secs(30);
 /// The interval between checks, and the BYEs that each may send.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BYES_PER_CHECK: usize = 100;
@@ -33,7 +38,9 @@ struct AbandonedDialog {
     key: CallId,
     server: SocketAddr,
     dialog: Dialog,
+    /// When the first BYE was sent.
     since: Instant,
+    /// Whether the server is known to have been down for that BYE, so that it needs another.
     has_missed_bye: bool,
 }
 
@@ -56,7 +63,7 @@ impl AbandonedDialogs {
             self.dialogs.pop_front();
         }
 
-        self.next_check.get_or_insert(now + FIRST_BYE);
+        self.next_check.get_or_insert(now + FIRST_BYE_DURATION);
         self.dialogs.push_back(AbandonedDialog {
             key,
             server,
@@ -80,7 +87,7 @@ impl AbandonedDialogs {
         let mut budget = BYES_PER_CHECK;
         self.dialogs.retain_mut(|abandoned| {
             let age = now.since(abandoned.since);
-            if age < FIRST_BYE || budget == 0 {
+            if age < FIRST_BYE_DURATION || budget == 0 {
                 return true;
             }
             if cx.peers.fails_pings(abandoned.server) {
@@ -176,6 +183,7 @@ impl CallsHandler<'_> {
         }
     }
 
+    /// Gives up a leg that the monitor has reported as lost, unless the evidence is too weak.
     fn abandon_leg(
         &mut self,
         key: CallId,
@@ -194,7 +202,7 @@ impl CallsHandler<'_> {
 
         let peers = &self.cx.peers;
         let is_confirmed = leg.dialog().stage == DialogState::Confirmed;
-        let has_target = is_confirmed
+        let can_redial = is_confirmed
             && call
                 .app
                 .redial_targets(&*call.state, id)
@@ -203,7 +211,8 @@ impl CallsHandler<'_> {
                 .any(|target| peers.can_replace(target, server));
 
         // The phones that a replaced server has called must be free for its successor's calls.
-        let is_urgent = has_target || (!leg.is_outgoing() && peers.is_replaced(server));
+        let is_urgent = can_redial || (!leg.is_outgoing() && peers.is_replaced(server));
+        // A short silence ends a leg only if that makes way for another server (SIP.md S11).
         if cause == LossCause::NoResponse && !is_urgent {
             return self.drive(key, Trigger::Timer, now);
         }
@@ -213,10 +222,13 @@ impl CallsHandler<'_> {
         let cluster = &mut self.cx.cluster;
         // The probe may have waited at the gate. During a partition, the responses of all servers
         // may be reaching the other side.
-        let probe = call.probes_left_at.iter().find(|(probed, _)| *probed == id);
-        let is_late = |at| now.since(at) + T1 < PROBE_TIMEOUT || cluster.has_returned_since(at);
-        let is_in_doubt = probe.map(|(_, at)| *at).map_or(is_confirmed, is_late)
-            || (!has_target && (lacks_address || cluster.may_be_split()));
+        let probe = call.probes_sent_at.iter().find(|(probed, _)| *probed == id);
+        let is_inconclusive =
+            |at| now.since(at) + T1 < PROBE_TIMEOUT || cluster.has_returned_since(at);
+        let is_in_doubt = probe
+            .map(|(_, at)| *at)
+            .map_or(is_confirmed, is_inconclusive)
+            || (!can_redial && (lacks_address || cluster.may_be_split()));
         if !cluster.may_act(key, now) || (is_silent && is_in_doubt) {
             return self
                 .calls
@@ -225,7 +237,7 @@ impl CallsHandler<'_> {
         }
 
         // A drained server keeps the legs that no other server can take.
-        let must_end = has_target || cause != LossCause::Drained;
+        let must_end = can_redial || cause != LossCause::Drained;
         if must_end
             && let Some(leg) = call.sip.leg_mut(id)
             && !leg.is_ending()
@@ -246,7 +258,7 @@ impl CallsHandler<'_> {
                 // The other shards then probe the calls that they do not sample.
                 self.cx.peers.set_missed(server, now);
             }
-            if is_silent && has_target {
+            if is_silent && can_redial {
                 self.cx.peers.set_replaced(server, now);
             }
             if is_silent && is_confirmed {

@@ -1,7 +1,11 @@
 //! Tracks a shard's legs by server, and decides which to probe or give up (SIP.md S11).
 //!
-//! A probe is an in-dialog OPTIONS. One leg of a server is probed periodically, as a sample. Only
-//! if that probe fails are the others probed. None of this state is replicated.
+//! A server that restarts loses its dialogs without notice, and may respond to pings again at once.
+//! A *probe*, which is an in-dialog OPTIONS, shows whether it still has a leg. One leg of each
+//! server is probed periodically, as a *sample*. Only if that probe fails are the others probed.
+//!
+//! The work is done in *rounds*, each of which handles a few legs per server, so that the redials
+//! do not flood the remaining servers. None of this state is replicated.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -21,7 +25,7 @@ use callring_sip::method::Method;
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
 const LEGS_PER_ROUND: usize = 16;
 /// A probe is overdue when its first retransmission has had no response either.
-const OVERDUE: Duration = Duration::from_millis(600);
+const PROBE_OVERDUE: Duration = Duration::from_millis(600);
 /// A leg that can be redialled is lost if its probe has no response for this long.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which a leg whose probe has timed out is reported again.
@@ -51,11 +55,18 @@ pub(super) enum LossCause {
     Drained,
 }
 
+/// What a round does with a queued leg.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LegAction {
+    Probe,
+    GiveUp(LossCause),
+}
+
 #[derive(Clone, Copy, Debug)]
 struct MonitoredLeg {
     server: SocketAddr,
     /// Whether the server is the caller.
-    is_placed: bool,
+    is_incoming: bool,
     is_early: bool,
     /// Whether its INVITE has had no response, so that it times out by itself.
     is_calling: bool,
@@ -77,6 +88,7 @@ struct Probe {
 /// reveal that restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    /// Whether the leg cannot be redialled. Legs that can come first.
     lacks_redial: bool,
     /// For an inherited leg this is the start of its call, because the answer's time is unknown.
     confirmed_at: Instant,
@@ -85,39 +97,43 @@ struct Rank {
     leg: CallLeg,
 }
 
+/// The legs at one address of a peer, and the state of their probes.
 #[derive(Debug, Default)]
 struct Server {
-    calls: u32,
-    placed: u32,
+    legs: u32,
+    /// Those of the legs in which the server is the caller.
+    incoming_legs: u32,
     peer: String,
     is_udp: bool,
-    ranked: BTreeSet<Rank>,
+    /// The legs that can be probed. The first is the sample.
+    probeable: BTreeSet<Rank>,
     /// The legs that cannot be probed, each with whether it is unanswered.
-    unranked: BTreeMap<CallLeg, bool>,
+    unprobeable: BTreeMap<CallLeg, bool>,
     /// Those of them that are to be given up.
-    unranked_lost: Vec<(CallLeg, LossCause)>,
+    unprobeable_lost: Vec<(CallLeg, LossCause)>,
     probes: BTreeMap<Rank, Probe>,
     /// When the pings found the server stalled.
     stalled_at: Option<Instant>,
     port_checked_at: Option<Instant>,
+    /// When the latest sample was probed.
     sampled_at: Option<Instant>,
     /// When all legs were last queued.
     queued_at: Option<Instant>,
-    /// The legs to probe, or with a cause to give up.
-    queue: VecDeque<(Rank, Option<LossCause>)>,
+    /// The legs that the next rounds handle.
+    queue: VecDeque<(Rank, LegAction)>,
 }
 
 impl Server {
-    fn queue_all(&mut self, cause: Option<LossCause>, now: Instant) {
+    fn queue_all(&mut self, action: LegAction, now: Instant) {
         self.queued_at = Some(now);
-        self.queue = self.ranked.iter().map(|rank| (*rank, cause)).collect();
+        self.queue = self.probeable.iter().map(|rank| (*rank, action)).collect();
     }
 
     /// Probes all legs because of a probe that was sent at `sent`, unless that has been done since.
     fn probe_all(&mut self, sent: Instant, now: Instant) {
         let is_new = self.sampled_at == Some(sent) && self.queued_at.is_none_or(|at| at < sent);
         if is_new {
-            self.queue_all(None, now);
+            self.queue_all(LegAction::Probe, now);
         }
     }
 
@@ -134,7 +150,7 @@ impl Server {
     /// Returns whether a probe is overdue or the pings have no response.
     fn is_silent(&self, now: Instant) -> bool {
         let mut probes = self.probes.values();
-        self.stalled_at.is_some() || probes.any(|probe| now.since(probe.sent) >= OVERDUE)
+        self.stalled_at.is_some() || probes.any(|probe| now.since(probe.sent) >= PROBE_OVERDUE)
     }
 
     /// Checks the port of a silent server, and gives up the legs that cannot be probed. Returns
@@ -152,15 +168,15 @@ impl Server {
             self.stalled_at = None;
         } else if self.stalled_at.is_some_and(|at| now.since(at) >= STALL_MAX) {
             self.stalled_at = None;
-            self.unranked_lost = self
-                .unranked
+            self.unprobeable_lost = self
+                .unprobeable
                 .iter()
                 .filter(|(_, is_early)| **is_early)
                 .map(|(leg, _)| (*leg, LossCause::LongSilence))
                 .collect();
         }
 
-        let has_legs = !self.ranked.is_empty() || !self.unranked.is_empty();
+        let has_legs = !self.probeable.is_empty() || !self.unprobeable.is_empty();
         let is_due = has_legs
             && self
                 .port_checked_at
@@ -171,18 +187,18 @@ impl Server {
             actions.push(MonitorAction::CheckPort(address));
         }
 
-        let rest = self.unranked_lost.len().saturating_sub(LEGS_PER_ROUND);
+        let rest = self.unprobeable_lost.len().saturating_sub(LEGS_PER_ROUND);
         let lost = self
-            .unranked_lost
+            .unprobeable_lost
             .drain(rest..)
-            .filter(|(leg, _)| self.unranked.contains_key(leg));
+            .filter(|(leg, _)| self.unprobeable.contains_key(leg));
         actions.extend(lost.map(|(leg, cause)| MonitorAction::Abandon(leg, address, cause)));
         self.stalled_at.is_some() || rest > 0
     }
 
     /// Returns when the next sample is due.
     fn next_sample(&self, address: SocketAddr, peers: &PeerTable) -> Option<Instant> {
-        let first = self.ranked.first()?;
+        let first = self.probeable.first()?;
         let interval = peers.named(&self.peer)?.options_interval?;
 
         let interval = if peers.has_missed(address) {
@@ -203,9 +219,9 @@ impl Server {
         actions: &mut Vec<MonitorAction>,
         now: Instant,
     ) -> Option<Instant> {
-        let first = *self.ranked.first()?;
+        let first = *self.probeable.first()?;
         let sample = self.probes.get(&first).map(|probe| probe.sent);
-        if let Some(sent) = sample.filter(|sent| now.since(*sent) >= OVERDUE) {
+        if let Some(sent) = sample.filter(|sent| now.since(*sent) >= PROBE_OVERDUE) {
             self.probe_all(sent, now);
         }
 
@@ -220,17 +236,20 @@ impl Server {
             .queued_at
             .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
         if is_moving_calls && may_repeat && self.queue.is_empty() && self.probes.is_empty() {
-            self.queue_all(Some(LossCause::Drained), now);
+            self.queue_all(LegAction::GiveUp(LossCause::Drained), now);
         }
 
         for _ in 0..LEGS_PER_ROUND {
             match self.queue.pop_front() {
-                Some((rank, _)) if !self.ranked.contains(&rank) => {}
-                Some((_, Some(LossCause::Drained))) if !is_moving_calls => self.queue.clear(),
-                Some((rank, Some(cause))) => {
+                // The leg has ended, or was ranked again, since it was queued.
+                Some((rank, _)) if !self.probeable.contains(&rank) => {}
+                Some((_, LegAction::GiveUp(LossCause::Drained))) if !is_moving_calls => {
+                    self.queue.clear();
+                }
+                Some((rank, LegAction::GiveUp(cause))) => {
                     actions.push(MonitorAction::Abandon(rank.leg, address, cause));
                 }
-                Some((rank, None)) => self.probe(rank, actions, now),
+                Some((rank, LegAction::Probe)) => self.probe(rank, actions, now),
                 None => break,
             }
         }
@@ -354,6 +373,7 @@ impl ServerMonitor {
         now: Instant,
     ) -> Option<()> {
         let known = self.legs.get(&call_leg).copied();
+        // A confirmed leg that can be probed keeps its server and its rank.
         if known.is_some_and(|known| known.rank.is_some() && !known.is_early) {
             return Some(());
         }
@@ -365,7 +385,7 @@ impl ServerMonitor {
         let address = peers.server_at(peer, leg.remote_address()?)?;
 
         let is_early = leg.dialog().stage == DialogState::Early;
-        let is_placed = !leg.is_outgoing();
+        let is_incoming = !leg.is_outgoing();
         let lacks_redial = is_early || call.app.redial_targets(&*call.state, id).is_none();
         let may_probe = (!lacks_redial || leg.allows(&Method::Options))
             && (!is_early || has_early_dialog(call, id, leg));
@@ -385,7 +405,7 @@ impl ServerMonitor {
         self.remove(peers, call_leg, now);
         let rank = may_probe.then_some(Rank {
             lacks_redial,
-            confirmed_at: if known.is_some() && !is_placed {
+            confirmed_at: if known.is_some() && !is_incoming {
                 now
             } else {
                 call.started
@@ -395,10 +415,10 @@ impl ServerMonitor {
         });
 
         let server = self.servers.entry(address).or_default();
-        server.calls += 1;
-        if is_placed {
-            server.placed += 1;
-            peers.set_placed_calls(address, server.placed, now);
+        server.legs += 1;
+        if is_incoming {
+            server.incoming_legs += 1;
+            peers.set_placed_calls(address, server.incoming_legs, now);
         }
         server.peer.clone_from(peer);
 
@@ -408,17 +428,17 @@ impl ServerMonitor {
             .filter(|rules| rules.options_interval.is_some());
         server.is_udp = !leg.dialog().flow.is_stream()
             || rules.is_some_and(|rules| rules.addresses.contains(&address));
-        server.ranked.extend(rank);
+        server.probeable.extend(rank);
         // The pings show nothing about a process at another port.
         if !may_probe && !is_calling && leg.remote_address() == Some(address) {
-            server.unranked.insert(call_leg, is_early);
+            server.unprobeable.insert(call_leg, is_early);
         }
 
-        peers.set_server_calls(address, server.calls, now);
+        peers.set_server_calls(address, server.legs, now);
 
         let monitored = MonitoredLeg {
             server: address,
-            is_placed,
+            is_incoming,
             is_early,
             is_calling,
             rank,
@@ -446,36 +466,37 @@ impl ServerMonitor {
     fn remove(&mut self, peers: &mut PeerTable, leg: CallLeg, now: Instant) {
         if let Some(MonitoredLeg {
             server: address,
-            is_placed,
+            is_incoming,
             rank,
             ..
         }) = self.legs.remove(&leg)
             && let Some(server) = self.servers.get_mut(&address)
         {
-            server.calls -= 1;
-            server.unranked.remove(&leg);
-            if is_placed {
-                server.placed -= 1;
-                peers.set_placed_calls(address, server.placed, now);
+            server.legs -= 1;
+            server.unprobeable.remove(&leg);
+            if is_incoming {
+                server.incoming_legs -= 1;
+                peers.set_placed_calls(address, server.incoming_legs, now);
             }
 
-            peers.set_server_calls(address, server.calls, now);
-            if server.calls == 0 {
+            peers.set_server_calls(address, server.legs, now);
+            if server.legs == 0 {
                 self.servers.remove(&address);
             } else if let Some(rank) = rank {
-                server.ranked.remove(&rank);
+                server.probeable.remove(&rank);
                 server.probes.remove(&rank);
             }
         }
     }
 
-    fn ranked(&mut self, leg: CallLeg) -> Option<(Rank, &mut Server)> {
+    fn probeable(&mut self, leg: CallLeg) -> Option<(Rank, &mut Server)> {
         let known = self.legs.get(&leg)?;
         known.rank.zip(self.servers.get_mut(&known.server))
     }
 
+    /// Closes the leg's probe. If it was the sample and is lost, all legs of the server are probed.
     pub(super) fn on_probe_result(&mut self, leg: CallLeg, result: ProbeResult, now: Instant) {
-        if let Some((rank, server)) = self.ranked(leg)
+        if let Some((rank, server)) = self.probeable(leg)
             && let Some(probe) = server.probes.remove(&rank)
             && result == ProbeResult::Lost
         {
@@ -486,7 +507,7 @@ impl ServerMonitor {
     /// Ranks an inherited leg as new once it has responded. It may have been redialled after the
     /// server's restart, and would then hide older legs for ever.
     fn confirm_inherited(&mut self, leg: CallLeg, now: Instant) {
-        let Some((old, server)) = self.ranked(leg).filter(|(rank, _)| rank.is_inherited) else {
+        let Some((old, server)) = self.probeable(leg).filter(|(rank, _)| rank.is_inherited) else {
             return;
         };
 
@@ -495,8 +516,8 @@ impl ServerMonitor {
             is_inherited: false,
             ..old
         };
-        server.ranked.remove(&old);
-        server.ranked.insert(new);
+        server.probeable.remove(&old);
+        server.probeable.insert(new);
         if let Some(known) = self.legs.get_mut(&leg) {
             known.rank = Some(new);
         }
@@ -505,10 +526,10 @@ impl ServerMonitor {
     /// Probes the legs of a call whose media has stopped.
     pub(super) fn suspect(&mut self, key: CallId, now: Instant) {
         for id in self.legs_of(key) {
-            if let Some((rank, server)) = self.ranked((key, id))
-                && !server.queue.contains(&(rank, None))
+            if let Some((rank, server)) = self.probeable((key, id))
+                && !server.queue.contains(&(rank, LegAction::Probe))
             {
-                server.queue.push_back((rank, None));
+                server.queue.push_back((rank, LegAction::Probe));
             }
         }
         self.wake(now);
@@ -519,12 +540,12 @@ impl ServerMonitor {
         if let Some(server) = self.servers.get_mut(&address)
             && server.is_silent(now)
         {
-            server.unranked_lost = server
-                .unranked
+            server.unprobeable_lost = server
+                .unprobeable
                 .keys()
                 .map(|leg| (*leg, LossCause::PortClosed))
                 .collect();
-            server.queue_all(Some(LossCause::PortClosed), now);
+            server.queue_all(LegAction::GiveUp(LossCause::PortClosed), now);
             self.next_round = Some(now);
         }
     }
@@ -539,7 +560,7 @@ impl ServerMonitor {
         let mut earliest: Option<Instant> = None;
         for (address, server) in &mut self.servers {
             // After a stall, the responses may be waiting in this node's socket.
-            if now.since(due) >= OVERDUE {
+            if now.since(due) >= PROBE_OVERDUE {
                 server.probes.clear();
             }
 

@@ -1,5 +1,9 @@
 //! Applies the result of a call's INVITE reservation (SIP.md S3.1), and replicates early calls on
 //! demand.
+//!
+//! Several members may have started a call for the same INVITE, and the reservation decides which
+//! one continues. That call writes its record and releases the outputs that it has held. The others
+//! are dropped, and cancel any legs that they have dialled.
 
 use super::CallsHandler;
 use crate::io::Step;

@@ -1,5 +1,9 @@
 //! The call table of a shard, with its indexes and counters: INVITE transactions, ring positions,
 //! sources, setups and deadlines.
+//!
+//! A call is either *active* or *hibernated*. A hibernated call keeps only its index data here, and
+//! still counts towards every limit. Scans of the table proceed by *segment*, which is one of
+//! `RING_SEGMENTS` equal parts of the hash ring, so that they can be done in batches.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -33,12 +37,12 @@ pub(super) struct HibernatedCall {
     pub(super) cseq_floor: u32,
     /// See [`crate::shard::call_state::IndexEntry::invite`].
     pub(super) invite: Option<Box<TransactionKey>>,
-    /// See [`crate::shard::call_state::IndexEntry::reported`].
-    pub(super) reported: Option<InviteOutcome>,
+    /// See [`crate::shard::call_state::IndexEntry::reported_outcome`].
+    pub(super) reported_outcome: Option<InviteOutcome>,
     /// Whether the per-position and per-peer counts include the call, which they do until it ends.
-    pub(super) counted: bool,
-    /// See [`crate::shard::call_state::IndexEntry::legless`].
-    pub(super) legless: bool,
+    pub(super) is_counted: bool,
+    /// See [`crate::shard::call_state::IndexEntry::is_legless`].
+    pub(super) is_legless: bool,
     /// See [`crate::shard::call_state::IndexEntry::caller`].
     pub(super) caller: u32,
     /// Whether the call's UAs use only addresses and connections that last as long as this member.
@@ -225,12 +229,12 @@ impl CallTable {
     /// Returns the number of live calls that a source started.
     pub(crate) fn of_source(&self, source: Net) -> u32 {
         let SourceHash(caller) = self.net_hash(source);
-        self.callers.get(spread(caller))
+        self.callers.get(count_key(caller))
     }
 
     /// Returns the counts to compare with the limits, for a new call from `source`.
     pub(crate) fn load(&self, source: SourceHash) -> CallLoad {
-        let caller = spread(source.0);
+        let caller = count_key(source.0);
         let mut load = CallLoad {
             of_source: self.callers.get(caller),
             total: self.live(),
@@ -271,7 +275,7 @@ impl CallTable {
     /// Returns the counter label of the setup limit that prevents another call from this source, if
     /// any.
     pub(crate) fn exceeded_setup_limit(&self, source: SourceHash) -> Option<&'static str> {
-        if self.setups.get(spread(source.0)) >= SETUPS_PER_SOURCE_MAX {
+        if self.setups.get(count_key(source.0)) >= SETUPS_PER_SOURCE_MAX {
             return Some("setups_per_source");
         }
         (self.setups.total() >= SETUPS_MAX).then_some("setups")
@@ -300,16 +304,18 @@ impl CallTable {
         }
 
         let dialog = call.sip.first().dialog();
-        let source = call.index.source;
+        let source = call.index.setup_source;
         let SourceHash(caller) =
             source.unwrap_or_else(|| self.source_hash(dialog.flow.remote.ip()));
         if source.is_some() {
-            self.setups.increment(spread(caller));
+            self.setups.increment(count_key(caller));
         }
 
         if call.sip.ended().is_none() {
-            call.index.counted = true;
+            call.index.is_counted = true;
             self.positions.increment(key.position);
+            // Only a call that a caller has started counts for a source. A lingering call may have
+            // lost its first leg, so it records that address itself.
             let started_by = match &call.lingering {
                 Some(lingering) => lingering.source.map(|address| self.source_hash(address).0),
                 None => (dialog.orientation == DialogRole::Uas).then_some(caller),
@@ -317,7 +323,7 @@ impl CallTable {
             self.mark_changed(started_by.unwrap_or(0));
             if let Some(caller) = started_by {
                 call.index.caller = caller;
-                self.callers.increment(spread(caller));
+                self.callers.increment(count_key(caller));
             }
         }
 
@@ -332,12 +338,12 @@ impl CallTable {
             self.deadlines.remove(&(at, key));
         }
 
-        self.legless = self.legless.saturating_sub(call.index.legless.into());
-        if call.index.counted {
+        self.legless = self.legless.saturating_sub(call.index.is_legless.into());
+        if call.index.is_counted {
             self.uncount(key, call.index.caller);
         }
-        if let Some(SourceHash(source)) = call.index.source {
-            self.setups.decrement(spread(source));
+        if let Some(SourceHash(source)) = call.index.setup_source {
+            self.setups.decrement(count_key(source));
         }
         self.drop_invite(key, call.index.invite.take());
         Some(call)
@@ -352,19 +358,19 @@ impl CallTable {
 
         let first = call.sip.first();
         let established = first.dialog().stage != DialogState::Early && !first.is_unacked();
-        if established && let Some(SourceHash(source)) = call.index.source.take() {
-            self.setups.decrement(spread(source));
+        if established && let Some(SourceHash(source)) = call.index.setup_source.take() {
+            self.setups.decrement(count_key(source));
         }
 
-        if call.index.legless != call.sip.is_legless() {
-            call.index.legless = !call.index.legless;
-            let step = if call.index.legless { 1 } else { -1 };
+        if call.index.is_legless != call.sip.is_legless() {
+            call.index.is_legless = !call.index.is_legless;
+            let step = if call.index.is_legless { 1 } else { -1 };
             self.legless = self.legless.saturating_add_signed(step);
         }
 
-        let has_just_ended = call.index.counted && call.sip.ended().is_some();
+        let has_just_ended = call.index.is_counted && call.sip.ended().is_some();
         if has_just_ended {
-            call.index.counted = false;
+            call.index.is_counted = false;
             let caller = call.index.caller;
             self.uncount(key, caller);
         }
@@ -373,14 +379,14 @@ impl CallTable {
 
     fn mark_changed(&mut self, caller: u32) {
         if let Some(node_counts) = &mut self.node_counts {
-            node_counts.mark_changed(spread(caller));
+            node_counts.mark_changed(count_key(caller));
         }
     }
 
     fn uncount(&mut self, key: CallId, caller: u32) {
         self.mark_changed(caller);
         self.positions.decrement(key.position);
-        self.callers.decrement(spread(caller));
+        self.callers.decrement(count_key(caller));
     }
 
     /// Removes a terminated INVITE transaction from the index.
@@ -422,9 +428,9 @@ impl CallTable {
             deadline: next,
             cseq_floor: call.cseq_floor,
             invite: call.index.invite.take().map(Box::new),
-            reported: call.index.reported,
-            counted: call.index.counted,
-            legless: call.index.legless,
+            reported_outcome: call.index.reported_outcome,
+            is_counted: call.index.is_counted,
+            is_legless: call.index.is_legless,
             caller: call.index.caller,
             is_local,
             peers: match std::mem::take(&mut call.peers) {
@@ -457,9 +463,9 @@ impl CallTable {
         call.index.invite = hibernated.invite.map(|invite| *invite);
         call.index.deadline = hibernated.deadline;
         call.cseq_floor = hibernated.cseq_floor;
-        call.index.reported = hibernated.reported;
-        call.index.counted = hibernated.counted;
-        call.index.legless = hibernated.legless;
+        call.index.reported_outcome = hibernated.reported_outcome;
+        call.index.is_counted = hibernated.is_counted;
+        call.index.is_legless = hibernated.is_legless;
         call.index.caller = hibernated.caller;
         self.active.insert(key, call);
     }
@@ -467,8 +473,8 @@ impl CallTable {
     /// Removes the index entries of a hibernated call.
     pub(super) fn drop_hibernated(&mut self, key: CallId, hibernated: HibernatedCall) {
         self.move_deadline(key, hibernated.deadline, None);
-        self.legless = self.legless.saturating_sub(hibernated.legless.into());
-        if hibernated.counted {
+        self.legless = self.legless.saturating_sub(hibernated.is_legless.into());
+        if hibernated.is_counted {
             self.uncount(key, hibernated.caller);
         }
         self.drop_invite(key, hibernated.invite.map(|invite| *invite));
@@ -532,6 +538,6 @@ impl CallTable {
 }
 
 /// Spreads a source hash over 64 bits, because the maps use their key as the hash.
-fn spread(caller: u32) -> u64 {
+fn count_key(caller: u32) -> u64 {
     u64::from(caller).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -1,4 +1,9 @@
 //! Takes over a call from another member, and re-addresses legs whose local address has gone.
+//!
+//! The new owner decodes the record, sends again what the previous owner may not have sent, and
+//! resumes the application. If the UAs were given an address that has failed with that owner, each
+//! leg also needs a target refresh (SIP.md S1.2). The same is needed without a takeover when an
+//! edge node fails, or a former owner drains.
 
 use super::CallsHandler;
 use super::target_refresh::{BATCH, RefreshReason};
@@ -79,12 +84,12 @@ impl CallsHandler<'_> {
                 leg.retransmit_ack(); // the UA may not have received it
             }
 
-            let reason = if leg.unsettled {
-                RefreshReason::Unsettled
+            let reason = if leg.has_pending_invite {
+                RefreshReason::OfferPending
             } else if takeover.is_from_store() {
                 RefreshReason::Returned
             } else {
-                RefreshReason::Moved
+                RefreshReason::AddressLost
             };
             self.migrate_leg(key, leg.id, reason, now);
             if let Some(mut runner) = self.runner(key) {
@@ -138,6 +143,7 @@ impl CallsHandler<'_> {
             self.check_addresses(key, now);
         }
 
+        // The second refreshes join the queue of the window.
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.second.pop_due(now) else {
                 break;
@@ -150,6 +156,7 @@ impl CallsHandler<'_> {
             self.drive(key, Trigger::Timer, now);
         }
 
+        // Each leg to which the window has given a slot sends its refresh.
         for _ in 0..BATCH {
             let Some((key, id)) = self.refreshes.window.pop_due(now) else {
                 break;
@@ -194,7 +201,7 @@ impl CallsHandler<'_> {
 
         runner.dialer().cancel_unreachable_dials();
         for id in legs {
-            self.migrate_leg(key, id, RefreshReason::Moved, now);
+            self.migrate_leg(key, id, RefreshReason::AddressLost, now);
         }
         self.drive(key, Trigger::Timer, now);
     }

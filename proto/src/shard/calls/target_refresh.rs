@@ -1,5 +1,9 @@
 //! Schedules target refreshes (SIP.md S1.2) after a takeover, or when the address that a UA was
 //! given has failed or is draining. They are paced to avoid a burst.
+//!
+//! When an address is lost, all calls are scanned in batches, one segment of the hash ring after
+//! another. A leg that needs a refresh is then queued in the [`RefreshWindow`], which decides when
+//! it is sent. If the address has failed, [`SecondRefreshes`] repeats the refresh later.
 
 use std::collections::BTreeSet;
 
@@ -19,14 +23,15 @@ use callring_sip::effect::LegId;
 use callring_sip::leg::Leg;
 
 /// The delay before the first refresh, so that the UA's own pending request is served first.
-const DELAY: Duration = Duration::from_millis(200);
+const REFRESH_DELAY: Duration = Duration::from_millis(200);
 
 /// The delay if an INVITE is unfinished. The previous owner's INVITE, or the 2xx to the UA's, is
 /// retransmitted meanwhile, which avoids two concurrent offers.
-const DELAY_UNSETTLED: Duration = Duration::from_secs(2);
+const PENDING_INVITE_DELAY: Duration = Duration::from_secs(2);
 
-/// The delay with which a leg waits for the window, which then sets the real time.
-const QUEUED: Duration = Duration::from_hours(24);
+/// The delay with which a queued refresh is planned in its leg. It is never reached: the window
+/// sets the real time.
+const PLACEHOLDER_DELAY: Duration = Duration::from_hours(24);
 
 /// The calls checked per batch after an address has gone, and the pause between batches.
 pub(super) const BATCH: usize = 512;
@@ -36,9 +41,9 @@ const BATCH_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RefreshReason {
     /// The address that the UA was given has gone, or may go.
-    Moved,
+    AddressLost,
     /// An offer of the previous owner is outstanding.
-    Unsettled,
+    OfferPending,
     /// The UA was disconnected, or all members were down, so it may have hung up meanwhile
     /// (FLOWS.md F4.5).
     Returned,
@@ -49,8 +54,9 @@ pub(crate) enum RefreshReason {
 pub(crate) struct TargetRefreshes {
     /// The calls to check, whose UAs may have lost the address that they were given.
     candidates: Vec<CallId>,
-    /// The next ring segment to scan for candidates.
-    segment: u8,
+    /// The next segment of the hash ring to scan for candidates. `RING_SEGMENTS` if no scan is
+    /// running.
+    next_segment: u8,
     /// When the next batch is due.
     next_batch: Instant,
     /// The calls whose refresh a draining member is waiting for.
@@ -63,7 +69,7 @@ impl TargetRefreshes {
     pub(crate) fn new() -> Self {
         Self {
             candidates: Vec::new(),
-            segment: RING_SEGMENTS,
+            next_segment: RING_SEGMENTS,
             next_batch: Instant::START,
             awaited: BTreeSet::new(),
             window: RefreshWindow::default(),
@@ -85,7 +91,7 @@ impl TargetRefreshes {
     }
 
     fn batch_deadline(&self) -> Option<Instant> {
-        let is_finished = self.candidates.is_empty() && self.segment == RING_SEGMENTS;
+        let is_finished = self.candidates.is_empty() && self.next_segment == RING_SEGMENTS;
         if is_finished {
             None
         } else {
@@ -114,7 +120,7 @@ impl TargetRefreshes {
     /// Restarts the scan of all calls whose UAs may use another member's address.
     pub(crate) fn rescan(&mut self, now: Instant) {
         self.candidates.clear();
-        self.segment = 0;
+        self.next_segment = 0;
         self.next_batch = now;
     }
 
@@ -125,9 +131,10 @@ impl TargetRefreshes {
         }
 
         self.next_batch = now + BATCH_PAUSE;
-        while self.candidates.len() < BATCH && self.segment < RING_SEGMENTS {
-            self.candidates.extend(calls.non_local_in(self.segment));
-            self.segment += 1;
+        while self.candidates.len() < BATCH && self.next_segment < RING_SEGMENTS {
+            self.candidates
+                .extend(calls.non_local_in(self.next_segment));
+            self.next_segment += 1;
         }
 
         let batch_start = self.candidates.len().saturating_sub(BATCH);
@@ -137,7 +144,7 @@ impl TargetRefreshes {
     /// Returns a batch that cannot be checked yet.
     pub(super) fn postpone(&mut self, batch: Vec<CallId>, now: Instant) {
         self.candidates.extend(batch);
-        self.next_batch = now + DELAY;
+        self.next_batch = now + REFRESH_DELAY;
     }
 
     /// Returns whether the leg is queued because its address has failed, and needs nothing else.
@@ -167,11 +174,13 @@ impl TargetRefreshes {
         let has_moved = status < AddressStatus::Live
             && !is_risky
             && cx.flows(key).node_scoped_flow(dialog).is_some();
+        // Our connection to a server was on another member. The server may have taken its source
+        // port for our address.
         let has_new_port = dialog.flow.is_ours()
             && dialog.flow.ingress != cx.node.me().node
             && cx.flows(key).keeps_transport_to(dialog.flow.remote);
 
-        let is_needed = reason != RefreshReason::Moved
+        let is_needed = reason != RefreshReason::AddressLost
             || has_moved
             || has_new_port
             || leg.is_session_overdue(now);
@@ -179,8 +188,13 @@ impl TargetRefreshes {
             return;
         }
 
-        let unsettled = reason == RefreshReason::Unsettled || leg.is_unacked();
-        let not_before = now + if unsettled { DELAY_UNSETTLED } else { DELAY };
+        let unsettled = reason == RefreshReason::OfferPending || leg.is_unacked();
+        let not_before = now
+            + if unsettled {
+                PENDING_INVITE_DELAY
+            } else {
+                REFRESH_DELAY
+            };
         if status == AddressStatus::Draining {
             self.awaited.insert(key);
         } else if has_moved && !leg.is_subscription() {
@@ -188,7 +202,7 @@ impl TargetRefreshes {
         }
 
         self.enqueue((key, id), leg, not_before);
-        if has_moved && reason == RefreshReason::Unsettled {
+        if has_moved && reason == RefreshReason::OfferPending {
             // Unlike an UPDATE, a re-INVITE is rejected and retried while the last one is pending.
             leg.refresh_with_offer();
         }
@@ -199,13 +213,13 @@ impl TargetRefreshes {
     pub(super) fn schedule_second(&mut self, id: (CallId, LegId), leg: &mut Leg, now: Instant) {
         let confirmed = leg.dialog().stage == DialogState::Confirmed;
         if confirmed && !has_pending_refresh(leg) && !leg.is_disconnected() {
-            self.enqueue(id, leg, now + DELAY);
+            self.enqueue(id, leg, now + REFRESH_DELAY);
         }
     }
 
     fn enqueue(&mut self, id: (CallId, LegId), leg: &mut Leg, not_before: Instant) {
         self.window.push(id, leg.dialog().flow.remote, not_before);
-        leg.plan_refresh(not_before + QUEUED);
+        leg.plan_refresh(not_before + PLACEHOLDER_DELAY);
     }
 
     /// Stops waiting for a call whose refreshes have finished.

@@ -1,6 +1,11 @@
 //! Decides whether a task that the gate has released may still have effects (PROTOCOL.md rule 24).
+//!
+//! A task can run for long, and this member may be cut off or replaced meanwhile. A successor would
+//! then run the same task. The runtime therefore asks before it starts a run, and repeatedly until
+//! the run ends.
 
 use super::CallsHandler;
+use crate::shard::common::is_position_key;
 use callring_base::task::TaskRun;
 use callring_base::time::Instant;
 
@@ -20,7 +25,7 @@ impl CallsHandler<'_> {
         let key = run.key;
         let cluster = &mut self.cx.cluster;
         // No successor repeats the tasks of a shard or the webhooks of a named record.
-        if key.nonce == 0 || key.is_name() {
+        if is_position_key(key) || key.is_name() {
             return TaskRight::Granted;
         }
 

@@ -1,4 +1,7 @@
 //! A deadline queue with at most one deadline per key.
+//!
+//! Components use it for a timer per call, user or connection. Setting a key's deadline replaces
+//! the earlier one, so the queue never holds outdated entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +9,9 @@ use callring_base::time::Instant;
 
 #[derive(Debug)]
 pub(crate) struct Deadlines<K> {
+    /// The deadline of each key, by which its entry in `order` is found.
     times: BTreeMap<K, Instant>,
+    /// The same entries, earliest first.
     order: BTreeSet<(Instant, K)>,
 }
 

@@ -69,6 +69,9 @@ impl GatedOutput {
             return None; // the call was fenced; the effect that reports it is queued
         }
 
+        // An output is an initiative if this member acts of its own accord, unlike a response to a
+        // UA. The cluster layer is informed of those that only a timer has caused, because the
+        // timer may just show that this member is cut off.
         let (required, is_initiative) = match &self {
             Self::Sip(_, outgoing) => {
                 let class = outgoing.class;
@@ -83,6 +86,8 @@ impl GatedOutput {
         };
 
         match self {
+            // Nothing is ahead of the message, so it leaves now. The state behind it is still
+            // replicated, but the message does not wait for that.
             Self::Sip(leg, outgoing)
                 if required == Wait::InOrder && cluster.may_bypass_gate(key) =>
             {

@@ -1,5 +1,13 @@
-//! Generates call keys, Call-IDs, and the sealed tags and branches by which any member finds a
-//! message's call (SIP.md S2).
+//! Generates call keys, Call-IDs, tags and branches.
+//!
+//! Any member may receive a message for any call, and must find that call without a shared table.
+//! Every tag and Via branch that we generate therefore contains a *locator*: the call key and a
+//! hint at the owner. The locator is *sealed*, which means encrypted and authenticated under the
+//! cluster key, so endpoints can neither read nor forge it (SIP.md S2.2).
+//!
+//! A call key ([`CallId`], which is not the SIP Call-ID) consists of a position on the hash ring
+//! and a nonce. Calls have random nonces from [`KINDS`] upwards. Lower ones denote the kind of a
+//! named record, and 0 denotes no record at all.
 
 use std::sync::Arc;
 
@@ -15,6 +23,17 @@ use callring_sip::locator::{Locator, Sealer, owner_hint};
 use callring_sip::message::Message;
 use callring_sip::registrar::aor_in;
 use callring_sip::transaction::key::TransactionKey;
+
+/// Returns a key that names no call or record, but only a position on the hash ring. It serves to
+/// route a message that belongs to no call, such as a ping, to the shard for that position.
+pub(crate) const fn position_key(position: u64) -> CallId {
+    CallId { position, nonce: 0 }
+}
+
+/// Returns whether `key` is a [`position_key`].
+pub(crate) const fn is_position_key(key: CallId) -> bool {
+    key.nonce == 0
+}
 
 /// Returns the record key of the bindings of a user such as `alice@example.com`.
 pub(crate) fn key_of_user(sealer: &Sealer, user: &str) -> CallId {
@@ -59,7 +78,8 @@ pub(crate) struct RunId {
 /// A shard's source of identifiers and random numbers.
 pub(crate) struct Identifiers {
     pub(crate) sealer: Arc<Sealer>,
-    /// The owner hint in this node's locators.
+    /// The short hash of this node's ID that its locators carry, so that other members can guess
+    /// which member owns a call.
     hint: u16,
     rng: Rng,
 }
@@ -96,7 +116,8 @@ impl Identifiers {
         self.rng.next_u64()
     }
 
-    /// Returns a random nonce for a new call key.
+    /// Returns a random nonce for a new call key. It is above those that are reserved for the kinds
+    /// of named records.
     pub(crate) fn random_nonce(&mut self) -> u64 {
         self.random().max(KINDS)
     }

@@ -10,7 +10,8 @@ mod stats;
 pub(crate) use self::deadlines::{Deadlines, earliest};
 pub(crate) use self::gate::{GatedCluster, GatedOutput, Requester, Trigger};
 pub(crate) use self::identifiers::{
-    Identifiers, RECORD_HEADER, RunId, is_user, key_of_registration, key_of_user,
+    Identifiers, RECORD_HEADER, RunId, is_position_key, is_user, key_of_registration, key_of_user,
+    position_key,
 };
 pub(crate) use self::node::LocalNode;
 pub(crate) use self::outbox::{Outbox, forward};

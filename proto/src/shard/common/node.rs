@@ -1,5 +1,9 @@
 //! A shard's knowledge of its own node: its identity, its shards, the membership view and the links
 //! to other members.
+//!
+//! The *wire version* is the version of the protocol between nodes. It differs between members
+//! during a rolling upgrade, so each frame is encoded for its recipient, and each record for the
+//! oldest linked member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +24,10 @@ pub(crate) struct LocalNode {
     pub(crate) view: Arc<View>,
     /// When another member last ceased to be alive.
     pub(crate) member_failed_at: Option<Instant>,
+    /// The highest wire version that this node may use.
     pub(crate) wire_max: u8,
     /// The wire version to use with each linked member.
-    wires: BTreeMap<MemberId, u8>,
+    wire_versions: BTreeMap<MemberId, u8>,
     /// The lowest of those versions.
     common_wire: u8,
 }
@@ -35,7 +40,7 @@ impl LocalNode {
             view: Arc::clone(&config.view),
             member_failed_at: None,
             wire_max: config.wire_max,
-            wires: BTreeMap::new(),
+            wire_versions: BTreeMap::new(),
             common_wire: config.wire_max,
         }
     }
@@ -103,7 +108,7 @@ impl LocalNode {
             self.member_failed_at = Some(now);
         }
 
-        self.wires
+        self.wire_versions
             .retain(|member, _| !view.is_finally_gone(*member));
         self.update_common_wire();
         std::mem::replace(&mut self.view, view)
@@ -111,18 +116,18 @@ impl LocalNode {
 
     /// Records a new link to `member`, which supports wire versions up to `wire`.
     pub(crate) fn link_up(&mut self, member: MemberId, wire: u8) {
-        self.wires.insert(member, wire.min(self.wire_max));
+        self.wire_versions.insert(member, wire.min(self.wire_max));
         self.update_common_wire();
     }
 
     /// Returns whether there has ever been a link to this incarnation of a member.
     pub(crate) fn has_met(&self, member: MemberId) -> bool {
-        self.wires.contains_key(&member)
+        self.wire_versions.contains_key(&member)
     }
 
     /// Returns the wire version to use with a member.
     pub(super) fn wire_for(&self, member: MemberId) -> u8 {
-        let linked = self.wires.get(&member).copied();
+        let linked = self.wire_versions.get(&member).copied();
         linked.unwrap_or(wire::VERSION_MIN)
     }
 
@@ -132,7 +137,11 @@ impl LocalNode {
     }
 
     fn update_common_wire(&mut self) {
-        self.common_wire = self.wires.values().copied().fold(self.wire_max, u8::min);
+        self.common_wire = self
+            .wire_versions
+            .values()
+            .copied()
+            .fold(self.wire_max, u8::min);
     }
 
     /// Returns whether this member is draining and UAs can reach another that is not.

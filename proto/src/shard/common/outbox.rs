@@ -42,6 +42,7 @@ impl Outbox {
         if let Some(bytes) = wire::encode(at, frame, node.wire_for(to)) {
             self.push(Output::Frame { to, bytes });
         } else if let Frame::LocateAll(all) = frame {
+            // The recipient's wire version has no batched lookup, so each key gets its own frame.
             for &key in &all.keys {
                 self.send_frame(node, to, at, &Frame::Locate(wire::Locate { key }));
             }

@@ -55,8 +55,11 @@ impl LabelledCounter {
 /// Counters of one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardStats {
+    /// Received messages, by [`label`].
     pub(crate) sip_in: LabelledCounter,
+    /// Sent messages, by [`label`].
     pub(crate) sip_out: LabelledCounter,
+    /// Messages that were dropped or rejected, by a label that names the cause.
     pub(crate) rejected: LabelledCounter,
     /// Requests that were rejected without starting a call, by reason code.
     pub(crate) rejected_requests: LabelledCounter,
@@ -70,15 +73,19 @@ pub(crate) struct ShardStats {
     pub(crate) auth: LabelledCounter,
     /// Attempts at duties, by kind and outcome.
     pub(crate) duties: LabelledCounter,
+    /// Frames from other members that could not be decoded.
     pub(crate) frames_bad: u64,
-    /// New calls offered to this member. `failed` counts those that got a 5xx that no callee sent.
-    pub(crate) offered: u64,
-    pub(crate) failed: u64,
+    /// New calls offered to this member.
+    pub(crate) calls_offered: u64,
+    /// Those of them that got a 5xx that no callee sent.
+    pub(crate) calls_failed: u64,
+    /// The time from the first message for a call whose owner has failed to the call's first output
+    /// here, in microseconds.
     pub(crate) takeover: Buckets,
-    /// Legs that continued on a new connection, by how it was found. `repair` is their time without
-    /// one.
-    repaired: LabelledCounter,
-    repair: Buckets,
+    /// Legs that continued on a new connection, by how that connection was found.
+    reconnects: LabelledCounter,
+    /// The time that those legs were without a connection, in microseconds.
+    reconnect_time: Buckets,
     /// UAs that turned out, when probed, to have hung up while disconnected.
     pub(crate) missed_hangups: u64,
 }
@@ -98,17 +105,18 @@ impl ShardStats {
             .collect()
     }
 
-    pub(crate) fn repair(&mut self, method: &'static str, downtime: Duration) {
-        self.repaired.count(method);
-        self.repair.record(micros(downtime));
+    /// Counts a leg that has a connection again after `downtime`. `method` labels how it was found.
+    pub(crate) fn count_reconnect(&mut self, method: &'static str, downtime: Duration) {
+        self.reconnects.count(method);
+        self.reconnect_time.record(micros(downtime));
     }
 
     /// Returns the statistics of lost connections, given the number of legs that wait for one.
     pub(crate) fn flows(&self, legs_unreachable: u64) -> FlowSummary {
         FlowSummary {
             legs_unreachable,
-            repaired: self.repaired.list(),
-            repair: histogram(&self.repair),
+            repaired: self.reconnects.list(),
+            repair: histogram(&self.reconnect_time),
             hung_up_unheard_total: self.missed_hangups,
         }
     }
@@ -116,11 +124,11 @@ impl ShardStats {
     /// Counts an attempt at a duty that has had no response.
     pub(crate) fn duty_timed_out(&mut self, kind: DutyKind) {
         let done = false;
-        self.duty(kind, done);
+        self.count_duty(kind, done);
     }
 
     /// Counts a finished attempt at a duty.
-    pub(crate) fn duty(&mut self, kind: DutyKind, done: bool) {
+    pub(crate) fn count_duty(&mut self, kind: DutyKind, done: bool) {
         let (done_label, failed_label) = match kind {
             DutyKind::Options => ("options done", "options failed"),
             DutyKind::Register => ("register done", "register failed"),
@@ -144,11 +152,11 @@ impl Default for ShardStats {
             auth: LabelledCounter::default(),
             duties: LabelledCounter::default(),
             frames_bad: 0,
-            offered: 0,
-            failed: 0,
+            calls_offered: 0,
+            calls_failed: 0,
             takeover: Buckets::new(MICROS),
-            repaired: LabelledCounter::default(),
-            repair: Buckets::new(DISCONNECT_BOUNDS),
+            reconnects: LabelledCounter::default(),
+            reconnect_time: Buckets::new(DISCONNECT_BOUNDS),
             missed_hangups: 0,
         }
     }

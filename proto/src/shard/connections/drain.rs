@@ -9,7 +9,7 @@ use callring_base::time::{Duration, Instant};
 /// earlier would return here.
 const START_DELAY: Duration = Duration::from_secs(5);
 /// The minimum interval between batches, since each scans all connections.
-const STEP: Duration = Duration::from_millis(100);
+const BATCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Paces the closing of connections during a drain.
 #[derive(Debug)]
@@ -48,9 +48,10 @@ impl DrainPacer {
             return 0;
         }
 
-        let step = STEP.max(Duration::from_secs(1) / self.rate);
-        self.due = Some(now + step);
-        let count = step.as_millis() * u128::from(self.rate) / 1_000;
+        // At a low rate, the interval grows until a batch has one connection.
+        let interval = BATCH_INTERVAL_MIN.max(Duration::from_secs(1) / self.rate);
+        self.due = Some(now + interval);
+        let count = interval.as_millis() * u128::from(self.rate) / 1_000;
         usize::try_from(count).unwrap_or(usize::MAX).max(1)
     }
 }

@@ -1,8 +1,14 @@
 //! Tracks one SIP transaction on a connection: what the UA sent that must be redelivered inside the
 //! cluster, and what has already been written to it.
+//!
+//! To *redeliver* a message is to route it to the call's owner again, in place of the
+//! retransmission that a UA on a connection does not send (FLOWS.md F1.2). The UA's requests, and
+//! its failure responses to an INVITE, are redelivered on a timer. Its other replies are
+//! redelivered when the owner retransmits the message that they reply to.
 
 use bytes::Bytes;
 
+use super::transaction_table::DialogQueueId;
 use callring_base::flow::Flow;
 use callring_base::limits::T1_X64;
 use callring_base::time::{Duration, Instant};
@@ -19,7 +25,7 @@ const INVITE_LIFETIME: Duration = Duration::from_mins(4);
 enum Role {
     /// The UA sent the request.
     Server {
-        answered: ResponseState,
+        last_response: ResponseState,
         /// The UA itself has retransmitted, so the response is written again.
         retransmitted: bool,
     },
@@ -32,7 +38,7 @@ enum Role {
         /// How often the connection that carried the request has closed.
         disconnects: u8,
         /// Whether the request must be written once more.
-        rewrite: bool,
+        must_rewrite: bool,
     },
 }
 
@@ -45,7 +51,7 @@ pub(super) enum DisconnectOutcome {
     Rewrite,
     /// It has a provisional response. The final one will arrive on the next connection, if there is
     /// one.
-    Waits,
+    AwaitsFinalResponse,
     /// It cannot be delivered.
     Lost,
 }
@@ -80,13 +86,13 @@ pub(super) struct StreamTransaction {
     /// When redelivery stops.
     redeliver_until: Instant,
     /// When the transaction is forgotten.
-    pub(super) until: Instant,
-    /// The transaction's entry in the deadline index.
+    pub(super) expires_at: Instant,
+    /// The time under which the transaction is listed in the table's deadline index.
     pub(super) deadline: Instant,
     /// The dialog queue that the request is in, at the head or waiting.
-    pub(super) queue: Option<u128>,
+    pub(super) queue: Option<DialogQueueId>,
     /// Whether the request is behind another in that queue.
-    waits: bool,
+    is_queued: bool,
 }
 
 impl StreamTransaction {
@@ -102,32 +108,32 @@ impl StreamTransaction {
             received: Bytes::new(),
             retransmit: None,
             redeliver_until: now + T1_X64,
-            until: now + lifetime,
+            expires_at: now + lifetime,
             deadline: now,
             queue: None,
-            waits: false,
+            is_queued: false,
         }
     }
 
-    /// Creates the transaction for a UA's request. If it `waits` in its dialog's queue, it is not
-    /// delivered yet.
+    /// Creates the transaction for a UA's request. If it `is_queued` in its dialog's queue, it is
+    /// not delivered yet.
     pub(super) fn server(
         flow: &Flow,
         request: &Message,
-        queue: Option<u128>,
-        waits: bool,
+        queue: Option<DialogQueueId>,
+        is_queued: bool,
         now: Instant,
     ) -> Self {
         let role = Role::Server {
-            answered: ResponseState::Nothing,
+            last_response: ResponseState::Nothing,
             retransmitted: false,
         };
 
         let mut transaction = Self::new(flow, role, request.method(), now);
         transaction.received = request.bytes().clone();
-        transaction.retransmit = (!waits).then(|| Retransmit::start(now));
+        transaction.retransmit = (!is_queued).then(|| Retransmit::start(now));
         transaction.queue = queue;
-        transaction.waits = waits;
+        transaction.is_queued = is_queued;
         transaction
     }
 
@@ -137,7 +143,7 @@ impl StreamTransaction {
             status: 0,
             acked: false,
             disconnects: 0,
-            rewrite: false,
+            must_rewrite: false,
         };
         Self::new(flow, role, request.method(), now)
     }
@@ -145,7 +151,7 @@ impl StreamTransaction {
     /// Returns whether a final response, or the ACK for a failure response, is outstanding.
     pub(super) fn is_open(&self) -> bool {
         match self.role {
-            Role::Server { answered, .. } => answered != ResponseState::Final,
+            Role::Server { last_response, .. } => last_response != ResponseState::Final,
             Role::Client { status, acked, .. } => {
                 status < 200 || (status >= 300 && !acked && self.retransmit.is_some())
             }
@@ -155,27 +161,28 @@ impl StreamTransaction {
     /// Handles a further message from the UA. Returns whether to deliver it now.
     pub(super) fn on_received(&mut self, message: &Message, now: Instant) -> bool {
         match &mut self.role {
-            Role::Server { answered, .. } if *message.method() == Method::Ack => {
+            Role::Server { last_response, .. } if *message.method() == Method::Ack => {
                 // The owner retransmits its failure response until this ACK gets through.
-                if *answered == ResponseState::Final {
+                if *last_response == ResponseState::Final {
                     self.received = message.bytes().clone();
                 }
                 true
             }
             Role::Server { retransmitted, .. } => {
                 *retransmitted = true;
-                !self.waits
+                !self.is_queued
             }
             Role::Client { status, acked, .. } => {
                 let received_status = message.status().unwrap_or_default();
+                // A provisional response never replaces the final one.
                 if *status < 200 || received_status >= 200 {
                     *status = received_status;
                     *acked = false;
                     self.received = message.bytes().clone();
                 }
                 if received_status >= 200 {
-                    self.until = now + T1_X64;
-                    self.redeliver_until = self.until;
+                    self.expires_at = now + T1_X64;
+                    self.redeliver_until = self.expires_at;
                 }
 
                 // On a connection the UA does not retransmit a failure response (RFC 3261 17.2.1),
@@ -201,18 +208,18 @@ impl StreamTransaction {
                 }
                 is_first
             }
-            Role::Client { rewrite, .. } => std::mem::take(rewrite),
+            Role::Client { must_rewrite, .. } => std::mem::take(must_rewrite),
             Role::Server { .. } => false,
         }
     }
 
-    /// Handles the close of the connection that carried our request. `reached` is false if it was
-    /// never established.
-    pub(super) fn on_disconnect(&mut self, reached: bool) -> DisconnectOutcome {
+    /// Handles the close of the connection that carried our request. `was_established` is false if
+    /// it was never established.
+    pub(super) fn on_disconnect(&mut self, was_established: bool) -> DisconnectOutcome {
         let Role::Client {
             status,
             disconnects,
-            rewrite,
+            must_rewrite,
             ..
         } = &mut self.role
         else {
@@ -222,16 +229,17 @@ impl StreamTransaction {
             return DisconnectOutcome::Completed;
         }
 
+        // A request is given a second connection, but no third (FLOWS.md F6.4).
         *disconnects = disconnects.saturating_add(1);
-        if !reached || *disconnects > 1 {
+        if !was_established || *disconnects > 1 {
             return DisconnectOutcome::Lost;
         }
 
-        *rewrite = true;
+        *must_rewrite = true;
         if *status == 0 {
             DisconnectOutcome::Rewrite
         } else {
-            DisconnectOutcome::Waits
+            DisconnectOutcome::AwaitsFinalResponse
         }
     }
 
@@ -243,7 +251,7 @@ impl StreamTransaction {
         now: Instant,
     ) -> Disposition {
         let Role::Server {
-            answered,
+            last_response,
             retransmitted,
         } = self.role
         else {
@@ -262,36 +270,36 @@ impl StreamTransaction {
         } else {
             status < 300 && *response.method() == Method::Invite
         };
-        let is_new = match answered {
+        let is_new = match last_response {
             ResponseState::Nothing => true,
             ResponseState::Provisional(last) => !is_provisional || (status > 100 && last != hash),
             ResponseState::Final => false,
         };
-        let written = is_new || always_written || retransmitted;
+        let must_write = is_new || always_written || retransmitted;
 
         self.role = Role::Server {
-            answered: match (is_new, is_provisional) {
-                (false, _) => answered,
+            last_response: match (is_new, is_provisional) {
+                (false, _) => last_response,
                 (true, true) => ResponseState::Provisional(hash),
                 (true, false) => ResponseState::Final,
             },
-            retransmitted: retransmitted && !written,
+            retransmitted: retransmitted && !must_write,
         };
         if is_new && !is_provisional {
             self.received = Bytes::new();
             self.retransmit = None;
-            self.until = now + T1_X64;
+            self.expires_at = now + T1_X64;
         }
 
         Disposition {
-            must_write: written,
+            must_write,
             is_new_response: is_new,
         }
     }
 
     /// Starts delivery of a request that has reached the head of its dialog's queue.
     pub(super) fn start(&mut self, now: Instant) {
-        self.waits = false;
+        self.is_queued = false;
         self.retransmit = Some(Retransmit::start(now));
     }
 
@@ -313,14 +321,14 @@ impl StreamTransaction {
     pub(super) fn next_deadline(&self) -> Instant {
         self.retransmit
             .as_ref()
-            .map_or(self.until, |timer| timer.at.min(self.until))
+            .map_or(self.expires_at, |timer| timer.at.min(self.expires_at))
     }
 
     /// Returns whether there is a reply to redeliver for our retransmission: the UA's response, or
     /// its ACK for our failure response. The UA's request has its own timer.
     pub(super) fn has_reply(&self) -> bool {
         let is_open = match self.role {
-            Role::Server { answered, .. } => answered != ResponseState::Final,
+            Role::Server { last_response, .. } => last_response != ResponseState::Final,
             Role::Client { .. } => false,
         };
         !is_open && !self.received.is_empty()

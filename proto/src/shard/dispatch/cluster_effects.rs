@@ -1,4 +1,12 @@
 //! Dispatches the effects of the cluster layer to the shard's components.
+//!
+//! The cluster layer treats calls as opaque records. Its effects report that this shard has gained
+//! or lost a record, release or drop held outputs, and deliver the messages that were routed to a
+//! record. The key shows whether that is a call or a *named record*, such as a user's bindings
+//! (NAMES.md), and thus which component handles the effect.
+//!
+//! Much of this file concerns partitions. A call that no reachable member has may still run on the
+//! other side, so a 481 or a BYE is sent only once that is ruled out.
 
 use bytes::Bytes;
 
@@ -7,7 +15,7 @@ use crate::io::{ControlResponse, Output, Step};
 use crate::shard::auth::DIRECTORY;
 use crate::shard::calls::{CallsHandler, SignalAck, Takeover};
 use crate::shard::cdr_queue::{CDR_TASKS, CdrQueue};
-use crate::shard::common::{GatedOutput, Requester, RunId, is_user};
+use crate::shard::common::{GatedOutput, Requester, RunId, is_user, position_key};
 use crate::shard::context::NO_REPLY;
 use crate::shard::originate::{self, OriginateRequest};
 use crate::shard::orphan_dialogs::OrphanDialogs;
@@ -53,6 +61,8 @@ impl Shard {
                 self.cx.trace_step(key, step);
             }
             Effect::Deliver { key, message } => self.on_deliver(key, message, now),
+            // `Activated`: this shard now owns the record. `Grown`: a merge has added to it.
+            // `Yielded`: another member owns it now.
             Effect::Activated { key, .. } if is_user(key) => {
                 self.registrar.on_owned(&self.cx, key, now);
             }
@@ -101,17 +111,21 @@ impl Shard {
                 message,
                 cut_off,
             } => self.on_not_found(key, message, cut_off, now),
+            // A ringing call's reservation must be arbitrated again (PROTOCOL.md rule 27).
             Effect::Unsure { key } => self.calls().on_reservation_in_doubt(key),
             Effect::Judged { key, judgement } => self.on_reservation_result(key, judgement, now),
             Effect::Expose { key } => self.calls().replicate_early(key, now),
             Effect::End { key, end } => self.on_setup_failed(key, &end),
+            // An endpoint has abandoned its connection to a silent member (FLOWS.md F4.6).
             Effect::Deserted => self.refreshes.rescan(now),
+            // No member knows the transaction of this request.
             Effect::Nowhere { message } => self.on_unknown_transaction(message),
             Effect::Submitted(Submit { hops, flow, bytes }) => {
                 let hops = hops.saturating_add(1);
                 let route = self.ingress().on_submitted(flow, bytes, hops, now);
                 self.dispatch(route, now);
             }
+            // A request that this member submitted to another must be placed again.
             Effect::Again { flow, bytes } => {
                 let route = self.ingress().on_submitted(flow, bytes, 0, now);
                 self.dispatch(route, now);
@@ -345,7 +359,9 @@ impl Shard {
         }
     }
 
-    /// Handles a signal that has reached its call or named record.
+    /// Handles a signal that has reached its call or named record. Besides those for applications,
+    /// signals carry the requests between components, which are recognised by the key or by a
+    /// prefix of the body.
     fn on_signal(&mut self, key: CallId, requester: Requester, body: Bytes, now: Instant) {
         let request_id = requester.request_id;
         let result = if is_user(key) {
@@ -414,7 +430,7 @@ impl Shard {
     /// Returns whether a member across a partition may have the INVITE of a CANCEL.
     fn may_ring_unseen(&self, cancel: &Message) -> bool {
         let position = self.cx.ids.position(cancel.call_id());
-        let key = CallId { position, nonce: 0 };
+        let key = position_key(position);
         self.cx.cluster.may_any_run_unseen(key)
     }
 

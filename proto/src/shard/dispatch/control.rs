@@ -1,8 +1,11 @@
 //! Dispatches control requests. Some are completed at once, and others later.
+//!
+//! Statistics and listings wait for a scan that runs in batches. Signals and originate requests
+//! wait for the call's owner or for replication. Every response carries the `id` of its request.
 
 use super::Shard;
 use crate::io::{ControlRequest, ControlResponse, Coverage};
-use crate::shard::common::{GatedOutput, Trigger, key_of_user};
+use crate::shard::common::{GatedOutput, Trigger, key_of_user, position_key};
 use crate::shard::context::NO_REPLY;
 use crate::shard::inspect::{self, Inspector, ScanResult};
 use crate::shard::originate;
@@ -105,13 +108,11 @@ impl Shard {
         self.cx.outbox.answer(id, response);
     }
 
+    /// Reports which of `nodes` this shard cannot reach, and what it knows of a partition.
     fn coverage(&mut self, mut nodes: Vec<NodeId>, now: Instant) -> Coverage {
         // A shard without records sends no heartbeats, and would not notice a failure.
         let cluster = &mut self.cx.cluster;
-        let key = CallId {
-            position: 0,
-            nonce: 0,
-        };
+        let key = position_key(0);
         for node in &nodes {
             cluster.ping(*node, key, now);
         }
@@ -124,6 +125,8 @@ impl Shard {
         }
     }
 
+    /// Routes a signal from outside to its call, and waits for the outcome unless `id` is
+    /// `NO_REPLY`.
     fn send_signal(
         &mut self,
         id: u64,

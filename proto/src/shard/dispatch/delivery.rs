@@ -1,4 +1,9 @@
 //! Delivers SIP messages to the calls that run on this shard, and handles those that no leg takes.
+//!
+//! A message that matches no leg normally gets a 481, or an ACK and a BYE. During and after a
+//! partition, however, another owner may have run the same call and created that leg (PROTOCOL.md
+//! rule 22). The predicates here recognise such messages, so that this owner does not end a dialog
+//! which the reconciled call will need.
 
 use super::Shard;
 use crate::shard::call_runner::note_overload;
@@ -80,8 +85,9 @@ impl Shard {
             })
     }
 
-    /// Delivers a response to an active call. Returns whether that is a served step (PROTOCOL.md
-    /// rule 22).
+    /// Delivers a response to an active call. Returns whether it counts as a *served step*: an
+    /// input from an endpoint, which gives this state of the call weight if it must be reconciled
+    /// with another (PROTOCOL.md rule 22).
     fn deliver_response(
         &mut self,
         key: CallId,
@@ -109,8 +115,9 @@ impl Shard {
         let is_served = leg.is_some_and(|leg| !leg.is_refreshing());
         let is_stray = leg.is_none();
 
-        // A member in a minority leaves the dialog to the owner that has overtaken it.
         let cluster = &self.cx.cluster;
+        // A member in a minority leaves the dialog to the owner that has overtaken it. The CSeq
+        // floor is above 0 if the call has had another owner.
         let may_have_rival =
             !cluster.may_be_split() && (call.cseq_floor > 0 || cluster.awaits_report(key, now));
         if let Some(dialog) = leg.map(Leg::dialog)

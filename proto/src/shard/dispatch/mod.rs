@@ -24,7 +24,7 @@ use super::calls::{CallTable, CallsHandler, NodeCounts, TargetRefreshes};
 use super::cdr_queue::CdrQueue;
 use super::common::{RunId, earliest, forward};
 use super::config::ShardConfig;
-use super::connections::{ClosedConnection, ConnectionTable, Redelivery};
+use super::connections::{AffectedCall, ClosedConnection, ConnectionTable, Redelivery};
 use super::context::ShardContext;
 use super::dialog_probes::DialogProbes;
 use super::duties::Duties;
@@ -66,16 +66,22 @@ pub struct Shard {
     cx: ShardContext,
     calls: CallTable,
     cdrs: CdrQueue,
+    /// The probes of addresses that UAs may have left.
     pins: PinProbes,
     refreshes: TargetRefreshes,
     connections: ConnectionTable,
+    /// The control requests that wait for an outcome.
     requests: PendingRequests,
     registrar: Registrar,
     shared_ops: SharedOps,
+    /// The unwanted dialogs that are being ended.
     orphans: OrphanDialogs,
+    /// The probes of calls that were loaded from an outdated store.
     probes: DialogProbes,
     contact_probes: ContactProbes,
+    /// The records that this member has given up, until their next owner confirms them.
     discarded: DiscardedRecords,
+    /// The cluster-wide tasks that this shard may be responsible for.
     duties: Duties,
     peer_resolver: PeerResolver,
     startup: StartupHold,
@@ -165,7 +171,7 @@ impl Shard {
     /// its own.
     #[must_use]
     pub fn outcomes(&self) -> (u64, u64) {
-        (self.cx.stats.offered, self.cx.stats.failed)
+        (self.cx.stats.calls_offered, self.cx.stats.calls_failed)
     }
 
     /// Returns whether target refreshes are outstanding that a draining member is waiting for.
@@ -510,6 +516,9 @@ impl Shard {
     }
 
     /// Returns the next action for the runtime, or `None` if there is none.
+    ///
+    /// Outputs for this shard itself are executed here, and so is the follow-up work of the
+    /// components. Each may queue further outputs, so the loop starts again after it.
     pub fn poll_output(&mut self, now: Instant) -> Option<Output> {
         loop {
             match self.cx.next_output() {
@@ -632,6 +641,7 @@ impl Shard {
             self.cx.sender().request_reset(flow, None);
         }
 
+        // Our connection may have carried a trunk's registration.
         if flow.is_ours() && (cause != FlowEnd::Ours || self.is_cut_off()) {
             self.duties.trunks.on_lost(flow, now);
             // Another shard may have registered over it. Forwarded notifications stop there.
@@ -655,8 +665,8 @@ impl Shard {
                 report_connection_lost(&mut self.cx, user, flow_id, now);
             }
         }
-        for (call, unsent) in self.connections.on_closed(&mut self.cx, flow, cause) {
-            self.cx.report_flow_lost(call, flow, unsent, now);
+        for call in self.connections.on_closed(&mut self.cx, flow, cause) {
+            self.report_flow_lost(call, flow, now);
         }
     }
 
@@ -677,6 +687,7 @@ impl Shard {
             return Some(forward(shard, Input::Leaving { flow, bytes }));
         }
 
+        // An empty message reports that the UA has registered over another connection.
         if bytes.is_empty() && !flow.is_ours() {
             let closed = self.connections.close_if_abandoned(&flow)?;
             self.close(closed, now);
@@ -685,16 +696,22 @@ impl Shard {
 
         let outcome = self.connections.on_send(&mut self.cx, &flow, &bytes, now);
         self.redeliver(outcome.redeliver, now);
-        if let Some((call, unsent)) = outcome.lost {
-            self.cx.report_flow_lost(call, &flow, unsent, now);
+        if let Some(call) = outcome.lost {
+            self.report_flow_lost(call, &flow, now);
         }
-        outcome.written.then_some(Output::Sip { flow, bytes })
+        outcome.must_write.then_some(Output::Sip { flow, bytes })
     }
 
+    fn report_flow_lost(&mut self, call: AffectedCall, flow: &Flow, now: Instant) {
+        self.cx
+            .report_flow_lost(call.locator, flow, call.unsent_branch, now);
+    }
+
+    /// Closes a connection, and notifies the owners of its calls.
     fn close(&mut self, closed: ClosedConnection, now: Instant) {
-        let (flow, calls) = closed;
-        for (call, unsent) in calls {
-            self.cx.report_flow_lost(call, &flow, unsent, now);
+        let ClosedConnection { flow, calls } = closed;
+        for call in calls {
+            self.report_flow_lost(call, &flow, now);
         }
         self.cx.outbox.push(Output::Close {
             flow,

@@ -1,6 +1,11 @@
 //! Handles SIP at a member that is cut off from the others (PROTOCOL.md rules 36 and 39).
+//!
+//! Such a member *steps aside*: it serves no SIP, because the others may have taken its calls over.
+//! It still notes *contact*, which is any sign that endpoints can reach it. Contact distinguishes
+//! the last survivor of a cluster from a node that has been unplugged.
 
 use super::IngressHandler;
+use crate::shard::common::is_position_key;
 use callring_app::internal_dialog::is_internal;
 use callring_base::flow::Flow;
 use callring_base::time::Instant;
@@ -20,7 +25,7 @@ impl IngressHandler<'_> {
         now: Instant,
     ) -> bool {
         let locator = self.cx.ids.locator_of(message);
-        if locator.is_some_and(|locator| locator.call.nonce == 0) {
+        if locator.is_some_and(|locator| is_position_key(locator.call)) {
             // It responds to a probe, a ping or a trunk's registration, and changes no call.
             return false;
         }

@@ -1,7 +1,12 @@
 //! SIP ingress: determines which call or component an incoming message belongs to.
 //!
-//! The sealed locator decides, never a host name (SIP.md S1.4). Foreign messages are rejected at
-//! constant cost. Ingress runs no call; it returns such messages to the dispatcher.
+//! Our To tags and Via branches contain a *locator*, which is the encrypted key of their call
+//! (SIP.md S2.2). It alone decides where a message goes, never a host name (S1.4): to a call on
+//! this shard, to another shard, or through the cluster layer to the call's owner. A message with a
+//! tag that is not ours is rejected at constant cost. A request without a To tag is handled in
+//! [`out_of_dialog`].
+//!
+//! Ingress runs no call. It returns the messages for local calls to the dispatcher.
 
 mod cut_off;
 mod forwarded_response;
@@ -14,7 +19,7 @@ pub(crate) use self::proxy::ProxyState;
 use self::proxy::{Arrival, Proxy};
 use super::auth::ConnectionLogins;
 use super::calls::CallTable;
-use super::common::label;
+use super::common::{is_position_key, label};
 use super::context::ShardContext;
 use super::incoming_call::InitialInvite;
 use super::orphan_dialogs::OrphanDialogs;
@@ -122,6 +127,8 @@ impl IngressHandler<'_> {
         }
 
         let Some(tag) = message.to_tag() else {
+            // The INVITE or CANCEL of an internal dialog names its call in the Request-URI (SIP.md
+            // S7.2).
             if is_internal(&flow) {
                 let call = internal_dialog::call_in(message.request_uri())?;
                 let hint = owner_hint(self.cx.node.me().node);
@@ -332,7 +339,7 @@ impl IngressHandler<'_> {
 
         if let Some(shard) = self.cx.node.other_shard(key.position) {
             self.cx.forward_sip(shard, flow, bytes);
-        } else if key.nonce == 0 {
+        } else if is_position_key(key) {
             // The request belongs to no record, so only its sender can handle the response.
             forwarded_response::forward(self.cx, locator.hint, key.position, &flow, &message);
             if locator.hint == owner_hint(self.cx.node.me().node) {

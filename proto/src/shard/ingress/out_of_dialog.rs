@@ -1,5 +1,11 @@
 //! Handles requests without a To tag (SIP.md S3). Each starts a call, matches an INVITE transaction
 //! on some member, is submitted to the member that should serve it, or gets a stateless response.
+//!
+//! Such a request has no locator, so it is handled by the shard at the ring position of its
+//! Call-ID. That shard looks for its transaction in the call table, then among the reservations,
+//! and for a CANCEL or ACK at the other members. A new call starts here unless this node is an
+//! edge, is draining or does not fit the route. The request is then *submitted*: forwarded to a
+//! member that starts the call itself.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -145,17 +151,17 @@ impl IngressHandler<'_> {
             events = select_app(self.cx, request, flow)?.app.events();
         }
 
-        let mut verdict = screen(request, events, false);
+        let mut screening = screen(request, events, false);
         // The UA that the INVITE is forwarded to may support what we do not.
         if *request.method() == Method::Invite
-            && let ScreenResult::Answer { status, .. } = verdict
+            && let ScreenResult::Answer { status, .. } = screening
             && matches!(status, 406 | 415 | 420)
             && self.accepts_unsupported(request, flow)?
         {
-            verdict = screen(request, events, true);
+            screening = screen(request, events, true);
         }
 
-        match verdict {
+        match screening {
             ScreenResult::Call => self.place_call(position, transaction, inbound, None, now),
             ScreenResult::Answer { status, headers } => {
                 if status >= 300 {
@@ -267,7 +273,9 @@ impl IngressHandler<'_> {
         let own_info = cx.node.view.node(me.node);
         let fits = own_info.is_none_or(|own_info| constraint.fits(own_info));
         let takes_call = fits && cx.node.takes_calls();
+        // `intake` is the percentage of its normal share of new calls that a member accepts.
         let is_standby = own_info.is_some_and(|own_info| own_info.meta.intake == 0);
+        // A request that was submitted here stays, even if this member's view would select another.
         let prefers_here = inbound.hops > 0 || (affinity.is_none() && !is_standby);
 
         let selected = if takes_call && prefers_here {

@@ -1,4 +1,8 @@
 //! Builds call listings and call details.
+//!
+//! An active call is described from memory. A hibernated call or a replica is described from the
+//! encoded state in its record, without resuming it. Every member holds replicas, so a listing
+//! normally includes only the calls that a shard owns, and each call appears once.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,7 +30,8 @@ pub(crate) struct Inspector<'a> {
 
 impl Inspector<'_> {
     /// Returns the call's owner, if this shard should list the call. A replica is listed only if
-    /// its owner has gone and this member would take it over, or if `listing_owners` may omit it.
+    /// its owner has gone and this member would take it over, or if it may be missing from the
+    /// lists of `listing_owners`, the members that list their own calls for this request.
     pub(crate) fn owner(&self, key: CallId, listing_owners: Option<&[MemberId]>) -> Option<NodeId> {
         let cluster = &self.cx.cluster;
         let (record, owned) = cluster.record(key)?;
@@ -84,32 +89,34 @@ impl Inspector<'_> {
             return Some(summary);
         }
 
-        let whole = read_state(&record.state).ok()?;
-        let state = &whole.base;
-        let dialogs = std::iter::once(state.sip.dialog()).chain(whole.legs.dialogs());
-        let is_open = whole
+        let stored = read_state(&record.state).ok()?;
+        let state = &stored.base;
+        let dialogs = std::iter::once(state.sip.dialog()).chain(stored.legs.dialogs());
+        let is_open = stored
             .lingering
             .as_ref()
-            .is_some_and(|lingering| !lingering.over);
+            .is_some_and(|lingering| !lingering.has_ended);
         let (dialog, stage, legs) = primary_dialog(dialogs, is_open, state.sip.is_unacked())?;
 
         // The call has aged since its state was written.
         let since = self.cx.cluster.state_age_ms(key, now);
-        if whole.lingering.is_some() && !is_open && since > millis(T1_X64) {
+        if stored.lingering.is_some() && !is_open && since > millis(T1_X64) {
             return None; // only retained to deduplicate its originate request
         }
 
         let age_s = u64::from(state.age_ms.saturating_add(since) / 1_000);
-        let mut summary = summarise(dialog, stage, &state.app, legs, age_s, &whole.peers);
-        summary.app_version = self.stored_version(&whole);
+        let mut summary = summarise(dialog, stage, &state.app, legs, age_s, &stored.peers);
+        summary.app_version = self.stored_version(&stored);
         Some(summary)
     }
 
-    fn stored_version(&self, whole: &StateV2) -> Option<String> {
+    fn stored_version(&self, stored: &StateV2) -> Option<String> {
         // Only lingering calls have one, so the others are not decoded.
-        whole.lingering.as_ref()?;
-        let app = self.cx.apps.named(&whole.base.app)?;
-        let state = app.decode(whole.app_version, &whole.base.app_state).ok()?;
+        stored.lingering.as_ref()?;
+        let app = self.cx.apps.named(&stored.base.app)?;
+        let state = app
+            .decode(stored.app_version, &stored.base.app_state)
+            .ok()?;
         version(&**app, state.as_ref())
     }
 
@@ -187,6 +194,7 @@ fn primary_dialog<'d>(
     let first = *dialogs.first()?;
     let is_live = |dialog: &&Dialog| dialog.stage != DialogState::Ended;
     let mut live = dialogs.iter().copied().filter(is_live);
+    // After a transfer, the call continues between two other legs.
     let is_transferred = !is_live(&first)
         && live.clone().count() > 1
         && live.any(|dialog| dialog.stage == DialogState::Confirmed || is_internal(&dialog.flow));

@@ -1,7 +1,8 @@
 //! Incremental scans over all calls or registered users, for statistics and listings.
 //!
-//! A scan runs in batches, so a shard with a million calls keeps serving SIP. Totals are cached in
-//! proportion to their cost.
+//! A scan visits the hash ring one *segment* at a time, which is one of `RING_SEGMENTS` equal
+//! parts. It pauses after each batch, so a shard with a million calls keeps serving SIP. Totals are
+//! cached in proportion to their cost.
 
 use std::collections::VecDeque;
 
@@ -31,6 +32,7 @@ const CHECK_BATCH: usize = 4_096;
 pub(crate) struct Totals {
     pub(crate) gauges: Gauges,
     pub(crate) transactions: u64,
+    /// The live legs that wait for a connection.
     pub(crate) unreachable: u64,
 }
 
@@ -113,7 +115,7 @@ impl ScanFilter for UserFilter {
 struct TotalsScan {
     requesters: Vec<u64>,
     since: Instant,
-    next: u8,
+    next_segment: u8,
     totals: Totals,
 }
 
@@ -125,7 +127,7 @@ struct ListScan<F: ScanFilter> {
     filter: F,
     /// The only ring position at which a match can be.
     position: Option<u64>,
-    next: u8,
+    next_segment: u8,
     /// The unchecked keys of the previous segment.
     keys: VecDeque<CallId>,
     found: Vec<F::Entry>,
@@ -138,7 +140,7 @@ type ListScans<F> = VecDeque<ListScan<F>>;
 pub(crate) struct Scans {
     /// Requests that arrived after the current count began. They need a new one, since counted
     /// calls may have changed.
-    next_count: Vec<u64>,
+    waiting_for_count: Vec<u64>,
     count: Option<TotalsScan>,
     /// The latest totals, and when they expire.
     cached: Option<(Totals, Instant)>,
@@ -155,7 +157,7 @@ impl Scans {
 
     /// Queues a request for the totals.
     pub(crate) fn count(&mut self, id: u64) {
-        self.next_count.push(id);
+        self.waiting_for_count.push(id);
     }
 
     /// Queues a call listing.
@@ -185,8 +187,8 @@ impl Scans {
     /// Runs one batch of each kind of scan. Returns the scans that have finished.
     pub(crate) fn advance(&mut self, inspector: &Inspector<'_>, now: Instant) -> Vec<ScanResult> {
         let mut found = Vec::new();
-        if self.count.is_none() && !self.next_count.is_empty() {
-            let requesters = std::mem::take(&mut self.next_count);
+        if self.count.is_none() && !self.waiting_for_count.is_empty() {
+            let requesters = std::mem::take(&mut self.waiting_for_count);
             match self.cached {
                 Some((totals, until)) if now < until => {
                     found.push(ScanResult::Totals(requesters, totals));
@@ -213,7 +215,7 @@ impl Scans {
         }
 
         let searches = self.calls.len().saturating_add(self.users.len());
-        let is_idle = self.count.is_none() && self.next_count.is_empty() && searches == 0;
+        let is_idle = self.count.is_none() && self.waiting_for_count.is_empty() && searches == 0;
         self.resume_at = (!is_idle).then_some(now);
         found
     }
@@ -239,7 +241,7 @@ impl TotalsScan {
         Self {
             requesters,
             since: now,
-            next: 0,
+            next_segment: 0,
             totals: Totals::default(),
         }
     }
@@ -247,11 +249,14 @@ impl TotalsScan {
     /// Counts one batch. Returns whether the count is complete.
     fn advance(&mut self, inspector: &Inspector<'_>) -> bool {
         let mut counted = 0;
-        while self.next < RING_SEGMENTS && counted < COUNT_BATCH {
-            let (gauges, visited) = inspector.cx.cluster.gauges_in(self.next, RING_SEGMENTS);
+        while self.next_segment < RING_SEGMENTS && counted < COUNT_BATCH {
+            let (gauges, visited) = inspector
+                .cx
+                .cluster
+                .gauges_in(self.next_segment, RING_SEGMENTS);
             self.totals.gauges.add(gauges);
             counted = counted.saturating_add(visited);
-            for call in inspector.calls.active_in(self.next) {
+            for call in inspector.calls.active_in(self.next_segment) {
                 self.totals.transactions += call.sip.transactions() as u64;
                 let legs = call
                     .sip
@@ -259,9 +264,9 @@ impl TotalsScan {
                     .filter(|(_, leg)| leg.is_disconnected() && leg.ended().is_none());
                 self.totals.unreachable += legs.count() as u64;
             }
-            self.next += 1;
+            self.next_segment += 1;
         }
-        self.next == RING_SEGMENTS
+        self.next_segment == RING_SEGMENTS
     }
 }
 
@@ -272,7 +277,7 @@ impl<F: ScanFilter> ListScan<F> {
             until: now + SEARCH_TIMEOUT,
             filter,
             position,
-            next: 0,
+            next_segment: 0,
             keys: VecDeque::new(),
             found: Vec::new(),
         }
@@ -284,14 +289,14 @@ impl<F: ScanFilter> ListScan<F> {
         let mut checks = 0;
         while self.found.len() < self.filter.limit() {
             let Some(key) = self.keys.pop_front() else {
-                if self.next == RING_SEGMENTS {
+                if self.next_segment == RING_SEGMENTS {
                     return true;
                 }
-                let place = (self.next, RING_SEGMENTS);
+                let place = (self.next_segment, RING_SEGMENTS);
                 let segment = inspector.cx.cluster.keys_in(place, F::IS_NAMED);
                 let fits = |key: &CallId| self.position.is_none_or(|at| at == key.position);
                 self.keys.extend(segment.filter(fits));
-                self.next += 1;
+                self.next_segment += 1;
                 continue;
             };
 

@@ -39,7 +39,8 @@ pub(crate) fn create(
     let hop = next_hop_uri(&dial.target, &dial.routes);
     let no_address = |error: ResolveError| OriginateError::NoAddress(error.to_string());
     let remote = udp_destination(&dial.target, &dial.routes);
-    // A peer's rules are applied to resolved targets, so its address takes the path of a name.
+    // If the peer's rules must be applied, its address is treated like a host name, because that
+    // happens only for resolved targets.
     let remote = remote.filter(|remote| !is_deferred && !cx.peers.is_overloaded(*remote));
     if remote.is_none() {
         cx.dns.may_reach(&hop).map_err(no_address)?;
@@ -106,6 +107,7 @@ fn placeholder_source(cx: &ShardContext, hop: &str) -> IpAddr {
     Ipv6Addr::from_bits(0x0100_u128 << 112 | low).into()
 }
 
+/// Creates the call with its outgoing leg. Without a `remote` address, the INVITE waits for DNS.
 fn first_leg(
     cx: &mut ShardContext,
     key: CallId,

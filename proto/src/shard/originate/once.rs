@@ -1,6 +1,10 @@
 //! Idempotent origination: requests with the same id create one call, however often and wherever
 //! they are made (PROTOCOL.md rule 30). A request travels as a signal to the call key that its id
 //! determines.
+//!
+//! If no member has that key, the member that routes the request claims it, with a record that
+//! holds only the request. The call is created from that record. A later request finds the call or
+//! its tombstone, and its different `ticket` shows that it is a repetition.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

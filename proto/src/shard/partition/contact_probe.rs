@@ -24,6 +24,7 @@ const ADDRESSES_MAX: usize = 4;
 /// Selects the endpoints to probe.
 #[derive(Default)]
 pub(crate) struct ContactProbes {
+    /// The number of rounds so far, by which the choice of calls rotates.
     round: usize,
 }
 

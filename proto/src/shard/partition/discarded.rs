@@ -1,5 +1,10 @@
 //! Sends each record that this member has given up to the call's next owner, until that owner
 //! confirms that it has been reconciled (PROTOCOL.md rule 22).
+//!
+//! After a partition, two members may have run the same call, and the one with the lower ballot
+//! gives its record up. That record may still hold what the endpoints have seen, such as an answer
+//! or a hang-up, so it must not be lost. It travels as a signal to the call, and is repeated every
+//! second.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +21,7 @@ const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0record";
 /// The request IDs of the signals count down from here. Those of control requests count up.
 const FIRST_REQUEST: u64 = u64::MAX;
 /// The maximum number of unconfirmed signals in flight.
-const WINDOW: usize = 256;
+const IN_FLIGHT_MAX: usize = 256;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A record is dropped if no owner has confirmed it for this long.
 const LIFETIME: Duration = Duration::from_hours(1);
@@ -35,10 +40,13 @@ impl DiscardedRecord {
     }
 }
 
-type Rank = (Ballot, Version);
+/// Identifies one state of a call.
+type RecordVersion = (Ballot, Version);
 
+/// A record that no owner has confirmed yet.
 struct Unconfirmed {
     discarded: DiscardedRecord,
+    /// The ballot that has superseded the record, and to whose owner it is sent.
     winner: Ballot,
     since: Instant,
 }
@@ -66,11 +74,12 @@ impl Unconfirmed {
 pub(crate) struct DiscardedRecords {
     by_request: BTreeMap<u64, Unconfirmed>,
     /// The request that carries each record, by call and rank.
-    by_call: BTreeMap<CallId, Vec<(Rank, u64)>>,
-    count: u64,
+    by_call: BTreeMap<CallId, Vec<(RecordVersion, u64)>>,
+    requests_created: u64,
+    /// The requests that wait for room among those in flight.
     waiting: VecDeque<u64>,
     /// The requests in flight, each with the time of its retry, earliest first.
-    sent: VecDeque<(Instant, u64)>,
+    in_flight: VecDeque<(Instant, u64)>,
 }
 
 impl DiscardedRecords {
@@ -86,8 +95,8 @@ impl DiscardedRecords {
             return;
         }
 
-        let request = FIRST_REQUEST - self.count;
-        self.count += 1;
+        let request = FIRST_REQUEST - self.requests_created;
+        self.requests_created += 1;
         let requests = self.by_call.entry(record.key).or_default();
         requests.push(((record.ballot, record.version), request));
 
@@ -97,7 +106,7 @@ impl DiscardedRecords {
             since: now,
         };
         if unconfirmed.is_reconciled() {
-            self.sent.push_back((now + RETRY_INTERVAL, request));
+            self.in_flight.push_back((now + RETRY_INTERVAL, request));
         } else {
             self.waiting.push_back(request);
         }
@@ -147,7 +156,7 @@ impl DiscardedRecords {
     }
 
     fn send(&mut self, cx: &mut ShardContext, now: Instant) {
-        while self.sent.len() < WINDOW
+        while self.in_flight.len() < IN_FLIGHT_MAX
             && let Some(request) = self.waiting.pop_front()
         {
             let Some(unconfirmed) = self.by_request.get(&request) else {
@@ -165,25 +174,25 @@ impl DiscardedRecords {
             let message = unconfirmed.message(cx, request, now);
             let key = unconfirmed.discarded.record.key;
             cx.cluster.route_to(key, unconfirmed.winner, message, now);
-            self.sent.push_back((now + RETRY_INTERVAL, request));
+            self.in_flight.push_back((now + RETRY_INTERVAL, request));
         }
     }
 
     /// Handles the reply to a signal. Returns whether the request is one of these.
     pub(crate) fn on_reply(&mut self, cx: &mut ShardContext, request: u64, now: Instant) -> bool {
         if self.remove(request).is_some() {
-            self.sent.retain(|(_, other)| *other != request);
+            self.in_flight.retain(|(_, other)| *other != request);
             self.send(cx, now);
         }
-        request > FIRST_REQUEST - self.count
+        request > FIRST_REQUEST - self.requests_created
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.sent.front().map(|(at, _)| *at)
+        self.in_flight.front().map(|(at, _)| *at)
     }
 
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        while let Some((_, request)) = self.sent.pop_front_if(|(at, _)| *at <= now) {
+        while let Some((_, request)) = self.in_flight.pop_front_if(|(at, _)| *at <= now) {
             self.waiting.push_back(request);
         }
         self.send(cx, now);

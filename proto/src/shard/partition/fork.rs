@@ -1,5 +1,14 @@
 //! Decides from which of two states of a call to continue, and merges what the endpoints have
 //! negotiated with the other (PROTOCOL.md rule 22).
+//!
+//! During a partition, two owners may continue a call from the same record. Each resulting state is
+//! a [`Branch`], which has nothing to do with a Via branch. A branch has *served* the call if it
+//! has handled an endpoint's input that the other lacks. A branch that has only run timers may just
+//! have been cut off.
+//!
+//! [`Branch::prevails_over`] selects the state that fits what the endpoints have seen: mainly by
+//! its [`Progress`], and then by which has served. The `merge_` methods carry the other state's
+//! SDP, targets and billing times over to it.
 
 use std::cmp::{Ordering, Reverse};
 
@@ -14,6 +23,8 @@ use callring_sip::leg::Leg;
 /// One of two states of a call.
 pub(super) struct Branch {
     pub(super) call: ActiveCall,
+    /// Whether the call has ended in this state, and whether an endpoint or only a timer has ended
+    /// it.
     pub(super) end: Ending,
     /// The version of its last served step, if the other branch lacks that step.
     pub(super) served: Option<Version>,
@@ -35,11 +46,14 @@ enum Progress {
     HungUp,
 }
 
-pub(super) fn is_up(leg: &Leg) -> bool {
+/// Returns whether a leg is confirmed and has not ended.
+pub(super) fn is_confirmed_and_live(leg: &Leg) -> bool {
     leg.ended().is_none() && leg.dialog().stage == DialogState::Confirmed
 }
 
 impl Branch {
+    /// Returns how far the call has come in this branch. `other` shows whether a BYE has taken
+    /// effect.
     fn progress(&self, other: &Self) -> Progress {
         let accounting = &self.call.accounting;
         let is_unanswered = accounting.answered_ms.is_none();
@@ -53,7 +67,7 @@ impl Branch {
             .end
             .is_some_and(|end| matches!(end.outcome.ended_by, EndedBy::Caller | EndedBy::Operator));
         let is_hung_up =
-            reason == Some(Reason::Hangup) && (is_by_party || !self.has_failed_to_leave(other));
+            reason == Some(Reason::Hangup) && (is_by_party || !self.has_bye_rejected(other));
 
         match self.end {
             _ if is_unanswered && is_given_up => Progress::Rejected,
@@ -78,14 +92,15 @@ impl Branch {
 
     /// Returns whether the caller has probably rejected this branch's BYE for its CSeq, and has
     /// stayed with `other`.
-    fn has_failed_to_leave(&self, other: &Self) -> bool {
+    fn has_bye_rejected(&self, other: &Self) -> bool {
         let own = self.call.sip.first();
         let theirs = other
             .leg(own.dialog())
             .filter(|leg| !matches!(leg.ended(), Some(EndCause::Lost)));
         own.ended() == Some(EndCause::OwnBye)
             && theirs.is_some_and(|leg| {
-                leg.dialog().local_seq >= own.dialog().local_seq + u32::from(!is_up(leg))
+                leg.dialog().local_seq
+                    >= own.dialog().local_seq + u32::from(!is_confirmed_and_live(leg))
             })
     }
 
@@ -121,7 +136,8 @@ impl Branch {
         let end = self.call.accounting.end;
         let is_hung_up = end.is_some_and(|end| end.outcome.reason == Reason::Hangup);
         !caller.is_unacked()
-            && (is_hung_up || (is_up(caller) && self.progress(other) == Progress::Answered))
+            && (is_hung_up
+                || (is_confirmed_and_live(caller) && self.progress(other) == Progress::Answered))
     }
 
     /// Returns whether the caller got this branch's rejection before the answer of `other`.
@@ -160,14 +176,14 @@ impl Branch {
     /// Returns whether a leg with this Call-ID has been neither answered nor cancelled.
     pub(super) fn is_ringing(&self, call_id: &str) -> bool {
         self.has_leg(call_id, |leg| {
-            leg.ended().is_none() && !is_up(leg) && !leg.is_cancelled()
+            leg.ended().is_none() && !is_confirmed_and_live(leg) && !leg.is_cancelled()
         })
     }
 
     /// Returns whether an endpoint has ended this dialog of a lingering call.
-    pub(super) fn has_parted(&self, dialog: &Dialog) -> bool {
+    pub(super) fn has_endpoint_ended(&self, dialog: &Dialog) -> bool {
         let lingering = self.call.lingering.as_ref();
-        lingering.is_some_and(|lingering| lingering.parted.contains(&dialog_hash(dialog)))
+        lingering.is_some_and(|lingering| lingering.ended_dialogs.contains(&dialog_hash(dialog)))
     }
 
     /// Returns whether the UA of this branch's `leg` has sent a BYE that `other` does not know of.
@@ -179,7 +195,7 @@ impl Branch {
 
     /// Returns whether this branch may have sent a BYE or a rejection on a leg that `other` uses.
     pub(super) fn has_ended_leg_of(&self, other: &Self) -> bool {
-        let is_used = |leg: &Leg| is_up(leg) && !leg.is_ending();
+        let is_used = |leg: &Leg| is_confirmed_and_live(leg) && !leg.is_ending();
         self.legs()
             .filter(|leg| leg.is_ending())
             .any(|leg| other.leg(leg.dialog()).is_some_and(is_used))
@@ -205,13 +221,13 @@ impl Branch {
 
         // A lingering call may continue without its callee, but not without its caller.
         let first = kept.call.sip.first();
-        let has_caller_left = !first.is_outgoing() && self.has_parted(first.dialog());
+        let has_caller_left = !first.is_outgoing() && self.has_endpoint_ended(first.dialog());
         end.filter(|end| match (end.outcome.reason, end.outcome.ended_by) {
             (Reason::ConnectionLost, _) => false,
             _ if has_caller_left => true,
             (_, EndedBy::Caller) if own.end.is_none() => kept.call.lingering.is_some(),
             (_, EndedBy::Callee)
-                if kept.call.lingering.is_some() && self.has_failed_to_leave(kept) =>
+                if kept.call.lingering.is_some() && self.has_bye_rejected(kept) =>
             {
                 false
             }
@@ -220,6 +236,8 @@ impl Branch {
         })
     }
 
+    /// Returns whether this branch has the answer of a callee that `other` still rings or has
+    /// dialled again.
     fn has_answered_leg_of(&self, other: &Self) -> bool {
         // A successor cancels a callee that was dialled from a lost address, and dials it again.
         let is_redialled = |call_id: &str| {
@@ -227,17 +245,17 @@ impl Branch {
                 .legs()
                 .filter(|leg| leg.dialog().call_id == call_id)
                 .any(|leg| leg.ended() == Some(EndCause::Lost))
-                && other.has_dialled_unlike(self)
+                && other.has_leg_unknown_to(self)
         };
 
         self.legs()
-            .filter(|leg| is_up(leg))
+            .filter(|leg| is_confirmed_and_live(leg))
             .map(|leg| &leg.dialog().call_id)
             .any(|call_id| other.is_ringing(call_id) || is_redialled(call_id))
     }
 
     /// Ranks the ends of two branches. The first hang-up is the true one.
-    fn end_merit(&self) -> impl Ord {
+    fn end_rank(&self) -> impl Ord {
         let end = self.call.accounting.end.map(|end| {
             let is_lost = matches!(end.outcome.reason, Reason::DialogLost | Reason::NoAck);
             (!is_lost, Reverse(end.at_ms))
@@ -246,7 +264,7 @@ impl Branch {
     }
 
     /// Returns whether this branch has ended without serving anything, while `other` has served.
-    fn is_only_ended_unseen(&self, other: &Self) -> bool {
+    fn has_ended_without_serving(&self, other: &Self) -> bool {
         self.served.is_none()
             && !self.has_sent_cdr
             && other.served.is_some()
@@ -255,17 +273,21 @@ impl Branch {
 
     /// Returns whether this branch has never committed a CANCEL, and `other` has sent its CDR.
     fn is_cancelled_too_late(&self, other: &Self) -> bool {
-        self.is_only_ended_unseen(other)
+        self.has_ended_without_serving(other)
             && self.call.accounting.answered_ms.is_none()
             && other.has_sent_cdr
             && !other.has_lost_caller()
     }
 
     /// Returns whether this branch has dialled a leg that `other` does not know.
-    pub(super) fn has_dialled_unlike(&self, other: &Self) -> bool {
+    pub(super) fn has_leg_unknown_to(&self, other: &Self) -> bool {
         let is_known = |leg: &Leg| other.has_leg(&leg.dialog().call_id, |_| true);
-        self.legs()
-            .any(|leg| leg.is_outgoing() && !is_up(leg) && leg.ended().is_none() && !is_known(leg))
+        self.legs().any(|leg| {
+            leg.is_outgoing()
+                && !is_confirmed_and_live(leg)
+                && leg.ended().is_none()
+                && !is_known(leg)
+        })
     }
 
     /// Returns whether the call continues from this branch instead of the owner's.
@@ -274,11 +296,11 @@ impl Branch {
             _ if self.has_rejected_before(own) => true,
             _ if own.has_rejected_before(self) => false,
             (Progress::HungUp, Progress::HungUp) | (Progress::TimedOut, Progress::TimedOut) => {
-                self.end_merit() > own.end_merit()
+                self.end_rank() > own.end_rank()
             }
             // A hang-up that was never committed is applied to the state that has been served.
             (Progress::HungUp, Progress::Answered) | (Progress::Answered, Progress::HungUp)
-                if self.is_only_ended_unseen(own) || own.is_only_ended_unseen(self) =>
+                if self.has_ended_without_serving(own) || own.has_ended_without_serving(self) =>
             {
                 self.served.is_some()
             }
@@ -290,15 +312,16 @@ impl Branch {
             // The BYE has had no response. A lingering call's end is never confirmed (rule 29).
             (Progress::TimedOut, Progress::Answered) if self.call.lingering.is_none() => false,
             (Progress::Answered, Progress::Ringing) if own.served.is_none() => true,
+            // Otherwise a branch that has served prevails over one that has not.
             _ if self.served.is_none() || own.served.is_none() => self.served.is_some(),
             (theirs, ours) => {
                 // Of two answers, the caller uses the one that it has acknowledged, or the first.
-                let merit = |branch: &Self, other| {
+                let rank = |branch: &Self, other| {
                     let answered = branch.call.accounting.answered_ms.map(Reverse);
                     let answered = (!branch.call.sip.first().is_unacked(), answered);
                     (branch.has_answered_leg_of(other), answered, branch.served)
                 };
-                (theirs, merit(self, own)) > (ours, merit(own, self))
+                (theirs, rank(self, own)) > (ours, rank(own, self))
             }
         }
     }
@@ -379,7 +402,7 @@ impl Branch {
     pub(super) fn has_overtaken_in_early_dialog(&self, own: &Leg) -> bool {
         own.ended() == Some(EndCause::OwnBye)
             && self.leg(own.dialog()).is_some_and(|leg| {
-                !is_up(leg)
+                !is_confirmed_and_live(leg)
                     && !matches!(leg.ended(), Some(EndCause::OwnBye | EndCause::PeerBye))
                     && leg.dialog().local_seq >= own.dialog().local_seq
             })
@@ -390,7 +413,7 @@ impl Branch {
         let is_overtaken = |own: &Dialog| {
             other.leg(own).is_some_and(|leg| match leg.ended() {
                 Some(EndCause::OwnBye) => leg.dialog().local_seq > own.local_seq,
-                _ => is_up(leg),
+                _ => is_confirmed_and_live(leg),
             })
         };
         let legs = self.call.sip.legs().filter(|(_, leg)| {
@@ -410,9 +433,11 @@ impl Branch {
             .call
             .sip
             .legs()
-            .filter(|(_, leg)| is_up(leg))
+            .filter(|(_, leg)| is_confirmed_and_live(leg))
             .filter_map(|(id, leg)| {
-                let theirs = other.leg(leg.dialog()).filter(|leg| is_up(leg))?;
+                let theirs = other
+                    .leg(leg.dialog())
+                    .filter(|leg| is_confirmed_and_live(leg))?;
                 Some((id, leg.dialog().clone(), theirs.dialog()))
             })
             .collect();

@@ -57,11 +57,13 @@ impl Reconciler<'_> {
             "comparing two states"
         );
 
+        // If the other state has changed nothing outside the cluster, the owner continues under its
+        // ballot, and only ends the legs that it does not know.
         let has_effect = theirs.served.is_some()
             || theirs.has_sent_other_cdr(&ours)
             || fork.revisions.is_gt()
             // The application has used the call's media session for that leg.
-            || (theirs.call.lingering.is_some() && theirs.has_dialled_unlike(&ours))
+            || (theirs.call.lingering.is_some() && theirs.has_leg_unknown_to(&ours))
             || theirs.has_ended_leg_of(&ours);
         if !takes_theirs && !has_effect && !self.is_overtaken(key, &ours, &theirs, now) {
             self.send_repair(key, &DialogRepair::of_unknown_legs(&ours, &theirs), now);
@@ -110,6 +112,7 @@ impl Reconciler<'_> {
         }
     }
 
+    /// Decodes a record as a branch. `served` is the version of its last step that the other lacks.
     fn decode(
         &self,
         record: &Record,
@@ -144,6 +147,8 @@ impl Reconciler<'_> {
         })
     }
 
+    /// Returns whether `theirs` has used CSeq numbers that would make an endpoint reject our
+    /// requests.
     fn is_overtaken(&mut self, key: CallId, ours: &Branch, theirs: &Branch, now: Instant) -> bool {
         // Only an active call knows its floor, so most calls are not resumed.
         if !theirs.has_overtaken(ours, 0) {

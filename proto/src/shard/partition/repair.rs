@@ -1,11 +1,16 @@
 //! Repairs the dialogs of a call whose two states have been reconciled (PROTOCOL.md rule 22).
 //!
 //! The repair is a signal to the call, so it runs once the new ballot is committed.
+//!
+//! The call continues from the `kept` state, but endpoints have also exchanged messages with the
+//! `lost` one. Legs that only the lost state has dialled are cancelled or hung up, hang-ups that
+//! only it has received are applied, and its unanswered re-INVITEs are rejected. If the endpoints
+//! may have different SDP, each gets a new offer.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::fork::{Branch, is_up};
+use super::fork::{Branch, is_confirmed_and_live};
 use crate::shard::call_state::dialog_hash;
 use crate::shard::calls::CallsHandler;
 use crate::shard::orphan_dialogs::OrphanDialogs;
@@ -25,7 +30,7 @@ const PREFIX: &[u8] = b"\0outbid\0\0\0\0\0\0\0repair";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DialogRepair {
     /// The dialogs to end. An earlier BYE may have been lost, or rejected for its CSeq.
-    answered: Vec<Dialog>,
+    dialogs_to_end: Vec<Dialog>,
     /// The legs to cancel, each as its UA's provisional response.
     ringing: Vec<(Flow, Bytes)>,
     /// The hashes of the dialogs that endpoints have ended.
@@ -33,7 +38,8 @@ pub(crate) struct DialogRepair {
     /// The re-INVITEs that only the discarded state has received, each as the request or as a final
     /// response that may never have been sent. After its 100 Trying, a UA waits for ever, and
     /// rejects every offer meanwhile.
-    unanswered: Vec<(Flow, Bytes)>,
+    unanswered_reinvites: Vec<(Flow, Bytes)>,
+    /// Whether each leg needs a new offer.
     needs_offers: bool,
 }
 
@@ -42,7 +48,8 @@ impl DialogRepair {
     pub(super) fn new(kept: &Branch, lost: &Branch) -> Self {
         let both_served = kept.served.is_some() && lost.served.is_some();
         let is_live = kept.end == Ending::No && !kept.is_hanging_up();
-        let is_settled = |leg: &Leg| is_up(leg) || leg.ended() == Some(EndCause::PeerBye);
+        let is_settled =
+            |leg: &Leg| is_confirmed_and_live(leg) || leg.ended() == Some(EndCause::PeerBye);
         Self {
             // An endpoint may also have received the BYE of a branch that timed out.
             needs_offers: is_live
@@ -70,11 +77,13 @@ impl DialogRepair {
         })
     }
 
+    /// Collects the repairs for the legs of `lost`. A dialog for which `is_settled` holds is
+    /// neither cancelled nor ended merely because `lost` has it.
     fn of_legs(kept: &Branch, lost: &Branch, is_settled: impl Fn(&Dialog) -> bool) -> Self {
         let lingering = lost.call.lingering.as_ref();
         let mut repair = Self {
             ended: lingering
-                .map(|lingering| lingering.parted.clone())
+                .map(|lingering| lingering.ended_dialogs.clone())
                 .unwrap_or_default(),
             ..Self::default()
         };
@@ -99,35 +108,42 @@ impl DialogRepair {
             .legs()
             .filter(|leg| leg.ended() == Some(EndCause::OwnBye) || leg.awaits_bye_response());
         repair
-            .answered
+            .dialogs_to_end
             .extend(ended.filter(needs_bye).map(Leg::dialog).cloned());
 
         let overtaken = kept
             .legs()
             .filter(|own| lost.has_overtaken_in_early_dialog(own));
-        repair.answered.extend(overtaken.map(Leg::dialog).cloned());
+        repair
+            .dialogs_to_end
+            .extend(overtaken.map(Leg::dialog).cloned());
 
         for leg in lost.legs().filter(|leg| leg.ended().is_none()) {
             let dialog = leg.dialog();
-            if is_up(leg)
+            if is_confirmed_and_live(leg)
                 && let Some(invite) = leg.incomplete_invite()
                 && kept
                     .leg(dialog)
                     .is_some_and(|own| own.dialog().remote_seq < Some(invite.cseq_number()))
             {
                 let flow = dialog.flow.clone();
-                repair.unanswered.push((flow, invite.bytes().clone()));
+                repair
+                    .unanswered_reinvites
+                    .push((flow, invite.bytes().clone()));
             }
 
-            if is_settled(dialog) || kept.is_ringing(&dialog.call_id) || kept.has_parted(dialog) {
+            if is_settled(dialog)
+                || kept.is_ringing(&dialog.call_id)
+                || kept.has_endpoint_ended(dialog)
+            {
                 continue;
             }
 
-            let is_spare = !kept.has_leg(&dialog.call_id, |_| true);
+            let is_unknown = !kept.has_leg(&dialog.call_id, |_| true);
             match dialog.stage {
-                DialogState::Confirmed => repair.answered.push(dialog.clone()),
+                DialogState::Confirmed => repair.dialogs_to_end.push(dialog.clone()),
                 // Its provisional responses may have reached only the other side.
-                _ if is_spare => repair.cancel_spare(kept, leg),
+                _ if is_unknown => repair.cancel_unknown_leg(kept, leg),
                 _ => repair.ringing.extend(leg.ringing()),
             }
         }
@@ -135,7 +151,7 @@ impl DialogRepair {
         if lost.served.is_none() {
             // No ACK has left, so the 2xx is retransmitted, and a cancelled leg sends its own BYE.
             let will_end = |own: &Leg| own.is_cancelled() && own.is_dialing();
-            repair.answered.retain(|dialog| {
+            repair.dialogs_to_end.retain(|dialog| {
                 dialog.flow.is_stream() || !kept.leg(dialog).is_some_and(will_end)
             });
         }
@@ -144,8 +160,8 @@ impl DialogRepair {
 
     /// Cancels a leg that only the lost branch has dialled. Its UA may have replaced the connection
     /// with the one on which `kept` has dialled it.
-    fn cancel_spare(&mut self, kept: &Branch, spare: &Leg) {
-        let Some((flow, response)) = spare.presumed_180() else {
+    fn cancel_unknown_leg(&mut self, kept: &Branch, unknown_leg: &Leg) {
+        let Some((flow, response)) = unknown_leg.presumed_180() else {
             return;
         };
 
@@ -165,7 +181,8 @@ impl DialogRepair {
 
     /// Returns the signal, unless there is nothing to repair.
     pub(super) fn body(&self) -> Option<Bytes> {
-        let messages = self.answered.len() + self.ringing.len() + self.unanswered.len();
+        let messages =
+            self.dialogs_to_end.len() + self.ringing.len() + self.unanswered_reinvites.len();
         let has_legs = messages + self.ended.len() > 0;
         if !has_legs && !self.needs_offers {
             return None;
@@ -186,8 +203,9 @@ impl DialogRepair {
         key: CallId,
         now: Instant,
     ) {
+        // The BYE must be above every CSeq number that either owner may have used.
         let (lease, _) = calls.cx.cluster.lease(key);
-        for mut dialog in self.answered {
+        for mut dialog in self.dialogs_to_end {
             dialog.local_seq = dialog.local_seq.max(lease);
             orphans.end(calls.cx, key, &dialog, now);
             calls
@@ -202,7 +220,7 @@ impl DialogRepair {
             }
         }
 
-        for (flow, bytes) in self.unanswered {
+        for (flow, bytes) in self.unanswered_reinvites {
             let flow = calls.cx.flows(key).reply_path(&flow);
             if let Some((flow, invite)) = flow.zip(Message::parse(bytes).ok()) {
                 orphans.reject_reinvite(calls.cx, invite, flow, now);

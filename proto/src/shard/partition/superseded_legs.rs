@@ -26,8 +26,8 @@ use callring_sip::message::Message;
 pub(crate) struct SupersededLegs {
     /// The superseded record's ballot.
     ballot: Ballot,
-    /// See [`crate::shard::call_state::Lingering::parted`].
-    parted: Vec<u64>,
+    /// See [`crate::shard::call_state::Lingering::ended_dialogs`].
+    ended_dialogs: Vec<u64>,
     /// The outgoing legs that were answered.
     established: Vec<Dialog>,
     /// The ringing legs, each as its UA's provisional response.
@@ -38,7 +38,7 @@ impl SupersededLegs {
     /// Returns `None` if there is nothing to report.
     fn of(record: &Record, now: Instant) -> Option<Self> {
         let state = read_state(&record.state).ok()?;
-        let ended = state.lingering?.parted;
+        let ended = state.lingering?.ended_dialogs;
         let sip = SipCall::restore(state.base.sip, state.more, state.legs, now);
         let outgoing = || {
             sip.legs()
@@ -63,14 +63,15 @@ impl SupersededLegs {
 
         Some(Self {
             ballot: record.ballot,
-            parted: ended,
+            ended_dialogs: ended,
             established,
             ringing,
         })
     }
 
+    /// Returns whether these legs include the dialog, established or ended.
     fn has(&self, dialog: &Dialog) -> bool {
-        self.parted.contains(&dialog_hash(dialog))
+        self.ended_dialogs.contains(&dialog_hash(dialog))
             || self
                 .established
                 .iter()
@@ -122,8 +123,8 @@ impl SupersededLegs {
         let lingering = call.and_then(|call| call.lingering.as_ref());
 
         for dialog in self.established.iter().take(LEGS_PER_CALL_MAX) {
-            let has_ended =
-                lingering.is_some_and(|lingering| lingering.parted.contains(&dialog_hash(dialog)));
+            let has_ended = lingering
+                .is_some_and(|lingering| lingering.ended_dialogs.contains(&dialog_hash(dialog)));
             let is_known = known.as_ref().is_some_and(|own| own.has(dialog));
             if !has_ended && !is_known && !has_leg(&dialog.call_id) {
                 orphans.end(calls.cx, key, dialog, now);
@@ -138,6 +139,6 @@ impl SupersededLegs {
             }
         }
 
-        calls.on_ended_elsewhere(key, &self.parted, now);
+        calls.on_ended_elsewhere(key, &self.ended_dialogs, now);
     }
 }

@@ -14,11 +14,10 @@ use bytes::Bytes;
 use super::port_check::check_port;
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
 use crate::io::{DutyKind, DutyState, DutySummary};
-use crate::shard::common::Deadlines;
+use crate::shard::common::{Deadlines, position_key};
 use crate::shard::context::ShardContext;
 use callring_app::{PeerRules, PeerTarget};
 use callring_base::flow::{Flow, Transport};
-use callring_base::ids::CallId;
 use callring_base::limits::T1;
 use callring_base::time::{Duration, Instant};
 use callring_sip::dialog::contact_value;
@@ -45,6 +44,7 @@ struct PingTarget {
     pending: Option<PeerRequest>,
     /// When the latest ping started.
     last_sent: Option<Instant>,
+    /// The consecutive pings without a response.
     missed: u8,
     last_response: Option<Instant>,
 }
@@ -137,7 +137,7 @@ impl OptionsPings {
                 ping.pending = None;
             }
             cx.peers.set_asks(ping.peer, is_responsible, now);
-            ping.hurry_if_down(cx, now);
+            ping.advance_ping_if_down(cx, now);
         }
     }
 
@@ -219,11 +219,11 @@ impl PingTarget {
             cx.peers.set_missed(address, now);
         }
 
-        cx.stats.duty(DutyKind::Options, !is_down);
+        cx.stats.count_duty(DutyKind::Options, !is_down);
         self.missed = if is_down { MISSED_MAX } else { 0 };
         self.last_response = Some(now);
         cx.peers.set_down(self.peer, address, is_down, now);
-        self.hurry_if_down(cx, now);
+        self.advance_ping_if_down(cx, now);
         recovered.then_some(self.peer)
     }
 
@@ -259,7 +259,7 @@ impl PingTarget {
                     }
                 }
                 cx.peers.set_down(self.peer, address, true, now);
-                self.hurry_if_down(cx, now);
+                self.advance_ping_if_down(cx, now);
             }
         }
 
@@ -274,7 +274,7 @@ impl PingTarget {
     }
 
     /// Brings the next ping forward if the address is down.
-    fn hurry_if_down(&mut self, cx: &ShardContext, now: Instant) {
+    fn advance_ping_if_down(&mut self, cx: &ShardContext, now: Instant) {
         if self.is_down(cx) {
             let latest = self.last_sent.unwrap_or(now) + DOWN_INTERVAL_MAX;
             self.due = self.due.map(|due| due.min(latest.max(now)));
@@ -323,7 +323,7 @@ pub(crate) fn build_ping(
     route: Option<&str>,
 ) -> Option<(u64, Bytes)> {
     let (key, call_id) = cx.ids.new_call_key(&cx.node);
-    let ping_key = CallId { nonce: 0, ..key };
+    let ping_key = position_key(key.position);
     let branch = cx.ids.seal_branch(ping_key, &call_id);
 
     let advertise = &flow.advertise;

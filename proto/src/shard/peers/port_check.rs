@@ -1,4 +1,8 @@
 //! Asks the runtime whether a server's port is closed.
+//!
+//! A silent server may be stalled or dead. A closed port shows that its process has gone, so its
+//! calls need not wait for it. The core does no I/O, so the check is a task, whose outcome is the
+//! address if its port is closed.
 
 use std::net::SocketAddr;
 

@@ -15,7 +15,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// An out-of-dialog request to a peer that has no final response yet.
 #[derive(Debug)]
 pub(super) struct PeerRequest {
-    /// Identifies the request.
+    /// The ring position in the key that its branch carries. It identifies the response.
     pub(super) position: u64,
     pub(super) flow: Flow,
     transaction: ClientNonInvite,

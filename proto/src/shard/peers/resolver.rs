@@ -33,10 +33,12 @@ pub(crate) struct PeerResolver {
     names: Vec<PeerHost>,
     /// The lookup number of the first name. It grows on reload, so that stale results match no
     /// name.
-    first: usize,
-    /// The index of the next name to look up, when that is due, and when the current round began.
-    next: usize,
+    first_number: usize,
+    /// The index of the next name to look up.
+    next_index: usize,
+    /// When the next batch of lookups starts.
     due: Instant,
+    /// When the current pass over all names began.
     round_began: Instant,
     /// When the results that have arrived are applied.
     apply_at: Option<Instant>,
@@ -64,8 +66,8 @@ impl PeerResolver {
 
         Self {
             names,
-            first: 0,
-            next: 0,
+            first_number: 0,
+            next_index: 0,
             due: Instant::START,
             round_began: Instant::START,
             apply_at: None,
@@ -74,9 +76,9 @@ impl PeerResolver {
 
     /// Applies a reloaded peer table.
     pub(crate) fn reload(&mut self, peers: &PeerTable) {
-        let first = self.first + self.names.len();
+        let first_number = self.first_number + self.names.len();
         *self = Self {
-            first,
+            first_number,
             ..Self::new(peers)
         };
     }
@@ -88,19 +90,19 @@ impl PeerResolver {
     /// Starts the lookups that are due. Returns whether earlier results must now be applied.
     pub(crate) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) -> bool {
         if !self.names.is_empty() && self.due <= now {
-            if self.next == 0 {
+            if self.next_index == 0 {
                 self.round_began = now;
             }
 
-            let end = self.names.len().min(self.next + BATCH);
-            for index in self.next..end {
-                let requester = DnsRequester::Peers(self.first + index);
+            let end = self.names.len().min(self.next_index + BATCH);
+            for index in self.next_index..end {
+                let requester = DnsRequester::Peers(self.first_number + index);
                 cx.dns.begin(&self.names[index].uri, requester, None, now);
             }
 
-            self.next = end % self.names.len();
+            self.next_index = end % self.names.len();
             self.due = now + BATCH_INTERVAL;
-            if self.next == 0 {
+            if self.next_index == 0 {
                 self.due = self.due.max(self.round_began + INTERVAL);
             }
         }
@@ -117,7 +119,7 @@ impl PeerResolver {
         found: DnsResult,
         now: Instant,
     ) -> bool {
-        let index = number.checked_sub(self.first);
+        let index = number.checked_sub(self.first_number);
         let Some(name) = index.and_then(|index| self.names.get_mut(index)) else {
             return false;
         };

@@ -6,6 +6,7 @@
 
 use super::request::{PeerRequest, RESPONSE_TIMEOUT, peer_flow};
 use crate::io::{ControlRequest, DutyKind, DutyState, DutySummary};
+use crate::shard::common::{is_position_key, position_key};
 use crate::shard::context::ShardContext;
 use callring_app::Source;
 use callring_base::error::SignalError;
@@ -20,7 +21,7 @@ use callring_sip::message::Message;
 use callring_sip::register_client::{RegisterAction, RegisterClient, RegistrationState};
 
 /// How long our Contact stays registered beside the next member's.
-const HANDOVER: Duration = Duration::from_secs(3);
+const HANDOVER_OVERLAP: Duration = Duration::from_secs(3);
 
 /// The body of the signal that restarts a registration. Its key has the nonce 0, as no call's has.
 const REGISTER_NOW: &[u8] = b"register";
@@ -32,7 +33,7 @@ const REGISTER_NOW: &[u8] = b"register";
 pub fn register_now(sealer: &Sealer, peer: &str) -> ControlRequest {
     let position = sealer.position(peer.as_bytes());
     ControlRequest::Signal {
-        key: CallId { position, nonce: 0 },
+        key: position_key(position),
         body: REGISTER_NOW.into(),
     }
 }
@@ -51,11 +52,13 @@ struct Trunk {
     /// The key sealed into the branches of its requests.
     key: CallId,
     pending: Option<PeerRequest>,
-    /// The flow of the latest request. `last_sent` is its time.
+    /// The flow of the latest request.
     flow: Option<Flow>,
+    /// When that request was sent.
     last_sent: Option<Instant>,
-    /// The index of the peer address in use. `failures` counts the addresses that have failed.
+    /// The index of the peer address in use.
     address_index: usize,
+    /// The addresses that have failed in the current attempt.
     failures: usize,
 }
 
@@ -65,13 +68,16 @@ pub(crate) struct Trunks(Vec<Trunk>);
 
 /// Returns the advertised `host:port` of the members in the selected states, with a URI transport
 /// parameter if not UDP.
-fn advertised_addresses(cx: &ShardContext, counts: impl Fn(MemberState) -> bool) -> Vec<String> {
+fn advertised_addresses(
+    cx: &ShardContext,
+    is_selected: impl Fn(MemberState) -> bool,
+) -> Vec<String> {
     let addresses = cx
         .node
         .view
         .members()
         .iter()
-        .filter(|info| counts(info.state))
+        .filter(|info| is_selected(info.state))
         .flat_map(|info| &info.meta.sip)
         .filter_map(|url| url.split_once("://"));
     let mut addresses: Vec<String> = addresses
@@ -130,7 +136,7 @@ impl Trunks {
         body: &[u8],
         now: Instant,
     ) -> Option<Result<(), SignalError>> {
-        if key.nonce != 0 || body != REGISTER_NOW {
+        if !is_position_key(key) || body != REGISTER_NOW {
             return None;
         }
 
@@ -221,8 +227,10 @@ impl Trunks {
         };
 
         let (left_s, error) = match registrant.standing() {
+            // No attempt has had an outcome yet.
             RegistrationState::Tried => (None, None),
             RegistrationState::Registered(until) => (Some(until.since(now).as_secs()), None),
+            // Status 0 means that there was no response.
             RegistrationState::Refused(0, reason) => (None, Some(reason.clone())),
             RegistrationState::Refused(status, reason) => {
                 (None, Some(format!("{status} {reason}")))
@@ -267,13 +275,13 @@ impl Trunk {
         let Some(registration) = &status.rules.register else {
             return;
         };
-        let Some(called) = status.addresses.first() else {
+        let Some(destination) = status.addresses.first() else {
             return; // its host name is still being resolved
         };
 
         let login = cx.apps.login(Source {
             peer: Some(&status.rules.name),
-            ..Source::from(called.target.address.ip())
+            ..Source::from(destination.target.address.ip())
         });
 
         // A failed member cannot unregister. A live member's Contact must be removed in the same
@@ -283,12 +291,12 @@ impl Trunk {
         // A request removes only the first few, so those of the trunk's transport come first.
         former.dyn_sort_by_key(|address| {
             let transport = address.split_once(";transport=").map(|(_, name)| name);
-            transport.unwrap_or("udp") != called.target.transport.uri_name()
+            transport.unwrap_or("udp") != destination.target.transport.uri_name()
         });
 
         self.pending = None;
         let (key, call_id) = cx.ids.new_call_key(&cx.node);
-        self.key = CallId { nonce: 0, ..key };
+        self.key = position_key(key.position);
         let registrant = RegisterClient::new(registration, (login, call_id), &former, now);
         self.registrant = Some(registrant);
         self.known_addresses = former;
@@ -307,7 +315,7 @@ impl Trunk {
                 .registrant
                 .as_mut()
                 .map(|client| client.on_silence(now));
-            self.apply_next(cx, next, now);
+            self.apply_action(cx, next, now);
         } else if self
             .registrant
             .as_ref()
@@ -337,7 +345,11 @@ impl Trunk {
             (Some(registrant), Some(out_flow)) if !is_shared(out_flow) => {
                 // The next member may be unable to connect until our connection is closed.
                 let is_single = cx.transport.is_single(out_flow);
-                registrant.leave(if is_single { now } else { now + HANDOVER });
+                registrant.leave(if is_single {
+                    now
+                } else {
+                    now + HANDOVER_OVERLAP
+                });
                 self.drop_if_unregistered();
             }
             _ => {
@@ -359,7 +371,9 @@ impl Trunk {
         }
     }
 
-    fn apply_next(&mut self, cx: &mut ShardContext, next: Option<RegisterAction>, now: Instant) {
+    /// Executes what the client requires after a response or a timeout: another request to the same
+    /// server, a failover to the peer's next address, or nothing until it is due.
+    fn apply_action(&mut self, cx: &mut ShardContext, next: Option<RegisterAction>, now: Instant) {
         match next {
             // A nonce is valid only at its server, and DNS may have reordered the addresses.
             Some(RegisterAction::Again) => self.send_register(cx, self.flow.clone(), now),
@@ -409,14 +423,14 @@ impl Trunk {
         let route = peer.and_then(|peer| peer.route_to(""));
         let addresses = status.map_or_else(Vec::new, |status| status.addresses);
         let index = self.address_index.checked_rem(addresses.len());
-        let called = index.and_then(|at| addresses.get(at));
+        let destination = index.and_then(|at| addresses.get(at));
 
         // Unregister over the flow whose Contact was registered.
         let flow = match flow {
             None if registrant.is_leaving() => self.flow.clone(),
             flow => flow,
         };
-        let flow = flow.or_else(|| peer_flow(cx, peer?, called?));
+        let flow = flow.or_else(|| peer_flow(cx, peer?, destination?));
         // With no other address to try, wait the full Timer F (RFC 3261 17.1.2.2).
         let wait = if addresses.len() > 1 {
             RESPONSE_TIMEOUT
@@ -467,8 +481,8 @@ impl Trunk {
         let random = cx.ids.random();
         let next = registrant.on_answer(response, &pending.flow, is_ours, (random, now));
         if next != RegisterAction::Again {
-            cx.stats.duty(DutyKind::Register, status < 300);
+            cx.stats.count_duty(DutyKind::Register, status < 300);
         }
-        self.apply_next(cx, Some(next), now);
+        self.apply_action(cx, Some(next), now);
     }
 }

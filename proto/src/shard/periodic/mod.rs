@@ -20,9 +20,9 @@ use callring_cluster::wire::Ending;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks without a record after which the first member at its position claims it. By
 /// then a newly started member has met the others and received its records.
-const MISSED_MAX: u8 = 5;
+const CHECKS_WITHOUT_RECORD_MAX: u8 = 5;
 /// The maximum number of characters of an error that are stored in the record.
-const ERROR_MAX: usize = 200;
+const ERROR_CHARS_MAX: usize = 200;
 
 /// The state of a task on this shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(crate) struct Schedule {
     key: CallId,
     state: RunState,
     /// Consecutive checks at which the record was missing here.
-    missed: u8,
+    checks_without_record: u8,
     /// When the next check is due.
     due: Instant,
 }
@@ -62,7 +62,7 @@ impl Schedules {
                     nonce: TASK.into(),
                 },
                 state: RunState::Idle,
-                missed: 0,
+                checks_without_record: 0,
                 due: Instant::START,
             }
         });
@@ -108,19 +108,24 @@ impl Schedule {
     }
 
     /// Returns the time until the next run.
-    fn pause(&self, progress: &Progress) -> Duration {
+    fn time_to_next_run(&self, progress: &Progress) -> Duration {
         let since = Duration::from_millis(progress.since_ms.into());
         self.rules.every.saturating_sub(since)
     }
 
+    /// Claims the task's record if no member has it and, on its owner, starts or times out a run.
     fn check(&mut self, cx: &mut ShardContext, now: Instant) {
         self.due = now + CHECK_INTERVAL;
 
         let has_majority = cx.cluster.holds_majority(self.key);
         let is_missing = has_majority && cx.cluster.lacks_record(self.key);
-        self.missed = if is_missing { self.missed + 1 } else { 0 };
-        if self.missed == MISSED_MAX {
-            self.missed = 0;
+        self.checks_without_record = if is_missing {
+            self.checks_without_record + 1
+        } else {
+            0
+        };
+        if self.checks_without_record == CHECKS_WITHOUT_RECORD_MAX {
+            self.checks_without_record = 0;
             cx.cluster.claim_name(self.key, now);
         }
 
@@ -128,16 +133,19 @@ impl Schedule {
             return;
         };
 
-        let pause = self.pause(&progress);
+        let time_to_next_run = self.time_to_next_run(&progress);
         match self.state {
             RunState::Running(run, until) if until <= now => {
                 self.on_end(cx, run, Some(&TaskError::TimedOut), now);
             }
             RunState::Running(..) => {}
+            // A minority starts no run, because the majority may have another owner.
             _ if !has_majority => {}
             // The gate reacts only to replicas, but the majority may return without one of them.
             RunState::Held(run) if run.epoch == epoch => cx.cluster.publish(self.key, now),
-            _ if progress.ended && !pause.is_zero() => self.due = now + pause.min(CHECK_INTERVAL),
+            _ if progress.ended && !time_to_next_run.is_zero() => {
+                self.due = now + time_to_next_run.min(CHECK_INTERVAL);
+            }
             _ => self.begin(cx, progress, epoch, now),
         }
     }
@@ -201,7 +209,7 @@ impl Schedule {
 
         self.state = RunState::Idle;
         self.due = now;
-        cx.stats.duty(DutyKind::Task, error.is_none());
+        cx.stats.count_duty(DutyKind::Task, error.is_none());
 
         let owned = self.owned(cx, now);
         let Some((mut progress, _)) =
@@ -214,7 +222,7 @@ impl Schedule {
             error
                 .to_string()
                 .chars()
-                .take(ERROR_MAX)
+                .take(ERROR_CHARS_MAX)
                 .collect::<String>()
         });
         if error != progress.error
@@ -247,7 +255,7 @@ impl Schedule {
             epoch: Some(epoch),
             number: Some(progress.number),
             last_s: (progress.number > 0).then(|| u64::from(progress.since_ms / 1_000)),
-            next_s: Some(self.pause(&progress).as_secs()),
+            next_s: Some(self.time_to_next_run(&progress).as_secs()),
             error: progress.error,
             ..summary
         };

@@ -15,6 +15,8 @@ pub(super) struct Progress {
     pub(super) number: u32,
     /// Whether the run's outcome is known.
     pub(super) ended: bool,
+    /// A random number that is drawn at the first run. It distinguishes the runs from those of an
+    /// earlier record, whose numbers also began at 1.
     pub(super) series: u32,
     /// The error of the latest finished run, if it failed.
     pub(super) error: Option<String>,

@@ -21,6 +21,7 @@ pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Ins
     };
 
     let InboundRequest { request, flow, .. } = inbound;
+    // `screen` validates the request, and returns the address-of-record that it is for.
     let aor = match screen(request, users.domains()) {
         Ok(aor) => aor,
         Err(refusal) => {
@@ -45,6 +46,7 @@ pub(super) fn register(cx: &mut ShardContext, inbound: &InboundRequest, now: Ins
         LookupStatus::Ready => authorize_register(cx, inbound, key, &aor, now),
         LookupStatus::Pending => {}
         LookupStatus::Failed => {
+            // While the directory is down, existing bindings may still be refreshed.
             request_unverified_refresh(cx, key, request, flow, now);
         }
     }

@@ -1,5 +1,9 @@
 //! Probes the endpoints for which a returned server waits, so that one that has been unplugged
 //! does not keep the calls on the spare (NAMES.md N27).
+//!
+//! A server that returns after an outage gets the calls back only when the endpoints have
+//! registered there again. Each endpoint that is still missing is sent OPTIONS requests, and is no
+//! longer waited for if it responds to none of them.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +41,7 @@ impl Liveness {
         now: Instant,
     ) -> bool {
         let probe = self.0.entry(binding.id).or_default();
+        // A binding behind a proxy is not probed.
         if probe.due > Some(now) || !binding.routes.is_empty() {
             return true;
         }

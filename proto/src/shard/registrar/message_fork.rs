@@ -40,7 +40,7 @@ const TIMEOUT: Duration = Duration::from_secs(24);
 const PER_USER_MAX: usize = 64;
 const BYTES_MAX: usize = 8 << 20;
 /// The approximate memory of a pending MESSAGE in addition to its text.
-const OVERHEAD: usize = 1_024;
+const OVERHEAD_BYTES: usize = 1_024;
 
 /// A MESSAGE, as it is routed to the owner of the user's record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,6 +54,8 @@ pub(super) struct ForwardedMessage {
 }
 
 impl ForwardedMessage {
+    /// Returns whether the request is addressed to a Contact that we have registered at a server in
+    /// place of an endpoint's.
     fn is_for_token(&self) -> bool {
         let instance = self.instance.as_deref();
         proxied::is_token(Callee { user: "", instance })
@@ -98,13 +100,17 @@ fn fork_key(cx: &ShardContext, user: CallId, message: &Message, sender: &Via<'_>
 /// The progress of a MESSAGE to one UA.
 #[derive(Debug, Default)]
 struct Branch {
+    /// The Via branch of the request to this UA.
     id: Box<str>,
     /// The binding through which it was last sent.
-    sent_by: Option<u64>,
+    sent_through: Option<u64>,
     /// Whether a proxy has reported that binding as unreachable.
-    unreached: bool,
+    is_unreachable: bool,
+    /// Whether the UA can be woken by a push notification.
     needs_push: bool,
+    /// Whether that push has been sent.
     pushed: bool,
+    /// Whether the branch has its final response, or cannot be sent.
     done: bool,
 }
 
@@ -119,13 +125,15 @@ struct Fork {
     best: Option<Message>,
     /// See [`proxied::follow`].
     followed: Vec<u64>,
+    /// The current retransmission interval, which doubles from T1 to T2.
     interval: Duration,
+    /// When the fork times out.
     until: Instant,
 }
 
 impl Fork {
     fn size(&self) -> usize {
-        self.message.bytes.len() + OVERHEAD
+        self.message.bytes.len() + OVERHEAD_BYTES
     }
 
     /// Returns whether this is a server's OPTIONS request to a Contact that it has got from us.
@@ -153,12 +161,12 @@ impl Fork {
             user: user_of(&bindings),
             instance: self.message.instance.as_deref(),
         };
-        let phones = proxied::follow(callee, &bindings.phones(), &mut self.followed);
-        let phones = target_bindings(cx, key, &bindings, phones);
+        let targets = proxied::follow(callee, &bindings.phones(), &mut self.followed);
+        let targets = target_bindings(cx, key, &bindings, targets);
         self.branches
-            .retain(|known, _| phones.iter().any(|(ua_id, _)| ua_id == known));
+            .retain(|known, _| targets.iter().any(|(ua_id, _)| ua_id == known));
 
-        for &(ua_id, ref binding) in &phones {
+        for &(ua_id, ref binding) in &targets {
             let new = || Branch {
                 id: branch_of(cx, fork_id, ua_id, &self.request),
                 ..Branch::default()
@@ -169,10 +177,10 @@ impl Fork {
             }
 
             let from = self.request.header(HeaderName::From).unwrap_or_default();
-            if branch.unreached && branch.sent_by != Some(binding.id) {
+            if branch.is_unreachable && branch.sent_through != Some(binding.id) {
                 // Use a new branch, or the proxy would only retransmit its old response.
                 branch.id = branch_of(cx, fork_id, binding.id, &self.request);
-                branch.unreached = false;
+                branch.is_unreachable = false;
             }
 
             let is_message = *self.request.method() == Method::Message;
@@ -187,8 +195,8 @@ impl Fork {
                 branch.pushed = try_run_task(cx, key, pushes::TASK_NUMBER, task, now);
             }
 
-            let is_due =
-                !branch.unreached && (is_retransmission || branch.sent_by != Some(binding.id));
+            let is_due = !branch.is_unreachable
+                && (is_retransmission || branch.sent_through != Some(binding.id));
             if !is_due {
                 continue;
             }
@@ -224,13 +232,13 @@ impl Fork {
             };
 
             if try_hold(cx, key, GatedOutput::Stateless(out_flow, bytes), now) {
-                branch.sent_by = Some(binding.id);
+                branch.sent_through = Some(binding.id);
                 cx.cluster.ping(binding.flow.ingress, key, now);
             }
         }
 
         // Asterisk takes any timely response to a qualify, even a 480, to mean "reachable".
-        let is_delayed = phones.is_empty()
+        let is_delayed = targets.is_empty()
             && (self.is_qualify() || self.message.may_precede_binding(&self.request));
         is_delayed || self.branches.values().any(|branch| !branch.done)
     }
@@ -278,18 +286,18 @@ fn target_bindings(
     cx: &ShardContext,
     key: CallId,
     bindings: &Bindings,
-    mut phones: Vec<Binding>,
+    mut targets: Vec<Binding>,
 ) -> Vec<(u64, Binding)> {
-    for binding in &mut phones {
+    for binding in &mut targets {
         binding.is_there &= cx.flows(key).can_reach(binding);
     }
-    keep_best_flows(&mut phones);
+    keep_best_flows(&mut targets);
 
     let ua_id = |binding: &Binding| match binding.reg_id.and(binding.instance.as_ref()) {
         Some(instance) if bindings.has_ways(instance) => cx.ids.position(instance),
         _ => binding.phone,
     };
-    phones
+    targets
         .into_iter()
         .map(|binding| (ua_id(&binding), binding))
         .collect()
@@ -452,6 +460,8 @@ impl MessageForks {
         Some(fork)
     }
 
+    /// Sends a fork to the `recipients`. Once no branch is pending, removes it and responds to its
+    /// sender.
     fn advance(
         &mut self,
         cx: &mut ShardContext,
@@ -465,6 +475,7 @@ impl MessageForks {
 
         let is_owned = cx.cluster.is_active(fork_id.user);
         let instance = fork.message.instance.as_deref();
+        // An endpoint that is reconnecting or asleep must not miss its server's OPTIONS.
         if is_owned
             && fork.is_qualify()
             && fork.best.is_none()
@@ -514,7 +525,7 @@ impl MessageForks {
         };
 
         if Binding::is_unreached(response.status().unwrap_or_default(), branch.needs_push) {
-            branch.unreached = true;
+            branch.is_unreachable = true;
             return;
         }
         branch.done = true;

@@ -3,6 +3,11 @@
 //! Every REGISTER reads, updates and writes that record, so any member can own it. All other state
 //! here is lost with this member. The next owner rebuilds it from the record or from repeated
 //! requests.
+//!
+//! The response to a REGISTER is held at the gate until the record is replicated. Other shards
+//! reach the owner through the signals in [`requests`]. In the record, `phones` are the current
+//! bindings, `untold` means that the webhook has yet to report a change, and `at_servers` lists
+//! where each endpoint of a PBX is registered.
 
 mod ingress;
 mod liveness;
@@ -54,7 +59,7 @@ use callring_sip::registrar::{
 };
 
 /// The longest expiry of a binding for which [`needs_server_connection`] holds.
-const CONNECTED_S: u32 = 60;
+const SERVER_CONNECTION_EXPIRY_S: u32 = 60;
 
 /// The pending work for the users whose records this shard owns.
 #[derive(Debug, Default)]
@@ -101,6 +106,7 @@ impl Registrar {
                 send_bindings(cx, key, &load(cx), call, user, now);
             }
             RegistrarRequest::Accepted(accepted) => {
+                // The outcome is optional, and follows the request in the signal's body.
                 let outcome: Option<ServerOutcome> = postcard::from_bytes(rest).unwrap_or_default();
                 self.on_accepted(cx, key, accepted, outcome.as_ref(), now)?;
             }
@@ -175,7 +181,7 @@ impl Registrar {
         rules.max_s = max_s;
         rules.replaces = true;
         if needs_server_connection(cx, &accepted.user, &request, flow) {
-            rules.max_s = rules.max_s.min(CONNECTED_S);
+            rules.max_s = rules.max_s.min(SERVER_CONNECTION_EXPIRY_S);
         }
         rules.min_s = rules.min_s.min(rules.max_s).min(accepted.requested_s);
 
@@ -249,6 +255,7 @@ impl Registrar {
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
         bindings.belongs_to(&aor);
 
+        // For the webhook: whether expired bindings were removed, and a hash of the others.
         let reported = webhook::is_enabled(cx).then(|| (bindings.sweep(), bindings.print()));
         let phones = flow.is_stream().then(|| bindings.phones());
         let is_lost = |flow: &Flow| cx.node.is_connection_lost(flow);
@@ -270,6 +277,7 @@ impl Registrar {
             bindings.untold = true;
             change = BindingChange::Fresh;
         }
+        // A `Quiet` change is only stored here. A `Fresh` one is replicated.
         match change {
             BindingChange::None => {}
             BindingChange::Quiet => cx.cluster.store_state(key, bindings.write(), now),
@@ -345,6 +353,7 @@ impl Registrar {
         self.messages.on_bindings_changed(cx, key, now);
     }
 
+    /// Updates the timers that depend on a user's bindings.
     fn schedule(&mut self, cx: &ShardContext, key: CallId, bindings: &Bindings, now: Instant) {
         self.spares.schedule(key, bindings, now);
         self.webhook.schedule(cx, key, bindings, now);

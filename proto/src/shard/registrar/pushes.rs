@@ -20,7 +20,7 @@ pub(super) const TASK_NUMBER: u32 = 0;
 /// Seconds before a binding expires at which a reminder is sent.
 const REMINDERS_S: [u32; 2] = [120, 60];
 /// The minimum seconds between reminders, however short the registration is.
-const APART_S: u32 = 30;
+const REMINDER_GAP_MIN_S: u32 = 30;
 /// The earliest reminder after a takeover. It leaves time for a virtual IP to move.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
 /// The period over which the reminders after the failure of a node or a server are spread.
@@ -155,6 +155,8 @@ impl Reminders {
         }
     }
 
+    /// Schedules extra reminders for all sleeping UAs of a user. They start within `SPREAD_MS`
+    /// after `from`, at an offset that the user's key determines.
     fn remind_all(&mut self, cx: &ShardContext, key: CallId, bindings: &Bindings, from: Instant) {
         let sleeping = bindings
             .phones()
@@ -168,6 +170,7 @@ impl Reminders {
         }
     }
 
+    /// Schedules the reminders that precede the expiry of a user's bindings.
     pub(super) fn schedule(
         &mut self,
         cx: &ShardContext,
@@ -185,7 +188,7 @@ impl Reminders {
             .filter(|phone| can_wake(cx, phone))
             .flat_map(|phone| REMINDERS_S.map(|before| phone.expires_s.saturating_sub(before)));
         let next = spans
-            .filter(|span| *span >= APART_S)
+            .filter(|span| *span >= REMINDER_GAP_MIN_S)
             .min()
             .map(|span| now + Duration::from_secs(span.into()));
         let planned = self.due.times().get(&key).copied();
@@ -229,7 +232,7 @@ impl Reminders {
                 }
 
                 let is_uncertain = index.is_some();
-                if (is_uncertain || phone.expires_s < REMINDERS_S[0] + APART_S)
+                if (is_uncertain || phone.expires_s < REMINDERS_S[0] + REMINDER_GAP_MIN_S)
                     && let Some(task) = push_task(cx, user, phone, PushReason::Refresh)
                 {
                     try_run_task(cx, key, TASK_NUMBER, task, now);
@@ -238,8 +241,10 @@ impl Reminders {
 
             if !uncertain.is_empty() {
                 self.uncertain.insert(key, uncertain);
-                self.due
-                    .set(key, Some(now + Duration::from_secs(APART_S.into())));
+                self.due.set(
+                    key,
+                    Some(now + Duration::from_secs(REMINDER_GAP_MIN_S.into())),
+                );
             }
             self.schedule(cx, key, &bindings, now);
         }

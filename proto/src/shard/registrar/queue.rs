@@ -2,6 +2,10 @@
 //!
 //! In the socket buffer they would crowd out call traffic. In a registration storm each UA is
 //! served late, but only once, and none is rejected.
+//!
+//! Under normal load, a REGISTER bypasses the queue. Once a burst arrives or replication is
+//! congested, they are queued and served in small batches between other inputs. A UA's retry with
+//! credentials has the same Call-ID and the next CSeq, and is served ahead of first attempts.
 
 use std::collections::VecDeque;
 
@@ -32,7 +36,7 @@ const BYTES_MAX: usize = 64 << 20;
 /// The queue size above which requests of heavy sources are dropped.
 const HEAVY_BYTES_MAX: usize = 2 << 20;
 /// The most recently served UAs whose follow-up REGISTER is recognised.
-const EXPECTED: u64 = 16_384;
+const EXPECTED_RETRIES_MAX: u64 = 16_384;
 
 struct QueuedRegister {
     hash: u64,
@@ -65,7 +69,7 @@ pub(crate) struct RegisterQueue {
     /// The instant to which `arrivals` applies while the queue is empty.
     arrived_at: Instant,
     /// When the next batch is due, or `None` if the queue is empty.
-    next: Option<Instant>,
+    next_batch_at: Option<Instant>,
 }
 
 impl RegisterQueue {
@@ -79,23 +83,23 @@ impl RegisterQueue {
             bytes: 0,
             arrivals: 0,
             arrived_at: Instant::START,
-            next: None,
+            next_batch_at: None,
         }
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.next
+        self.next_batch_at
     }
 
     /// Counts an arrival. Returns whether it may bypass the queue.
     fn may_bypass(&mut self, now: Instant) -> bool {
-        if self.next.is_none() && self.arrived_at != now {
+        if self.next_batch_at.is_none() && self.arrived_at != now {
             self.arrived_at = now;
             self.arrivals = 0;
         }
 
         self.arrivals = self.arrivals.saturating_add(1);
-        self.next.is_none() && self.arrivals <= UNQUEUED_MAX
+        self.next_batch_at.is_none() && self.arrivals <= UNQUEUED_MAX
     }
 
     /// Hashes the Call-ID and the CSeq number plus `after`.
@@ -121,13 +125,13 @@ impl RegisterQueue {
         self.bytes = self.bytes.saturating_add(queued.size());
 
         let request_hash = self.request_hash(&inbound.request, 0);
-        if self.expected.get(&(request_hash % EXPECTED)) == Some(&request_hash) {
-            self.expected.remove(&(request_hash % EXPECTED));
+        if self.expected.get(&(request_hash % EXPECTED_RETRIES_MAX)) == Some(&request_hash) {
+            self.expected.remove(&(request_hash % EXPECTED_RETRIES_MAX));
             self.retries.push_back(queued);
         } else {
             self.queue.push_back(queued);
         }
-        self.next.get_or_insert(now + PAUSE);
+        self.next_batch_at.get_or_insert(now + PAUSE);
     }
 
     fn pop(&mut self) -> Option<QueuedRegister> {
@@ -137,8 +141,9 @@ impl RegisterQueue {
         self.bytes = self.bytes.saturating_sub(queued.size());
 
         if self.hashes.is_empty() {
+            // Free the memory of the burst.
             self.queue = VecDeque::new();
-            self.next = None;
+            self.next_batch_at = None;
         }
         Some(queued)
     }
@@ -167,15 +172,15 @@ impl RegisterQueue {
 
     /// Serves a batch of queued REGISTERs, if one is due.
     pub(crate) fn serve(&mut self, cx: &mut ShardContext, now: Instant) {
-        if self.next.is_none_or(|next| now < next) {
+        if self.next_batch_at.is_none_or(|at| now < at) {
             return;
         }
 
         let arrivals = std::mem::take(&mut self.arrivals);
-        self.next = Some(now + PAUSE);
+        self.next_batch_at = Some(now + PAUSE);
         for nth in 0..BATCH.saturating_sub(arrivals).max(BATCH_MIN) {
-            if nth > 0 && self.next.is_some() && cx.cluster.is_congested() {
-                self.next = Some(now + PAUSE_CONGESTED);
+            if nth > 0 && self.next_batch_at.is_some() && cx.cluster.is_congested() {
+                self.next_batch_at = Some(now + PAUSE_CONGESTED);
                 break;
             }
 
@@ -188,8 +193,9 @@ impl RegisterQueue {
                 cx.stats.rejected.count("overloaded");
             } else if let Some(inbound) = InboundRequest::parse(queued.flow, queued.bytes, 0) {
                 if is_first_attempt {
-                    let next = self.request_hash(&inbound.request, 1);
-                    self.expected.insert(next % EXPECTED, next);
+                    let retry_hash = self.request_hash(&inbound.request, 1);
+                    self.expected
+                        .insert(retry_hash % EXPECTED_RETRIES_MAX, retry_hash);
                 }
 
                 register(cx, &inbound, now);

@@ -1,4 +1,8 @@
 //! Requests to the owner of a user's bindings. They travel as signals to the user's record key.
+//!
+//! Any member may receive a REGISTER or need a user's bindings, but only the owner of the record
+//! reads and changes them. A signal with the prefix `RelayPayload::CREATE` creates the record if
+//! there is none. [`respond_not_registered`] handles the others in that case.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -106,6 +110,7 @@ pub(super) fn with_binding_limit(request: &Message, contacts: Option<usize>) -> 
         return request.bytes().clone();
     }
 
+    // A value that is not a number selects the configured limit.
     let contacts = contacts.map_or_else(|| "usual".to_owned(), |max| max.to_string());
     with_field(request, LIMIT_HEADER, &contacts)
 }

@@ -1,4 +1,9 @@
 //! Applies the response of one of a PBX's servers to the user's record (NAMES.md N25, N27).
+//!
+//! On a route with several servers, each REGISTER reaches only one of them. The record's
+//! `at_servers` table notes for each endpoint until when it is registered at each server, and which
+//! have refused it. [`super::spares`] derives from that table whether a server is ready for the
+//! calls.
 
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +60,7 @@ impl ServerOutcome {
         }
     }
 
+    /// Updates the endpoint's entry in the `at_servers` table.
     fn record(&self, bindings: &mut Bindings, granted_s: u32) {
         let endpoints = &mut bindings.at_servers.endpoints;
         let position = endpoints.iter().position(|old| old.id == self.endpoint);
@@ -65,6 +71,7 @@ impl ServerOutcome {
             None => return,
         };
 
+        // The server no longer has the user's other endpoints that its response does not list.
         if let ServerVerdict::Accepted {
             listed: Some(listed),
             ..
@@ -85,6 +92,7 @@ impl ServerOutcome {
             .iter()
             .map(|target| self.updated(target, &before));
         let mut servers = Vec::from_iter(updated);
+        // The servers that the route prefers to the active one must wait for this endpoint.
         for preferred in servers
             .iter_mut()
             .take_while(|server| server.target != self.target)
@@ -101,6 +109,7 @@ impl ServerOutcome {
         bindings.at_servers.version += 1;
     }
 
+    /// Returns the endpoint's new state at the server `target`, given its states `before`.
     fn updated(&self, target: &str, before: &[AtServer]) -> AtServer {
         let unknown = AtServer {
             target: target.to_owned(),

@@ -1,5 +1,10 @@
 //! Tracks the endpoints that a server of their PBX does not know, and keeps a spare's
 //! notifications from them (NAMES.md N27). All state here is derived from the users' records.
+//!
+//! A *gap* is an endpoint that one server lacks or refuses. While a preferred server waits for an
+//! endpoint that a later server knows, the later one *substitutes* for it and keeps the calls. A
+//! *review* recomputes one user's gaps from the record, and updates the counts of substitutions in
+//! the peer table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -61,6 +66,7 @@ impl Gaps {
         }
     }
 
+    /// Adds `change`, which is 1 or -1, to the peer table's count of each substitution.
     fn count(&self, peers: &mut PeerTable, change: i32, now: Instant) {
         for [preferred, substitute] in &self.substitutions {
             peers.count_substitution(preferred, substitute, change, now);
@@ -71,6 +77,7 @@ impl Gaps {
 /// The users of this shard that register at several servers.
 #[derive(Debug, Default)]
 pub(crate) struct Spares {
+    /// When each user is next reviewed.
     reviews: Deadlines<CallId>,
     gaps: BTreeMap<CallId, Gaps>,
     /// The servers that qualify their endpoints with OPTIONS.
@@ -136,11 +143,12 @@ impl Spares {
 
         let mut bindings = load_bindings(cx, key, now).unwrap_or_default();
         let mut has_changed = doubt_restarting(&cx.peers, &mut bindings);
-        let mut waits = Vec::new();
+        // The next review is due after the shortest of these times.
+        let mut review_delays = Vec::new();
         let mut probed = Vec::new();
         for binding in bindings.phones() {
             // The next outage also concerns an endpoint whose refresh is late.
-            waits.push(Duration::from_secs(binding.expires_s.into()));
+            review_delays.push(Duration::from_secs(binding.expires_s.into()));
 
             let id = proxied::endpoint_id(&binding);
             let Some(endpoint) = bindings
@@ -155,14 +163,15 @@ impl Spares {
             if delays_return(&cx.peers, endpoint) && !probed.iter().any(|(known, _)| *known == id) {
                 probed.push((id, binding.id));
                 if !gaps.liveness.check(cx, key, &binding, now) {
+                    // The endpoint has gone, so no server waits for it any longer.
                     endpoint.refresh_ms = 0;
                     has_changed = true;
-                    waits.push(REVIEW_INTERVAL);
+                    review_delays.push(REVIEW_INTERVAL);
                     continue;
                 }
             }
             gaps.add(endpoint);
-            waits.push(Duration::from_millis(endpoint.refresh_ms.into()));
+            review_delays.push(Duration::from_millis(endpoint.refresh_ms.into()));
         }
 
         gaps.liveness
@@ -178,9 +187,9 @@ impl Spares {
             gaps.count(&mut cx.peers, 1, now);
             proxied::bare_user(user_of(&bindings)).clone_into(&mut gaps.user);
             self.gaps.insert(key, gaps);
-            waits.push(REVIEW_INTERVAL);
+            review_delays.push(REVIEW_INTERVAL);
         }
-        let wait = waits.into_iter().min();
+        let wait = review_delays.into_iter().min();
         self.reviews.set(key, wait.map(|wait| now + wait));
     }
 
@@ -238,6 +247,7 @@ impl Spares {
             self.reviews.set(key, Some(review_at));
         }
 
+        // The endpoint gets its notifications from the active server, so a spare's end here.
         if is_spare
             && let Ok(request) = Message::parse(forwarded.bytes.clone())
             && *request.method() == Method::Notify

@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The granularity to which lifetimes are rounded up.
-const ROUNDED: Duration = Duration::from_secs(1);
+const EXPIRY_GRANULARITY: Duration = Duration::from_secs(1);
 
 /// Returns whether the webhook is configured.
 pub(super) fn is_enabled(cx: &ShardContext) -> bool {
@@ -48,8 +48,10 @@ pub(super) struct Webhook {
     expiries: Deadlines<CallId>,
     /// The users with unreported changes.
     due: Deadlines<CallId>,
-    open: BTreeMap<CallId, PendingPost>,
-    count: u32,
+    /// The post in progress for each user.
+    in_progress: BTreeMap<CallId, PendingPost>,
+    last_task_number: u32,
+    /// Whether the last post has failed. Only the first failure in a row is logged.
     failing: bool,
 }
 
@@ -73,27 +75,30 @@ impl Webhook {
             .map(|span| now + Duration::from_secs(span.into()));
         // A binding that has just expired is not listed any more, but must still be processed.
         let planned = self.expiries.times().get(&key).copied();
-        let imminent = planned.filter(|at| *at <= now + ROUNDED);
+        let imminent = planned.filter(|at| *at <= now + EXPIRY_GRANULARITY);
         self.expiries.set(key, imminent.or(expiry));
 
-        if bindings.untold && !self.open.contains_key(&key) && !self.due.times().contains_key(&key)
+        // `untold` is the dirty bit in the record.
+        if bindings.untold
+            && !self.in_progress.contains_key(&key)
+            && !self.due.times().contains_key(&key)
         {
             self.due.set(key, Some(now));
         }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Instant> {
-        let due = if self.open.len() < OPEN_MAX {
+        let due = if self.in_progress.len() < OPEN_MAX {
             self.due.next()
         } else {
             None
         };
-        let timeout = self.open.values().map(|open| open.until).min();
+        let timeout = self.in_progress.values().map(|post| post.until).min();
         earliest([timeout, due, self.expiries.next()])
     }
 
     pub(super) fn on_timeout(&mut self, cx: &mut ShardContext, now: Instant) {
-        for (key, _) in self.open.extract_if(.., |_, open| open.until <= now) {
+        for (key, _) in self.in_progress.extract_if(.., |_, post| post.until <= now) {
             self.due.set(key, Some(now));
         }
 
@@ -105,7 +110,7 @@ impl Webhook {
         }
 
         for _ in 0..DUE_MAX {
-            if self.open.len() >= OPEN_MAX {
+            if self.in_progress.len() >= OPEN_MAX {
                 return;
             }
             let Some(key) = self.due.pop(now) else { return };
@@ -121,18 +126,22 @@ impl Webhook {
         outcome: &TaskOutcome,
         now: Instant,
     ) {
-        let Some(open) = self.open.get_mut(&key).filter(|open| open.number == number) else {
+        let Some(post) = self
+            .in_progress
+            .get_mut(&key)
+            .filter(|post| post.number == number)
+        else {
             return;
         };
 
         let failed_before = std::mem::replace(&mut self.failing, outcome.is_err());
         if let Err(error) = outcome {
-            open.until = now + RETRY_DELAY;
+            post.until = now + RETRY_DELAY;
             if !failed_before {
                 tracing::warn!(why = %error, "request to `events_url` failed; retrying");
             }
         } else {
-            let delivered = self.open.remove(&key).map(|open| open.hash);
+            let delivered = self.in_progress.remove(&key).map(|post| post.hash);
             self.update(cx, key, delivered, now);
         }
     }
@@ -148,6 +157,8 @@ impl Webhook {
         }
 
         let swept = bindings.sweep();
+        // `print` hashes the bindings. The bit is cleared only if they have not changed since the
+        // post.
         if swept || delivered == Some(bindings.print()) {
             bindings.untold = swept;
             store_bindings(cx, key, &bindings, now);
@@ -162,14 +173,18 @@ impl Webhook {
         };
 
         let task = Task::post(url, &event(&bindings));
-        self.count = self.count.checked_add(1).unwrap_or(pushes::TASK_NUMBER + 1);
+        // The numbers wrap around, and skip that of the pushes.
+        self.last_task_number = self
+            .last_task_number
+            .checked_add(1)
+            .unwrap_or(pushes::TASK_NUMBER + 1);
         let post = PendingPost {
-            number: self.count,
+            number: self.last_task_number,
             hash: bindings.print(),
             until: now + TIMEOUT,
         };
-        self.open.insert(key, post);
-        try_run_task(cx, key, self.count, task, now);
+        self.in_progress.insert(key, post);
+        try_run_task(cx, key, self.last_task_number, task, now);
     }
 }
 

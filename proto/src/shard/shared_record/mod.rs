@@ -62,6 +62,7 @@ impl SharedMessage {
     }
 
     pub(crate) fn read(body: &[u8]) -> Option<Self> {
+        // One byte after the prefix tells the cluster layer whether the signal is a change.
         postcard::from_bytes(body.strip_prefix(RelayPayload::SHARED)?.get(1..)?).ok()
     }
 
@@ -171,6 +172,7 @@ pub(crate) fn serve(
     let age_ms = millis(age);
     let mut value = SharedValue::read(AgedState { state, age_ms });
 
+    // The hash omits the epoch, so a successor that repeats the task is recognised.
     let named = [&run.call.to_bytes()[..], &run.number.to_be_bytes()].concat();
     let hash = cx.ids.sealer.position(&named);
     let adds_value = change.as_ref().is_some_and(|change| change.value.is_some());

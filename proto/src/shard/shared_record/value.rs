@@ -1,4 +1,9 @@
 //! The state of a shared record, with its write and merge rules (NAMES.md N23).
+//!
+//! A shared record is a small value that calls read and write, optionally on the condition that it
+//! has a given version. Requests are retransmitted, and a successor repeats them, so the record
+//! remembers its recent write attempts and applies each only once. When two copies are merged, the
+//! later write wins.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +35,7 @@ struct WriteAttempt {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SharedValue {
     /// The latest write that was applied.
-    by: WriteAttempt,
+    last_write: WriteAttempt,
     value: Option<Bytes>,
     /// Milliseconds until the value expires.
     lasts_ms: u32,
@@ -56,7 +61,9 @@ impl SharedValue {
     }
 
     fn version(&self) -> Option<SharedVersion> {
-        self.value.as_ref().map(|_| SharedVersion(self.by.hash))
+        self.value
+            .as_ref()
+            .map(|_| SharedVersion(self.last_write.hash))
     }
 
     /// Returns the result for the operation with this hash.
@@ -64,14 +71,15 @@ impl SharedValue {
         let written = self
             .attempts
             .iter()
-            .chain([&self.by])
+            .chain([&self.last_write])
             .any(|attempt| attempt.hash == hash && attempt.written);
         SharedRecord::new(self.value.clone(), self.version(), written)
     }
 
     /// Applies a write unless it was attempted before. Returns whether the state changed.
     pub(super) fn change(&mut self, hash: u64, change: Change) -> bool {
-        if self.by.hash == hash || self.attempts.iter().any(|attempt| attempt.hash == hash) {
+        if self.last_write.hash == hash || self.attempts.iter().any(|attempt| attempt.hash == hash)
+        {
             return false;
         }
 
@@ -93,7 +101,7 @@ impl SharedValue {
             written,
         };
         if written {
-            self.by = attempt;
+            self.last_write = attempt;
             self.lasts_ms = change.lasts_ms;
             self.value = if change.lasts_ms > 0 {
                 change.value
@@ -115,11 +123,12 @@ impl SharedValue {
     }
 
     fn join(self, other: Self) -> Self {
-        let (mut later, earlier) = if (self.by, self.lasts_ms) >= (other.by, other.lasts_ms) {
-            (self, other)
-        } else {
-            (other, self)
-        };
+        let (mut later, earlier) =
+            if (self.last_write, self.lasts_ms) >= (other.last_write, other.lasts_ms) {
+                (self, other)
+            } else {
+                (other, self)
+            };
 
         later.kept_ms = later.kept_ms.max(earlier.kept_ms);
         later.attempts.extend(earlier.attempts);
@@ -142,7 +151,7 @@ impl NamedRecordMerge for SharedValueMerge {
         // Ignore the times, on which members never agree to the millisecond.
         let one = SharedValue::read(one);
         let both = one.clone().join(SharedValue::read(other));
-        (both.by, both.attempts) == (one.by, one.attempts)
+        (both.last_write, both.attempts) == (one.last_write, one.attempts)
     }
 
     fn inherit(&self, _: u8, state: AgedState<'_>) -> Bytes {

@@ -2,6 +2,11 @@
 //! subscribe again when another server must serve it (NAMES.md N26).
 //!
 //! The subscription's own requests do not need the record: see `transport::DialogRoute`.
+//!
+//! Subscriptions with the same server and the same alternatives form a [`Group`]. When a group
+//! belongs on another server, its subscriptions are ended a few per round, each with a NOTIFY whose
+//! reason is `deactivated`. The endpoint then subscribes again, and that request is routed to the
+//! right server.
 
 mod record;
 mod reports;
@@ -40,7 +45,7 @@ const ENDS_PER_ROUND: usize = 25;
 /// members send the new SUBSCRIBE there.
 const MOVE_DELAY: Duration = Duration::from_millis(1_500);
 /// How often the final NOTIFY is sent, at intervals that double from T1.
-const ATTEMPTS: u32 = 6;
+const NOTIFY_ATTEMPTS: u32 = 6;
 /// The CSeq of the final NOTIFY. It is above the server's, which is not recorded.
 pub(crate) const FINAL_CSEQ: u32 = 2_000_000_000;
 
@@ -168,7 +173,8 @@ pub(crate) struct Subscriptions {
     /// Those that are not being ended, by their servers.
     groups: BTreeMap<Group, BTreeSet<CallId>>,
     /// Those that are being ended, each with the NOTIFYs sent so far.
-    attempts: BTreeMap<CallId, u32>,
+    notifies_sent: BTreeMap<CallId, u32>,
+    /// When each of those is next sent its final NOTIFY.
     retries: Deadlines<CallId>,
     next_round: Option<Instant>,
     /// Since when each group has been able to move.
@@ -195,7 +201,7 @@ impl Subscriptions {
     pub(crate) fn forget(&mut self, key: CallId) {
         self.expiries.set(key, None);
         self.retries.set(key, None);
-        self.attempts.remove(&key);
+        self.notifies_sent.remove(&key);
         self.groups.retain(|_, keys| {
             let was_last = keys.remove(&key) && keys.is_empty();
             !was_last
@@ -211,7 +217,7 @@ impl Subscriptions {
 
         let lasts = Duration::from_millis(subscription.lasts_ms.into());
         self.expiries.set(key, Some(now + lasts));
-        if self.attempts.contains_key(&key) {
+        if self.notifies_sent.contains_key(&key) {
             return;
         }
 
@@ -221,7 +227,7 @@ impl Subscriptions {
             && cx.node.is_connection_lost(&route.endpoint)
             && cx.flows(key).keeps_transport_to(route.server)
         {
-            self.attempts.insert(key, 0);
+            self.notifies_sent.insert(key, 0);
             self.retries.set(key, Some(now + T1));
         } else {
             let group = Group {
@@ -309,7 +315,7 @@ impl Subscriptions {
 
         self.next_round = is_pending.then(|| now + ROUND_INTERVAL);
         for key in due {
-            self.attempts.insert(key, 0);
+            self.notifies_sent.insert(key, 0);
             self.retries.set(key, Some(now));
         }
     }
@@ -328,8 +334,12 @@ impl Subscriptions {
         let mut requests = Vec::new();
         while let Some(key) = self.retries.pop(now) {
             let dialog = load(cx, key, now).and_then(|subscription| subscription.dialog);
-            let sent = self.attempts.get(&key).copied().unwrap_or(ATTEMPTS);
-            let dialog = if sent < ATTEMPTS { dialog } else { None };
+            let sent = self
+                .notifies_sent
+                .get(&key)
+                .copied()
+                .unwrap_or(NOTIFY_ATTEMPTS);
+            let dialog = if sent < NOTIFY_ATTEMPTS { dialog } else { None };
             let Some(dialog) = dialog else {
                 self.apply(cx, key, Report::Ended, now);
                 self.forget(key);
@@ -345,7 +355,7 @@ impl Subscriptions {
             }
 
             requests.extend(final_notify(cx, key, &dialog));
-            self.attempts.insert(key, sent + 1);
+            self.notifies_sent.insert(key, sent + 1);
             self.retries.set(key, Some(now + T1 * (1 << sent)));
         }
         requests

@@ -38,6 +38,7 @@ pub(super) struct Subscription {
     pub(super) has_ended: bool,
     /// The CSeq of the latest SUBSCRIBE that the server has accepted.
     pub(super) cseq: u32,
+    /// Milliseconds until the subscription expires.
     pub(super) lasts_ms: u32,
     pub(super) dialog: Option<SubscriptionDialog>,
 }
@@ -95,6 +96,7 @@ impl NamedRecordMerge for SubscriptionMerge {
     }
 
     fn lasts_ms(&self, _: u8, state: &[u8]) -> u32 {
+        // `kept_ms` is the first field of the state, so only that is decoded.
         postcard::from_bytes(state).unwrap_or_default()
     }
 }

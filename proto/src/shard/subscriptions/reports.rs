@@ -1,4 +1,8 @@
 //! Reports the start, the refreshes and the end of a subscription to its record (NAMES.md N26).
+//!
+//! A report is a signal without a reply. A shard therefore keeps its reports of accepted
+//! subscriptions for a few seconds, and repeats them if a member has failed or the network may have
+//! been split meanwhile.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,8 @@
 //! Notices final responses among the messages that this member sends for a call's remote owner.
+//!
+//! A member that relays a request to a call's owner keeps it, and submits it again if the owner
+//! falls silent (SIP.md S3.6). The response leaves through the same member, which is how it learns
+//! that the request has been served.
 
 use bytes::Bytes;
 

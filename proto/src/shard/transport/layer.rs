@@ -1,5 +1,9 @@
 //! The state of the transport layer: this node's listeners, and the peers that accept only one
 //! connection.
+//!
+//! A flow names its listener by an index. That index is taken modulo the number of listeners,
+//! because the runtime uses the quotient to distinguish a listener's local addresses. An address is
+//! *shared* if it outlives the node, as a virtual IP does.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;

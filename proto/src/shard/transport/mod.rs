@@ -15,7 +15,9 @@ pub(crate) use self::dialog_route::DialogRoute;
 pub(crate) use self::egress::note_final_response;
 pub(crate) use self::inbound::InboundRequest;
 pub(crate) use self::layer::{TransportLayer, UNSPECIFIED};
-pub(crate) use self::resolve::{DnsLookups, DnsRequester, DnsResult, usable_first};
+pub(crate) use self::resolve::{
+    DnsLookups, DnsRequester, DnsResult, UnresolvedRequest, usable_first,
+};
 pub(crate) use self::select_flow::{AddressStatus, FlowSelector, Reconnect};
 pub(crate) use self::sender::{NO_FIELDS, Sender};
 pub(crate) use self::stateless_response::{build_probe, build_stateless};

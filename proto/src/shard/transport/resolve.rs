@@ -1,4 +1,8 @@
 //! Runs a shard's RFC 3263 lookups, and returns each result with its requester.
+//!
+//! The resolver is sans-IO. The runtime sends the queries from [`DnsLookups::poll_query`] and
+//! passes the replies back. Every result, even an immediate one, is returned by
+//! [`DnsLookups::poll_result`], so a requester has only one path to handle.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,8 +28,16 @@ pub(crate) enum DnsRequester {
     NextHop(CallId, LegId, String),
     /// The peer resolver, with the number of the host name.
     Peers(usize),
-    /// A proxied request, its source flow and its target.
-    Message(Box<(Message, Flow, String)>),
+    /// A proxied request.
+    Message(Box<UnresolvedRequest>),
+}
+
+/// A proxied request that waits for the lookup of its target.
+pub(crate) struct UnresolvedRequest {
+    pub(crate) request: Message,
+    /// The flow on which it has arrived.
+    pub(crate) flow: Flow,
+    pub(crate) target: String,
 }
 
 /// The result of a lookup.

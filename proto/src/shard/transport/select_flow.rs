@@ -5,6 +5,10 @@
 //!
 //! The address that a UA was given can fail with its node while the call continues elsewhere
 //! (SIP.md S1.2). Advertised addresses are compared as text and never resolved.
+//!
+//! A flow's `ingress` is the node that has its socket or connection, and `Flow::is_ours` means that
+//! we have opened the connection. Many methods take an existing flow, `like`, and return a usable
+//! one that is as close to it as possible.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -113,12 +117,13 @@ impl<'a> FlowSelector<'a> {
         if like.ingress == self.node.view.me.node || !ingress.is_some_and(is_edge) {
             return self.own_flow(like);
         }
-        self.at_ingress(like).or_else(|| self.same_address(like))
+        self.udp_flow_at_ingress(like)
+            .or_else(|| self.same_address(like))
     }
 
     /// Returns a UDP flow if its member is reachable and still has its address. The member may have
     /// restarted with other listeners.
-    fn at_ingress(&self, like: &Flow) -> Option<Flow> {
+    fn udp_flow_at_ingress(&self, like: &Flow) -> Option<Flow> {
         let info = self.node.view.node(like.ingress);
         if !self.is_reachable(like.ingress) {
             return None;

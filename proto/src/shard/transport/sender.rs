@@ -13,7 +13,9 @@ use super::select_flow::FlowSelector;
 use super::stateless_response::{build_stateless, retry_after};
 use crate::io::Output;
 use crate::shard::allow::without_refer;
-use crate::shard::common::{GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label};
+use crate::shard::common::{
+    GatedCluster, Identifiers, LocalNode, Outbox, ShardStats, label, position_key,
+};
 use callring_app::internal_dialog::is_internal;
 use callring_app::{Apps, PeerTable};
 use callring_base::flow::{Flow, Transport};
@@ -152,7 +154,7 @@ impl Sender<'_> {
         // If another member submitted the request, its shard for this position waits for the
         // response.
         let position = self.ids.position(request.call_id());
-        let key = CallId { position, nonce: 0 };
+        let key = position_key(position);
         let built = build_stateless(&self.ids.sealer, request, flow, status, reason, fields);
         if let Some((flow, bytes)) = built {
             self.send_sip(Some(key), flow, bytes);
@@ -261,7 +263,8 @@ impl Sender<'_> {
     }
 
     /// If the connection is on this node, the UA's end has gone, and an empty message notifies its
-    /// shard. Otherwise the UA is sent a reset.
+    /// shard. Otherwise the UA is sent a reset. `Output::Wake` makes the runtime send the TCP
+    /// segments that cause it (FLOWS.md F4.1).
     pub(crate) fn on_dead_flow(&mut self, flow: Flow) {
         let bytes = Bytes::new();
         self.outbox.push(match self.node.connection_shard(&flow) {

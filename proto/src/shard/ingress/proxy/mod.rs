@@ -19,7 +19,9 @@ use self::turns::Turns;
 use crate::shard::context::ShardContext;
 use crate::shard::registrar::send_message;
 use crate::shard::subscriptions::Alternatives;
-use crate::shard::transport::{DialogRoute, DnsRequester, DnsResult, usable_first};
+use crate::shard::transport::{
+    DialogRoute, DnsRequester, DnsResult, UnresolvedRequest, usable_first,
+};
 use callring_app::{Callee, ProxyRoute, Source};
 use callring_base::flow::{Flow, Transport};
 use callring_base::time::Instant;
@@ -174,7 +176,7 @@ impl Proxy<'_> {
 
         if !self.forward_to_other_shard(request, flow) {
             let result = self
-                .screen(request)
+                .validate(request)
                 .and(route)
                 .and_then(|route| self.try_proxy(request, flow, route, now));
             self.reject_on_error(request, flow, result);
@@ -182,6 +184,7 @@ impl Proxy<'_> {
         true
     }
 
+    /// Sends the response for a request that could not be proxied. A 401 becomes a challenge.
     fn reject_on_error(&mut self, request: &Message, flow: &Flow, result: Result<(), Rejection>) {
         let Err((status, reason)) = result else {
             return;
@@ -210,7 +213,8 @@ impl Proxy<'_> {
             .respond_with(request, flow, status, None, headers);
     }
 
-    fn screen(&self, request: &Message) -> Result<(), Rejection> {
+    /// Applies the checks of RFC 3261 16.3: syntax, Max-Forwards, required extensions and loops.
+    fn validate(&self, request: &Message) -> Result<(), Rejection> {
         request.top_via().map_err(|_| BAD_REQUEST)?;
         if request.max_forwards() == Some(0) {
             Err((483, "screened"))
@@ -223,6 +227,7 @@ impl Proxy<'_> {
         }
     }
 
+    /// Applies the limits for senders that only the server authenticates.
     fn admit(
         &mut self,
         request: &Message,
@@ -334,6 +339,8 @@ impl Proxy<'_> {
         }
     }
 
+    /// Sends a request to `target`: to a registered user's bindings, to an address, or to a host
+    /// name once that is resolved.
     fn proxy_to(
         &mut self,
         request: &Message,
@@ -357,7 +364,11 @@ impl Proxy<'_> {
             let branch = self.proxy_branch(request, &request.top_via().map_err(|_| BAD_REQUEST)?);
             let seed = self.cx.ids.seed_of(&[b"passing", branch.as_bytes()]);
             let hop = next_hop_uri(&target, &routes);
-            let pending = Box::new((request.clone(), flow.clone(), target));
+            let pending = Box::new(UnresolvedRequest {
+                request: request.clone(),
+                flow: flow.clone(),
+                target,
+            });
             self.cx
                 .dns
                 .begin(&hop, DnsRequester::Message(pending), Some(seed), now);
@@ -380,11 +391,15 @@ impl Proxy<'_> {
     /// Forwards a request whose target has been resolved.
     pub(crate) fn on_target_resolved(
         &mut self,
-        pending: (Message, Flow, String),
+        pending: UnresolvedRequest,
         found: DnsResult,
         now: Instant,
     ) {
-        let (request, flow, target) = pending;
+        let UnresolvedRequest {
+            request,
+            flow,
+            target,
+        } = pending;
         let result = self.forward_to_resolved(&request, &flow, &target, found, now);
         self.reject_on_error(&request, &flow, result);
     }
@@ -482,6 +497,8 @@ impl Proxy<'_> {
         }
 
         let mut branch = self.proxy_branch(request, &request.top_via().map_err(|_| BAD_REQUEST)?);
+        // A response can be routed by Via alone only if both hops use the same UDP socket.
+        // Otherwise the source flow is kept, and our Via names the member that has it.
         let is_direct =
             !flow.is_stream() && !out_flow.is_stream() && out_flow.listener == flow.listener;
         if exchange.is_some() || !is_direct {

@@ -1,5 +1,13 @@
 //! Proxies an endpoint's REGISTER to a server of its PBX, and hides a spare's refusal
 //! (NAMES.md N25).
+//!
+//! A PBX may have several servers. The *active* one gets the calls, and the others are *spares*, at
+//! which the endpoint should be registered too. The endpoint's Contact is replaced by a *token* at
+//! our own address, so the servers reach the endpoint through the cluster. After a server's 2xx,
+//! the binding is stored in the user's record, whose owner sends the endpoint its 200.
+//!
+//! A spare's refusal must not reach an endpoint that the active server has accepted, because the
+//! endpoint might stop registering. [`super::turns`] decides which server gets each REGISTER.
 
 use bytes::Bytes;
 
@@ -16,7 +24,7 @@ use callring_sip::message::Message;
 use callring_sip::registrar::{PushParams, aor_of, proxied};
 
 /// The expiry of a Contact that names none (RFC 3261 10.2.1.1).
-const DEFAULT_S: u32 = 3_600;
+const DEFAULT_EXPIRY_S: u32 = 3_600;
 
 /// The servers of a REGISTER's route.
 pub(super) struct Servers {
@@ -50,6 +58,7 @@ impl Attempt<'_> {
         read_refresh(cx, self.request, self.flow, self.servers)
     }
 
+    /// Returns the recipient's URI in the route.
     fn target(&self) -> Option<&String> {
         self.servers
             .targets
@@ -57,6 +66,7 @@ impl Attempt<'_> {
             .find(|target| server_id(target) == self.server)
     }
 
+    /// Returns whether the recipient is the active server, or no server is active.
     fn is_active(&self, cx: &ShardContext) -> bool {
         let targets = &self.servers.targets;
         cx.peers
@@ -103,6 +113,7 @@ fn contacts(message: &Message) -> impl Iterator<Item = NameAddr<'_>> {
         .flat_map(NameAddr::parse)
 }
 
+/// Returns the expiry of a Contact: its own parameter, or else the Expires header.
 fn expiry(message: &Message, contact: &NameAddr<'_>) -> Option<u32> {
     let own = contact
         .params
@@ -115,7 +126,12 @@ fn expiry(message: &Message, contact: &NameAddr<'_>) -> Option<u32> {
 /// refreshes.
 fn binding(request: &Message) -> Option<(String, u32)> {
     let (seconds, contact) = contacts(request)
-        .map(|contact| (expiry(request, &contact).unwrap_or(DEFAULT_S), contact))
+        .map(|contact| {
+            (
+                expiry(request, &contact).unwrap_or(DEFAULT_EXPIRY_S),
+                contact,
+            )
+        })
         .find(|(seconds, _)| *seconds > 0)?;
     Some((proxied::token(&aor(request)?, &contact), seconds))
 }
@@ -160,11 +176,12 @@ pub(super) fn rewrite(
     Some(())
 }
 
-/// Returns the last part of a token.
+/// Returns the last part of a token, which identifies the endpoint among those of its user.
 fn endpoint_id(token: &str) -> &str {
     token.rsplit('~').next().unwrap_or_default()
 }
 
+/// Returns the hash under which the turns of a user at this PBX are kept.
 fn user_key(cx: &ShardContext, aor: &str, servers: &Servers) -> u64 {
     cx.ids.position(&proxied::user_at(aor, &servers.peer))
 }
@@ -199,7 +216,7 @@ fn read_refresh(
         cseq: request.cseq_number(),
         requested_s,
         removes_contact: !removed.is_empty(),
-        sleeps: cx.apps.urls().push.is_some()
+        is_woken_by_push: cx.apps.urls().push.is_some()
             && PushParams::of(bound.first()?.uri.as_str()).is_some(),
     })
 }
@@ -273,7 +290,7 @@ impl Proxy<'_> {
     ) -> Option<()> {
         self.forget_removed(attempt);
         let Some((token, requested_s)) = binding(attempt.request) else {
-            return attempt.store(self.cx, DEFAULT_S, None, now);
+            return attempt.store(self.cx, DEFAULT_EXPIRY_S, None, now);
         };
 
         let name = callring_sip::uri::unescape(&token);
@@ -291,6 +308,7 @@ impl Proxy<'_> {
             return attempt.store(self.cx, seconds, None, now);
         };
 
+        // The server's list of Contacts is trusted only if it includes the one just registered.
         let tokens = contacts(response).filter_map(|contact| contact.uri.user_text());
         let listed =
             own_contact.map(|_| tokens.map(|token| endpoint_id(&token).to_owned()).collect());
@@ -302,6 +320,7 @@ impl Proxy<'_> {
         )
     }
 
+    /// Forgets the turns of the endpoints that the REGISTER has removed.
     fn forget_removed(&mut self, attempt: Attempt<'_>) -> Option<()> {
         let request = attempt.request;
         let aor = aor(attempt.request)?;
@@ -385,7 +404,8 @@ impl Proxy<'_> {
         };
 
         // The push notification for a refresh is sent before the binding ends.
-        let needs_push = refresh.sleeps && matches!(verdict, ServerVerdict::Accepted { .. });
+        let needs_push =
+            refresh.is_woken_by_push && matches!(verdict, ServerVerdict::Accepted { .. });
         let outcome = ServerOutcome {
             endpoint: refresh.endpoint.clone(),
             targets: targets.clone(),

@@ -1,4 +1,9 @@
 //! Forwards the responses to proxied requests (RFC 3261 16.7).
+//!
+//! The response to a plain MESSAGE over UDP follows its Via from any member. Every other response
+//! needs the transaction, so it is first forwarded to the shard and member that have it. A final
+//! response from a server is also evaluated on its way: it may count as a failed login, complete a
+//! registration or change a subscription's record.
 
 use std::borrow::Cow;
 
@@ -71,20 +76,20 @@ impl Proxy<'_> {
             return true;
         }
 
-        let by_datagram = upstream_via(response).is_some_and(|via| via.transport == "UDP");
-        let all_udp = is_message && by_datagram && !flow.is_stream();
+        let is_sender_on_udp = upstream_via(response).is_some_and(|via| via.transport == "UDP");
+        let is_udp_message = is_message && is_sender_on_udp && !flow.is_stream();
         // Nothing is kept of a MESSAGE whose response can be routed by Via alone.
-        if !all_udp || hint.is_some() {
+        if !is_udp_message || hint.is_some() {
             if self.forward_to_other_shard(response, flow) {
                 return true;
             }
             self.state.deactivated.on_response(self.cx, response);
 
             let key = self.cx.ids.position(response.branch().unwrap_or_default());
-            if let Some(known) = self.state.transactions.get(key) {
-                let Some(exchange) = &known.exchange else {
-                    let source = known.flow.clone();
-                    if all_udp {
+            if let Some(kept) = self.state.transactions.get(key) {
+                let Some(exchange) = &kept.exchange else {
+                    let source = kept.flow.clone();
+                    if is_udp_message {
                         self.forward_by_via(response, &source);
                     } else {
                         self.forward_on(response, source);
@@ -116,7 +121,7 @@ impl Proxy<'_> {
             }
         }
 
-        if all_udp {
+        if is_udp_message {
             self.forward_by_via(response, flow);
         } else {
             self.cx.stats.rejected.count("stray_response");
@@ -158,9 +163,9 @@ impl Proxy<'_> {
 
     /// Handles the final response of an exchange.
     fn finish(&mut self, key: u64, response: &Message, now: Instant) {
-        let known = self.state.transactions.remove(key);
+        let kept = self.state.transactions.remove(key);
         let Some((flow, exchange)) =
-            known.and_then(|transaction| Some((transaction.flow, *transaction.exchange?)))
+            kept.and_then(|transaction| Some((transaction.flow, *transaction.exchange?)))
         else {
             return;
         };
@@ -226,7 +231,8 @@ impl Proxy<'_> {
         self.forward_marked(request, &flow, response, exchange.server);
     }
 
-    /// Forwards a response, and marks its challenges if it comes from a server.
+    /// Forwards a response. If it comes from a server, its challenges get a mark that names that
+    /// server, so that the endpoint's retry goes there through any member (SIP.md S14).
     fn forward_marked(
         &mut self,
         request: &Message,

@@ -1,4 +1,8 @@
 //! Proxies the requests within a subscription, and reports its progress to its record (SIP.md S14).
+//!
+//! callring stays in the dialog's path with a Record-Route value that holds both ends (see
+//! [`DialogRoute`]), so any member can forward a SUBSCRIBE or NOTIFY without a lookup. The record
+//! is needed only to end the subscription when it must move to another server.
 
 use super::transactions::{Exchange, Purpose};
 use super::{NextHop, Proxy, Rejection};
@@ -75,8 +79,10 @@ impl Proxy<'_> {
         routes: Vec<String>,
         now: Instant,
     ) -> Result<(), Rejection> {
-        self.screen(request)?;
+        self.validate(request)?;
 
+        // A SUBSCRIBE goes to the notifier and a NOTIFY to the subscriber. The server may be
+        // either.
         let is_for_server = route.endpoint_subscribes == (*request.method() == Method::Subscribe);
         let is_unverified = is_for_server && self.cx.peer_of(flow).is_none();
 
@@ -193,7 +199,7 @@ pub(super) fn on_response(
         .header(HeaderName::SubscriptionState)
         .unwrap_or_default();
     let is_terminated = state
-        .get(..10)
+        .get(.."terminated".len())
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("terminated"));
 
     let granted = if status < 300 && !is_notify {

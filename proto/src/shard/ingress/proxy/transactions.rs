@@ -33,6 +33,7 @@ pub(super) struct Exchange {
     pub(super) recipient: SocketAddr,
     /// The `server_id` of the recipient, if its challenges are marked.
     pub(super) server: Option<u32>,
+    /// Whether only the server authenticates the sender.
     pub(super) is_unverified: bool,
     pub(super) purpose: Purpose,
 }
@@ -70,7 +71,9 @@ impl Transaction {
 #[derive(Default)]
 pub(super) struct Transactions {
     all: BTreeMap<u64, Transaction>,
+    /// The keys with their times of insertion, oldest first. Some may have been removed since.
     order: VecDeque<(Instant, u64)>,
+    /// The total size of the requests that are kept.
     bytes: usize,
 }
 

@@ -1,9 +1,14 @@
 //! Decides which server of a PBX gets an endpoint's REGISTER, and when the next is due (NAMES.md
 //! N25).
 //!
-//! callring lacks the password, and an endpoint may respond to only one challenge. Each REGISTER
-//! therefore reaches one server. That is the active one, unless this shard knows that the active
-//! one does not need it. The loss of this state thus only delays a spare's turn.
+//! The endpoint should be registered at the active server and at every spare. callring lacks the
+//! password, however, and an endpoint may respond to only one challenge. Each REGISTER therefore
+//! reaches one server. callring shortens the *grant*, which is the expiry in the endpoint's 200, so
+//! that the endpoint refreshes often enough for all of them.
+//!
+//! A *round* begins when the active server accepts a REGISTER. It has at most one *turn*, in which
+//! a refresh goes to a spare instead. A spare gets a turn only if this shard knows that the active
+//! server does not need that refresh. The loss of this state thus only delays a spare's turn.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +20,12 @@ use callring_base::time::{Duration, Instant};
 use callring_sip::digest::relay::server_id;
 
 /// The longest grant before and after a spare's turn.
-const SHORT_S: u32 = 10;
+const SHORT_GRANT_S: u32 = 10;
 /// The longest grant while a spare is active, and while a spare is down or failing.
-const SUBSTITUTED_S: u32 = 30;
-const SPARE_DOWN_S: u32 = 60;
+const SPARE_ACTIVE_GRANT_S: u32 = 30;
+const SPARE_DOWN_GRANT_S: u32 = 60;
 /// The shortest grant for an endpoint that needs a push notification to refresh.
-const SLEEPING_S: u32 = 300;
+const PUSH_GRANT_MIN_S: u32 = 300;
 /// How long a request waits for a spare.
 const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The successive failures of a spare after which it counts as failing.
@@ -30,14 +35,16 @@ const FAILURES_MAX: u8 = 3;
 const USERS_MAX: usize = 200_000;
 const ENDPOINTS_MAX: usize = CONTACTS_MAX;
 
-/// A REGISTER that adds or refreshes a binding. The numbers without a comment are keyed hashes.
+/// A REGISTER that adds or refreshes a binding.
 #[derive(Clone)]
 pub(super) struct Refresh {
+    /// A keyed hash of the user at its PBX.
     pub(super) user: u64,
+    /// A keyed hash of the Call-ID.
     pub(super) call_id: u64,
     /// A keyed hash of the flow, the Path and the Contacts that remain.
     pub(super) contents: u64,
-    /// The last part of the token.
+    /// The ID of the endpoint among those of its user.
     pub(super) endpoint: String,
     /// The number in CSeq.
     pub(super) cseq: u32,
@@ -45,7 +52,7 @@ pub(super) struct Refresh {
     pub(super) requested_s: u32,
     pub(super) removes_contact: bool,
     /// Whether push notifications wake the endpoint.
-    pub(super) sleeps: bool,
+    pub(super) is_woken_by_push: bool,
 }
 
 /// Where a REGISTER goes.
@@ -57,13 +64,13 @@ pub(super) enum Turn<'t> {
 
 /// The latest outcome of an endpoint's REGISTERs at one server.
 #[derive(Clone, Copy)]
-enum Visit {
+enum LastOutcome {
     Accepted { at: Instant, seconds: u32 },
     Refused { at: Instant },
     Failed { count: u8 },
 }
 
-impl Visit {
+impl LastOutcome {
     const fn completed_at(self) -> Option<Instant> {
         match self {
             Self::Accepted { at, .. } | Self::Refused { at } => Some(at),
@@ -82,6 +89,7 @@ struct SpareRequest {
     has_outcome: bool,
 }
 
+/// The registration of one endpoint at the servers of its PBX.
 struct Endpoint {
     /// The latest REGISTER that the active server has accepted.
     accepted: Refresh,
@@ -90,12 +98,13 @@ struct Endpoint {
     new_call_ids: u8,
     /// The spare's turn since then.
     turn: Option<SpareRequest>,
-    visits: BTreeMap<u32, Visit>,
+    /// The latest outcome at each server, by `server_id`.
+    outcomes: BTreeMap<u32, LastOutcome>,
 }
 
 impl Endpoint {
-    fn visit(&self, target: &str) -> Option<Visit> {
-        self.visits.get(&server_id(target)).copied()
+    fn outcome_at(&self, target: &str) -> Option<LastOutcome> {
+        self.outcomes.get(&server_id(target)).copied()
     }
 
     /// Returns whether a request changes nothing. One after a restart does not count, because the
@@ -111,10 +120,10 @@ impl Endpoint {
 
     /// Returns the shortest expiry that a server has granted.
     fn expiry_s(&self) -> u32 {
-        self.visits
+        self.outcomes
             .values()
-            .filter_map(|visit| match visit {
-                Visit::Accepted { seconds, .. } => Some(*seconds),
+            .filter_map(|outcome| match outcome {
+                LastOutcome::Accepted { seconds, .. } => Some(*seconds),
                 _ => None,
             })
             .fold(self.accepted.requested_s, u32::min)
@@ -128,7 +137,8 @@ impl Endpoint {
         active: &str,
         now: Instant,
     ) -> Option<&'t String> {
-        let Visit::Accepted { at, seconds } = self.visit(active)? else {
+        // The active server can wait only during the first half of its registration.
+        let LastOutcome::Accepted { at, seconds } = self.outcome_at(active)? else {
             return None;
         };
         if now.since(at) > duration(seconds) / 2 {
@@ -136,15 +146,16 @@ impl Endpoint {
         }
 
         // An endpoint may refresh after half of its grant.
-        let interval = duration(share(self.expiry_s(), targets)) * 3 / 8;
-        let visited_at = |target: &String| self.visit(target).and_then(Visit::completed_at);
+        let interval = duration(expiry_per_server(self.expiry_s(), targets)) * 3 / 8;
+        let last_completed =
+            |target: &String| self.outcome_at(target).and_then(LastOutcome::completed_at);
         let is_due = |target: &&String| {
-            visited_at(target).is_none_or(|at| now.since(at) >= interval)
+            last_completed(target).is_none_or(|at| now.since(at) >= interval)
                 || peers.is_substituted(target, active)
         };
 
         // A spare that keeps failing must not take the turns of the others.
-        let rank = |target: &&String| (self.is_failing(target), visited_at(target));
+        let rank = |target: &&String| (self.is_failing(target), last_completed(target));
         targets
             .iter()
             .filter(|target| *target != active)
@@ -154,18 +165,19 @@ impl Endpoint {
     }
 
     fn is_failing(&self, target: &str) -> bool {
-        matches!(self.visit(target), Some(Visit::Failed { count }) if count >= FAILURES_MAX)
+        let outcome = self.outcome_at(target);
+        matches!(outcome, Some(LastOutcome::Failed { count }) if count >= FAILURES_MAX)
     }
 
     /// Returns the longest grant that a server allows.
     fn limit_s(&self, peers: &PeerTable, target: &str, now: Instant) -> u32 {
         if peers.is_target_down(target) || self.is_failing(target) {
-            return SPARE_DOWN_S;
+            return SPARE_DOWN_GRANT_S;
         }
 
-        match self.visit(target).and_then(Visit::completed_at) {
+        match self.outcome_at(target).and_then(LastOutcome::completed_at) {
             Some(at) if now.since(at) <= duration(self.expiry_s()) / 2 => u32::MAX,
-            _ => SHORT_S,
+            _ => SHORT_GRANT_S,
         }
     }
 }
@@ -175,7 +187,7 @@ fn duration(seconds: u32) -> Duration {
 }
 
 /// Divides an expiry among the servers. One more share is left for a refresh that is late.
-fn share(seconds: u32, targets: &[String]) -> u32 {
+fn expiry_per_server(seconds: u32, targets: &[String]) -> u32 {
     seconds / u32::try_from(targets.len() + 1).unwrap_or(u32::MAX)
 }
 
@@ -191,35 +203,35 @@ impl Turns {
         self.users
             .get(&refresh.user)?
             .iter()
-            .find(|known| known.accepted.endpoint == refresh.endpoint)
+            .find(|state| state.accepted.endpoint == refresh.endpoint)
     }
 
     fn get_mut(&mut self, refresh: &Refresh) -> Option<&mut Endpoint> {
         self.users
             .get_mut(&refresh.user)?
             .iter_mut()
-            .find(|known| known.accepted.endpoint == refresh.endpoint)
+            .find(|state| state.accepted.endpoint == refresh.endpoint)
     }
 
     /// Returns whether a request only repeats a registration that is still valid.
     pub(super) fn is_repetition(&self, refresh: &Refresh, now: Instant) -> bool {
         self.get(refresh)
-            .is_some_and(|known| known.is_repeated_by(refresh) && now < known.expires_at)
+            .is_some_and(|state| state.is_repeated_by(refresh) && now < state.expires_at)
     }
 
     /// Returns whether a server has accepted the endpoint's previous REGISTER there.
     pub(super) fn is_accepted_at(&self, refresh: &Refresh, server: u32) -> bool {
-        let visit = self
+        let outcome = self
             .get(refresh)
-            .and_then(|known| known.visits.get(&server));
-        matches!(visit, Some(Visit::Accepted { .. }))
+            .and_then(|state| state.outcomes.get(&server));
+        matches!(outcome, Some(LastOutcome::Accepted { .. }))
     }
 
     /// Returns the spare whose turn waits for the endpoint's credentials.
     pub(super) fn open_turn(&self, refresh: &Refresh, now: Instant) -> Option<u32> {
         let endpoint = self
             .get(refresh)
-            .filter(|known| known.is_repeated_by(refresh));
+            .filter(|state| state.is_repeated_by(refresh));
         let turn = endpoint?.turn?;
         (!turn.has_outcome && now.since(turn.sent_at) < T1_X64).then_some(turn.server)
     }
@@ -234,17 +246,18 @@ impl Turns {
         now: Instant,
     ) -> Option<Turn<'t>> {
         let active = &targets[peers.active_target(targets)?];
-        let endpoint = self.get_mut(refresh).filter(|known| {
+        let endpoint = self.get_mut(refresh).filter(|state| {
             // An endpoint that wakes usually has a new connection.
             let is_new =
-                (refresh.call_id, refresh.cseq) != (known.accepted.call_id, known.accepted.cseq);
-            let wakes = refresh.sleeps && is_new && !refresh.removes_contact;
-            challenger != Some(active) && (wakes || known.is_repeated_by(refresh))
+                (refresh.call_id, refresh.cseq) != (state.accepted.call_id, state.accepted.cseq);
+            let wakes = refresh.is_woken_by_push && is_new && !refresh.removes_contact;
+            challenger != Some(active) && (wakes || state.is_repeated_by(refresh))
         });
         let Some(endpoint) = endpoint else {
             return Some(Turn::Server(challenger.unwrap_or(active)));
         };
 
+        // A retransmission goes to the spare that has had the request, until that has timed out.
         if let Some(turn) = endpoint.turn
             && (turn.call_id, turn.cseq) == (refresh.call_id, refresh.cseq)
             && let Some(spare) = targets.iter().find(|to| server_id(to) == turn.server)
@@ -267,11 +280,13 @@ impl Turns {
         // The turn counts as failed until it has an outcome, because the endpoint may abandon it.
         let server = server_id(spare);
         if endpoint.turn.is_none() {
-            let count = match endpoint.visit(spare) {
-                Some(Visit::Failed { count }) => count.saturating_add(1),
+            let count = match endpoint.outcome_at(spare) {
+                Some(LastOutcome::Failed { count }) => count.saturating_add(1),
                 _ => 1,
             };
-            endpoint.visits.insert(server, Visit::Failed { count });
+            endpoint
+                .outcomes
+                .insert(server, LastOutcome::Failed { count });
         }
 
         endpoint.turn = Some(SpareRequest {
@@ -294,25 +309,25 @@ impl Turns {
         }
 
         let expires_at = now + duration(seconds);
-        if let Some(known) = self.get_mut(refresh) {
-            known.new_call_ids = if known.accepted.call_id == refresh.call_id {
+        if let Some(state) = self.get_mut(refresh) {
+            state.new_call_ids = if state.accepted.call_id == refresh.call_id {
                 0
             } else {
-                known.new_call_ids.saturating_add(1)
+                state.new_call_ids.saturating_add(1)
             };
-            known.accepted = refresh.clone();
-            known.expires_at = expires_at;
-            known.turn = None;
+            state.accepted = refresh.clone();
+            state.expires_at = expires_at;
+            state.turn = None;
         } else if self.users.len() < USERS_MAX {
             let endpoints = self.users.entry(refresh.user).or_default();
-            endpoints.retain(|known| known.expires_at > now);
+            endpoints.retain(|state| state.expires_at > now);
             endpoints.truncate(ENDPOINTS_MAX - 1);
             endpoints.push(Endpoint {
                 accepted: refresh.clone(),
                 expires_at,
                 new_call_ids: 0,
                 turn: None,
-                visits: BTreeMap::new(),
+                outcomes: BTreeMap::new(),
             });
         }
 
@@ -321,7 +336,7 @@ impl Turns {
             .get(&refresh.user)
             .into_iter()
             .flatten()
-            .map(|known| known.expires_at)
+            .map(|state| state.expires_at)
             .max();
         self.expiries.set(refresh.user, last);
     }
@@ -335,25 +350,28 @@ impl Turns {
         now: Instant,
     ) {
         let server = server_id(target);
-        for known in self.users.get_mut(&refresh.user).into_iter().flatten() {
-            let is_sender = known.accepted.endpoint == refresh.endpoint;
-            if let Some(turn) = &mut known.turn {
+        for state in self.users.get_mut(&refresh.user).into_iter().flatten() {
+            let is_sender = state.accepted.endpoint == refresh.endpoint;
+            if let Some(turn) = &mut state.turn {
                 turn.has_outcome |= is_sender;
             }
 
             match verdict {
                 &ServerVerdict::Accepted { seconds, .. } if is_sender => {
-                    let visit = Visit::Accepted { at: now, seconds };
-                    known.visits.insert(server, visit);
+                    let outcome = LastOutcome::Accepted { at: now, seconds };
+                    state.outcomes.insert(server, outcome);
                 }
+                // The server no longer lists this other endpoint of the user.
                 ServerVerdict::Accepted {
                     listed: Some(listed),
                     ..
-                } if !listed.contains(&known.accepted.endpoint) => {
-                    known.visits.remove(&server);
+                } if !listed.contains(&state.accepted.endpoint) => {
+                    state.outcomes.remove(&server);
                 }
                 ServerVerdict::Refused(status) if is_sender && !is_transient(*status) => {
-                    known.visits.insert(server, Visit::Refused { at: now });
+                    state
+                        .outcomes
+                        .insert(server, LastOutcome::Refused { at: now });
                 }
                 _ => {}
             }
@@ -363,7 +381,7 @@ impl Turns {
     /// Forgets the endpoints of a user that have unregistered.
     pub(super) fn forget(&mut self, user: u64, is_removed: impl Fn(&str) -> bool) {
         if let Some(endpoints) = self.users.get_mut(&user) {
-            endpoints.retain(|known| !is_removed(&known.accepted.endpoint));
+            endpoints.retain(|state| !is_removed(&state.accepted.endpoint));
         }
     }
 
@@ -382,31 +400,38 @@ impl Turns {
 
         let mut limit_s = match peers.active_target(targets) {
             Some(0) => u32::MAX,
-            _ => SUBSTITUTED_S,
+            _ => SPARE_ACTIVE_GRANT_S,
         };
         for target in targets {
             limit_s = limit_s.min(endpoint.limit_s(peers, target, now));
             // It may return without its registrations.
             if peers.is_target_lost(target) {
-                endpoint.visits.remove(&server_id(target));
+                endpoint.outcomes.remove(&server_id(target));
             }
         }
 
-        limited(refresh, share(endpoint.expiry_s(), targets), limit_s).min(seconds)
+        clamp_grant(
+            refresh,
+            expiry_per_server(endpoint.expiry_s(), targets),
+            limit_s,
+        )
+        .min(seconds)
     }
 
     /// Returns the expiry after a spare's turn. The active server soon has a REGISTER again, in
     /// case it has lost the registration.
     pub(super) fn grant_after_spare(&self, refresh: &Refresh, targets: &[String]) -> u32 {
-        let known = self.get(refresh);
-        let expiry_s = known.map_or(refresh.requested_s, Endpoint::expiry_s);
-        limited(refresh, share(expiry_s, targets), SHORT_S).min(expiry_s.div_ceil(2))
+        let endpoint = self.get(refresh);
+        let expiry_s = endpoint.map_or(refresh.requested_s, Endpoint::expiry_s);
+        clamp_grant(refresh, expiry_per_server(expiry_s, targets), SHORT_GRANT_S)
+            .min(expiry_s.div_ceil(2))
     }
 }
 
-fn limited(refresh: &Refresh, seconds: u32, limit_s: u32) -> u32 {
-    if refresh.sleeps {
-        seconds.min(limit_s).max(SLEEPING_S)
+/// Applies `limit_s` to a grant, and then the minimum for this kind of endpoint.
+fn clamp_grant(refresh: &Refresh, seconds: u32, limit_s: u32) -> u32 {
+    if refresh.is_woken_by_push {
+        seconds.min(limit_s).max(PUSH_GRANT_MIN_S)
     } else {
         seconds.min(limit_s).max(1)
     }
