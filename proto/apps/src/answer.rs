@@ -174,6 +174,7 @@ impl Answer {
                 publish(call);
             }
             Method::Invite if initial => {
+                // The peer is needed only to count this call against its limits.
                 let peer = self.peers.caller(message, call.source());
                 if let Some(rejection) = check_limits(call, peer) {
                     return call.respond(id, rejection);

@@ -4,6 +4,9 @@
 //! UPDATEs, INFOs and REFERs between the legs, or executes a REFER itself, and ends each leg when
 //! the other ends. Both legs are stored in one record.
 //!
+//! Two terms recur in the submodules. A *mark* is a number that the B2BUA attaches to a request,
+//! and that the core returns with the response. A *target* is a URI to which a route sends a call.
+//!
 //! The modules form layers, and each imports only from its own layer and those below it:
 //!
 //! 1. Types and pure functions, such as `identity` and `offer_answer`.
@@ -58,6 +61,7 @@ use callring_app::{App, Call, Event, LegId, Method, PeerRules, TaskId, TaskOutco
 #[doc(hidden)]
 pub use legacy::IntoRouter;
 use replaces::LookupResult;
+use state::NO_MARK;
 pub use state::State;
 
 pub use crate::dialler::FailoverPolicy;
@@ -94,6 +98,7 @@ impl B2bua {
 
     fn handle_event(&self, call: &mut Call<'_, State>, event: Event) {
         let router = &*self.router;
+        // A replacement by another call, or a redial of a lost server, takes its own events first.
         if replacement::on_event(router, call, &event) || redial::on_event(router, call, &event) {
             return;
         }
@@ -107,6 +112,7 @@ impl B2bua {
             Event::Request { id, message, .. } => {
                 if *message.method() != Method::Refer {
                     in_dialog::forward(call, id, &message, None);
+                // No lookup was started, so the REFER continues at once, without a dialog.
                 } else if !replaces::start_lookup(router, call, id, &message) {
                     let result = LookupResult {
                         leg: call.leg(),
@@ -116,9 +122,12 @@ impl B2bua {
                     on_dialog_found(router, call, result);
                 }
             }
-            Event::Progress { mark: 0, message } => attempt::on_progress(call, &message),
+            Event::Progress {
+                mark: NO_MARK,
+                message,
+            } => attempt::on_progress(call, &message),
             Event::Response {
-                mark: 0,
+                mark: NO_MARK,
                 method: Method::Invite,
                 message,
             } if attempt::is_current_attempt(call) => {
@@ -161,6 +170,7 @@ impl B2bua {
                 }
             }
             Event::Timer(id) => on_timer(router, call, id),
+            // A UA has changed its SDP in an exchange that the core completed itself.
             Event::Redescribed { message } => {
                 call.state.sdp_sync.reset();
                 if *message.method() == Method::Prack {
@@ -188,6 +198,7 @@ fn on_task(router: &dyn Router, call: &mut Call<'_, State>, id: TaskId, outcome:
 fn on_timer(router: &dyn Router, call: &mut Call<'_, State>, id: TimerId) {
     match id {
         replaces::LOOKUP_TIMER => {
+            // The lookups have timed out. Their requests continue as if no dialog was found.
             for lookup in std::mem::take(&mut call.state.lookups) {
                 let result = LookupResult {
                     leg: lookup.leg,
@@ -272,6 +283,7 @@ impl App for B2bua {
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
         self.handle_event(call, event);
 
+        // Any event may have made one of these steps due. Each checks the state for itself.
         attempt::dial_transfer(&*self.router, call);
         replacement::advance(call);
         reinvite::sync_sdp(call, None);

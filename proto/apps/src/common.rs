@@ -14,6 +14,7 @@ use serde::Deserialize;
 /// A duration in milliseconds, or an instant counted from the start of the call.
 pub(crate) type Ms = u64;
 
+/// Converts a duration to milliseconds, saturating.
 pub(crate) fn ms(span: Duration) -> Ms {
     Ms::try_from(span.as_millis()).unwrap_or(Ms::MAX)
 }

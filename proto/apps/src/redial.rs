@@ -1,5 +1,10 @@
-//! What the B2BUA and webhook applications share for redialling a lost server: the limits, the
-//! order of the targets and the header fields.
+//! The schedule for redialling a lost server, which the B2BUA and webhook applications share
+//! (SIP.md S11).
+//!
+//! A *redial* replaces the lost dialog of an answered call. It makes *attempts*, one INVITE each,
+//! to the targets in rotation, and skips those that are down or at a limit. It ends with an answer,
+//! or when its attempts or its time are used up. Header fields tell the new server which call it
+//! resumes.
 
 use std::time::Duration;
 
@@ -17,7 +22,7 @@ const TIME_LIMIT: Ms = 30_000;
 /// How long one target may ring.
 const RING_LIMIT: Ms = 10_000;
 /// The pause while no target is available, and after every target has been tried.
-const WAIT: Ms = 250;
+const NO_TARGET_DELAY: Ms = 250;
 const ROUND_PAUSE: Ms = 2_000;
 /// How long a redial waits for the end of the calls that the lost server has placed, and how often
 /// it checks. Their endpoints would be busy when the next server calls them.
@@ -45,7 +50,8 @@ pub(crate) struct Redial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Progress {
     /// When the redial fails.
-    until: Ms,
+    #[serde(rename = "until")]
+    deadline: Ms,
     /// The earliest time of the next attempt.
     not_before: Ms,
     attempts: u8,
@@ -89,7 +95,7 @@ impl Redial {
         let now = ms(call.age());
         self.number += 1;
         self.progress = Some(Progress {
-            until: now + TIME_LIMIT,
+            deadline: now + TIME_LIMIT,
             not_before: now,
             attempts: 0,
         });
@@ -107,7 +113,7 @@ impl Redial {
     ) -> RedialStep {
         let now = ms(call.age());
         let has_budget =
-            |progress: &&mut Progress| now < progress.until && progress.attempts < ATTEMPTS_MAX;
+            |progress: &&mut Progress| now < progress.deadline && progress.attempts < ATTEMPTS_MAX;
         let Some(progress) = self.progress.as_mut().filter(has_budget) else {
             self.finish(call, RedialStage::Failed);
             return RedialStep::GiveUp;
@@ -116,9 +122,11 @@ impl Redial {
             return RedialStep::WaitUntil(progress.not_before);
         }
 
-        // Until the first attempt, the lost server is the last of the targets.
+        // Before the first attempt, the lost server is the last of the targets.
         let peers = peer_table(call);
-        let may_wait = progress.attempts == 0 && now + TIME_LIMIT < progress.until + RELEASE_LIMIT;
+        // The deadline is `TIME_LIMIT` after the start, so the wait ends at `RELEASE_LIMIT`.
+        let may_wait =
+            progress.attempts == 0 && now + TIME_LIMIT < progress.deadline + RELEASE_LIMIT;
         if may_wait
             && self
                 .targets
@@ -129,14 +137,14 @@ impl Redial {
         }
 
         let mut found = None;
-        let mut limited = None;
+        let mut peer_at_limit = None;
         for (index, target) in self.targets.iter().enumerate() {
             if call.is_target_down(target) {
                 continue;
             }
             match peer_of(target) {
                 Some(peer) if peers.room(peer, 0, call.context().now).is_err() => {
-                    limited = limited.or(Some(peer));
+                    peer_at_limit = peer_at_limit.or(Some(peer));
                 }
                 _ => {
                     found = Some(index);
@@ -145,10 +153,10 @@ impl Redial {
             }
         }
         let Some(index) = found else {
-            if let Some(peer) = limited {
+            if let Some(peer) = peer_at_limit {
                 call.push_command(Command::AwaitPeer(peer.to_owned()));
             }
-            return RedialStep::WaitUntil(now + WAIT);
+            return RedialStep::WaitUntil(now + NO_TARGET_DELAY);
         };
 
         progress.attempts += 1;
@@ -156,6 +164,7 @@ impl Redial {
             progress.not_before = now + ROUND_PAUSE;
         }
 
+        // Rotate the target to the end, so that the next attempt goes to another.
         let target = self.targets.remove(index);
         self.targets.push(target.clone());
         RedialStep::Dial(target)
@@ -183,10 +192,11 @@ impl Redial {
         if let Some(progress) = &mut self.progress
             && !has_other
         {
-            progress.until = 0;
+            progress.deadline = 0;
         }
     }
 
+    /// Ends the running redial, if there is one, and reports its outcome.
     pub(crate) fn finish<S>(&mut self, call: &mut Call<'_, S>, stage: RedialStage) {
         if self.progress.take().is_some() {
             call.push_command(Command::Redial(self.number, stage));
@@ -204,7 +214,7 @@ impl Redial {
             dial.headers.push((resumed, self.number.to_string()));
             dial.headers
                 .push((elapsed, call.age().as_secs().to_string()));
-            let remaining = progress.until.saturating_sub(ms(call.age()));
+            let remaining = progress.deadline.saturating_sub(ms(call.age()));
             dial.ring_timeout = Duration::from_millis(remaining.clamp(1, RING_LIMIT));
             dial.others = true;
         }

@@ -5,6 +5,15 @@
 //! Commands and events only change the desired state. After each event, `EventContext::reconcile`
 //! compares it with the actual state and takes the next step, so a successor needs no history.
 //! HTTP, the media engine and the wall clock are reached only through tasks.
+//!
+//! Terms that the submodules share:
+//!
+//! - A *party* is what the application calls a leg. It keeps its name while several SIP dialogs are
+//!   tried for it. A parameter named `index` is a party's position in `Parties`.
+//! - A *line* is a party's connection to the media engine, and a *step* is one request to it.
+//! - A *stream* carries a party's audio to a bot, a speech recogniser or a conference room. Its
+//!   *host* is the member that has its sockets.
+//! - The *fallback* is a configured list of commands that runs if the application fails.
 
 mod arguments;
 mod caller_identity;
@@ -20,6 +29,7 @@ mod early_media;
 mod events;
 mod execution;
 mod filler;
+mod final_update;
 mod inbox;
 mod ivr;
 mod legs;
@@ -27,7 +37,6 @@ mod media_control;
 mod negotiation;
 mod open_streams;
 mod outbox;
-mod parting;
 mod party;
 mod party_stream;
 mod passwords;
@@ -223,6 +232,7 @@ impl App for Remote {
     }
 
     fn on_event(&self, call: &mut Call<'_, State>, event: Event) {
+        // The state is moved into the context, so the call itself is lent without one.
         let stateless = &mut ();
         let mut context = EventContext {
             state: std::mem::take(call.state),

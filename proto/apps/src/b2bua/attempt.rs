@@ -1,5 +1,13 @@
 //! Routes the caller's INVITE and tries its targets in order. Forwards progress and the answer to
 //! the caller, and ends each leg when the other ends (RFC 3261 15, 16.7).
+//!
+//! The router turns the INVITE into a list of targets, which a webhook may replace. Each attempt
+//! takes one target from the list. A server is dialled on one leg, and a registered user on one leg
+//! per binding (see `forking`). A failed attempt records its response and starts the next. When no
+//! target is left, the caller receives the best of those responses.
+//!
+//! A transfer dials its target with the same code. The transferee then has the caller's role, and
+//! [`respond_to_caller`] reports the responses to the transferor instead.
 
 use callring_app::{
     Callee, Command, Dial, EndCause, HangupOptions, Message, Reason, Reliability, Reply, RequestId,
@@ -28,8 +36,10 @@ use crate::dialler::rights::{ChosenBy, Priority, Target};
 use crate::dialler::router::Router;
 use crate::dialler::{FailoverPolicy, resolve_local};
 
-/// How often a target is redialled because the call's owner failed while it was ringing.
-const REDIALS_MAX: u8 = 3;
+/// How often a target is dialled again because the call's owner failed while it was ringing.
+const TAKEOVER_RETRIES_MAX: u8 = 3;
+/// The lowest ring timeout for an INVITE that goes directly to the UA of a replaced dialog.
+const REPLACES_RING_MS_MIN: u64 = 1_000;
 /// Fires when the current server has sent no response but 100 for the route's progress timeout.
 pub(super) const PROGRESS_TIMER: TimerId = 10;
 
@@ -70,7 +80,7 @@ pub(super) fn on_invite(router: &dyn Router, call: &mut Call<'_>, id: RequestId,
         return call.respond(id, rejection);
     }
 
-    let task = plan::adopt(router, call, plan, invite, source, invite);
+    let task = plan::apply_plan(router, call, plan, invite, source, invite);
     call.state.is_looped_back = call.is_looped_back();
     if !replaces::start_lookup(router, call, id, invite) {
         start_route(router, call, invite, task);
@@ -132,7 +142,11 @@ pub(super) fn dial_transfer(router: &dyn Router, call: &mut Call<'_>) {
     }
 }
 
-/// Continues the INVITE `id` after the lookup of the dialog that it names (SIP.md S7.1).
+/// Continues the INVITE `id` after the lookup of the dialog that its Replaces or Join names (SIP.md
+/// S7.1).
+///
+/// In order of preference, the INVITE goes to the call that has the dialog, directly to the UA of
+/// that dialog, or to the targets of its own route.
 pub(super) fn dial_dialog(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -146,6 +160,7 @@ pub(super) fn dial_dialog(
         .and_then(|plan| plan.ask);
     let is_unverified = challenges::is_unverified(router, call, invite);
     let Some(found) = found else {
+        // The route's servers may have the dialog themselves.
         if is_unverified {
             return start_route(router, call, invite, task);
         }
@@ -153,16 +168,17 @@ pub(super) fn dial_dialog(
         return call.respond(id, Reply::new(481)); // RFC 3891 3
     };
 
+    // The route may already lead to the server that has the dialog.
     let server = server_id(&found.location.target);
-    let routed = call
+    let routed_target = call
         .state
         .targets
         .iter()
         .find(|target| server_id(target) == server)
         .cloned();
-    let is_callable = !is_unverified && found.is_callable(call, router);
-    let is_executed = found.executes_transfers || transfer::executes_refer(router, call);
-    let is_forwarded = !is_executed && (is_callable || routed.is_some());
+    let may_dial_directly = !is_unverified && found.is_callable(call, router);
+    let executes_transfers = found.executes_transfers || transfer::executes_refer(router, call);
+    let is_forwarded = !executes_transfers && (may_dial_directly || routed_target.is_some());
 
     // A caller that only the route's servers authenticate must reach nothing else.
     let internal = if is_unverified || is_forwarded {
@@ -175,9 +191,9 @@ pub(super) fn dial_dialog(
         call.state.targets.clear();
         call.state.set_internal_target(internal);
         dial_next(router, call, invite);
-    } else if is_callable {
+    } else if may_dial_directly {
         call.state.replace_dialog(found.location);
-        call.state.ring_ms = call.state.ring_ms.max(1_000);
+        call.state.ring_ms = call.state.ring_ms.max(REPLACES_RING_MS_MIN);
         dial_next(router, call, invite);
     } else if call.state.targets.is_empty() && task.is_none() {
         let target = &found.location.target;
@@ -185,11 +201,11 @@ pub(super) fn dial_dialog(
         explain(call, 403, Reason::Forbidden);
         call.respond(id, Reply::new(403));
     } else {
-        if routed.is_some() || !is_unverified {
+        if routed_target.is_some() || !is_unverified {
             call.state.pass_dialog_id(found.location.name);
         }
-        if let Some(routed) = routed {
-            call.state.targets = vec![routed];
+        if let Some(routed_target) = routed_target {
+            call.state.targets = vec![routed_target];
         }
         start_route(router, call, invite, task);
     }
@@ -232,6 +248,8 @@ fn on_internal_failure(call: &mut Call<'_>, status: u16) -> bool {
     call.state
         .tail
         .update(|extension| extension.internal_target = None);
+    // If the other call only declines to replace the dialog itself, the route's targets are still
+    // tried. Any other failure is final.
     if status != NOT_REPLACEABLE || call.state.targets.is_empty() {
         call.state.targets.clear();
         call.state.record_failure(Reply::new(status));
@@ -288,6 +306,7 @@ pub(super) fn on_route_response(router: &dyn Router, call: &mut Call<'_>, outcom
         }
     }
 
+    // A relayed transfer may still be waiting for the media engine, and is dialled afterwards.
     let transfer = call.state.transfer();
     if transfer.is_none_or(|transfer| transfer.stage == TransferStage::Dialling) {
         dial_next(router, call, &invite);
@@ -324,6 +343,7 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
     }
 
     stop_progress_timer(call);
+    // The failover policy forbids another target once one has rung.
     if call.state.tail.extension().has_rung {
         call.state.targets.clear();
     }
@@ -336,6 +356,7 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
             break;
         };
 
+        // With a route set, the INVITE follows the Route fields, and its target stays as it is.
         let has_route_set = call
             .state
             .replaces
@@ -355,7 +376,8 @@ fn dial_next(router: &dyn Router, call: &mut Call<'_>, invite: &Message) {
     respond_to_caller(call, rejection.unwrap_or_else(|| Reply::new(480)));
 }
 
-/// Dials `target`. The error is the status of an attempt that could not start.
+/// Dials `target`. The error is the status of an attempt that could not start. `Ok` means that no
+/// further target is to be tried now: the attempt is running, or the call was rejected as a loop.
 fn try_target(
     router: &dyn Router,
     call: &mut Call<'_>,
@@ -421,7 +443,7 @@ fn stop_progress_timer(call: &mut Call<'_>) {
     }
 }
 
-/// Leaves a server that has made no progress.
+/// Cancels the INVITE to a server that has made no progress, and tries the next target.
 pub(super) fn on_progress_timeout(router: &dyn Router, call: &mut Call<'_>) {
     if !call.state.answered
         && let Some(leg) = call.state.callee.take()
@@ -522,9 +544,11 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
         return dial_next(router, call, &invite);
     }
 
+    // A 3xx is executed as call forwarding if its sender may transfer calls. Otherwise it is either
+    // followed as a redirect, further below, or counts as a failure.
     let forwarding =
         response.and_then(|response| forwarding::on_redirect(router, call, response, &invite));
-    let is_executed = forwarding.is_some();
+    let is_call_forwarding = forwarding.is_some();
     let failure = match forwarding {
         Some(Forwarding::Routed { webhook }) => return start_route(router, call, &invite, webhook),
         Some(Forwarding::Failed(failure)) => Some(failure),
@@ -542,7 +566,7 @@ fn on_failed(router: &dyn Router, call: &mut Call<'_>, status: u16, response: Op
     }
 
     let redirects = match response {
-        Some(response) if !is_executed => call
+        Some(response) if !is_call_forwarding => call
             .state
             .redirect_history
             .redirect_targets(router, response),
@@ -638,8 +662,8 @@ fn on_callee_ended(
 
     match cause {
         // The owner failed. Redial the same target, unnoticed by the caller.
-        EndCause::Lost if call.state.redials < REDIALS_MAX => {
-            call.state.redials += 1;
+        EndCause::Lost if call.state.takeover_retries < TAKEOVER_RETRIES_MAX => {
+            call.state.takeover_retries += 1;
             let target = std::mem::take(&mut call.state.current_target);
             call.state.targets.insert(0, target);
             call.state
@@ -655,6 +679,7 @@ fn on_callee_ended(
                 dial_next(router, call, &invite);
             }
         }
+        // The INVITE was answered in another of its dialogs, whose own event handles that.
         EndCause::Elsewhere => {}
         // The callee hung up before answering.
         _ => on_final_response(router, call, None),

@@ -1,4 +1,8 @@
 //! Orders the targets of a call as its route's `balance` requires.
+//!
+//! The default is the configured order, or a weighted random one. Round robin and least-calls
+//! balancing choose only the first target, from the shard's own counters. Hashing fixes the whole
+//! order for a key. In each case the remaining targets serve for failover.
 
 use std::cmp::Reverse;
 use std::hash::Hasher as _;
@@ -10,6 +14,9 @@ use siphasher::sip::SipHasher13;
 
 use crate::common::peer_table;
 use crate::dialler::router::{Balance, FarmOptions, Plan, splitmix64};
+
+/// The fixed-point precision of a target's load, which is its calls divided by its weight.
+const LOAD_FRACTION_BITS: u32 = 20;
 
 /// Orders a plan's targets for `key` by rendezvous hashing, so that the loss of a server moves only
 /// its own keys. A target draws as many numbers as its weight, and its highest counts.
@@ -72,13 +79,13 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
     } else {
         // Ties are broken at random, or all shards would choose the same target.
         let least_loaded = available.iter().min_by_key(|(target, weight)| {
-            // The shift keeps the fraction in the integer division.
-            let load = (u64::from(peers.calls_to(target)) << 20) / weight;
+            let load = (u64::from(peers.calls_to(target)) << LOAD_FRACTION_BITS) / weight;
             (load, order.iter().position(|drawn| drawn == *target))
         });
         least_loaded.map(|(target, _)| *target)
     };
 
+    // The sort is stable, so it only moves the chosen target to the front.
     order.dyn_sort_by_key(|target| Some(target) != first);
     order
 }
@@ -86,18 +93,18 @@ fn balanced_targets<S>(farm: &FarmOptions, call: &mut Call<'_, S>, plan: &mut Pl
 /// Returns the target whose turn it is. In each cycle, a target has as many turns as its weight,
 /// and they are spaced evenly.
 fn in_turn<T: Copy>(targets: &[(T, u64)], turn: u64) -> Option<T> {
-    let mut sum: u64 = targets.iter().map(|(_, weight)| weight).sum();
-    let mut turn = turn.checked_rem(sum)?;
+    let mut cycle_length: u64 = targets.iter().map(|(_, weight)| weight).sum();
+    let mut turn = turn.checked_rem(cycle_length)?;
 
     for &(target, weight) in targets {
-        let taken = |turns: u64| (turns * weight).div_ceil(sum);
+        let taken = |turns: u64| (turns * weight).div_ceil(cycle_length);
         if taken(turn + 1) > taken(turn) {
             return Some(target);
         }
 
         // The other targets share the turns that this one has not taken.
         turn -= taken(turn);
-        sum -= weight;
+        cycle_length -= weight;
     }
     None
 }

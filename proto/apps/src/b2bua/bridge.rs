@@ -1,5 +1,9 @@
 //! Translates a message received on one leg into the message for the other: its addresses, header
 //! fields and body.
+//!
+//! The route's header policy selects the fields that are forwarded, and the identity filter then
+//! removes those that the recipient is not trusted with. The core writes the fields that belong to
+//! one leg, such as Via, Call-ID and Contact.
 
 use std::time::Duration;
 
@@ -33,13 +37,16 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
     };
     let received = [dial.from, received_to.to_owned()];
 
+    // An internal dialog, which links two calls inside the cluster, has no advertised address of
+    // its own. Use that of another leg in its place.
     let flows = call.legs().map(|(_, leg)| &leg.dialog().flow);
     let external_flow = std::iter::once(&dialog.flow)
         .chain(flows)
         .find(|flow| !is_internal(flow));
-    let ours = &external_flow.unwrap_or(&dialog.flow).advertise;
+    let our_address = &external_flow.unwrap_or(&dialog.flow).advertise;
     let callee = Callee::of(&call.state.current_target);
-    let [from, to] = filter.routed_addresses(policy, invite, received, &dial.target, callee, ours);
+    let [from, to] =
+        filter.routed_addresses(policy, invite, received, &dial.target, callee, our_address);
 
     let mut headers = filter.initial_headers(policy, invite, user.as_deref());
     headers.extend(header_policy::required(invite));
@@ -62,6 +69,7 @@ pub(super) fn complete_invite(call: &mut Call<'_>, dial: Dial, invite: &Message)
         headers,
         max_forwards: invite.max_forwards().unwrap_or(70).saturating_sub(1),
         ring_timeout: Duration::from_millis(call.state.ring_ms),
+        // Tells the core that other targets remain, so that it gives up early on a silent one.
         others: !call.state.targets.is_empty(),
         body: body_of(invite),
         ..dial
@@ -82,7 +90,7 @@ pub(super) fn forwarded_reply(call: &mut Call<'_>, message: &Message) -> Reply {
     reply.reason = (!reason.is_empty()).then(|| reason.to_owned());
 
     let filter = identity_filter(call, message);
-    reply.headers = filter.screen(call.state.header_policy.response_headers(message));
+    reply.headers = filter.filter_fields(call.state.header_policy.response_headers(message));
     reply.body = body_of(message);
 
     reply
@@ -96,5 +104,5 @@ pub(super) fn identity_filter(call: &mut Call<'_>, message: &Message) -> Identit
 
 /// Returns the header fields of this leg's request that are forwarded to the other leg.
 pub(super) fn forwarded_headers(call: &mut Call<'_>, request: &Message) -> Fields {
-    identity_filter(call, request).screen(call.state.header_policy.passed(request))
+    identity_filter(call, request).filter_fields(call.state.header_policy.passed(request))
 }

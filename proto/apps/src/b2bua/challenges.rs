@@ -1,5 +1,12 @@
-//! Passes the challenges of a route's servers to the caller, and its credentials to the server that
-//! has asked for them (SIP.md S14).
+//! Passes digest challenges from a route's servers to the caller, and the caller's credentials back
+//! to the server that issued the challenge (SIP.md S14).
+//!
+//! The INVITE with credentials starts a new call, for which load balancing could choose a server
+//! that does not know the nonce. Each forwarded challenge is therefore marked with the ID of its
+//! server. The mark returns in the credentials, selects that server, and is removed before the
+//! INVITE is forwarded.
+//!
+//! A caller is *unverified* if callring has not identified it and leaves that to the servers.
 
 use callring_app::{Command, Dial, EndedBy, Message, Reason, Reply, Source};
 use callring_base::sort::DynSort as _;
@@ -14,7 +21,7 @@ use crate::common::peer_table;
 use crate::dialler::router::{FarmOptions, Plan, Router};
 
 /// Returns the source of the caller's leg, whichever leg is the current one.
-fn caller<'a>(call: &Call<'a>) -> Source<'a> {
+fn caller_source<'a>(call: &Call<'a>) -> Source<'a> {
     let context = call.context();
     let leg = context.legs.leg(call.state.caller);
     let flow = &leg.unwrap_or_else(|| context.legs.first()).dialog().flow;
@@ -26,18 +33,18 @@ fn caller<'a>(call: &Call<'a>) -> Source<'a> {
     }
 }
 
-fn relay<'a>(call: &Call<'a>, invite: &'a Message) -> DigestRelay<'a> {
+fn digest_relay<'a>(call: &Call<'a>, invite: &'a Message) -> DigestRelay<'a> {
     DigestRelay {
         sealer: call.context().sealer,
         recent: &peer_table(call).challenges,
         request: invite,
-        source: caller(call).address,
+        source: caller_source(call).address,
     }
 }
 
 /// Returns whether only the route's servers authenticate the caller.
 pub(super) fn is_unverified(router: &dyn Router, call: &Call<'_>, invite: &Message) -> bool {
-    router.is_caller_unverified(invite, caller(call))
+    router.is_caller_unverified(invite, caller_source(call))
 }
 
 /// Returns the targets of an INVITE that has credentials, with their server first.
@@ -47,7 +54,7 @@ pub(super) fn targets_of_retry(
     farm: &FarmOptions,
     plan: &Plan,
 ) -> Option<Vec<String>> {
-    let credentials = relay(call, invite).credentials()?;
+    let credentials = digest_relay(call, invite).credentials()?;
     if !credentials.is_retry && !is_spread(farm, plan) {
         return None;
     }
@@ -64,7 +71,7 @@ pub(super) fn targets_of_retry(
 /// its failure response behind a challenge, and the caller would go back and forth between them.
 pub(super) fn drop_other_targets(call: &mut Call<'_>, invite: &Message) {
     if let Some(first) = call.state.targets.first()
-        && let Some(credentials) = relay(call, invite).credentials()
+        && let Some(credentials) = digest_relay(call, invite).credentials()
         && credentials.server == server_id(first)
         && !call.is_target_down(first)
     {
@@ -83,7 +90,7 @@ pub(super) fn select_credentials(
     if names.iter().any(|name| invite.header(*name).is_some()) {
         let server = server_id(&dial.target);
         let is_strict = is_unverified(router, call, invite);
-        relay(call, invite).unmark(&mut dial.headers, server, is_strict);
+        digest_relay(call, invite).unmark(&mut dial.headers, server, is_strict);
     }
 }
 
@@ -95,16 +102,17 @@ pub(super) fn on_response(
     response: &Message,
     reply: &mut Reply,
 ) {
-    let relay = relay(call, invite);
+    let digest_relay = digest_relay(call, invite);
     let server = server_id(&call.state.current_target);
-    let credentials = relay.credentials_for(server);
+    let credentials = digest_relay.credentials_for(server);
     let is_challenged = matches!(reply.status, 401 | 407);
     if credentials.is_none() && !is_challenged {
         return;
     }
 
-    let source = caller(call);
+    let source = caller_source(call);
     let is_unverified = is_unverified(router, call, invite);
+    // Only the server can check this caller's password, so report its verdict to the core.
     if is_unverified {
         let is_rejected = credentials.is_some() && rejects_login(response);
         if let Some((credentials, outcome)) = credentials.zip(LoginOutcome::of(response)) {
@@ -121,14 +129,15 @@ pub(super) fn on_response(
         }
     }
 
+    // Mark the challenges, so that the INVITE with credentials returns to this server.
     let spreads = |plan| is_spread(&router.farm_options(invite, source), &plan);
     if is_challenged && (is_unverified || router.route(invite, source).is_ok_and(spreads)) {
         for (name, value) in &mut reply.headers {
             if is_challenge(HeaderName::from_bytes(name.as_bytes())) {
-                *value = relay.mark_challenge(value, server);
+                *value = digest_relay.mark_challenge(value, server);
             }
         }
-        for key in relay.retry_keys(response) {
+        for key in digest_relay.retry_keys(response) {
             call.push_command(Command::ServerChallenge(key, server));
         }
     }

@@ -29,12 +29,14 @@ fn answer(call: &mut Call<'_>) {
     call.answer(adapted.map_or(caller_sdp, Into::into));
 }
 
+/// Handles an offer in a provisional response. Only a reliable response can carry one.
 pub(super) fn on_provisional(call: &mut Call<'_>, response: &Message) {
     if response.lists(HeaderName::Require, "100rel") && has_offer(call, response) {
         answer(call);
     }
 }
 
+/// Handles an offer in the callee's 2xx.
 pub(super) fn on_answered(call: &mut Call<'_>, response: &Message) {
     if has_offer(call, response) {
         answer(call);

@@ -1,4 +1,8 @@
 //! Parses and rewrites the dialog IDs in Replaces, Join and Refer-To (RFC 3891, 3911).
+//!
+//! A dialog ID is a Call-ID and two tags. Each leg of a B2BUA has its own, so an ID that is valid
+//! on one leg must be translated before it is forwarded on the other. `dialog_lookup` finds the
+//! translation, and this module applies it.
 
 use callring_app::Message;
 use callring_sip::NameAddr;
@@ -21,13 +25,14 @@ pub(crate) struct DialogRef {
     pub(crate) to_tag: String,
     pub(crate) from_tag: String,
     /// Other parameters, each with its leading semicolon.
-    #[serde(default)]
-    pub(crate) rest: String,
+    #[serde(default, rename = "rest")]
+    pub(crate) other_params: String,
 }
 
 /// A dialog's ID as its remote UA knows it, and the route to that UA.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DialogLocation {
+    /// The dialog's ID.
     pub(crate) name: DialogRef,
     /// Request-URI.
     pub(crate) target: String,
@@ -51,7 +56,7 @@ impl DialogRef {
                 Some((key, tag)) if key.eq_ignore_ascii_case("from-tag") => {
                     name.from_tag = tag.into();
                 }
-                _ => name.rest += &format!(";{part}"),
+                _ => name.other_params += &format!(";{part}"),
             }
         }
 
@@ -64,13 +69,13 @@ impl DialogRef {
             call_id,
             to_tag,
             from_tag,
-            rest,
+            other_params,
         } = self;
-        format!("{call_id};to-tag={to_tag};from-tag={from_tag}{rest}")
+        format!("{call_id};to-tag={to_tag};from-tag={from_tag}{other_params}")
     }
 
     pub(crate) fn is_early_only(&self) -> bool {
-        self.rest
+        self.other_params
             .split(';')
             .any(|param| is_among(param, &["early-only"]))
     }

@@ -1,5 +1,10 @@
 //! The signals by which a call finds a dialog of another call, on whichever member owns that
 //! (SIP.md S7). B2BUA calls and those of webhook applications both send and answer them.
+//!
+//! The tag that callring has put into a dialog identifies the call that owns it. The requesting
+//! call sends that call a [`LookupSignal::Request`]. The response has the ID and the address of the
+//! dialog on the far side of the named one, which is what a forwarded Replaces or Join needs. The
+//! signals are JSON, and members of different releases exchange them.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -24,9 +29,11 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct DialogQuery {
     #[serde(flatten)]
     pub(crate) name: DialogRef,
+    /// Restricts the lookup by its source. `None` for a source that may find any call.
     pub(crate) by: Option<Requester>,
 }
 
+/// The source of a lookup, where it affects the result.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Requester {
@@ -51,8 +58,12 @@ pub(crate) struct FoundDialog {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_early: bool,
     /// Whether the location leads to another host than the one with which the dialog is held.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_elsewhere: bool,
+    #[serde(
+        rename = "is_elsewhere",
+        default,
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub(crate) is_at_other_host: bool,
     /// Set if the call can replace the named dialog itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) internal: Option<Box<InternalTarget>>,
@@ -75,7 +86,7 @@ impl FoundDialog {
         let DialogLocation { target, routes, .. } = &self.location;
         let uri = resolve_local(call, target.clone());
         let target = Target::new(&uri, ChosenBy::Dialog { routes });
-        !self.is_elsewhere && target.check(router).is_ok()
+        !self.is_at_other_host && target.check(router).is_ok()
     }
 }
 
@@ -84,14 +95,20 @@ impl FoundDialog {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum LookupSignal {
     /// Requests the location of a dialog.
-    WhoHas {
+    #[serde(rename = "who_has")]
+    Request {
         dialog: DialogQuery,
-        asker: String,
+        #[serde(rename = "asker")]
+        /// The key of the requesting call, as text.
+        requester: String,
+        /// A number that the response repeats.
         mark: u32,
     },
-    /// The response. `place` is `None` if the dialog is unknown or access is denied.
-    Has {
-        place: Option<FoundDialog>,
+    /// The response. `found` is `None` if the dialog is unknown or access is denied.
+    #[serde(rename = "has")]
+    Response {
+        #[serde(rename = "place")]
+        found: Option<FoundDialog>,
         mark: u32,
     },
 }
@@ -116,10 +133,10 @@ pub(crate) fn is_foreign<S>(call: &Call<'_, S>, name: &DialogRef) -> bool {
 
 /// Queries the call `owner`. The response has the same `mark`.
 pub(crate) fn request<S>(call: &mut Call<'_, S>, owner: CallId, dialog: DialogQuery, mark: u32) {
-    let asker = call.id().to_string();
-    let signal = LookupSignal::WhoHas {
+    let requester = call.id().to_string();
+    let signal = LookupSignal::Request {
         dialog,
-        asker,
+        requester,
         mark,
     };
     send(call, owner, &signal);
@@ -130,18 +147,25 @@ pub(crate) fn respond<S>(
     call: &mut Call<'_, S>,
     requester: &str,
     mark: u32,
-    mut place: Option<FoundDialog>,
+    mut result: Option<FoundDialog>,
 ) {
     let Ok(requester) = requester.parse::<CallId>() else {
         return;
     };
 
     if requester == call.id()
-        && let Some(found) = &mut place
+        && let Some(found) = &mut result
     {
         found.internal = None; // A call cannot have both ends of a dialog.
     }
-    send(call, requester, &LookupSignal::Has { place, mark });
+    send(
+        call,
+        requester,
+        &LookupSignal::Response {
+            found: result,
+            mark,
+        },
+    );
 }
 
 /// Returns whether one of the call's UAs has this address.
@@ -183,13 +207,17 @@ pub(crate) fn locate<S>(
             leg.dialog().call_id == name.call_id && leg.dialog().local_tag.eq_ignore_ascii_case(tag)
         })
     };
+    // Our tag in `to-tag` means that the ID is meant for callring, and stands for the partner leg.
+    // In `from-tag`, the ID is meant for the UA of that same dialog.
     let (id, party) = match with_tag(&name.to_tag) {
         Some(leg) => (other_leg(leg)?, Some(&legs.leg(leg)?.dialog().local_uri)),
         None => (with_tag(&name.from_tag)?, None),
     };
     let dialog = legs.leg(id)?.dialog();
+    // `other_leg` has returned the named leg itself, so there is no far dialog yet.
     let has_no_location = with_tag(&name.to_tag) == Some(id);
 
+    // The UA controls its Contact, so check that it leads back to where its messages come from.
     let routes = routes_to(call, dialog);
     let hop = next_hop_of(&dialog.remote_target, &routes).address();
     let is_at_source =
@@ -212,13 +240,13 @@ pub(crate) fn locate<S>(
                 call_id: dialog.call_id.clone(),
                 to_tag: dialog.remote_tag.clone(),
                 from_tag: dialog.local_tag.clone(),
-                rest: name.rest,
+                other_params: name.other_params,
             },
             target: dialog.remote_target.clone(),
             routes,
         },
         party,
-        is_elsewhere: has_no_location
+        is_at_other_host: has_no_location
             || !is_at_source
             || internal_dialog::is_internal(&dialog.flow),
         internal: internal.map(Box::new),

@@ -1,4 +1,8 @@
 //! Drives [`Forking`] for a route whose target is a registered user. Each fork is a leg.
+//!
+//! [`Forking`] decides which bindings ring and when they are cancelled, and is shared with the
+//! webhook applications. This module supplies its side effects, and maps its timers and push tasks
+//! to the IDs of a B2BUA call.
 
 use std::time::Duration;
 
@@ -20,6 +24,7 @@ use crate::dialler::router::Router;
 
 /// The first task ID for push notifications.
 pub(super) const PUSH_TASK: TaskId = 2;
+/// The timer ID of each of the forking's timers.
 const TIMERS: [(TimerId, ForkTimer); 3] = [
     (4, ForkTimer::Poll),
     (5, ForkTimer::Ring),
@@ -81,6 +86,7 @@ impl ForkDialler<LegId> for Driver<'_> {
         };
         dial = complete_invite(call, dial, invite);
 
+        // The user is registered at a PBX through callring, and that PBX has called the Contact.
         if Callee::of(&call.state.current_target).is_some_and(proxied::is_token)
             && let Some(uri) = proxied::uri_with_number(invite, binding)
         {
@@ -92,7 +98,8 @@ impl ForkDialler<LegId> for Driver<'_> {
         }
 
         dial = replaces::direct_to_dialog(call, dial, invite);
-        // Waking takes longer than the failover timeout.
+        // Waking a phone by push takes longer than the timeout after which the core would give up
+        // in favour of the next target.
         dial.others &= binding.wake.is_none();
 
         let user = call.state.current_target.clone();
@@ -120,18 +127,19 @@ pub(super) fn step(
     call: &mut Call<'_>,
     step: impl FnOnce(&mut Forking<LegId>, &mut Driver<'_>) -> Option<ForkingEnd>,
 ) -> bool {
+    // The forking is detached during the step, because the driver borrows the whole call.
     let Some(mut forking) = call.state.forking.take() else {
         return false;
     };
 
     let end = step(&mut forking, &mut driver(call));
-    let is_refused = forking.is_refused();
+    let has_rejection = forking.has_rejection();
     call.state.forking = Some(forking);
 
     match (end, &call.state.best_failure) {
         (None, _) => return false,
         (Some(ForkingEnd::Unanswered(status, reason)), _) => explain(call, status, reason),
-        (Some(ForkingEnd::Rejected), Some(best)) if is_refused => {
+        (Some(ForkingEnd::Rejected), Some(best)) if has_rejection => {
             call.state.on_rejected(best.status, TargetKind::User);
         }
         (Some(ForkingEnd::Rejected), _) => {}

@@ -45,12 +45,12 @@ pub(super) fn on_redirect(
         return None;
     }
 
-    let by = transfer::address_of(call, user.as_deref());
+    let forwarder = transfer::address_of(call, user.as_deref());
     let contact = response.contact();
     let to = contact
         .as_ref()
         .map_or("", |contact| contact.uri.without_headers());
-    let request = plan::invite_for(to, &by, &Vec::new(), &[]);
+    let request = plan::invite_for(to, &forwarder, &Vec::new(), &[]);
     let routed = match &request {
         _ if call.state.tail.extension().forwards >= FORWARDS_MAX => Err(Reply::new(482)),
         Some(request) => plan::apply(router, call, request, source, invite),
@@ -60,17 +60,20 @@ pub(super) fn on_redirect(
     let status = routed
         .as_ref()
         .map_or_else(|rejection| rejection.status, |_| 302);
-    let record = CdrTransfer::new(TransferKind::Forward, uri_of(&by), to, status);
+    let record = CdrTransfer::new(TransferKind::Forward, uri_of(&forwarder), to, status);
     call.push_command(Command::Transfer(Box::new(record)));
     let Ok(webhook) = routed else {
         transfer::warn(
             call,
-            &format!("{by} cannot forward the call to {to}: {status}"),
+            &format!("{forwarder} cannot forward the call to {to}: {status}"),
         );
+        // Only a loop is reported as such. Other rejections concern the callee's right to dial the
+        // Contact, and reach the caller as 480.
         let status = if status == 482 { 482 } else { 480 };
         return Some(Forwarding::Failed(Reply::new(status)));
     };
 
+    // The new route replaces the old one, so cancel the other forks and forget earlier failures.
     forking::on_answered(call);
     call.state.tail.update(|extension| {
         extension.forwards += 1;
@@ -78,13 +81,13 @@ pub(super) fn on_redirect(
     });
     call.state.best_failure = None;
     call.state.replaces = None;
-    add_diversion(&mut call.state.header_policy, &by, response);
+    add_diversion(&mut call.state.header_policy, &forwarder, response);
 
     Some(Forwarding::Routed { webhook })
 }
 
-/// Names the forwarding party `by` in a Diversion field, unless the route sets or drops that field.
-fn add_diversion(policy: &mut HeaderPolicy, by: &str, response: &Message) {
+/// Names the forwarding party in a Diversion field, unless the route sets or drops that field.
+fn add_diversion(policy: &mut HeaderPolicy, forwarder: &str, response: &Message) {
     let is_set = policy
         .add
         .iter()
@@ -100,6 +103,6 @@ fn add_diversion(policy: &mut HeaderPolicy, by: &str, response: &Message) {
         .find(|reason| received.contains(reason))
         .unwrap_or("deflection");
 
-    let value = format!("{by};reason={reason};counter=1");
+    let value = format!("{forwarder};reason={reason};counter=1");
     policy.add.push(("Diversion".to_owned(), value));
 }

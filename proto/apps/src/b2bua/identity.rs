@@ -1,8 +1,10 @@
 //! Caller identity at the edge of a trust domain: asserted identity (RFC 3325), privacy (RFC 3323,
 //! RFC 7044 10.1) and topology hiding.
 //!
-//! These functions remove header fields and rewrite addresses. The router decides which UAs are
-//! trusted.
+//! Each [`Party`] has a [`Trust`] level, which the router assigns, and remembers the privacy that
+//! it has requested. An [`IdentityFilter`] pairs the sender of a message with its recipient. It
+//! removes the header fields that the sender may not assert or the recipient may not see, and
+//! replaces host names in From and To that are internal to a site.
 
 use std::net::IpAddr;
 
@@ -167,7 +169,7 @@ pub(crate) struct IdentityFilter {
 
 impl IdentityFilter {
     /// Returns the fields that the recipient may see.
-    pub(crate) fn screen(self, mut fields: Fields) -> Fields {
+    pub(crate) fn filter_fields(self, mut fields: Fields) -> Fields {
         fields.retain(|(name, value)| self.passes(name, value));
         for (name, value) in &mut fields {
             if self.from.trust != Trust::Trusted && is_among(name, &["Refer-To", "r"]) {
@@ -193,7 +195,7 @@ impl IdentityFilter {
         request: &Message,
         user: Option<&str>,
     ) -> Fields {
-        let mut fields = self.screen(policy.passed(request));
+        let mut fields = self.filter_fields(policy.passed(request));
 
         // RFC 3325 5, 6: assert the authenticated identity, never the one that the UA claims. A
         // phone would display it instead of From, which also has the caller's name.
@@ -225,8 +227,9 @@ impl IdentityFilter {
         fields
     }
 
-    /// Keeps the identity of a caller that withholds it from the callee. A trusted peer still gets
-    /// it, but may pass it on unless the request has `Privacy: id` (RFC 3325 7).
+    /// Applies the caller's request for privacy to `fields`. An untrusted callee receives no
+    /// identity. A trusted peer does, and gets `Privacy: id` with it, because it may otherwise pass
+    /// the identity on (RFC 3325 7).
     fn withhold(self, fields: &mut Fields, policy: &HeaderPolicy, request: &Message) {
         let waives_privacy = fields
             .iter()
@@ -242,14 +245,14 @@ impl IdentityFilter {
             return fields.retain(|(name, _)| !is_identity(name));
         }
 
-        let identifies = fields.iter().any(|(name, _)| is_identity(name))
+        let reveals_identity = fields.iter().any(|(name, _)| is_identity(name))
             || self.replaced_from(policy, request).is_some();
         // A route for emergency calls drops Privacy, so that the number is shown.
-        let is_dropped = policy.drops(HeaderName::Privacy, PRIVACY);
+        let route_drops_privacy = policy.drops(HeaderName::Privacy, PRIVACY);
         let has_privacy = fields.iter().any(|(name, _)| is_among(name, &[PRIVACY]));
-        let is_missing = !has_privacy || !self.from.hides_name;
+        let lacks_privacy_id = !has_privacy || !self.from.hides_name;
 
-        if identifies && is_missing && !is_dropped {
+        if reveals_identity && lacks_privacy_id && !route_drops_privacy {
             match fields
                 .iter_mut()
                 .find(|(name, _)| is_among(name, &[PRIVACY]))
@@ -349,24 +352,26 @@ impl IdentityFilter {
 
         let is_target_public = !is_internal(target_host);
         let is_untrusted = self.to.trust == Trust::Stranger;
-        let leaks = |host: &str| {
-            let is_foreign = is_target_public || (is_untrusted && address(host).is_none());
+        // An internal host is hidden from a public target. From an untrusted target on a private
+        // network, only internal names are hidden, and addresses are not.
+        let must_hide = |host: &str| {
+            let is_foreign = is_target_public || (is_untrusted && ip_address(host).is_none());
             is_foreign && self.to.trust != Trust::User && is_internal(host)
         };
 
         // A trusted site's internal host names cannot be recognised, so all of them are hidden.
         let leaves_trust_domain = self.from.trust == Trust::Trusted && is_untrusted;
-        let reveals =
-            |host: &str| leaks(host) || (leaves_trust_domain && !host.ends_with(".invalid"));
+        let must_hide_in_from =
+            |host: &str| must_hide(host) || (leaves_trust_domain && !host.ends_with(".invalid"));
         let hides_ours = is_target_public && is_internal(our_host);
         let from_host = if hides_ours { target_host } else { our_host };
 
         [
             replace_host(&from, from_host, |host| {
-                host != target_host && reveals(host)
+                host != target_host && must_hide_in_from(host)
             })
             .unwrap_or(from),
-            replace_host(&to, target_host, leaks).unwrap_or(to),
+            replace_host(&to, target_host, must_hide).unwrap_or(to),
         ]
     }
 }
@@ -408,13 +413,13 @@ fn is_marked_private(value: &str) -> bool {
 }
 
 /// Parses a host that is an IP address, with or without brackets.
-fn address(host: &str) -> Option<IpAddr> {
+fn ip_address(host: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
 /// Returns whether a host is meaningful only inside one site.
 fn is_internal(host: &str) -> bool {
-    match address(host).map(|address| address.to_canonical()) {
+    match ip_address(host).map(|address| address.to_canonical()) {
         Some(IpAddr::V4(ip)) => {
             let shared = matches!(ip.octets(), [100, 64..128, ..]); // RFC 6598
             ip.is_private() || ip.is_loopback() || ip.is_link_local() || shared
@@ -436,7 +441,7 @@ fn names_internal_host(name: &str, value: &str) -> bool {
     let words = value.split(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c));
     let dotted = words.filter(|word| word.trim_matches('.').contains('.'));
     let parts = value.split(['[', ']']);
-    let bracketed = parts.filter(|word| address(word).is_some());
+    let bracketed = parts.filter(|word| ip_address(word).is_some());
 
     is_among(name, &HOST_FIELDS) && dotted.chain(bracketed).any(is_internal)
 }
@@ -481,7 +486,7 @@ mod tests {
                 "<sip:a@h?Replaces=c%3Bto-tag%3D1>;x",
             ),
         ] {
-            let fields = filter.screen(vec![("Refer-To".into(), input.into())]);
+            let fields = filter.filter_fields(vec![("Refer-To".into(), input.into())]);
             assert_eq!(fields[0].1, expected);
         }
     }

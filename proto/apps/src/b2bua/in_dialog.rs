@@ -1,5 +1,10 @@
 //! Forwards in-dialog requests to the other leg, using a method that its UA supports, and forwards
 //! the responses back (RFC 3261 12.2, 14; RFC 3311).
+//!
+//! A forwarded request stays unanswered on its own leg and is noted in `State::pending`. Its copy
+//! carries a mark, a number by which the response finds that entry. Some requests are answered here
+//! instead: session refreshes, offers that have no leg to go to, and requests that would cause
+//! glare. A non-INVITE request gets 504 if the other UA is too slow.
 
 use std::time::Duration;
 
@@ -81,7 +86,7 @@ fn answer_early(call: &mut Call<'_>, id: RequestId, offer: &Message) {
 
 /// Responds to requests that the B2BUA handles itself. Returns true if the request must be
 /// forwarded instead.
-fn triage(call: &mut Call<'_>, id: RequestId, message: &Message) -> bool {
+fn respond_unless_forwarded(call: &mut Call<'_>, id: RequestId, message: &Message) -> bool {
     match message.method() {
         // A session refresh. Each leg has its own session timer (RFC 4028).
         Method::Update if message.body().is_empty() && !updates_identity(call, message) => {
@@ -134,7 +139,7 @@ pub(super) fn forward(
     dialog: Option<&DialogLocation>,
 ) {
     let method = message.method();
-    if !triage(call, id, message) {
+    if !respond_unless_forwarded(call, id, message) {
         return;
     }
 
@@ -182,20 +187,21 @@ fn send_copy(
     call.state.sdp_sync.reset();
     let mark = call.state.next_mark();
     let from = call.leg();
-    let refer = (method == Method::Refer).then(|| message.cseq_number());
+    let refer_cseq = (method == Method::Refer).then(|| message.cseq_number());
     let is_invite = *message.method() == Method::Invite;
 
-    if !is_invite && call.state.pending.iter().all(|request| request.invite) {
+    // The timer is already running if another non-INVITE request is pending.
+    if !is_invite && call.state.pending.iter().all(|request| request.is_invite) {
         schedule_overdue_check(call);
     }
     call.state.pending.push(ForwardedRequest {
         mark,
         from,
         id,
-        refer,
-        invite: is_invite,
-        delayed: is_invite && !has_sdp(message),
-        early: None,
+        refer_cseq,
+        is_invite,
+        is_delayed_offer: is_invite && !has_sdp(message),
+        early_outcome: None,
     });
 
     let mut headers = forwarded_headers(call, message);
@@ -220,14 +226,17 @@ fn send_copy(
 /// Sends 504 for overdue non-INVITE requests, before their senders time out after 32 s (RFC 3261
 /// 17.1.2.2).
 pub(super) fn on_overdue(call: &mut Call<'_>) {
+    // Marks increase, so a request with a mark up to this one was already pending at the previous
+    // check.
     let checked_mark = call.state.checked_mark;
-    let is_late = |request: &mut ForwardedRequest| request.mark <= checked_mark && !request.invite;
+    let is_late =
+        |request: &mut ForwardedRequest| request.mark <= checked_mark && !request.is_invite;
     let late: Vec<_> = call.state.pending.extract_if(.., is_late).collect();
     for ForwardedRequest { from, id, .. } in late {
         call.at(from).respond(id, Reply::new(504));
     }
 
-    if call.state.pending.iter().any(|request| !request.invite) {
+    if call.state.pending.iter().any(|request| !request.is_invite) {
         schedule_overdue_check(call);
     }
 }
@@ -267,10 +276,10 @@ pub(super) fn on_response(
     let ForwardedRequest { from, id, .. } = request;
 
     let accepted = message.filter(|response| response.status().is_some_and(|status| status < 300));
-    if let (Some(refer), Some(accepted)) = (request.refer, accepted) {
+    if let (Some(cseq), Some(accepted)) = (request.refer_cseq, accepted) {
         let reply = forwarded_reply(call, accepted);
         call.at(from).respond(id, reply);
-        return refer::on_accepted(call, from, refer, accepted, request.early);
+        return refer::on_accepted(call, from, cseq, accepted, request.early_outcome);
     }
 
     if reinvite::is_update_unsupported(message)
@@ -279,7 +288,8 @@ pub(super) fn on_response(
         return forward(&mut call.at(from), id, &update, None); // Retry as a re-INVITE.
     }
 
-    if request.delayed && accepted.is_some_and(has_sdp) {
+    // The 2xx has the offer, so this leg's ACK must wait for the answer in the sender's ACK.
+    if request.is_delayed_offer && accepted.is_some_and(has_sdp) {
         call.await_answer();
     }
     let mut reply = match message {
@@ -290,7 +300,7 @@ pub(super) fn on_response(
     };
 
     // The response to an UPDATE without SDP has none, although it was sent as a re-INVITE.
-    let is_converted = *method == Method::Invite && !request.invite;
+    let is_converted = *method == Method::Invite && !request.is_invite;
     if is_converted
         && call
             .at(from)

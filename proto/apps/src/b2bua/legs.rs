@@ -1,4 +1,5 @@
-//! Queries about the legs of a call: which are bridged, who is at their ends, and what they await.
+//! Queries about the legs of a call: which are bridged, which users are at their ends, and which
+//! requests are outstanding.
 
 use callring_app::{Callee, Leg, LegId, Message, RequestId};
 
@@ -39,11 +40,11 @@ pub(super) fn was_sent(call: &Call<'_>, mark: u32) -> bool {
 pub(super) fn user_of(call: &Call<'_>, leg: LegId) -> Option<String> {
     let authenticated = call.context().user;
     let remembered = &call.state.tail.extension().users;
-    let known = authenticated
+    let recorded = authenticated
         .into_iter()
         .chain(remembered)
         .find(|(id, _)| *id == leg);
-    if let Some((_, user)) = known {
+    if let Some((_, user)) = recorded {
         return Some(user.clone());
     }
 

@@ -4,6 +4,13 @@
 //! engine has rewritten the addresses. After every event it determines what the engine lacks and
 //! issues one request. A takeover or the loss of an engine therefore needs no separate recovery
 //! path.
+//!
+//! The functions that need the engine return `Err(NeededOp)`. That is not a failure: it names the
+//! request to send, and the same function runs again once the response is recorded.
+//!
+//! A call has up to two engine sessions, because one offer cannot suit every callee. Each is
+//! identified by a *memo*, opaque bytes that the engine's driver returns with each response.
+//! `RelayOp::Attend` checks a session without changing its SDP.
 
 use std::time::Duration;
 
@@ -17,8 +24,11 @@ use callring_sip::dialog::{Session, has_sdp, sdp_of};
 
 use super::plan::ROUTE_TASK;
 pub use super::relay_queue::Relayed;
-use super::relay_queue::{self, CalleeKind, DeferredEvent, NeededOp, with_inner};
-use super::state::TransferStage;
+use super::relay_queue::{
+    self, CalleeKind, DeferredEvent, FIRST_SESSION, NeededOp, SECOND_SESSION, choose_session,
+    other_session, with_inner,
+};
+use super::state::{NO_MARK, TransferStage};
 use super::{B2bua, State, attempt, peer_profiles, reinvite, replacement, route_webhook};
 use crate::common::unavailable;
 use crate::dialler::internal::is_internal_leg;
@@ -39,7 +49,7 @@ pub use crate::media::{
 const ENGINE_TASK: TaskId = 100;
 const RESYNC_TIMER: TimerId = 100;
 /// The number of consecutive requests that reach no engine before the waiting message fails.
-const LOSSES_MAX: u8 = 3;
+const ENGINE_FAILURES_MAX: u8 = 3;
 /// The polling interval while a leg is busy. Some exchanges end without an event: a successor's
 /// refresh, or an UPDATE that we answer ourselves.
 const BUSY_POLL: Duration = Duration::from_millis(200);
@@ -86,6 +96,7 @@ impl Relay {
     /// Rejects the INVITE if the B2BUA would, before any engine port is allocated. Returns true if
     /// so.
     fn try_reject(&self, call: &mut Call<'_, Relayed>, invite: Event) -> bool {
+        // Run the B2BUA on a scratch state, and keep its commands only if they end in a response.
         let mut state = State::default();
         let mut commands = Vec::new();
         let mut trial = Call::new(call.context(), &mut state, &mut commands);
@@ -102,7 +113,7 @@ impl Relay {
     /// deferred or is the engine's response.
     fn handle_event(&self, call: &mut Call<'_, Relayed>, event: Event) {
         let leg = call.leg();
-        let came_back = call.is_looped_back();
+        let is_looped_back = call.is_looped_back();
         let session = &call.dialog().session;
         let is_internal = is_internal_leg(call, leg);
         let state = &mut *call.state;
@@ -114,9 +125,11 @@ impl Relay {
                     && state.b2bua.answered
                     && state.b2bua.tail.redial.is_some() =>
             {
-                state.offers[0] = Some(String::from_utf8_lossy(&session.local).into_owned());
+                state.offers[FIRST_SESSION] =
+                    Some(String::from_utf8_lossy(&session.local).into_owned());
                 state.callee_offered = false;
             }
+            // Dialling needs the rewritten offer, so a new INVITE is deferred until that is ready.
             Event::Request {
                 message,
                 initial: true,
@@ -125,7 +138,7 @@ impl Relay {
                 state.b2bua.caller = leg;
                 state.callee_offered = !has_sdp(message);
                 if !self.try_reject(call, event) {
-                    call.state.deferred = Some(DeferredEvent::Invite { came_back });
+                    call.state.deferred = Some(DeferredEvent::Invite { is_looped_back });
                 }
                 return;
             }
@@ -153,15 +166,18 @@ impl Relay {
             {
                 state.suspect_sessions();
             }
+            // The previous owner's engine may have failed with it.
             Event::Adopted => {
                 state.suspect_sessions();
                 relay_queue::on_adopted(call);
             }
+            // The response to an offer that `resync` has sent. The UA that accepts it is the
+            // answerer.
             Event::Response {
                 mark,
                 message: Some(message),
                 ..
-            } if *mark != 0 && *mark == state.b2bua.sdp_sync.mark => match message.status() {
+            } if *mark != NO_MARK && *mark == state.b2bua.sdp_sync.mark => match message.status() {
                 Some(200..300) => state.callee_offered = leg == state.b2bua.caller,
                 // Moving to another engine needs both offer attempts, so glare must not use one up.
                 Some(491) => state.b2bua.sdp_sync.reset(),
@@ -196,32 +212,35 @@ impl Relay {
             return Ok(());
         };
 
+        // First obtain from the engine what the event needs. Without an offer, that is only a
+        // session.
         match deferred {
             DeferredEvent::Invite { .. } if !has_sdp(&invite) => {
-                if call.state.sessions[0].memo.is_empty() {
-                    return Err(NeededOp::new(0, RelayOp::Attend));
+                if call.state.sessions[FIRST_SESSION].memo.is_empty() {
+                    return Err(NeededOp::new(FIRST_SESSION, RelayOp::Attend));
                 }
             }
             DeferredEvent::Invite { .. } => {
                 let targets = self.targets_of(&call, &invite);
                 prepare_offers(self.router(), call.state, &invite, &targets)?;
             }
-            DeferredEvent::Phones { .. } => {
+            DeferredEvent::Browser { .. } => {
                 prepare_offer(self.router(), call.state, &invite, OfferKind::Browser)?;
             }
             _ => prepare_offer(self.router(), call.state, &invite, OfferKind::OtherFamily)?,
         }
 
         match (call.state.deferred.take(), call.open_invite()) {
-            (Some(DeferredEvent::Invite { came_back }), Some((id, _))) => {
+            (Some(DeferredEvent::Invite { is_looped_back }), Some((id, _))) => {
                 let mut commands = Vec::new();
                 let mut context = call.context();
-                context.came_back = came_back;
+                context.came_back = is_looped_back;
                 let mut inner = Call::new(context, &mut call.state.b2bua, &mut commands);
                 attempt::on_invite(self.router(), &mut inner, id, &invite);
                 relay_queue::intercept(self.router(), &mut call, commands);
             }
-            (Some(DeferredEvent::Phones { user } | DeferredEvent::OtherFamily { user }), _) => {
+            // The bindings were not stored with the deferred event, so look them up again.
+            (Some(DeferredEvent::Browser { user } | DeferredEvent::OtherFamily { user }), _) => {
                 call.look_up_bindings(&user);
             }
             (Some(DeferredEvent::Route(response)), _) => {
@@ -264,8 +283,7 @@ impl Relay {
     /// next.
     fn advance(&self, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
         if call.legs().all(|(_, leg)| leg.ended().is_some()) {
-            call.state.retire_session(0);
-            call.state.retire_session(1);
+            call.state.retire_all_sessions();
             // The inner application's timers would keep the call alive.
             super::TIMERS.for_each(|id| call.cancel_timer(id));
             if call.state.retired.is_empty() {
@@ -274,6 +292,7 @@ impl Relay {
             return call.state.free_retired();
         }
 
+        // After a takeover or the loss of an engine, check the sessions before they are used.
         if let Some(index) = call
             .state
             .sessions
@@ -301,8 +320,7 @@ impl Relay {
 fn retire_sessions(call: &mut Call<'_, Relayed>) {
     relay_queue::abandon(call);
     let state = &mut *call.state;
-    state.retire_session(0);
-    state.retire_session(1);
+    state.retire_all_sessions();
     state.offers = [None, None];
     state.deferred = None;
     state.callee_offered = false;
@@ -324,7 +342,7 @@ fn defer_bindings(
             .map(|binding| CalleeKind::of(Some(&binding.flow), &binding.uri))
     };
     if kinds().any(|kind| kind.is_browser) {
-        Some(DeferredEvent::Phones {
+        Some(DeferredEvent::Browser {
             user: user.to_owned(),
         })
     } else if kinds().any(|kind| kind.differs_from(first.as_bytes())) {
@@ -371,9 +389,9 @@ fn prepare_offer(
     };
 
     // The second session has the address family that the first lacks.
-    let index = usize::from(kind != OfferKind::Ordinary);
-    let to_ipv6 = match &state.offers[0] {
-        Some(first) if index == 1 => is_ipv6(first.as_bytes()).map(|is_ipv6| !is_ipv6),
+    let index = choose_session(kind != OfferKind::Ordinary);
+    let to_ipv6 = match &state.offers[FIRST_SESSION] {
+        Some(first) if index == SECOND_SESSION => is_ipv6(first.as_bytes()).map(|is_ipv6| !is_ipv6),
         _ => None,
     };
     let to = Recipient {
@@ -424,7 +442,7 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
     };
 
     // Wait until no offer is outstanding on either leg.
-    if state.sdp_sync.mark != 0 {
+    if state.sdp_sync.mark != NO_MARK {
         return Ok(());
     }
     if !offerer.may_request(&Method::Invite, true) || !answerer.may_request(&Method::Invite, true) {
@@ -434,8 +452,8 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
     call.cancel_timer(RESYNC_TIMER);
 
     // Only the session of the callee that has answered is still needed.
-    let index = usize::from(relay_queue::uses_second_session(call, callee));
-    call.state.retire_session(1 - index);
+    let index = choose_session(relay_queue::uses_second_session(call, callee));
+    call.state.retire_session(other_session(index));
     call.state.offers = [None, None];
 
     let offer = &offerer.dialog().session.remote;
@@ -461,7 +479,8 @@ fn resync(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), Neede
 
     // A draining engine carries the media until both UAs have moved off it.
     let state = &call.state.b2bua;
-    if state.sdp_sync.mark != 0 || state.renegotiation.is_some() || !state.pending.is_empty() {
+    if state.sdp_sync.mark != NO_MARK || state.renegotiation.is_some() || !state.pending.is_empty()
+    {
         return Ok(());
     }
     call.state.free_retired()
@@ -492,7 +511,7 @@ fn next_hold_change(call: &mut Call<'_, Relayed>) -> Option<String> {
 fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome: &TaskOutcome) {
     let state = &mut *call.state;
     state.context = None;
-    let Some((index @ 0..2, request)) = state.outstanding.take() else {
+    let Some((index @ FIRST_SESSION..=SECOND_SESSION, request)) = state.outstanding.take() else {
         return;
     };
     let RelayRequest {
@@ -504,6 +523,7 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
         return; // Orphan cleanup covers a failed delete.
     }
 
+    // A failed task or an undecodable response counts as the loss of the engine.
     let bytes = outcome.as_ref().ok();
     let response = bytes.and_then(|bytes| postcard::from_bytes(bytes).ok());
     let MediaResponse { memo, done } = response.unwrap_or(MediaResponse {
@@ -518,9 +538,9 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
             // Only an answer resets the count. An engine that accepts offers but loses answers
             // would otherwise be retried for ever.
             if matches!(op, RelayOp::Answer(_)) {
-                state.losses = 0;
+                state.engine_failures = 0;
             }
-            state.sessions[1 - index].on_sibling_changed(&op);
+            state.sessions[other_session(index)].on_sibling_changed(&op);
             return state.sessions[index].record(&op, rewritten);
         }
         StepResult::Refused(reason) => {
@@ -528,17 +548,19 @@ fn on_engine_response(router: &dyn Router, call: &mut Call<'_, Relayed>, outcome
             tracing::info!(key = ?call.id(), why = reason, "the media engine rejected the SDP");
             (Reply::new(488), REJECTED_PAUSE)
         }
+        // No engine was reached. The next request creates a new session in place of this one.
         _ => {
             state.retire_session(index);
             state.b2bua.sdp_sync.reset();
-            state.losses = state.losses.saturating_add(1);
-            if state.losses < LOSSES_MAX {
+            state.engine_failures = state.engine_failures.saturating_add(1);
+            if state.engine_failures < ENGINE_FAILURES_MAX {
                 return;
             }
             (unavailable(), UNREACHABLE_PAUSE)
         }
     };
 
+    // If no message was waiting, the request was a resynchronisation, which is repeated later.
     if !relay_queue::fail_first(router, call, &rejection) {
         call.state.paused = true;
         call.set_timer(RESYNC_TIMER, pause);
@@ -569,7 +591,7 @@ fn send_to_engine(call: &mut Call<'_, Relayed>, needed: NeededOp, hold: Option<S
     state.outstanding = Some((index, request));
     state.context = Some(RelayContext {
         profile,
-        sibling: state.sessions[1 - index].memo.clone(),
+        sibling: state.sessions[other_session(index)].memo.clone(),
         is_monitored: state.b2bua.tail.redial.is_some(),
         hold,
     });
@@ -603,6 +625,7 @@ impl App for Relay {
     }
 
     fn on_reconciled(&self, state: &mut Relayed) {
+        // The other side of a partition may have changed the sessions, and used the next numbers.
         state.sessions.iter_mut().for_each(RelaySession::invalidate);
         state.request_number = state.request_number.wrapping_add(STEPS_SKIPPED);
     }
@@ -628,13 +651,14 @@ impl App for Relay {
             self.handle_event(call, event);
         }
 
+        // Only one engine request is outstanding at a time. Its response resumes the call.
         if call.state.outstanding.is_some() {
             return;
         }
 
         let hold = next_hold_change(call);
         let needed = match hold {
-            Some(_) => Err(NeededOp::new(0, RelayOp::Attend)),
+            Some(_) => Err(NeededOp::new(FIRST_SESSION, RelayOp::Attend)),
             None => self.advance(call),
         };
         if let Err(needed) = needed {

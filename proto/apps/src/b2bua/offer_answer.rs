@@ -16,6 +16,7 @@ use callring_sip::Method;
 use callring_sip::dialog::origin::same_except_origin;
 use serde::{Deserialize, Serialize};
 
+use super::state::NO_MARK;
 use crate::media::relay_session::CallSide;
 
 /// The maximum number of one-sided offers before a full renegotiation. They never converge with a
@@ -57,7 +58,7 @@ pub(super) enum OfferOutcome {
 /// The progress of bringing two legs' SDP in sync.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SdpSync {
-    /// The mark of our outstanding offer, or 0 if there is none.
+    /// The mark of our outstanding offer, or [`NO_MARK`].
     pub mark: u32,
     /// The number of offers sent since a UA last changed the session.
     #[serde(rename = "tells")]
@@ -91,7 +92,7 @@ impl SdpSync {
             return SyncStep::Idle;
         };
 
-        if self.is_exhausted || self.mark != 0 {
+        if self.is_exhausted || self.mark != NO_MARK {
             SyncStep::Idle
         } else if self.offers >= OFFERS_MAX {
             SyncStep::Renegotiate
@@ -108,7 +109,7 @@ impl SdpSync {
 
     /// Records the response to that offer.
     pub(super) fn on_response(&mut self, outcome: OfferOutcome) {
-        self.mark = 0;
+        self.mark = NO_MARK;
         if outcome == OfferOutcome::Rejected {
             self.offers = OFFERS_MAX;
         }

@@ -16,7 +16,7 @@ use crate::dialler::router::Router;
 use crate::media::commands::MediaProfile;
 use crate::media::profile::{Requirement, is_webrtc};
 
-/// Returns what applies to a UA that belongs to this peer, or to none.
+/// Returns the SRTP requirement of a UA that belongs to this peer, or to none.
 pub(super) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
     let Some(profiles) = router.media_profiles() else {
         return Requirement::None;
@@ -31,7 +31,7 @@ pub(super) fn of_peer(router: &dyn Router, peer: Option<&str>) -> Requirement {
     }
 }
 
-/// Returns what applies to the offer from which those of all callees are derived.
+/// Returns the SRTP requirement of the offer from which those of all callees are derived.
 pub(super) fn of_first_offer(router: &dyn Router) -> Requirement {
     match of_peer(router, None) {
         Requirement::NoAddedKeys => Requirement::AnyKeys,
@@ -39,7 +39,8 @@ pub(super) fn of_first_offer(router: &dyn Router) -> Requirement {
     }
 }
 
-/// Returns what applies to the callee at `target`. A registered phone is identified by its `flow`.
+/// Returns the SRTP requirement of the callee at `target`. A registered phone is identified by its
+/// `flow`.
 fn of_callee<S>(
     router: &dyn Router,
     call: &Call<'_, S>,
@@ -56,7 +57,7 @@ fn of_callee<S>(
     of_peer(router, router.peer_of(target).or_else(by_flow))
 }
 
-/// Returns what applies to the UA of a leg.
+/// Returns the SRTP requirement of the UA at the end of a leg.
 pub(super) fn of_leg<S>(
     router: &dyn Router,
     call: &Call<'_, S>,

@@ -36,12 +36,15 @@ pub struct Peer {
 impl Peer {
     /// Returns whether `source` meets all of this peer's criteria.
     pub(super) fn matches(&self, source: Source<'_>) -> bool {
+        // A peer that authenticates and has no configured address may connect from anywhere.
+        // `called` marks a host name to which calls are sent, as opposed to one from which they
+        // come.
         let has_source_name = self.rules.names.iter().any(|name| !name.called);
         let requires_address = !self.sources.is_empty() || has_source_name;
         let authenticates = !self.tls_names.is_empty() || self.user.is_some() || self.registered;
 
-        let is_resolved = source.peer == Some(self.rules.name.as_str());
-        let is_at_address = is_resolved || self.is_at(source.address.to_canonical());
+        let is_at_resolved_name = source.peer == Some(self.rules.name.as_str());
+        let is_at_address = is_at_resolved_name || self.is_at(source.address.to_canonical());
         let address_matches = is_at_address || (authenticates && !requires_address);
 
         let user_matches = self.user.is_none() || self.user.as_deref() == source.user;
@@ -54,6 +57,9 @@ impl Peer {
     }
 
     /// Ranks how specific the criteria are. Of two matching peers, the more specific one wins.
+    ///
+    /// The weights are powers of two, so a certificate outranks a named user, which outranks any
+    /// authenticated user.
     pub(super) const fn specificity(&self) -> u8 {
         let user = if self.user.is_some() { 2 } else { 0 };
         let names = if self.tls_names.is_empty() { 0 } else { 4 };
@@ -107,13 +113,15 @@ pub fn peer_for_target<'p>(peers: &'p [Peer], target: &str) -> Option<&'p Peer> 
             .any(|name| name.is_of(host.as_str())),
     });
 
+    // `false` sorts first, and of equal keys the first is returned.
     candidates.min_by_key(|peer| {
         let has_port = address.is_some_and(|address| peer.rules.addresses.contains(&address));
         (named != Some(&peer.rules.name), !has_port)
     })
 }
 
-/// Returns whether `target` is at a peer that is called, or at one of the `routed` hosts.
+/// Returns whether `target` is a server: a peer that has an address or name to dial, or a host
+/// among the `routed` addresses, which are those of the routes' targets.
 pub(super) fn is_server(
     peers: &[Peer],
     mut routed: impl Iterator<Item = SocketAddr>,

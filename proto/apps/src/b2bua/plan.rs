@@ -1,5 +1,9 @@
 //! Routes a request through the dial plan, and applies the route to the call's state. A new call,
 //! a forwarded one and a transfer all pass here.
+//!
+//! Applying a route fills in the targets in the order in which to try them, the header policy, the
+//! ring timeout and the failover policy. A transfer or a forwarding has no INVITE of its own to
+//! route, so [`invite_for`] builds one.
 
 use bytes::Bytes;
 use callring_app::{Message, Reply, Source, Task, TaskId};
@@ -26,11 +30,11 @@ pub(super) fn apply(
     invite: &Message,
 ) -> Result<Option<Task>, Reply> {
     let plan = router.route(request, source)?;
-    Ok(adopt(router, call, plan, request, source, invite))
+    Ok(apply_plan(router, call, plan, request, source, invite))
 }
 
 /// Like [`apply`], with the plan that the router has returned.
-pub(super) fn adopt(
+pub(super) fn apply_plan(
     router: &dyn Router,
     call: &mut Call<'_>,
     mut plan: Plan,
@@ -39,6 +43,7 @@ pub(super) fn adopt(
     invite: &Message,
 ) -> Option<Task> {
     let farm = router.farm_options(request, source);
+    // An INVITE with credentials returns to the server that challenged it, despite load balancing.
     let retry = challenges::targets_of_retry(call, request, &farm, &plan);
     call.state.targets = retry.unwrap_or_else(|| balance::ordered_targets(&farm, call, &mut plan));
     call.state.header_policy = plan.rules;

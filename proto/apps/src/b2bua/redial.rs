@@ -1,5 +1,9 @@
 //! Replaces the lost callee of an answered call (SIP.md S11).
 //!
+//! If the route has `redial`, the call keeps the caller's INVITE and the route's servers. When the
+//! callee's dialog is lost without a hang-up, those servers are dialled on the schedule of
+//! [`Redial`], while the caller's dialog stays up.
+//!
 //! During a redial the call has no callee. Once the new leg is answered, `sync_sdp` sends the
 //! caller its SDP, as after any other change.
 
@@ -12,7 +16,7 @@ use callring_app::{
 use super::bridge::complete_invite;
 use super::identity::{Party, Trust};
 use super::offer_answer::SdpSync;
-use super::state::{Call, RedialState};
+use super::state::{Call, NO_MARK, RedialState};
 use super::{challenges, peers};
 use crate::common::{ms, retry_later};
 use crate::dialler::rights::{ChosenBy, Priority, Target};
@@ -79,6 +83,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
     let is_attempt = redial.leg == Some(call.dialled());
 
     match event {
+        // The caller has left. The event also needs its ordinary handling, so it is not consumed.
         Event::Ended { .. } if call.leg() == call.state.caller => {
             with_redial(call, |call, redial| {
                 redial.schedule.finish(call, RedialStage::Cancelled);
@@ -92,7 +97,8 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
                 return false;
             }
         }
-        // The caller would end its dialog on such a response (RFC 3261 12.2.1.2).
+        // The callee has lost the dialog. Its 408 or 481 is not forwarded, because the caller would
+        // end its own dialog too (RFC 3261 12.2.1.2).
         Event::Response {
             mark,
             method,
@@ -107,7 +113,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
             return true;
         }
         Event::Response {
-            mark: 0,
+            mark: NO_MARK,
             method: Method::Invite,
             message,
         } if is_attempt => {
@@ -127,6 +133,7 @@ pub(super) fn on_event(router: &dyn Router, call: &mut Call<'_>, event: &Event) 
                 }
             });
         }
+        // The attempt has ended without a final response. `Elsewhere` ends only one early dialog.
         Event::Ended { cause, .. }
             if redial.leg == Some(call.leg()) && *cause != EndCause::Elsewhere =>
         {
@@ -172,6 +179,7 @@ fn start(call: &mut Call<'_>) -> bool {
         }
     }
 
+    // The answer that this leg waits for would have come from the lost callee.
     let caller = call.context().legs.leg(call.leg());
     if caller.is_some_and(callring_app::Leg::awaits_answer) {
         call.answer(call.dialog().session.local.clone());

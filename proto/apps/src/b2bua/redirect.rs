@@ -39,32 +39,32 @@ impl RedirectHistory {
 
         let contacts = response.values(HeaderName::Contact);
         let contacts = contacts.filter_map(|value| NameAddr::parse(value).ok());
-        let mut found: Vec<(u16, String)> = Vec::new();
+        let mut accepted: Vec<(u16, String)> = Vec::new();
         for contact in contacts {
             // A Request-URI has no headers (RFC 3261 19.1.1).
             let target = contact.uri.without_headers();
 
-            let is_duplicate = found.iter().any(|(_, other)| other == target);
+            let is_duplicate = accepted.iter().any(|(_, other)| other == target);
             let was_tried = self.tried.iter().any(|other| other == target);
-            let has_room = self.tried.len() + found.len() < FOLLOWED_MAX;
+            let has_room = self.tried.len() + accepted.len() < FOLLOWED_MAX;
             let is_allowed = Target::new(target, ChosenBy::Redirect)
                 .check(router)
                 .is_ok();
 
             if has_room && is_allowed && !is_duplicate && !was_tried {
                 let q = contact.params.get("q").map(|param| param.text());
-                found.push((weight(q.as_deref()), target.to_owned()));
+                accepted.push((q_in_thousandths(q.as_deref()), target.to_owned()));
             }
         }
 
         // Stable: ties keep their order.
-        found.dyn_sort_by_key(|(weight, _)| std::cmp::Reverse(*weight));
-        found.into_iter().map(|(_, target)| target).collect()
+        accepted.dyn_sort_by_key(|(q, _)| std::cmp::Reverse(*q));
+        accepted.into_iter().map(|(_, target)| target).collect()
     }
 }
 
 /// Converts a q-value to thousandths. A missing or invalid one counts as 1.
-fn weight(q: Option<&str>) -> u16 {
+fn q_in_thousandths(q: Option<&str>) -> u16 {
     let q = q.and_then(|text| text.trim().parse::<f32>().ok());
     let q = q.filter(|q| (0.0..=1.0).contains(q)).unwrap_or(1.0);
     (q * 1_000.0).round() as u16

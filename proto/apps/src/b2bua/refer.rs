@@ -23,14 +23,14 @@ fn parse_progress(notify: &Message) -> Option<ReferProgress> {
 
     line.starts_with("SIP/2.0 ").then(|| ReferProgress {
         line: line.to_owned(),
-        last: state.eq_ignore_ascii_case("terminated"),
+        is_final: state.eq_ignore_ascii_case("terminated"),
     })
 }
 
 fn send_progress(call: &mut Call<'_>, cseq: u32, progress: &ReferProgress) {
     // The initial 100 Trying was sent when the REFER was accepted.
-    if progress.last || progress.line != "SIP/2.0 100 Trying" {
-        call.notify(cseq, &progress.line, progress.last);
+    if progress.is_final || progress.line != "SIP/2.0 100 Trying" {
+        call.notify(cseq, &progress.line, progress.is_final);
     }
 }
 
@@ -43,7 +43,7 @@ pub(super) fn on_accepted(
     accepted: &Message,
     early: Option<ReferProgress>,
 ) {
-    let has_ended = early.as_ref().is_some_and(|outcome| outcome.last);
+    let has_ended = early.as_ref().is_some_and(|outcome| outcome.is_final);
     if !has_ended {
         call.state.accepted_refers.push(ForwardedRefer {
             from,
@@ -65,6 +65,7 @@ pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
         return;
     };
 
+    // The `id` of the Event field is the CSeq number of the REFER. It may be missing for the first.
     let leg = call.leg();
     let event = notify.header(HeaderName::Event).unwrap_or_default();
     let event_id = event
@@ -83,9 +84,9 @@ pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
             .state
             .pending
             .iter_mut()
-            .rfind(|request| request.refer.is_some() && request.from != leg);
+            .rfind(|request| request.refer_cseq.is_some() && request.from != leg);
         if let Some(waiting) = waiting {
-            waiting.early = Some(outcome);
+            waiting.early_outcome = Some(outcome);
         }
         return;
     };
@@ -95,7 +96,7 @@ pub(super) fn on_notify(call: &mut Call<'_>, id: RequestId, notify: &Message) {
         received_cseq,
         ..
     } = call.state.accepted_refers[index];
-    if outcome.last {
+    if outcome.is_final {
         call.state.accepted_refers.remove(index);
     }
     send_progress(&mut call.at(from), received_cseq, &outcome);

@@ -1,8 +1,10 @@
 //! Re-INVITEs and UPDATEs that the B2BUA itself originates.
 //!
-//! A signal starts a full renegotiation, for example after a media relay or a UA has moved. An
-//! offerless re-INVITE gets the callee's offer, a re-INVITE carries it to the caller, and the
-//! answer returns in the ACK (RFC 3725 4.1).
+//! `sync_sdp` sends a single offer to a side whose SDP is out of date (see `offer_answer`).
+//!
+//! If that does not converge, or a signal requests it, a full renegotiation follows. An offerless
+//! re-INVITE gets the callee's offer, a re-INVITE carries it to the caller, and the answer returns
+//! in the ACK (RFC 3725 4.1). A failed attempt is repeated after a random delay.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use serde::Deserialize;
 use super::bridge::body_of;
 use super::legs::was_sent;
 use super::offer_answer::{LegSdp, OfferOutcome, SyncStep};
-use super::state::{Call, Renegotiation};
+use super::state::{Call, NO_MARK, Renegotiation};
 use crate::common::{Body, in_dialog_request};
 use crate::media::relay_session::CallSide;
 use crate::media::sdp::SDP;
@@ -27,6 +29,9 @@ const REFRESH_POLL: Duration = Duration::from_millis(200);
 const DEFERRED_MARK: u32 = u32::MAX;
 /// The maximum number of attempts. After that the UAs keep their current SDP.
 const TRIES_MAX: u8 = 4;
+/// The delay before a retry is the minimum plus up to the jitter: 2.1 to 4 s (RFC 3261 14.1).
+const RETRY_DELAY_MIN_MS: u64 = 2_100;
+const RETRY_JITTER_MS: u64 = 1_900;
 
 /// Returns the method by which an offer can be sent on this leg, or `None` if the leg is busy.
 fn offer_method(leg: &Leg) -> Option<&'static Method> {
@@ -51,6 +56,8 @@ fn leg_sdp<'a>(
     is_current: Option<IsCurrent<'_>>,
 ) -> LegSdp<'a> {
     let session = &leg.dialog().session;
+    // Relayed SDP never equals the other side's. Substitute SDP that gives the comparison in
+    // `SdpSync::step` the result of `is_current`.
     let local: &[u8] = match is_current {
         None => &session.local,
         Some(is_current) if is_current(side, &session.local) => wanted,
@@ -120,7 +127,7 @@ pub(super) fn sync_sdp(call: &mut Call<'_>, is_current: Option<IsCurrent<'_>>) {
 /// Handles the response to an offer from `sync_sdp`. Returns false if it belongs to another
 /// request.
 pub(super) fn on_sync_response(call: &mut Call<'_>, mark: u32, message: Option<&Message>) -> bool {
-    if mark == 0 || call.state.sdp_sync.mark != mark {
+    if mark == NO_MARK || call.state.sdp_sync.mark != mark {
         return false;
     }
 
@@ -155,8 +162,11 @@ pub(super) fn is_update_unsupported(message: Option<&Message>) -> bool {
 
 /// Schedules a retry after a random delay, in case of glare (RFC 3261 14.1).
 fn schedule_retry(call: &mut Call<'_>) {
-    let jitter = call.id().nonce % 1_900;
-    call.set_timer(RETRY_TIMER, Duration::from_millis(2_100 + jitter));
+    let jitter = call.id().nonce % RETRY_JITTER_MS;
+    call.set_timer(
+        RETRY_TIMER,
+        Duration::from_millis(RETRY_DELAY_MIN_MS + jitter),
+    );
 }
 
 /// The signal `{"reinvite":{}}`.
@@ -170,6 +180,7 @@ struct Signal {
 #[serde(deny_unknown_fields)]
 struct EmptyObject {}
 
+/// Starts a renegotiation if `body` is the signal for one, and none is in progress.
 pub(super) fn on_signal(call: &mut Call<'_>, body: &[u8]) {
     if serde_json::from_slice::<Signal>(body).is_ok() && call.state.renegotiation.is_none() {
         renegotiate(call);
@@ -192,7 +203,7 @@ fn send(call: &mut Call<'_>, leg: LegId, method: Method, body: Body) -> u32 {
 /// Handles the retry timer.
 pub(super) fn on_retry(call: &mut Call<'_>) {
     if call.state.sdp_sync.mark == DEFERRED_MARK {
-        call.state.sdp_sync.mark = 0;
+        call.state.sdp_sync.mark = NO_MARK;
     }
     request_offer(call);
 }
@@ -211,7 +222,7 @@ fn request_offer(call: &mut Call<'_>) {
 
     if attempt.tries < TRIES_MAX {
         attempt.tries += 1;
-        attempt.offered = None;
+        attempt.offerer_leg = None;
         attempt.mark = send(call, callee, Method::Invite, None);
         call.state.renegotiation = Some(attempt);
     } else {
@@ -224,15 +235,15 @@ fn request_offer(call: &mut Call<'_>) {
 /// Recovers after a takeover from requests that the previous owner had queued but not sent.
 pub(super) fn on_adopted(call: &mut Call<'_>) {
     if !was_sent(call, call.state.sdp_sync.mark) {
-        call.state.sdp_sync.mark = 0; // `sync_sdp` will check again.
+        call.state.sdp_sync.mark = NO_MARK; // `sync_sdp` will check again.
     }
 
     let mark = call
         .state
         .renegotiation
         .as_ref()
-        .map_or(0, |attempt| attempt.mark);
-    if mark != 0 && !was_sent(call, mark) {
+        .map_or(NO_MARK, |attempt| attempt.mark);
+    if mark != NO_MARK && !was_sent(call, mark) {
         on_renegotiation_response(call, mark, None);
     }
 }
@@ -246,16 +257,18 @@ pub(super) fn on_renegotiation_response(
     let Some(attempt) = call.state.renegotiation.as_mut() else {
         return false;
     };
-    if mark == 0 || attempt.mark != mark {
+    if mark == NO_MARK || attempt.mark != mark {
         return false;
     }
 
-    attempt.mark = 0;
+    attempt.mark = NO_MARK;
     let accepted = message.filter(|response| response.status().is_some_and(|status| status < 300));
     let with_sdp = accepted.filter(|response| has_sdp(response));
-    let offered = attempt.offered.take();
+    let offerer_leg = attempt.offerer_leg.take();
 
-    match (offered, with_sdp) {
+    match (offerer_leg, with_sdp) {
+        // The first re-INVITE has returned the callee's offer. Its ACK waits for the caller's
+        // answer.
         (None, Some(offer)) => {
             let offerer_leg = call.leg();
             let caller = call.state.caller;
@@ -263,13 +276,15 @@ pub(super) fn on_renegotiation_response(
             let mark = send(call, caller, Method::Invite, body_of(offer));
             if let Some(attempt) = &mut call.state.renegotiation {
                 attempt.mark = mark;
-                attempt.offered = Some(offerer_leg);
+                attempt.offerer_leg = Some(offerer_leg);
             }
         }
+        // The second re-INVITE has returned the caller's answer, which completes the exchange.
         (Some(offerer), Some(answer)) => {
             call.at(offerer).answer(sdp_of(answer));
             call.state.renegotiation = None;
         }
+        // Either re-INVITE has failed. A waiting ACK still needs an answer, so it gets the old SDP.
         (offerer, None) => {
             if let Some(offerer) = offerer {
                 let mut offerer = call.at(offerer);

@@ -1,5 +1,9 @@
-//! The state of a relayed call. It queues the B2BUA's outgoing messages with SDP, in order and in
-//! the call's record, until the media engine has rewritten the SDP.
+//! The state of a relayed call, and its queue of outgoing messages.
+//!
+//! The inner B2BUA does not know of the media engine, and emits messages with the other UA's SDP.
+//! [`intercept`] takes its commands and queues those whose SDP the engine must rewrite. [`release`]
+//! sends them in order, and stops at the first that needs an engine request. The queue is part of
+//! the call's record, so a queued response survives a takeover.
 
 use std::collections::VecDeque;
 
@@ -33,6 +37,23 @@ const PROVISIONALS_MAX: usize = 4;
 /// The number of retired sessions that are remembered until they are deleted.
 const RETIRED_MAX: usize = 8;
 
+/// The index of the session and the offer for ordinary callees.
+pub(super) const FIRST_SESSION: usize = 0;
+/// The index of those for WebRTC callees, or for callees of the other address family.
+pub(super) const SECOND_SESSION: usize = 1;
+
+pub(super) const fn choose_session(is_second: bool) -> usize {
+    if is_second {
+        SECOND_SESSION
+    } else {
+        FIRST_SESSION
+    }
+}
+
+pub(super) const fn other_session(index: usize) -> usize {
+    SECOND_SESSION - index
+}
+
 /// The per-call state of `Relay`.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Relayed {
@@ -62,8 +83,9 @@ pub struct Relayed {
     #[serde(rename = "orders")]
     pub(super) request_number: u32,
     /// The number of requests that have reached no engine since one last rewrote an answer.
-    pub(super) losses: u8,
-    /// The memos of sessions that are still to be deleted.
+    #[serde(rename = "losses")]
+    pub(super) engine_failures: u8,
+    /// The memos (the engine driver's opaque handles) of sessions that are still to be deleted.
     #[serde(rename = "left")]
     pub(super) retired: Vec<Vec<u8>>,
     /// If true, resynchronisation waits until its timer fires.
@@ -77,6 +99,7 @@ pub struct Relayed {
     pub(super) context: Option<RelayContext>,
 }
 
+/// Decodes [`Relayed::context`], which is absent from the end of an earlier release's state.
 fn read_context<'de, D: Deserializer<'de>>(from: D) -> Result<Option<RelayContext>, D::Error> {
     if from.is_human_readable() {
         return Option::deserialize(from);
@@ -122,6 +145,11 @@ impl Relayed {
         }
     }
 
+    pub(super) fn retire_all_sessions(&mut self) {
+        self.retire_session(FIRST_SESSION);
+        self.retire_session(SECOND_SESSION);
+    }
+
     /// Requests the deletion of a retired session, if there is one.
     pub(super) fn free_retired(&self) -> Result<(), NeededOp> {
         if self.retired.is_empty() {
@@ -129,7 +157,7 @@ impl Relayed {
         }
 
         let others = self.sessions.each_ref().map(|session| session.memo.clone());
-        Err(NeededOp::new(0, RelayOp::Free { others }))
+        Err(NeededOp::new(FIRST_SESSION, RelayOp::Free { others }))
     }
 }
 
@@ -137,9 +165,13 @@ impl Relayed {
 #[derive(Serialize, Deserialize)]
 pub(super) enum DeferredEvent {
     /// The caller's initial INVITE.
-    Invite { came_back: bool },
+    Invite {
+        #[serde(rename = "came_back")]
+        is_looped_back: bool,
+    },
     /// Bindings of which one is a WebRTC client.
-    Phones { user: String },
+    #[serde(rename = "Phones")]
+    Browser { user: String },
     /// Bindings of which one has the other address family.
     OtherFamily { user: String },
     /// The response of a routing webhook, which names a target of the other address family.
@@ -170,6 +202,7 @@ impl CalleeKind {
 
     /// Returns whether the callee gets the `second` offer instead of the `first`.
     fn needs_second(self, first: &[u8], second: &[u8]) -> bool {
+        // The purpose of the second offer is not stored, so it is derived from the two offers.
         let is_for_browsers =
             is_ipv6(first) == is_ipv6(second) || is_webrtc(&Description::parse(second));
         if is_for_browsers {
@@ -277,6 +310,8 @@ pub(super) fn intercept(
             continue;
         };
 
+        // The callee determines the session. Until one has answered, it is whichever of the two
+        // legs is not the caller.
         let callee = match call.state.b2bua.callee {
             Some(callee) if call.state.b2bua.answered => Some(callee),
             _ => [to, from].into_iter().find(|leg| *leg != caller),
@@ -298,7 +333,7 @@ fn insert_offer(router: &dyn Router, call: &mut Call<'_, Relayed>, dial: &mut Di
         _ => false,
     };
 
-    if let Some(offer) = call.state.offers[usize::from(needs_second)].clone() {
+    if let Some(offer) = call.state.offers[choose_session(needs_second)].clone() {
         let original = sdp_in(&dial.body).unwrap_or_default();
         let offer =
             peer_profiles::adapt_offer(router, call, &call.state.b2bua, dial, original, offer);
@@ -330,6 +365,7 @@ fn execute_or_queue(
         }
         // A locally generated response reuses SDP that was already rewritten, so it is not queued.
         Command::Respond(id, reply) if from != to => {
+            // A response without SDP must not overtake a queued one to the same request.
             let queue = &call.state.queue;
             let is_for_same_request = |queued: &QueuedMessage| {
                 queued.to == to
@@ -353,10 +389,12 @@ fn execute_or_queue(
                 body: request.body.take(),
             });
         }
+        // An answer that repeats what this leg was last sent has already been rewritten.
         Command::Answer(answer) if !answer.is_empty() && *answer != call.dialog().session.local => {
             call.await_answer();
             return Some(QueuedContent::Answer(answer.clone()));
         }
+        // The request was cancelled. It may still be in the queue.
         Command::TakeBack(cancelled) => {
             call.state
                 .queue
@@ -373,7 +411,7 @@ fn execute_or_queue(
 /// Sends queued messages in order, up to the first that needs an engine request.
 pub(super) fn release(router: &dyn Router, call: &mut Call<'_, Relayed>) -> Result<(), NeededOp> {
     while let Some(message) = call.state.queue.front().cloned() {
-        let session = usize::from(message.uses_second_session);
+        let session = choose_session(message.uses_second_session);
         let leg = call.context().legs.leg(message.to);
         if leg.is_some_and(|leg| leg.ended().is_none()) {
             send(router, &mut call.at(message.to), session, message.content)
@@ -400,10 +438,11 @@ fn send(
             };
             if let Some(sdp) = sdp_in(&reply.body) {
                 let rewritten = match request.to_tag() {
-                    _ if !has_sdp(&request) => offer(router, call, session_index, sdp)?,
+                    // If the request had no offer, the SDP in its response is one.
+                    _ if !has_sdp(&request) => rewrite_offer(router, call, session_index, sdp)?,
                     // An UPDATE may have replaced the initial INVITE's offer.
-                    None => answer(router, call, session_index, remote_sdp, sdp)?,
-                    Some(_) => answer(router, call, session_index, &sdp_of(&request), sdp)?,
+                    None => rewrite_answer(router, call, session_index, remote_sdp, sdp)?,
+                    Some(_) => rewrite_answer(router, call, session_index, &sdp_of(&request), sdp)?,
                 };
                 replace_sdp(&mut reply.body, rewritten);
             }
@@ -415,7 +454,7 @@ fn send(
             headers,
             mut body,
         } => {
-            let rewritten = offer(
+            let rewritten = rewrite_offer(
                 router,
                 call,
                 session_index,
@@ -430,7 +469,7 @@ fn send(
             call.request_marked(mark, in_dialog_request(method, headers, body));
         }
         QueuedContent::Answer(sdp) => {
-            let rewritten = answer(router, call, session_index, remote_sdp, &sdp)?;
+            let rewritten = rewrite_answer(router, call, session_index, remote_sdp, &sdp)?;
             call.answer(rewritten);
         }
     }
@@ -449,7 +488,7 @@ fn sent_to_other<'a>(call: &Call<'a, Relayed>) -> &'a [u8] {
     other.map_or(&[], |leg| &leg.dialog().session.local)
 }
 
-/// Returns content applies to the UA that has sent `answer` to this leg's offer.
+/// Returns the SRTP requirement of the UA that has sent `answer` to this leg's offer.
 fn answerers_requirement(
     router: &dyn Router,
     call: &Call<'_, Relayed>,
@@ -466,7 +505,7 @@ fn answerers_requirement(
 }
 
 /// Returns the other UA's offer, rewritten for this leg.
-fn offer(
+fn rewrite_offer(
     router: &dyn Router,
     call: &Call<'_, Relayed>,
     session_index: usize,
@@ -508,7 +547,7 @@ fn offerer<'a>(
 }
 
 /// Returns the other UA's answer to this leg's offer, rewritten for this leg.
-fn answer(
+fn rewrite_answer(
     router: &dyn Router,
     call: &mut Call<'_, Relayed>,
     session_index: usize,
@@ -574,6 +613,8 @@ pub(super) fn fail_first(
         return false;
     };
 
+    // An established call keeps its previous session, and only the exchange fails. A call without a
+    // session ends.
     let is_initial = |request: Message| request.to_tag().is_none();
     match content {
         QueuedContent::Response(_, reply) if reply.status < 200 => {}

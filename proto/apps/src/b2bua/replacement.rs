@@ -97,14 +97,14 @@ fn replaced_leg(call: &mut Call<'_>, request: &ReplacementRequest) -> Result<Leg
     let leg = request.leg(call).ok_or(NOT_REPLACEABLE)?;
     let dialled = call.at(leg).dialled();
     let state = &*call.state;
-    let other = match leg == state.caller {
+    let remaining = match leg == state.caller {
         true if state.transfer().is_none() => state.callee,
         false if state.is_callee(leg) || state.is_callee(dialled) => Some(state.caller),
         _ => return Err(NOT_REPLACEABLE),
     };
 
-    let has_left = other.map_or(state.answered, |other| !is_present(call, other));
-    if has_left || request.may_close_cycle(call, other) {
+    let has_left = remaining.map_or(state.answered, |remaining| !is_present(call, remaining));
+    if has_left || request.may_close_cycle(call, remaining) {
         return Err(NOT_REPLACEABLE);
     }
 
@@ -150,6 +150,7 @@ fn accept(call: &mut Call<'_>, id: RequestId, invite: &Message) -> Result<(), u1
         stage: ReplacementStage::Due,
         tries: 0,
     };
+    // The three cases are the rows of the table in the module documentation.
     if call.state.answered {
         replacement.replaced = Some((old, party));
         let remaining = call.state.other_leg(new).unwrap_or(new);
@@ -283,7 +284,8 @@ pub(super) fn fail(call: &mut Call<'_>, status: u16) {
     }
 }
 
-/// Gives the call back to the replaced party. Returns false if that had not answered.
+/// Gives the call back to the replaced party after a failed replacement. Returns false if that
+/// party had not answered, in which case the event ends the call as usual.
 fn restore(call: &mut Call<'_>, replacement: Replacement) -> bool {
     let Some((replaced, party)) = replacement.replaced else {
         return false;

@@ -95,19 +95,19 @@ pub(super) fn on_signal(
     body: &[u8],
 ) -> Option<LookupResult> {
     match serde_json::from_slice(body).ok()? {
-        LookupSignal::WhoHas {
+        LookupSignal::Request {
             dialog,
-            asker,
+            requester,
             mark,
         } => {
             let found = match locate(router, call, dialog.name) {
                 Some(found) if admits(call, dialog.by) => Some(found),
                 _ => None,
             };
-            dialog_lookup::respond(call, &asker, mark, found);
+            dialog_lookup::respond(call, &requester, mark, found);
             None
         }
-        LookupSignal::Has { place, mark } => {
+        LookupSignal::Response { found, mark } => {
             let index = call
                 .state
                 .lookups
@@ -117,7 +117,7 @@ pub(super) fn on_signal(
             Some(LookupResult {
                 leg,
                 request: id,
-                dialog: place,
+                dialog: found,
             })
         }
     }
@@ -171,9 +171,10 @@ fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<F
     let is_dialling =
         !call.state.answered && transfer::executes_refer(router, &call.at(call.state.caller));
     let state = &*call.state;
-    let mut named = None;
+    // `other_leg` receives the leg that the ID names, and notes it here.
+    let mut named_leg = None;
     let other_leg = |leg| {
-        named = Some(leg);
+        named_leg = Some(leg);
         match leg == state.caller {
             true if state.transfer().is_some() => None,
             true => {
@@ -187,14 +188,14 @@ fn locate(router: &dyn Router, call: &mut Call<'_>, name: DialogRef) -> Option<F
     let (leg, mut found) = dialog_lookup::locate(call, name, other_leg)?;
     found.user = user_of(call, leg);
     found.executes_transfers =
-        named.is_some_and(|leg| transfer::executes_refer(router, &call.at(leg)));
+        named_leg.is_some_and(|leg| transfer::executes_refer(router, &call.at(leg)));
 
     // A UA's own GRUU leads to that UA.
     let registered = peer_table(call).registered_target(&found.location.target);
     if let Some(callee) = registered.as_deref().and_then(Callee::of) {
         let is_own = found.user.as_deref() == Some(callee.user);
         if is_own && found.location.routes.is_empty() {
-            found.is_elsewhere = false;
+            found.is_at_other_host = false;
         }
     }
 

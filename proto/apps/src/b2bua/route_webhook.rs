@@ -1,4 +1,8 @@
 //! The routing webhook: the JSON request that a durable task posts, and its response.
+//!
+//! A route with a webhook posts a description of the INVITE before it dials. The response may name
+//! targets, add header fields or reject the call. If the request fails or the response is invalid,
+//! the route's own targets apply. The task is durable: a successor repeats it after a takeover.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,5 +1,10 @@
 //! The routing table: admits callers and routes requests by their content. The first matching route
 //! applies (SIP.md S8).
+//!
+//! [`Routes`] is the table as configured, and [`DialPlan`] adds an index and further settings to
+//! it. Both delegate to `lookup`. They implement two traits: the core consults [`Choose`] before a
+//! call exists, to admit the request and select its application, and the B2BUA consults [`Router`]
+//! for the targets.
 
 mod dial_plan;
 mod dry_run;

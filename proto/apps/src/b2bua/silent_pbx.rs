@@ -1,5 +1,10 @@
-//! Lets a new call wait for a silent PBX as long as its phones do (NAMES.md N27). The spare may
-//! lack the trunk, and a call that begins there stays there.
+//! Lets a new call wait for a PBX that has stopped responding, for as long as its phones do
+//! (NAMES.md N27).
+//!
+//! A call normally skips a target that has missed an OPTIONS ping (it is *down*), and soon leaves
+//! one that does not respond. The spare PBX may lack the trunk, however, and a call that begins
+//! there stays there. A PBX is therefore dialled until the pings declare it *lost*, or for at most
+//! 8 s.
 
 use std::time::Duration;
 
@@ -18,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const LIMIT_TIMER: TimerId = 14;
 const LIMIT: Duration = Duration::from_secs(8);
 
-/// Removes and returns the next target. A PBX that has just stalled keeps its place.
+/// Removes and returns the next target. A PBX that is down but not yet lost keeps its place.
 pub(super) fn take_target(
     router: &dyn Router,
     call: &Call<'_>,
@@ -39,6 +44,7 @@ pub(super) fn take_target(
 /// Replaces the leg's own timeout for silence if the current target is a PBX.
 pub(super) fn begin_wait(router: &dyn Router, call: &mut Call<'_>, dial: &mut Dial) {
     if dial.others && router.is_pbx(&call.state.current_target) {
+        // With `others` set, the core would give up on a silent target after a short time.
         dial.others = false;
         call.set_timer(CHECK_TIMER, CHECK_INTERVAL);
         call.set_timer(LIMIT_TIMER, LIMIT);

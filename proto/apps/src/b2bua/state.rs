@@ -1,5 +1,9 @@
 //! The replicated state of a B2BUA call. Records hold it in postcard, so a change to the fields
 //! needs a new `STATE_VERSION` and a conversion in `state_migration`.
+//!
+//! Later releases added fields without a new version, so that a cluster can be upgraded one member
+//! at a time. Those fields are in [`StateTail`], which keeps the earlier encoding for as long as a
+//! call uses none of them. The names in `serde(rename)` are those of the state's JSON form.
 
 use std::sync::LazyLock;
 
@@ -25,6 +29,13 @@ use crate::redial::Redial;
 /// The handle on a B2BUA call.
 pub(super) type Call<'a> = callring_app::Call<'a, State>;
 
+/// The mark of a response to an initial INVITE. In a field, it means that no request is
+/// outstanding.
+///
+/// A mark is a number that the B2BUA attaches to a request, and that the core returns with the
+/// response.
+pub(super) const NO_MARK: u32 = 0;
+
 /// Gives callring's own reason for an attempt that failed with `status`.
 pub(super) fn explain(call: &mut Call<'_>, status: u16, reason: Reason) {
     call.explain_failure(status, reason.by(EndedBy::Callring));
@@ -44,9 +55,9 @@ pub struct State {
     /// The current target.
     #[serde(rename = "trying")]
     pub(super) current_target: String,
-    /// The number of redials after an owner failure.
+    /// How often the current target was dialled again because the call's owner failed.
     #[serde(rename = "again")]
-    pub(super) redials: u8,
+    pub(super) takeover_retries: u8,
     /// The ring timeout per target.
     pub(super) ring_ms: u64,
     /// The best failure response so far (RFC 3261 16.7).
@@ -89,10 +100,11 @@ pub struct State {
     pub(super) forking: Option<Forking<LegId>>,
     /// The trust level and privacy requests of each side.
     pub(super) parties: Parties,
+    /// The fields that were added after the layout was fixed.
     pub(super) tail: StateTail,
 }
 
-/// The last fields of [`State`].
+/// The last fields of [`State`]. They are encoded as an [`EncodedTail`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "EncodedTail", into = "EncodedTail")]
 pub(super) struct StateTail {
@@ -121,9 +133,11 @@ pub(super) struct StateExtension {
     pub(super) users: Vec<(LegId, String)>,
     /// The user whose dialog the current transfer replaces.
     pub(super) replaced_user: Option<String>,
+    /// The transfer that is in progress.
     pub(super) transfer: Option<Box<Transfer>>,
     /// The call that is dialled in place of the targets, until it sends a final response.
     pub(super) internal_target: Option<Box<InternalTarget>>,
+    /// The replacement of a party by another call that is in progress.
     pub(super) replacement: Option<Replacement>,
     /// The codecs of the parties, if callring executes the transfers of one of them.
     pub(super) codecs: Vec<(LegId, Codecs)>,
@@ -132,10 +146,12 @@ pub(super) struct StateExtension {
 static NO_EXTENSION: LazyLock<StateExtension> = LazyLock::new(StateExtension::default);
 
 impl StateTail {
+    /// Returns the extension, or its defaults if the call has none.
     pub(super) fn extension(&self) -> &StateExtension {
         self.extension.as_deref().unwrap_or(&NO_EXTENSION)
     }
 
+    /// Changes the extension, and drops it if all its fields then have their default.
     pub(super) fn update<T>(&mut self, change: impl FnOnce(&mut StateExtension) -> T) -> T {
         let mut extension = self
             .extension
@@ -174,7 +190,8 @@ extension_fields!(
     11 => codecs
 );
 
-/// The first two variants have the encoding of a `bool`, which release 3bb3eee reads here.
+/// The encoding of [`StateTail`]. The `bool` in each variant is `expects_third_party`. The first
+/// two variants have the encoding of a plain `bool`, which release 3bb3eee reads here.
 #[derive(Serialize, Deserialize)]
 enum EncodedTail {
     False,
@@ -235,7 +252,7 @@ pub(super) struct RedialState {
 }
 
 impl State {
-    /// Returns a new mark. It is never 0, which stands for no request.
+    /// Returns a new mark. It is never [`NO_MARK`].
     pub(super) fn next_mark(&mut self) -> u32 {
         self.mark = self.mark.wrapping_add(1).max(1);
         self.mark
@@ -257,7 +274,7 @@ impl State {
         }
     }
 
-    /// Makes the UA of this dialog the only target.
+    /// Makes the UA of a replaced or joined dialog the only target.
     pub(super) fn replace_dialog(&mut self, dialog: DialogLocation) {
         self.targets = vec![dialog.target.clone()];
         self.replaces = Some(dialog);
@@ -371,6 +388,7 @@ pub(super) struct Transfer {
     pub(super) is_ringing: bool,
     /// The status with which the last target has failed.
     pub(super) failure: Option<u16>,
+    /// The entry for the call's CDR, which is written once the outcome is known.
     pub(super) record: CdrTransfer,
     /// The state that is restored if the transfer fails.
     pub(super) previous: State,
@@ -378,9 +396,11 @@ pub(super) struct Transfer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum TransferStage {
+    /// The REFER has been accepted, and nothing else has happened yet.
     Accepted,
     /// The media engine is rewriting the transferee's SDP.
     Offering,
+    /// The targets are being dialled.
     Dialling,
 }
 
@@ -392,6 +412,7 @@ pub(super) struct Replacement {
     /// The replaced party, if it has answered. It gets the call back if the replacement fails.
     pub(super) replaced: Option<(LegId, Party)>,
     pub(super) stage: ReplacementStage,
+    /// The number of re-INVITEs sent.
     pub(super) tries: u8,
 }
 
@@ -414,17 +435,24 @@ pub(super) enum ReplacementStage {
 /// A request from one leg that was forwarded to the other and awaits its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ForwardedRequest {
+    /// The mark of the forwarded copy.
     pub(super) mark: u32,
+    /// The leg on which the request arrived.
     pub(super) from: LegId,
+    /// Its ID on that leg.
     pub(super) id: RequestId,
     /// The CSeq number, if the request is a REFER.
-    pub(super) refer: Option<u32>,
+    #[serde(rename = "refer")]
+    pub(super) refer_cseq: Option<u32>,
     /// Whether it is an INVITE, whose sender waits without a timeout.
-    pub(super) invite: bool,
+    #[serde(rename = "invite")]
+    pub(super) is_invite: bool,
     /// Whether it is an INVITE without an offer (delayed offer).
-    pub(super) delayed: bool,
+    #[serde(rename = "delayed")]
+    pub(super) is_delayed_offer: bool,
     /// For a REFER, an outcome whose NOTIFY arrived before the response.
-    pub(super) early: Option<ReferProgress>,
+    #[serde(rename = "early")]
+    pub(super) early_outcome: Option<ReferProgress>,
 }
 
 /// A forwarded REFER that was accepted.
@@ -444,17 +472,20 @@ pub(super) struct ForwardedRefer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReferProgress {
     pub(super) line: String,
-    pub(super) last: bool,
+    #[serde(rename = "last")]
+    pub(super) is_final: bool,
 }
 
 /// A renegotiation that is in progress or waits for its next attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Renegotiation {
-    /// The mark of the outstanding request, or 0 if there is none.
+    /// The mark of the outstanding request, or [`NO_MARK`].
     pub(super) mark: u32,
     /// During the second re-INVITE, the leg that made the offer and whose ACK will carry the
     /// answer.
-    pub(super) offered: Option<LegId>,
+    #[serde(rename = "offered")]
+    pub(super) offerer_leg: Option<LegId>,
+    /// The number of attempts that have started.
     pub(super) tries: u8,
 }
 
@@ -463,5 +494,6 @@ pub(super) struct Renegotiation {
 pub(super) struct PendingLookup {
     pub(super) leg: LegId,
     pub(super) id: RequestId,
+    /// The number by which the lookup's response is recognised.
     pub(super) mark: u32,
 }

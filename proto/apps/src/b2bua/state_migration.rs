@@ -1,10 +1,16 @@
 //! Decodes B2BUA state written by earlier versions, so that calls survive an upgrade.
+//!
+//! Postcard has no field names, so each earlier version needs its own layout. Version 1 has a
+//! struct here. Versions 2 to 4 are prefixes of the current layout, and are padded with defaults.
 
 use callring_app::{LegId, Reply, RequestId};
 use serde::Deserialize;
 
 use super::state::{ForwardedRefer, ForwardedRequest, ReferProgress, Renegotiation, State};
 use crate::dialler::header_policy::HeaderPolicy;
+
+/// The most bytes that versions 2 to 4 lack: three lists, `parties` and `tail`.
+const MISSING_BYTES_MAX: usize = 3 + 6 + 1;
 
 #[derive(Deserialize)]
 struct PendingV1 {
@@ -22,10 +28,10 @@ impl From<PendingV1> for ForwardedRequest {
             mark: old.mark,
             from: old.from,
             id: old.id,
-            refer: old.refer,
-            invite: true, // Version 1 had no timeout, like an INVITE.
-            delayed: old.delayed,
-            early: old.early,
+            refer_cseq: old.refer,
+            is_invite: true, // Version 1 had no timeout, like an INVITE.
+            is_delayed_offer: old.delayed,
+            early_outcome: old.early,
         }
     }
 }
@@ -72,5 +78,5 @@ pub(super) fn decode_v1(state: &[u8]) -> Option<State> {
 /// three lists of `Forking`. Versions 2 and 3 lack the six bytes of `parties`, which become
 /// untrusted. All three lack `tail`.
 pub(super) fn decode_v2_to_v4(state: &[u8]) -> Option<State> {
-    postcard::from_bytes(&[state, &[0; 10]].concat()).ok()
+    postcard::from_bytes(&[state, &[0; MISSING_BYTES_MAX]].concat()).ok()
 }

@@ -109,6 +109,8 @@ impl<'t> AddressTemplate<'t> {
             None if name.contains(['<', '>']) => return Err("it has more than one URI".to_owned()),
             None => quote(name),
             Some(rest) => {
+                // The closing quote is the first after which the text is no longer inside a quoted
+                // string.
                 let closing_quote = name
                     .match_indices('"')
                     .skip(1)
@@ -222,6 +224,7 @@ fn expand(
             Value::Decoded(text) => escape_decoded(&text, position),
             Value::Address(address) => escape_captured(&address.to_string(), position),
             Value::Missing(reason) => return Err(format!("${{{name}}} has no value: {reason}")),
+            // This `$` starts no placeholder, or is the first half of `$$`.
             Value::Literal => {
                 out.push('$');
                 rest = reference.strip_prefix('$').unwrap_or(reference);

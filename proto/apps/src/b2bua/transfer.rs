@@ -3,6 +3,9 @@
 //! The transferee takes the caller's place in a new [`State`], which dials the target as a new call
 //! would. The previous state is kept, and is restored if the transfer fails. Once the target has
 //! answered, `sync_sdp` sends the transferee its SDP.
+//!
+//! The *transferor* sends the REFER, and the *transferee* is the party that it hands over to the
+//! *target*. The transferor's leg stays up meanwhile, and receives the progress in NOTIFYs.
 
 use std::time::Duration;
 
@@ -29,6 +32,8 @@ const TRANSFERS_MAX: u8 = 16;
 /// after a failed one.
 pub(super) const RELEASE_TIMER: TimerId = 11;
 const RELEASE_DELAY: Duration = Duration::from_secs(4);
+/// The lowest ring timeout for an INVITE that goes directly to the consulted party.
+const CONSULTED_RING_MS_MIN: u64 = 10_000;
 
 /// The parties of a REFER.
 struct Referral<'a> {
@@ -106,6 +111,7 @@ pub(super) fn advertise_to_target(
     }
 }
 
+/// Logs why a transfer has failed, and adds that to the call's warnings.
 pub(super) fn warn(call: &mut Call<'_>, text: &str) {
     tracing::info!(key = ?call.id(), why = text, "a transfer has failed");
     call.push_command(Command::Warning(text.to_owned()));
@@ -164,6 +170,7 @@ pub(super) fn on_refer(
     refer: &Message,
     found: Option<FoundDialog>,
 ) {
+    // An open INVITE without a To tag is an initial one, so that leg is still being set up.
     let is_set_up = call.legs().all(|(_, leg)| {
         leg.open_invite()
             .is_none_or(|(_, invite)| invite.to_tag().is_some())
@@ -180,6 +187,7 @@ pub(super) fn on_refer(
     let refer_to = refer_to
         .as_ref()
         .map_or("", |address| address.uri.without_headers());
+    // An attended transfer goes to the party of the consultation call, whatever Refer-To names.
     let consulted = found.as_ref().and_then(|dialog| dialog.party.as_deref());
     let to = consulted.unwrap_or(refer_to).to_owned();
     let user = user_of(call, call.leg());
@@ -191,7 +199,7 @@ pub(super) fn on_refer(
     };
     let mut record = CdrTransfer::new(kind, uri_of(&by), &to, 0);
 
-    let mut next = successor(call, transferee);
+    let mut next = transferee_state(call, transferee);
     let referral = Referral {
         by: &by,
         user: user.as_deref(),
@@ -246,7 +254,7 @@ pub(super) fn on_refer(
 }
 
 /// Returns the state of a call in which the transferee is the caller, and no target is set.
-fn successor(call: &Call<'_>, transferee: LegId) -> State {
+fn transferee_state(call: &Call<'_>, transferee: LegId) -> State {
     let state = &*call.state;
     let caller = match transferee == state.caller {
         true => state.parties.caller,
@@ -275,7 +283,7 @@ fn successor(call: &Call<'_>, transferee: LegId) -> State {
     next
 }
 
-/// Gives the successor's state its targets. The request is routed as if the transferor, on the
+/// Gives the transferee's new state its targets. The request is routed as if the transferor, on the
 /// current leg, had dialled the target.
 fn route(
     router: &dyn Router,
@@ -291,6 +299,8 @@ fn route(
     // A UA does not let anyone replace an early dialog that it has not initiated (RFC 3891 3).
     let found = found.filter(|found| !found.is_early && internal.is_none());
 
+    // Two INVITEs are built. `request` is from the transferor and is only routed, so that the
+    // transferor's rights apply. `invite` is from the transferee, has its SDP, and is sent.
     let named = DialogRef::named_by(refer);
     let replaces = found.as_ref().map(|dialog| dialog.location.name.clone());
     let replaces = replaces.or(named.filter(|name| dialog_lookup::is_foreign(call, name)));
@@ -335,7 +345,7 @@ fn route(
         return Ok(RoutedTransfer { invite, webhook });
     };
 
-    call.state.ring_ms = call.state.ring_ms.max(10_000);
+    call.state.ring_ms = call.state.ring_ms.max(CONSULTED_RING_MS_MIN);
     call.state
         .tail
         .update(|extension| extension.replaced_user = found.user);
@@ -419,6 +429,7 @@ pub(super) fn report(call: &mut Call<'_>, status: u16) {
         return call.hang_up_all();
     }
 
+    // Restore the call as it was before the REFER. The counters must not go back.
     *call.state = State {
         mark: call.state.mark,
         adoptions: call.state.adoptions,
@@ -441,7 +452,8 @@ pub(super) fn on_other_leg_ended(call: &mut Call<'_>) {
 /// Dials the consulted party again without Replaces, if the INVITE of a failed owner has already
 /// replaced its dialog. Returns whether `status` calls for that.
 pub(super) fn retries_without_replaces(state: &mut State, status: u16) -> bool {
-    let is_redial = state.transfer().is_some() && state.replaces.is_some() && state.redials > 0;
+    let is_redial =
+        state.transfer().is_some() && state.replaces.is_some() && state.takeover_retries > 0;
     let has_dropped_replaces = state
         .header_policy
         .drop
@@ -462,7 +474,7 @@ pub(super) fn on_release_timer(call: &mut Call<'_>) {
         report(call, status);
     }
 
-    let waiting = call.state.transfer().map(|transfer| {
+    let current_transferor = call.state.transfer().map(|transfer| {
         let (transferor, _) = transfer.transferor;
         transferor
     });
@@ -470,7 +482,7 @@ pub(super) fn on_release_timer(call: &mut Call<'_>) {
     let needed = [
         Some(call.state.caller),
         call.state.callee,
-        waiting,
+        current_transferor,
         replaced,
     ];
 

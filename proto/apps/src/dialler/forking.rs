@@ -14,14 +14,25 @@ use callring_app::{Binding, Callee, EndCause, HangupOptions, Leg, Reason, Reply,
 use callring_sip::registrar::proxied;
 use serde::{Deserialize, Serialize};
 
+/// The time after an INVITE at which the bindings are looked up again if the UA has not responded.
 const PROBE_DELAY: Duration = Duration::from_millis(250);
 /// The interval between polls. The first interval is shorter.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 const FIRST_POLL: Duration = Duration::from_secs(1);
 /// The number of unanswered polls (16 s) after which the next lower q-value rings as well.
-const POLLS_PER_LEVEL: u8 = 6;
+const POLLS_PER_Q_VALUE: u8 = 6;
 /// The maximum number of bindings of one user that are dialled.
 pub(crate) const FORKS_MAX: usize = 20;
+
+/// How many failed push requests of one call are repeated.
+const PUSH_RETRIES_MAX: usize = 2;
+/// Takes the place of a device in `notified_devices` whose push request has failed.
+const PUSH_FAILED: DeviceId = 0;
+
+/// A [`Binding::id`], which is stable while the binding keeps its flow.
+type BindingId = u64;
+/// A [`Binding::phone`], which is stable across flows until the UA restarts.
+type DeviceId = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForkTimer {
@@ -91,15 +102,17 @@ pub(crate) struct Forking<Id> {
     forks: Vec<Fork<Id>>,
     /// The bindings that have been dialled.
     #[serde(rename = "called")]
-    dialled: Vec<u64>,
+    dialled: Vec<BindingId>,
     /// The dialled bindings that were unreachable. The call waits for them to register again.
     #[serde(rename = "gone")]
-    unreachable: Vec<u64>,
+    unreachable: Vec<BindingId>,
     /// Whether a UA has rejected the call. If so, the call does not wait for unreachable ones.
-    refused: bool,
+    #[serde(rename = "refused")]
+    has_rejection: bool,
     /// The lowest weight (q-value) that currently rings.
-    level: u16,
-    /// The number of polls since `level` last changed.
+    #[serde(rename = "level")]
+    min_weight: u16,
+    /// The number of polls since `min_weight` last changed.
     #[serde(rename = "asked")]
     polls: u8,
     /// The fork whose early media the caller receives.
@@ -107,14 +120,14 @@ pub(crate) struct Forking<Id> {
     early_media_fork: Option<Id>,
     /// The dialled devices that support push notifications, and the hashes of [`proxied::follow`].
     #[serde(rename = "sleepers")]
-    push_devices: Vec<u64>,
+    push_devices: Vec<DeviceId>,
     /// The devices for which a push notification was sent.
     #[serde(rename = "woken")]
-    notified_devices: Vec<u64>,
+    notified_devices: Vec<DeviceId>,
     /// Forks sent directly to the Contact of a binding whose flow is lost, including ended ones,
     /// each with the ID of that binding.
     #[serde(rename = "sought")]
-    direct_forks: Vec<(Id, u64)>,
+    direct_forks: Vec<(Id, BindingId)>,
 }
 
 /// One ringing INVITE of a forked call.
@@ -123,9 +136,10 @@ struct Fork<Id> {
     leg: Id,
     /// The binding that it was dialled for.
     #[serde(rename = "by")]
-    binding: u64,
+    binding: BindingId,
     /// The device that has registered this binding.
-    phone: u64,
+    #[serde(rename = "phone")]
+    device: DeviceId,
 }
 
 /// Records a failure with callring's own status, and returns it as the end of the forking.
@@ -163,7 +177,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         self.forks.push(Fork {
             leg,
             binding: binding.id,
-            phone: binding.phone,
+            device: binding.phone,
         });
     }
 
@@ -177,8 +191,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         self.forks.iter().map(|fork| fork.leg)
     }
 
-    pub(crate) const fn is_refused(&self) -> bool {
-        self.refused
+    pub(crate) const fn has_rejection(&self) -> bool {
+        self.has_rejection
     }
 
     /// Returns whether the fork goes to its binding's Contact, and not over its flow.
@@ -224,6 +238,8 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         };
         self.follow_rebinding(bindings);
 
+        // A binding is dialled now if it has a flow. Otherwise the call waits for it to register
+        // again.
         let reachable: Vec<&Binding> = bindings
             .iter()
             .filter(|binding| self.is_dialable(binding))
@@ -233,11 +249,12 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             .filter(|binding| self.is_awaited(binding))
             .collect();
         // A UA that wakes up may remove its old binding before it registers the new one.
-        let is_waking = bindings.is_empty() && !self.notified_devices.is_empty() && !self.refused;
+        let is_waking =
+            bindings.is_empty() && !self.notified_devices.is_empty() && !self.has_rejection;
         let waits = is_waking || !awaited.is_empty();
 
-        let level = self.next_level(&reachable);
-        let is_due = |binding: &&Binding| binding.weight >= level;
+        let min_weight = self.update_min_weight(&reachable);
+        let is_due = |binding: &&Binding| binding.weight >= min_weight;
         let capacity = FORKS_MAX.saturating_sub(self.dialled.len());
         for binding in reachable.into_iter().filter(is_due).take(capacity) {
             self.ring(driver, binding);
@@ -270,25 +287,25 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
     /// Returns whether the call waits for the UA of this binding to register again.
     fn is_awaited(&self, binding: &Binding) -> bool {
         let has_lost_flow = !binding.is_there && !self.dialled.contains(&binding.id);
-        !self.refused && (has_lost_flow || self.unreachable.contains(&binding.id))
+        !self.has_rejection && (has_lost_flow || self.unreachable.contains(&binding.id))
     }
 
     /// Updates and returns the lowest weight that rings. `reachable` has the bindings not yet
     /// dialled.
-    fn next_level(&mut self, reachable: &[&Binding]) -> u16 {
+    fn update_min_weight(&mut self, reachable: &[&Binding]) -> u16 {
         let best = reachable
             .iter()
             .map(|binding| binding.weight)
             .max()
             .unwrap_or(0);
         if self.forks.is_empty() {
-            self.level = best;
+            self.min_weight = best;
             self.polls = 0;
-        } else if self.polls >= POLLS_PER_LEVEL {
-            self.level = best.min(self.level);
+        } else if self.polls >= POLLS_PER_Q_VALUE {
+            self.min_weight = best.min(self.min_weight);
             self.polls = 0;
         }
-        self.level
+        self.min_weight
     }
 
     /// Moves a ringing fork to its device's new binding if the device has registered over another
@@ -300,7 +317,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
             }
 
             let is_same_device =
-                |fork: &&mut Fork<Id>| fork.phone == binding.phone && fork.binding != binding.id;
+                |fork: &&mut Fork<Id>| fork.device == binding.phone && fork.binding != binding.id;
             if let Some(fork) = self.forks.iter_mut().find(is_same_device) {
                 fork.binding = binding.id;
                 self.dialled.push(binding.id);
@@ -326,7 +343,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         if binding.listens()
             && self.direct_forks.len() < FORKS_MAX
             && self.direct_forks.iter().all(|(_, id)| *id != binding.id)
-            && self.forks.iter().all(|fork| fork.phone != binding.phone)
+            && self.forks.iter().all(|fork| fork.device != binding.phone)
             && let Some(leg) = driver.dial(binding, ForkPath::Contact)
         {
             self.add(leg, binding);
@@ -357,8 +374,9 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         rejection: Option<Reply>,
     ) -> Option<ForkingEnd> {
         let fork = self.forks.iter().find(|fork| fork.leg == leg)?;
-        let has_push = self.push_devices.contains(&fork.phone);
+        let has_push = self.push_devices.contains(&fork.device);
 
+        // A UA that cannot be reached has not rejected the call. It may still wake up and register.
         let cause = match &rejection {
             None if has_push => Some(EndCause::Lost),
             Some(rejection) if Binding::is_unreached(rejection.status, has_push) => {
@@ -372,7 +390,7 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         }
 
         self.remove(leg);
-        self.refused = true;
+        self.has_rejection = true;
         let rejection = rejection.unwrap_or_else(|| Reply::new(408));
         let is_global = rejection.status >= 600;
 
@@ -474,13 +492,13 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
                 !flow.is_stream() && binding.routes.is_empty() && binding.flow.remote == flow.remote
             };
             let has_new_path = |binding: &Binding| {
-                binding.phone == fork.phone && (is_direct || !binding.routes.is_empty())
+                binding.phone == fork.device && (is_direct || !binding.routes.is_empty())
             };
 
             if let Some(restarted) = new_bindings().find(has_same_port) {
                 // Our INVITE is still being retransmitted to that port.
                 for own in self.forks.iter_mut().filter(|own| own.leg == fork.leg) {
-                    own.phone = restarted.phone;
+                    own.device = restarted.phone;
                 }
             } else if new_bindings().any(has_new_path) {
                 self.replace(driver, fork.leg);
@@ -512,12 +530,13 @@ impl<Id: Copy + Default + Eq> Forking<Id> {
         let failures = self
             .notified_devices
             .iter()
-            .filter(|phone| **phone == 0)
+            .filter(|device| **device == PUSH_FAILED)
             .count();
-        if let Some(phone) = self.notified_devices.get_mut(usize::from(number))
-            && failures < 2
+        if let Some(device) = self.notified_devices.get_mut(usize::from(number))
+            && failures < PUSH_RETRIES_MAX
         {
-            *phone = 0; // It is not removed, because the indexes are the numbers of the tasks.
+            // The entry is not removed, because the indexes are the numbers of the tasks.
+            *device = PUSH_FAILED;
         }
     }
 }

@@ -1,5 +1,9 @@
 //! Decides which header fields are forwarded between legs: all except those specific to a leg, hop
 //! or dialog (RFC 3261 8.1.1, 16.6, 20).
+//!
+//! A route narrows that with `pass` and `drop`, and can add fields of its own. A few fields are
+//! forwarded regardless, because a message with a certain method or status is useless without them.
+//! Fields that depend on trust are filtered afterwards, in `b2bua::identity`.
 
 use callring_app::{Message, Method};
 use callring_sip::screening::unsupported;

@@ -1,4 +1,8 @@
 //! The INVITE by which one call takes the place of a party in another call (SIP.md S7.2).
+//!
+//! An attended transfer or a pickup connects parties of two calls, which may have different owners.
+//! The calls are not merged. One dials the other over an *internal dialog*, whose messages stay
+//! inside the cluster, and the other puts that leg in the place of the dialog that is replaced.
 
 use std::time::Duration;
 
@@ -65,8 +69,10 @@ impl InternalTarget {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ReplacementRequest {
+    /// The local tag of the dialog to replace.
     tag: String,
     pub(crate) is_early_only: bool,
+    /// Whether the party for which the sending call dials is itself at an internal leg.
     is_for_internal_leg: bool,
     /// Whether the sending call executes the transfers of both parties.
     pub(crate) executes_transfers: bool,

@@ -1,5 +1,9 @@
 //! Starts every outgoing leg of the built-in applications, and checks it against the rights of the
 //! party that has asked for it. docs/security.md has the table of these rights.
+//!
+//! The rights depend on where the target came from, which [`ChosenBy`] records. The dial plan may
+//! call anything. A URI that an endpoint has supplied, in a redirect, a REFER, a Path or a Contact,
+//! could otherwise make callring place a call at the operator's expense.
 
 use std::fmt;
 
@@ -33,8 +37,11 @@ pub(crate) enum ChosenBy<'a> {
 /// Why a party may not call a target.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Denial {
+    /// No `dial_to` pattern matches the target.
     NoPattern,
+    /// A redirect leads to an address that the router does not allow.
     UnknownAddress,
+    /// An endpoint has supplied a URI that only a route may call.
     NeedsRoute,
 }
 
@@ -124,6 +131,7 @@ impl<'a> Target<'a> {
             return Ok(call.dial(dial));
         };
 
+        // A redial only checks its peer's limits here, and is then counted as one of its calls.
         if priority == Priority::Redial {
             peer_table(call)
                 .room(peer, 0, context.now)

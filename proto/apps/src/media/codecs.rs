@@ -19,7 +19,8 @@ struct Codec {
 }
 
 impl Codec {
-    /// Returns its static payload type (RFC 3551 6) or else its name, unless it carries no speech.
+    /// Returns the codec's static payload type (RFC 3551 6), which is below 35, or else its name.
+    /// Returns `None` for comfort noise and DTMF, which carry no speech.
     fn name(&self) -> Option<String> {
         let name = match self.payload_type.parse::<u8>().ok()? {
             ..35 => &self.payload_type,

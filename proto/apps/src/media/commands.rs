@@ -1,6 +1,10 @@
 //! The commands that a call sends to a media engine, and the results and events that it receives.
 //! Each leg has its own line to the engine, so legs are bridged and separated without any SIP
 //! signalling.
+//!
+//! A call changes its media in *steps*. Each is a numbered [`MediaRequest`] that a task executes,
+//! one at a time. The response carries a *memo*, opaque session state that the call stores and
+//! sends with the next step, so that any member can continue the session.
 
 mod legacy;
 mod options;
@@ -24,8 +28,9 @@ pub use super::stream_reporter::{Release, StreamReporter, signal_body};
 /// call has at most one outstanding.
 pub const MEDIA_STEP: &str = "media";
 
-/// The step numbers that a call skips after it has had two owners. An engine does not execute a
-/// step again that the other owner has just sent under the same number.
+/// The number of step numbers that a call skips when it is reconciled after a partition. An engine
+/// ignores a step whose number it has already executed, and the other owner may have used the next
+/// few numbers.
 pub(crate) const STEPS_SKIPPED: u32 = 1_000;
 /// The task that uploads a recording. It takes a [`RecordingDelivery`] in postcard and returns the
 /// length in ms as a `u32`. It is restarted after an error.

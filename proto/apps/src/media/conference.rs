@@ -1,4 +1,10 @@
 //! What a call and the host of its conference room exchange (SIP.md S15).
+//!
+//! The *host* is the member that mixes a room. Each participant belongs to a call of its own, whose
+//! record has a [`Participant`] with the leg's options and a copy of the [`RoomState`]. The host's
+//! entry for a participant is a [`Seat`], which it identifies by a numeric *token*. A host
+//! replicates nothing: when it fails, the calls send their copies to the next host, which merges
+//! them.
 
 mod audience;
 mod room;

@@ -1,6 +1,10 @@
 //! Passes offers and answers through a relay session and adapts them to the leg that receives them.
 //! Each leg keeps its profile, the order and identification of its streams, and its payload types.
 //! All of that is derived from the legs' SDP, so it survives takeovers and engine failures.
+//!
+//! Each function has three phases. It normalises the SDP for the engine, takes the engine's result
+//! from the session, and restores what the recipient expects. If the session has no result for that
+//! input, the error is the step that the engine must perform, after which the call tries again.
 
 use callring_sip::dialog::Session;
 use callring_sip::sdp::description::{Description, Stream};
@@ -31,7 +35,7 @@ pub(crate) struct Recipient {
 }
 
 /// Makes the engine convert an offer to the profile that its recipient requires, if there is one.
-fn require(input: &mut Rewrite, required: Option<LegProfile>) {
+fn apply_required_profile(input: &mut Rewrite, required: Option<LegProfile>) {
     if let Some(required) = required
         && !input.sdp.to_browser
     {
@@ -46,7 +50,7 @@ fn require(input: &mut Rewrite, required: Option<LegProfile>) {
 }
 
 /// Prepares SDP for the engine.
-fn rewrite(
+fn engine_input(
     by: CallSide,
     mut sdp: Description,
     to_browser: bool,
@@ -92,7 +96,7 @@ fn rewrite(
 
 /// Adds the streams of the `previous` SDP that an offer omits (RFC 3264 8). The engine identifies
 /// streams by position, so the description with more streams determines their order.
-fn complete(offer: &Description, previous: &Description) -> Description {
+fn with_omitted_streams(offer: &Description, previous: &Description) -> Description {
     match offer.streams.len() > previous.streams.len() {
         true => offer.clone(),
         false => offer.arranged_like(previous),
@@ -108,7 +112,7 @@ pub(crate) fn offer(
 ) -> Result<String, RelayStep> {
     let [offer, remote, local] =
         [from.offer, &session.remote, &session.local].map(Description::parse);
-    let offer = complete(&offer, &local);
+    let offer = with_omitted_streams(&offer, &local);
 
     // If one UA of an unencrypted call turns SRTP on, the other is offered SRTP too.
     let is_upgrade = requires_srtp(&offer)
@@ -117,8 +121,8 @@ pub(crate) fn offer(
     let profile = LegProfile::required(&offer, &remote, &local);
     let profile = profile.filter(|profile| !is_upgrade || profile.keys != KeyExchange::None);
 
-    let mut input = rewrite(from.side, offer.clone(), to.is_browser, profile);
-    require(&mut input, from.recipient.profile(&offer, &remote));
+    let mut input = engine_input(from.side, offer.clone(), to.is_browser, profile);
+    apply_required_profile(&mut input, from.recipient.profile(&offer, &remote));
     input
         .sdp
         .set_recipient_family(is_ipv6(&session.remote).or(to.is_ipv6));
@@ -182,10 +186,11 @@ pub(crate) fn exchange(
     sent: &[u8],
     answer: &[u8],
 ) -> Result<[String; 2], RelayStep> {
+    // Give the offer and the answer the same streams, in the order that the engine knows.
     let to_ipv6 = is_ipv6(answer);
     let [original, local, sent, answer] =
         [from.offer, from.local, sent, answer].map(Description::parse);
-    let offer = complete(&original, &sent);
+    let offer = with_omitted_streams(&original, &sent);
     let mut answer = answer.arranged_like(&offer);
     answer.streams.truncate(offer.streams.len());
 
@@ -201,10 +206,10 @@ pub(crate) fn exchange(
 
     let answerer = LegProfile::required(&offer, &answer, &answer);
     let offerer = LegProfile::negotiated(&original, &local);
-    let mut input = rewrite(from.side, engine_offer, is_webrtc(&answer), answerer);
-    require(&mut input, from.recipient.profile(&offer, &answer));
+    let mut input = engine_input(from.side, engine_offer, is_webrtc(&answer), answerer);
+    apply_required_profile(&mut input, from.recipient.profile(&offer, &answer));
     input.sdp.set_recipient_family(to_ipv6);
-    let answer_input = rewrite(
+    let answer_input = engine_input(
         from.side.opposite(),
         engine_answer,
         is_webrtc(&offer),
@@ -212,6 +217,7 @@ pub(crate) fn exchange(
     );
     let [offered, answered] = relay.offer_and_answer(input, answer_input)?;
 
+    // Restore the offerer's payload types, protocol names and `a=mid` values.
     let mut answered = Description::parse(answered);
     let inputs = offer.streams.iter().zip(&answer.streams);
     for (stream, (offered, accepted)) in answered.streams.iter_mut().zip(inputs) {
@@ -227,11 +233,11 @@ pub(crate) fn exchange(
     }
 
     // Undo the arrangement. The offerer receives exactly the streams that it offered.
-    let mut slots: Vec<_> = offer.streams.iter().zip(answered.streams).collect();
+    let mut unmatched: Vec<_> = offer.streams.iter().zip(answered.streams).collect();
     answered.streams = Vec::new();
     for stream in &original.streams {
-        if let Some(index) = slots.iter().position(|(offered, _)| *offered == stream) {
-            let (_, answer) = slots.remove(index);
+        if let Some(index) = unmatched.iter().position(|(offered, _)| *offered == stream) {
+            let (_, answer) = unmatched.remove(index);
             answered.streams.push(answer);
         }
     }

@@ -1,5 +1,9 @@
 //! The state and timers of the IVR operations: playing prompts, collecting DTMF digits and
 //! recording.
+//!
+//! These types perform no I/O. They record what is due and when, and `remote::ivr` turns that into
+//! events. A *line* is one leg's connection to the media engine. Times are in ms since the start of
+//! the call.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +30,8 @@ const SILENCE_POLL_MIN: Ms = 500;
 /// A list of prompts that is played to one line.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Playback {
+    /// Identifies the playback within the call, so that the result of a step for a replaced one is
+    /// ignored.
     pub(crate) number: u32,
     /// The remaining prompts. The first is playing or about to.
     prompts: Vec<String>,
@@ -40,17 +46,26 @@ pub(crate) struct Playback {
 }
 
 impl Playback {
-    /// `is_hold` marks a prompt that only fills silence, as opposed to a requested one.
-    pub(crate) const fn new(number: u32, prompts: Vec<String>, is_hold: bool) -> Self {
+    /// Creates the playback of prompts that the application has requested.
+    pub(crate) const fn of_prompts(number: u32, prompts: Vec<String>) -> Self {
         Self {
             number,
             prompts,
             ends_at: None,
             played_ms: 0,
-            is_hold,
+            is_hold: false,
         }
     }
 
+    /// Creates the playback of a prompt that only fills silence, and repeats.
+    pub(crate) fn of_filler(number: u32, prompt: String) -> Self {
+        Self {
+            is_hold: true,
+            ..Self::of_prompts(number, vec![prompt])
+        }
+    }
+
+    /// Returns whether the application has requested it, as opposed to audio that fills silence.
     pub(crate) const fn is_prompt(&self) -> bool {
         !self.is_hold
     }
@@ -153,6 +168,7 @@ impl Playback {
         }
 
         match self.digit() {
+            // The sequence has further digits, so remove only the one that was sent.
             Some(digit) if self.prompts[0].len() > DTMF_PREFIX.len() + digit.len_utf8() => {
                 self.prompts[0].remove(DTMF_PREFIX.len());
             }
@@ -194,6 +210,7 @@ pub(crate) struct DigitCollector {
 }
 
 impl DigitCollector {
+    /// Starts the timeout for the first or the next digit, unless it is running or has expired.
     pub(crate) fn start_timer(&mut self, now: Ms) {
         let timeout = if self.digits.is_empty() {
             self.first_digit_timeout
@@ -281,8 +298,11 @@ pub(crate) struct SilenceLimit {
 pub(crate) enum SilencePoll {
     /// Nothing is being recorded yet.
     Idle,
+    /// A measurement is scheduled for this time.
     At(Ms),
+    /// The step that measures is to be started.
     Due,
+    /// That step is in progress.
     Running,
 }
 
@@ -308,6 +328,7 @@ impl SilenceLimit {
     }
 
     pub(crate) fn on_timer(&mut self, now: Ms) {
+        // The deadline is a copy, so `is_due` only tests it here.
         if is_due(&mut self.deadline(), now) {
             self.poll = SilencePoll::Due;
         }

@@ -1,6 +1,9 @@
-//! A call's session on a media engine in which each leg has its own line. The session compares the
-//! engine's state with the wanted one and yields one step at a time. A new engine starts empty, so
-//! the same comparison rebuilds everything after a move.
+//! A call's session on a media engine, in which each leg has its own connection, called a *line*.
+//!
+//! The session does not queue operations. It keeps an [`EngineState`], which the caller compares
+//! with what the parties need, and each difference yields one *step*, a request to the engine. Only
+//! one step runs at a time. If it finds the engine lost, the earlier state is restored. A new
+//! engine starts empty, so the same comparison rebuilds everything after a move.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,21 +35,31 @@ pub(crate) type NextStep = Option<(MediaStep, StepPurpose)>;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum StepPurpose {
     /// The result is unused. The step's effect is recorded when it starts.
-    Upkeep,
+    #[serde(rename = "Upkeep")]
+    Unused,
+    /// The SDP is for the response to this request of the line's UA.
     Request(LineId, RequestId),
-    Ring(LineId),
+    /// The SDP is the offer for the INVITE of the fork on this line.
+    #[serde(rename = "Ring")]
+    ForkOffer(LineId),
+    /// The SDP is an offer for a re-INVITE to the line's UA.
     Reoffer(LineId),
+    /// The engine applies the answer of the line's UA.
     Accept(LineId),
-    /// Carries the number of the `play` command.
+    /// A prompt or digit starts on the line. Carries the number of its playback.
     Play(LineId, u32),
+    /// The engine starts a recording file.
     Record,
-    Deliver(u32, String),
+    /// The engine finishes the file with this part number and recording name.
+    #[serde(rename = "Deliver")]
+    FinishFile(u32, String),
+    /// The call moves to another engine.
     Move,
 }
 
 /// Returns a step whose result is unused.
-pub(crate) fn upkeep(step: MediaStep) -> NextStep {
-    Some((step, StepPurpose::Upkeep))
+pub(crate) fn step_without_result(step: MediaStep) -> NextStep {
+    Some((step, StepPurpose::Unused))
 }
 
 /// What exists on the engine once the current step completes. A method that returns a step has
@@ -54,16 +67,22 @@ pub(crate) fn upkeep(step: MediaStep) -> NextStep {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct EngineState {
     pub(crate) lines: BTreeSet<LineId>,
+    /// The bridges.
     joined: Joins,
+    /// The lines on which a prompt was started.
     playing: BTreeSet<LineId>,
+    /// The lines whose DTMF digits are hidden from their partner.
     hidden: BTreeSet<LineId>,
     /// The number and name of the active recording.
     recording: Option<(u32, String)>,
 }
 
 impl EngineState {
-    /// Finishes the recording's file unless it `keeps_file`. Otherwise removes a bridge or line
-    /// that is not among these, or a prompt on a `quiet` line.
+    /// Returns the first step that removes something which is no longer wanted.
+    ///
+    /// In order, that is the recording's file unless the call `keeps_file`, the whole session, a
+    /// bridge that is not in `joins`, a line that is not in `lines`, and a prompt on a `quiet`
+    /// line.
     pub(crate) fn remove_unwanted(
         &mut self,
         keeps_file: bool,
@@ -72,29 +91,32 @@ impl EngineState {
         quiet: impl Iterator<Item = LineId>,
     ) -> NextStep {
         if !keeps_file && let Some((part, name)) = self.recording.take() {
-            return Some((MediaStep::Recorded(part), StepPurpose::Deliver(part, name)));
+            return Some((
+                MediaStep::Recorded(part),
+                StepPurpose::FinishFile(part, name),
+            ));
         }
 
         if !self.lines.is_empty() && self.lines.is_disjoint(lines) {
             *self = Self::default();
-            return upkeep(MediaStep::Free);
+            return step_without_result(MediaStep::Free);
         }
 
         if let Some(&(one, other)) = self.joined.difference(joins).next() {
             self.joined.remove(&(one, other));
-            return upkeep(MediaStep::Part(one, other));
+            return step_without_result(MediaStep::Part(one, other));
         }
 
         if let Some(&line) = self.lines.difference(lines).next() {
             self.lines.remove(&line);
             self.playing.remove(&line);
             self.hidden.remove(&line);
-            return upkeep(MediaStep::Drop(line));
+            return step_without_result(MediaStep::Drop(line));
         }
 
         for line in quiet {
             if self.playing.remove(&line) {
-                return upkeep(MediaStep::Stop(line));
+                return step_without_result(MediaStep::Stop(line));
             }
         }
         None
@@ -109,7 +131,7 @@ impl EngineState {
         if !has_changed {
             return None;
         }
-        upkeep(MediaStep::Hide(line, hides))
+        step_without_result(MediaStep::Hide(line, hides))
     }
 
     pub(crate) fn play(&mut self, line: LineId, playback: &Playback) -> NextStep {
@@ -137,7 +159,7 @@ impl EngineState {
     pub(crate) fn join(&mut self, joins: &Joins) -> NextStep {
         let &(one, other) = joins.difference(&self.joined).next()?;
         self.joined.insert((one, other));
-        upkeep(MediaStep::Join(one, other))
+        step_without_result(MediaStep::Join(one, other))
     }
 }
 
@@ -153,24 +175,31 @@ pub(crate) struct FinishedStep {
 /// The call's session on a media engine, and the step in progress.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LineSession {
+    /// The opaque session state from the last response. See [`MediaRequest::memo`].
     #[serde(with = "serde_bytes")]
     memo: Vec<u8>,
+    /// The number of the latest step.
     steps: u32,
+    /// The latest line ID that was issued.
     last_line: LineId,
+    /// What the engine has, including the effect of the step in progress.
     pub(crate) actual: EngineState,
     /// The step in progress, and the state to restore if it fails.
     running: Option<(StepPurpose, EngineState)>,
     /// Whether [`MediaStep::Move`] is due.
-    pub(crate) is_lost: bool,
+    #[serde(rename = "is_lost")]
+    pub(crate) needs_move: bool,
     /// Whether a step reported the engine lost. Without a pause it would repeat endlessly if the
     /// call can stay on that engine after all.
     was_undone: bool,
     /// Whether [`MediaStep::Attend`] is due.
-    pub(crate) is_unattended: bool,
+    #[serde(rename = "is_unattended")]
+    pub(crate) needs_attend: bool,
     /// When the latest prompt started.
     pub(crate) prompted_at: Ms,
     /// No step starts before this time.
-    pub(crate) pause: Option<Ms>,
+    #[serde(rename = "pause")]
+    pub(crate) not_before: Option<Ms>,
 }
 
 impl LineSession {
@@ -179,6 +208,7 @@ impl LineSession {
         self.last_line
     }
 
+    /// Skips the step numbers that the other side of a partition may have used.
     pub(crate) const fn skip_steps(&mut self) {
         self.steps = self.steps.saturating_add(STEPS_SKIPPED);
     }
@@ -191,13 +221,13 @@ impl LineSession {
     /// Returns the number of the file that the engine is writing or finishing.
     pub(crate) fn recording_part(&self) -> Option<u32> {
         match &self.running {
-            Some((StepPurpose::Deliver(part, _), _)) => Some(*part),
+            Some((StepPurpose::FinishFile(part, _), _)) => Some(*part),
             _ => self.actual.recording.as_ref().map(|(part, _)| *part),
         }
     }
 
     pub(crate) const fn may_step(&self) -> bool {
-        self.running.is_none() && self.pause.is_none()
+        self.running.is_none() && self.not_before.is_none()
     }
 
     /// Pauses, and returns true, if one of `joins` would replace a prompt that has just started.
@@ -205,7 +235,7 @@ impl LineSession {
         let earliest = self.prompted_at + PROMPT_MIN;
         let plays = |line| self.actual.playing.contains(line);
         let pauses = now < earliest && joins.iter().any(|(one, other)| plays(one) || plays(other));
-        self.pause = pauses.then_some(earliest);
+        self.not_before = pauses.then_some(earliest);
         pauses
     }
 
@@ -266,7 +296,7 @@ impl LineSession {
         } else {
             EngineState::default()
         };
-        self.is_lost = is_needed;
+        self.needs_move = is_needed;
         self.was_undone = is_needed;
     }
 
@@ -282,13 +312,13 @@ impl LineSession {
 
     /// Handles a move that was unnecessary, because the call can stay on its engine.
     pub(crate) fn on_stayed(&mut self, now: Ms) {
-        self.pause = self.was_undone.then_some(now + RETRY_DELAY);
+        self.not_before = self.was_undone.then_some(now + RETRY_DELAY);
         self.was_undone = false;
     }
 
     /// Handles a move that found no engine, and schedules the next attempt.
     pub(crate) fn on_no_engine(&mut self, now: Ms) {
-        self.is_lost = true;
-        self.pause = Some(now + 2 * RETRY_DELAY);
+        self.needs_move = true;
+        self.not_before = Some(now + 2 * RETRY_DELAY);
     }
 }

@@ -1,4 +1,8 @@
 //! Determines a leg's media profile: its RTP protocol and how it exchanges SRTP keys.
+//!
+//! A profile is never stored. It is derived from the SDP that a leg has sent and received, so a
+//! successor arrives at the same result. The relay uses it to keep each leg's profile when the
+//! other leg has a different one.
 
 use callring_app::{Event, Method};
 use callring_base::flow::{Flow, Transport};
@@ -56,8 +60,11 @@ fn suites(stream: &Stream) -> impl Iterator<Item = &str> {
 /// What the configuration requires of the offers to a leg.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requirement {
+    /// Nothing: the leg keeps the profile that it has negotiated.
     None,
+    /// Plain RTP.
     Rtp,
+    /// SRTP with SDES keys.
     Srtp,
     /// SRTP if the offer would otherwise have no keys.
     AnyKeys,

@@ -1,5 +1,9 @@
-//! The requests that a relayed call sends to a media engine, and the offer and answer that the
-//! engine currently holds.
+//! The requests that a relayed call sends to a media engine, and a cache of their results.
+//!
+//! The engine rewrites the addresses in an offer and its answer. A [`RelaySession`] keeps the
+//! rewritten SDP with a hash of its input. When the call needs SDP rewritten, it gets the cached
+//! result, or else the step that the engine must perform. Clearing the cache therefore makes the
+//! call repeat the exchange with the engine.
 
 use std::hash::Hasher as _;
 
@@ -194,6 +198,9 @@ impl RelayedSdp {
     }
 }
 
+/// The `RelayedSdp::fingerprint` of SDP that was sent to the engine, and the rewritten SDP.
+type CachedRewrite = (u64, String);
+
 /// The call's view of one session on a media engine.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct RelaySession {
@@ -202,9 +209,8 @@ pub(crate) struct RelaySession {
     /// Whether its engine may have failed.
     #[serde(rename = "doubted")]
     pub(crate) is_suspect: bool,
-    /// The fingerprint of the SDP sent to the engine, and the rewritten SDP.
-    offer: Option<(u64, String)>,
-    answer: Option<(u64, String)>,
+    offer: Option<CachedRewrite>,
+    answer: Option<CachedRewrite>,
 }
 
 impl RelaySession {

@@ -1,4 +1,8 @@
 //! Reads and compares the SDP of UAs (RFC 3264), and answers an offer from known SDP.
+//!
+//! These functions cover the moments in which the party that should supply SDP is not available: an
+//! offer in an early dialog or during a transfer, or a leg that has no partner yet. The result is
+//! provisional, and an offer with the real SDP follows.
 
 use std::net::Ipv4Addr;
 
@@ -138,6 +142,7 @@ pub(crate) fn placeholder_answer(offer: &[u8]) -> String {
         .iter_mut()
         .filter(|stream| stream.is_enabled())
     {
+        // An answer has one SDES key and a definite DTLS role. The offerer's addresses are removed.
         let key = stream
             .value("a=crypto:")
             .map(|key| format!("a=crypto:{key}"));

@@ -1,5 +1,10 @@
 //! Decides when the host of a stream signals its call, and when it drops the stream (SIP.md S12).
 //! The runtime and the simulator both drive it. Times are in ms since the stream was opened.
+//!
+//! The host, the member that has a stream's sockets, may outlive the call, or be replaced without
+//! noticing. It has two kinds of evidence that the call still uses the stream: RTP from the engine,
+//! and a signal that the call accepts. It signals when the status changes, when RTP stops, and
+//! periodically. It drops the stream when it is idle and the call has ended or rejects the signal.
 
 use callring_app::{Signal, SignalError, SignalRejection};
 use callring_base::ids::CallId;
@@ -7,20 +12,21 @@ use callring_base::ids::CallId;
 use super::commands::{LineId, StreamPhase, StreamSignal};
 
 /// The call is signalled after this many ms without RTP or an accepted signal.
-const CHECK_AFTER: u64 = 2_000;
+const CHECK_AFTER_MS: u64 = 2_000;
 /// The stream is dropped after this many ms without either.
-const ABANDON_AFTER: u64 = 60_000;
+const ABANDON_AFTER_MS: u64 = 60_000;
 /// The interval between the signals of a stream that receives RTP.
-const CHECK_INTERVAL: u64 = 10_000;
-const RETRY_DELAY: u64 = 250;
-/// A change does not wait longer for the outcome of an earlier signal. A state of the call that is
-/// discarded at a heal never responds.
-const OVERTAKE_AFTER: u64 = 1_000;
+const CHECK_INTERVAL_MS: u64 = 10_000;
+/// The delay after a signal has failed.
+const RETRY_DELAY_MS: u64 = 250;
+/// How long a change of status waits for the outcome of an earlier signal. That outcome never
+/// arrives if the call's state is discarded at the end of a partition.
+const OUTCOME_WAIT_MS: u64 = 1_000;
 /// For how long RTP or an accepted signal shows that the call uses the stream.
-const CONFIRMED_FOR: u64 = 250;
+const CONFIRMED_FOR_MS: u64 = 250;
 /// After a longer gap, RTP counts once it has arrived for this long. A host that resumes from a
 /// stall first reads the packets from before the stall.
-const STEADY_AFTER: u64 = 100;
+const STEADY_AFTER_MS: u64 = 100;
 
 /// Why a host drops a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +65,7 @@ pub struct StreamReporter {
     has_changed: bool,
     /// When RTP last arrived.
     rtp_at: u64,
-    /// From when RTP shows that the call uses the stream.
+    /// The time from which RTP counts as evidence again, after a gap.
     steady_from: u64,
     /// Whether a connection to a bot waits for an accepted signal.
     is_unconfirmed: bool,
@@ -69,6 +75,7 @@ pub struct StreamReporter {
     used_at: u64,
     /// When the last signal failed, unless one has been accepted since.
     failed_at: Option<u64>,
+    /// The signal in progress.
     pending: Option<PendingSignal>,
 }
 
@@ -102,8 +109,8 @@ impl StreamReporter {
 
     /// Notes an RTP packet from the engine.
     pub const fn on_rtp(&mut self, now: u64) {
-        if now > self.rtp_at + CONFIRMED_FOR {
-            self.steady_from = now + STEADY_AFTER;
+        if now > self.rtp_at + CONFIRMED_FOR_MS {
+            self.steady_from = now + STEADY_AFTER_MS;
         }
 
         self.rtp_at = now;
@@ -121,11 +128,12 @@ impl StreamReporter {
     /// Returns whether a connection to a bot may start. If not, the call is signalled. A bot may
     /// close a call's older connection, so a replaced stream that started one would end the call.
     pub fn may_start(&mut self, now: u64) -> bool {
-        let has_rtp = self.rtp_at >= self.steady_from && now <= self.rtp_at + CONFIRMED_FOR;
-        self.is_unconfirmed = !has_rtp && now > self.accepted_at + CONFIRMED_FOR;
+        let has_rtp = self.rtp_at >= self.steady_from && now <= self.rtp_at + CONFIRMED_FOR_MS;
+        self.is_unconfirmed = !has_rtp && now > self.accepted_at + CONFIRMED_FOR_MS;
         !self.is_unconfirmed
     }
 
+    /// Returns the time since the last RTP packet or accepted signal.
     fn idle_for(&self, now: u64) -> u64 {
         now - self.rtp_at.max(self.accepted_at)
     }
@@ -135,14 +143,14 @@ impl StreamReporter {
     pub fn poll_signal(&mut self, now: u64) -> Option<Vec<u8>> {
         let is_due = self.has_changed
             || self.is_unconfirmed
-            || self.idle_for(now) >= CHECK_AFTER
-            || now >= self.accepted_at + CHECK_INTERVAL;
+            || self.idle_for(now) >= CHECK_AFTER_MS
+            || now >= self.accepted_at + CHECK_INTERVAL_MS;
         let may_retry = self
             .failed_at
-            .is_none_or(|failed_at| now >= failed_at + RETRY_DELAY);
+            .is_none_or(|failed_at| now >= failed_at + RETRY_DELAY_MS);
         let awaits_outcome = self
             .pending
-            .is_some_and(|pending| !self.has_changed || now < pending.sent_at + OVERTAKE_AFTER);
+            .is_some_and(|pending| !self.has_changed || now < pending.sent_at + OUTCOME_WAIT_MS);
         if !is_due || !may_retry || awaits_outcome {
             return None;
         }
@@ -154,7 +162,7 @@ impl StreamReporter {
 
         // A signal can make a minority take the call over. That is right only for the change of a
         // stream that still has the caller's audio.
-        let has_audio = now < self.rtp_at + RETRY_DELAY / 2;
+        let has_audio = now < self.rtp_at + RETRY_DELAY_MS / 2;
         let is_urgent = signal.has_changed && has_audio && self.failed_at.is_some();
 
         self.pending = Some(PendingSignal {
@@ -175,7 +183,7 @@ impl StreamReporter {
     ) -> Result<(), Release> {
         let pending = self.pending.take();
         let idle_for = self.idle_for(now);
-        let is_idle = idle_for >= CHECK_AFTER;
+        let is_idle = idle_for >= CHECK_AFTER_MS;
 
         match outcome {
             Ok(()) => {
@@ -191,7 +199,7 @@ impl StreamReporter {
             Err(SignalError::Refused(SignalRejection::Forbidden)) if is_idle => {
                 return Err(Release::Superseded);
             }
-            Err(_) if idle_for >= ABANDON_AFTER => {
+            Err(_) if idle_for >= ABANDON_AFTER_MS => {
                 tracing::warn!(key = %self.call, "dropping a stream that has no RTP and cannot reach its call");
                 return Err(Release::Superseded);
             }

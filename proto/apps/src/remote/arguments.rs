@@ -1,4 +1,7 @@
 //! The types and checks that the arguments of several commands share.
+//!
+//! Most are newtypes that validate while they are deserialised, so a command that has parsed needs
+//! no further check of them. Their error messages are sent to the application.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +48,7 @@ impl TryFrom<String> for Name {
     }
 }
 
+/// A language tag, such as `en-US`.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Language(pub(super) String);
@@ -61,6 +65,7 @@ impl TryFrom<String> for Language {
     }
 }
 
+/// A duration that JSON gives in seconds, converted to milliseconds.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "f64")]
 pub(super) struct Seconds(pub(super) Ms);
@@ -96,6 +101,7 @@ impl<'de> Deserialize<'de> for StringList {
     }
 }
 
+/// The arguments of `stream`, and of the `bot` of a `conference`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Stream {
@@ -168,6 +174,7 @@ pub(super) fn is_uri(text: &str) -> bool {
     text.chars().all(is_plain) && Uri::parse(text).is_ok()
 }
 
+/// Checks the text of a spoken prompt, or the digits of a DTMF prompt. Other prompts pass.
 pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
     if let Some(text) = prompt.strip_prefix(SAY_PREFIX) {
         let fits = !text.trim().is_empty() && text.len() <= SAY_TEXT_MAX;
@@ -191,7 +198,7 @@ pub(super) fn check_prompt(prompt: &str) -> Result<(), String> {
 }
 
 /// Distinguishes an argument that is null from one that is absent.
-pub(super) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(super) fn deserialize_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)

@@ -1,5 +1,9 @@
 //! The caller's identity in the INVITEs that present it: the same header fields and privacy as on a
 //! route (RFC 3323, RFC 3325). They are kept, because a `dial` may come long after the INVITE.
+//!
+//! The recipient's trust level is not known until a target is dialled, so the filtered fields are
+//! stored once for each level. The numbers that the caller withholds are stored too, so that an
+//! application cannot reveal one by putting it into `from`.
 
 use callring_app::{Dial, Message};
 use callring_base::sort::DynSort as _;
@@ -29,7 +33,7 @@ const SIGNIFICANT_DIGITS: usize = 7;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct CallerIdentity {
-    /// The fields for an untrusted UA, a user and a trusted peer.
+    /// The fields for an untrusted UA, a user and a trusted peer, indexed by `Trust as usize`.
     fields: [Fields; 3],
     /// The caller's numbers or user names, if it withholds them.
     withheld: Vec<String>,

@@ -21,9 +21,9 @@ use serde_bytes::ByteBuf;
 use self::party::{DialingExtension, PartyExtension, StoredParties};
 use self::recording::{RecordingExtension, StoredRecording};
 use super::caller_identity::CallerIdentity;
+use super::final_update::FinalUpdate;
 use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
-use super::parting::Parting;
 use super::shared::SharedQueue;
 use super::signal_ids::SignalHashes;
 use super::state::State;
@@ -150,7 +150,8 @@ struct StateExtension<'a> {
     #[serde(skip_serializing_if = "is_default")]
     callbacks: Cow<'a, Outbox<String>>,
     #[serde(skip_serializing_if = "is_default")]
-    partings: Cow<'a, [Parting]>,
+    #[serde(rename = "partings")]
+    final_updates: Cow<'a, [FinalUpdate]>,
     #[serde(skip_serializing_if = "is_default")]
     has_password: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -213,7 +214,7 @@ impl<'a> StateExtension<'a> {
             signal_ids: Cow::Borrowed(&state.events.inbox.older_ids),
             exits: Cow::Borrowed(&state.exits),
             callbacks: Cow::Borrowed(&state.callbacks),
-            partings: Cow::Borrowed(&state.partings),
+            final_updates: Cow::Borrowed(&state.final_updates),
             has_password: state.has_password,
             transcriptions: Cow::Borrowed(&state.transcriptions),
         }
@@ -266,7 +267,7 @@ impl<'a> StateExtension<'a> {
         state.events.inbox.older_ids = self.signal_ids.into_owned();
         state.exits = self.exits.into_owned();
         state.callbacks = self.callbacks.into_owned();
-        state.partings = self.partings.into_owned();
+        state.final_updates = self.final_updates.into_owned();
         state.has_password = self.has_password;
         state.transcriptions = self.transcriptions.into_owned();
     }

@@ -1,6 +1,10 @@
 //! Parses and validates an application's responses and originate requests, independently of any
 //! call. `docs/api/exchange.schema.json` describes the same format, and a test keeps the two
 //! consistent.
+//!
+//! Parsing has three stages: serde checks the types, `normalize` replaces shorthands, and `check`
+//! tests the constraints between arguments. Checks that need the call, such as whether a leg
+//! exists, are in `State::check`. One invalid command makes the whole response invalid.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -34,6 +38,7 @@ const SILENCE_RANGE: RangeInclusive<Ms> = 1_000..=60_000;
 const PAUSE_RANGE: RangeInclusive<Ms> = 200..=60_000;
 const EXPECTED_FROM: &str = r#"from: expected sip:USER@HOST or "NAME" <sip:USER@HOST>"#;
 
+/// The arguments of `dial`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Dial {
@@ -65,6 +70,7 @@ pub(super) enum OnLost {
     Redial,
 }
 
+/// The arguments of `collect`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Collect {
@@ -114,6 +120,7 @@ impl Collect {
     }
 }
 
+/// The arguments of `record`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Record {
@@ -164,6 +171,7 @@ impl Record {
     }
 }
 
+/// The arguments of `request`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Request {
@@ -196,6 +204,7 @@ pub(super) enum Activity {
     Conference,
 }
 
+/// The kind of a command, with its arguments. In JSON it is an object with one key.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub(super) enum Verb {
@@ -462,6 +471,7 @@ fn parse_verb(command: Value) -> Result<Verb, String> {
     serde_path_to_error::deserialize(command).map_err(|error| {
         let path = error.path().to_string();
         let reason = error.inner().to_string();
+        // Name the argument, unless the message already does.
         match path.split_once('.') {
             Some((_, field))
                 if !reason.starts_with(field) && !reason.starts_with("unknown field") =>
@@ -504,6 +514,7 @@ impl Command {
             leg = arguments.remove("leg").or(leg);
         }
 
+        // Serde's messages name Rust types, which mean nothing to the application's author.
         let describe = |reason: String| {
             let reason = reason.replace("struct variant", "an object: {}");
             let reason = reason.replace("unknown variant", "unknown name");

@@ -1,5 +1,11 @@
-//! A leg's membership of a conference room (SIP.md S15). It is a two-way stream whose host mixes,
-//! so `streams` attaches it. This module executes the command and reports the events.
+//! A leg's membership of a conference room (SIP.md S15).
+//!
+//! A room is reached like a bot, by a two-way stream, and `streams` attaches that. The stream's
+//! host is the member that mixes the room, and its entry for the leg is a *seat*. This module
+//! executes the `conference` command, and turns the host's reports into events.
+//!
+//! A participant may bring a bot. The host connects to a new one (a *hosted* bot). A bot that the
+//! leg is already connected to keeps its stream and *follows* the leg into the room.
 
 use callring_app::TaskOutcome;
 
@@ -21,6 +27,7 @@ use crate::media::conference::{
     RecordingChange, RoomBot, RoomChange, RoomReport, RoomState,
 };
 
+/// Formats a room's ID as the `conference_id` of events.
 fn id_text(id: u64) -> String {
     format!("{id:016x}")
 }
@@ -44,6 +51,7 @@ pub(super) fn enter(setup: &mut LegSetup<'_>, index: usize, mut command: Confere
     }
 
     let legs = &mut setup.legs;
+    // An absent `bot` changes nothing, and `null` removes.
     match command.bot.take() {
         _ if following.is_some() => legs.parties[index].room_bot = following,
         Some(Some(bot)) => add_bot(legs, index, bot),
@@ -111,11 +119,11 @@ fn start(setup: &mut LegSetup<'_>, index: usize, room: &str, has_following_bot: 
 /// Replaces the party's bot with one to which the room's host connects.
 fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
     legs.end_bot(index, StreamEnd::Stopped);
-    let Some(member) = legs.parties[index].membership_mut() else {
+    let Some(membership) = legs.parties[index].membership_mut() else {
         return;
     };
 
-    let participant = &mut member.participant;
+    let participant = &mut membership.participant;
     let Stream {
         number, mut spec, ..
     } = Stream::new(legs.numbers.next(), command, &participant.leg);
@@ -127,7 +135,7 @@ fn add_bot(legs: &mut Legs<'_>, index: usize, command: arguments::Stream) {
         spec,
         has_connected: false,
     });
-    member.bot_began = legs.now;
+    membership.bot_began = legs.now;
 }
 
 /// Removes the party's bot or, if it has none, all bots of its room. Those stay while the party's
@@ -148,8 +156,8 @@ fn remove_bots(legs: &mut Legs<'_>, index: usize) {
         }
     }
 
-    if let Some(member) = legs.parties[index].membership_mut() {
-        member.request(legs.numbers.next(), RoomChange::RemoveBots);
+    if let Some(membership) = legs.parties[index].membership_mut() {
+        membership.request(legs.numbers.next(), RoomChange::RemoveBots);
     }
 }
 
@@ -167,18 +175,18 @@ fn set_recorded(legs: &mut Legs<'_>, index: usize, records: bool, is_entry: bool
         (false, true) => &[],
         (false, false) => &[RecordingChange::Stop],
     };
-    let Some(member) = legs.parties[index].membership_mut() else {
+    let Some(membership) = legs.parties[index].membership_mut() else {
         return;
     };
     // A host of release 0.1.1 reads only this flag.
-    member.participant.state.is_recorded |= records;
+    membership.participant.state.is_recorded |= records;
 
-    let room = member.participant.room.clone();
+    let room = membership.participant.room.clone();
     for &change in changes {
         if legs.parties[index].has_entered_room() {
             change_room_recording(legs, &room, change);
-        } else if let Some(member) = legs.parties[index].membership_mut() {
-            member.request(legs.numbers.next(), RoomChange::Recording(change));
+        } else if let Some(membership) = legs.parties[index].membership_mut() {
+            membership.request(legs.numbers.next(), RoomChange::Recording(change));
         }
     }
 }
@@ -188,16 +196,16 @@ fn set_options(legs: &mut Legs<'_>, index: usize, command: ConferenceCommand) {
     let party = &mut legs.parties[index];
     party.is_held = command.hold.unwrap_or(party.is_held);
 
-    let Some(member) = party.membership_mut() else {
+    let Some(membership) = party.membership_mut() else {
         return;
     };
-    let participant = &mut member.participant;
+    let participant = &mut membership.participant;
     for (option, value) in [
         (&mut participant.is_muted, command.muted),
         (&mut participant.has_tone, command.tone),
         (&mut participant.starts, command.start_on_entry),
         (&mut participant.passes_digits, command.pass_digits),
-        (&mut member.ends_on_exit, command.end_on_exit),
+        (&mut membership.ends_on_exit, command.end_on_exit),
     ] {
         *option = value.unwrap_or(*option);
     }
@@ -211,18 +219,18 @@ fn set_options(legs: &mut Legs<'_>, index: usize, command: ConferenceCommand) {
         participant.prompt = Some((legs.numbers.next(), prompts.0));
     }
 
-    member.music = command.music.or(member.music.take());
-    member.has_changed = true;
+    membership.music = command.music.or(membership.music.take());
+    membership.has_changed = true;
 }
 
 /// Returns what the room's host is sent for the party's stream in this slot, if that is a seat.
 pub(super) fn participant(party: &Party, slot: Slot) -> Option<Participant> {
-    let member = party.stream(slot)?.room.as_ref()?;
-    let participant = member.participant.clone();
+    let membership = party.stream(slot)?.room.as_ref()?;
+    let participant = membership.participant.clone();
     Some(match slot {
         Slot::Ringing => Participant {
             ringing: Some(party.ringing()),
-            state: member.ringing?.state,
+            state: membership.ringing?.state,
             prompt: None,
             bot: None,
             changes: Vec::new(),
@@ -230,7 +238,7 @@ pub(super) fn participant(party: &Party, slot: Slot) -> Option<Participant> {
         },
         _ => Participant {
             following_bot: party.room_bot.as_ref().map(|bot| bot.number),
-            ringing_id: member.ringing.map_or(0, |seat| seat.state.id),
+            ringing_id: membership.ringing.map_or(0, |seat| seat.state.id),
             ..participant
         },
     })
@@ -252,14 +260,14 @@ pub(super) fn on_signal(legs: &mut Legs<'_>, signal: &ParticipantSignal) -> bool
         return false;
     };
     let party = &mut legs.parties[index];
-    let Some(member) = party.membership_mut() else {
+    let Some(membership) = party.membership_mut() else {
         return false;
     };
 
-    member.has_changed = true;
+    membership.has_changed = true;
     match signal.action {
-        ParticipantAction::Mute => member.participant.is_muted = true,
-        ParticipantAction::Unmute => member.participant.is_muted = false,
+        ParticipantAction::Mute => membership.participant.is_muted = true,
+        ParticipantAction::Unmute => membership.participant.is_muted = false,
         ParticipantAction::Hold => party.is_held = true,
         ParticipantAction::Unhold => party.is_held = false,
         ParticipantAction::Remove => legs.end_stream(index, StreamEnd::Removed),
@@ -275,20 +283,22 @@ pub(super) fn on_report(
     slot: Slot,
     report: RoomReport,
 ) {
-    let Some(member) = legs.parties[index].membership_mut() else {
+    let Some(membership) = legs.parties[index].membership_mut() else {
         return;
     };
     if slot == Slot::Ringing {
-        if let Some(seat) = &mut member.ringing {
+        // A ringing leg has not entered yet, so its reports cause no events.
+        if let Some(seat) = &mut membership.ringing {
             seat.state.merge(report.state);
         }
         return;
     }
 
-    let participant = &mut member.participant;
+    let participant = &mut membership.participant;
     let previous = participant.clone();
     let before = previous.state;
     participant.state.merge(report.state);
+    // Drop the prompt and the changes that the host has confirmed.
     participant
         .prompt
         .take_if(|(number, _)| report.prompt == Some(*number));
@@ -301,6 +311,7 @@ pub(super) fn on_report(
     upload_stopped(legs, uploads, &previous, &report);
 
     let conference_id = &id_text(state.id);
+    // The ID is 0 until a host has admitted the participant.
     if before.id == 0 {
         let event = AppEvent::ConferenceJoined {
             room,
@@ -340,10 +351,10 @@ pub(super) fn upload_stopped(
 fn on_bot_report(legs: &mut Legs<'_>, index: usize, report: RoomReport) {
     let party = &mut legs.parties[index];
     let following = party.room_bot.as_ref().map(|bot| bot.number);
-    let Some(member) = party.membership_mut() else {
+    let Some(membership) = party.membership_mut() else {
         return;
     };
-    let hosted = member.participant.bot.as_mut();
+    let hosted = membership.participant.bot.as_mut();
     let Some(number) = following.or(hosted.as_ref().map(|bot| bot.number)) else {
         return;
     };

@@ -3,10 +3,11 @@
 use callring_base::ids::CallId;
 use serde::Deserialize;
 
-use super::arguments::{self, Name, StringList, check_prompt, ensure, given};
+use super::arguments::{self, Name, StringList, check_prompt, deserialize_present, ensure};
 use crate::media::commands::DTMF_PREFIX;
 use crate::media::conference::PARTICIPANTS_MAX;
 
+/// The leg that alone receives a coach's audio. Without `call`, it is in the coach's own call.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Coached {
@@ -23,7 +24,7 @@ pub(super) struct ConferenceCommand {
     pub(super) name: Name,
     pub(super) muted: Option<bool>,
     pub(super) hold: Option<bool>,
-    #[serde(default, deserialize_with = "given")]
+    #[serde(default, deserialize_with = "deserialize_present")]
     pub(super) coach: Option<Option<Coached>>,
     pub(super) tone: Option<bool>,
     pub(super) music: Option<String>,
@@ -33,7 +34,7 @@ pub(super) struct ConferenceCommand {
     pub(super) record: Option<bool>,
     pub(super) pass_digits: Option<bool>,
     pub(super) play: Option<StringList>,
-    #[serde(default, deserialize_with = "given")]
+    #[serde(default, deserialize_with = "deserialize_present")]
     pub(super) bot: Option<Option<arguments::Stream>>,
 }
 

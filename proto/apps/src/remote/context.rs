@@ -23,7 +23,7 @@ use super::inbox::InboxEntry;
 use super::legs::Legs;
 use super::media_control::MediaControl;
 use super::open_streams::OpenStreams;
-use super::party::{Outline, Party};
+use super::party::{Party, PartyOutline};
 use super::settings::Settings;
 use super::setup::LegSetup;
 use super::state::{OwnerChange, State};
@@ -35,11 +35,12 @@ use super::task_payloads::{
 use super::uploads::Uploads;
 use super::{conference, prompt_loads, redial, replacement, streams, transcriptions};
 use crate::b2bua::Router;
+use crate::b2bua::dialog_lookup::LookupSignal;
 use crate::common::{Ms, is_due, ms, unavailable};
 use crate::dialler::forking::{UserBindings, log_push_failure};
 use crate::dialler::internal::is_internal_leg;
-use crate::media::commands::{DELIVER_RECORDING, MediaEvent};
-use crate::media::conference::LEAVE_ROOM;
+use crate::media::commands::{DELIVER_RECORDING, MediaEvent, StreamSignal};
+use crate::media::conference::{LEAVE_ROOM, ParticipantSignal};
 use crate::media::profile::drops_encryption;
 
 /// Fires at the earliest deadline in the state.
@@ -52,6 +53,7 @@ const CALLBACK_TIMEOUT: Duration = Duration::from_mins(1);
 /// The outcome of a call that ends because its application did not handle an event.
 pub(super) const APP_FAILED: Outcome = Reason::ApplicationFailed.by(EndedBy::Callring);
 
+/// The size limit of a signal's ID, in bytes.
 const SIGNAL_ID_MAX: usize = 128;
 /// The size limit for the reason why a response is invalid.
 const REASON_MAX: usize = 400;
@@ -75,7 +77,7 @@ pub(super) struct EventContext<'a> {
 /// The event that is being sent, and the state of the legs that it reports.
 struct DeliveryView {
     event_number: u32,
-    legs: Outline,
+    legs: Vec<PartyOutline>,
 }
 
 impl EventContext<'_> {
@@ -88,7 +90,7 @@ impl EventContext<'_> {
             events: &mut state.events,
             recordings: &mut state.recordings,
             exits: &mut state.exits,
-            partings: &mut state.partings,
+            final_updates: &mut state.final_updates,
             cdr: &mut state.cdr,
             numbers: &mut state.numbers,
             settings: self.settings,
@@ -191,6 +193,7 @@ impl EventContext<'_> {
                     self.legs().on_sdp_answer(index, message.sdp());
                 }
             }
+            // Mark 0 stands for the initial INVITE of an outgoing leg.
             Event::Progress { mark: 0, message } => self.setup().on_progress(&message),
             Event::Response {
                 mark,
@@ -239,6 +242,7 @@ impl EventContext<'_> {
         }
     }
 
+    /// Starts a call that was originated through the API. `order` is the JSON of that request.
     fn on_ordered(&mut self, order: &[u8]) {
         // The request was validated before the call was created.
         let Ok(request) = OriginateRequest::parse(order) else {
@@ -246,7 +250,8 @@ impl EventContext<'_> {
         };
         self.state.app.apply(request.update);
 
-        // The interpreter reports the call before anybody responds to it.
+        // Give the TwiML interpreter an event at once, so that it reports the call before any
+        // target responds.
         if self.is_twiml {
             self.state.note_password();
             let start = InboxEntry::Timer("start".to_owned());
@@ -308,7 +313,7 @@ impl EventContext<'_> {
         self.state.parties.on_legs_sent();
         self.state.streams.invalidate();
         self.state.restart_speech(OwnerChange::Takeover);
-        self.state.engine.is_unattended = !self.state.engine.is_idle();
+        self.state.engine.needs_attend = !self.state.engine.is_idle();
     }
 
     /// Takes the next steps towards the desired state.
@@ -324,6 +329,8 @@ impl EventContext<'_> {
         self.setup().reconcile();
         self.legs().reconcile_sdp();
         self.legs().reconcile_requests();
+        // Deliver before the media is reconciled, because a digit that is taken from the inbox can
+        // stop a prompt. Deliver again afterwards, for the events that the media has queued.
         self.deliver_next();
         self.media().reconcile_prompts();
         self.media().reconcile();
@@ -354,15 +361,15 @@ impl EventContext<'_> {
     fn on_signal(&mut self, body: &[u8]) {
         if body == Signal::HANG_UP {
             self.state.lifecycle.is_closed = true;
-        } else if let Ok(event) = serde_json::from_slice(body) {
+        } else if let Ok(event) = serde_json::from_slice::<MediaEvent>(body) {
             self.on_media_event(&event);
-        } else if let Ok(signal) = serde_json::from_slice(body) {
+        } else if let Ok(signal) = serde_json::from_slice::<StreamSignal>(body) {
             if !self.state.streams.on_signal(signal) {
                 self.call.reject_signal(SignalRejection::Forbidden);
             }
-        } else if let Ok(signal) = serde_json::from_slice(body) {
+        } else if let Ok(signal) = serde_json::from_slice::<LookupSignal>(body) {
             self.on_lookup_signal(signal);
-        } else if let Ok(signal) = serde_json::from_slice(body) {
+        } else if let Ok(signal) = serde_json::from_slice::<ParticipantSignal>(body) {
             if !conference::on_signal(&mut self.legs(), &signal) {
                 self.call.reject_signal(SignalRejection::Forbidden);
             }
@@ -405,7 +412,7 @@ impl EventContext<'_> {
 
     fn on_media_event(&mut self, event: &MediaEvent) {
         match *event {
-            MediaEvent::Lost {} => self.state.engine.is_lost = !self.state.engine.is_idle(),
+            MediaEvent::Lost {} => self.state.engine.needs_move = !self.state.engine.is_idle(),
             MediaEvent::Key(line, digit, mark) => {
                 if let Some(index) = self.state.parties.on_line(line)
                     && self.state.events.inbox.record_digit(mark)
@@ -451,16 +458,18 @@ impl EventContext<'_> {
 
         let state = &mut self.state;
         let now = self.now;
-        is_due(&mut state.engine.pause, now);
-        is_due(&mut state.signals.pause, now);
-        is_due(&mut state.uploads.pause, now);
-        is_due(&mut state.exits.pause, now);
-        is_due(&mut state.callbacks.pause, now);
-        is_due(&mut state.transcriptions.pause, now);
+        // `is_due` clears each deadline that has passed, and `reconcile` then starts the delayed
+        // work.
+        is_due(&mut state.engine.not_before, now);
+        is_due(&mut state.signals.not_before, now);
+        is_due(&mut state.uploads.not_before, now);
+        is_due(&mut state.exits.not_before, now);
+        is_due(&mut state.callbacks.not_before, now);
+        is_due(&mut state.transcriptions.not_before, now);
 
         let mut legs = self.legs();
         for index in legs.parties.indexes() {
-            is_due(&mut legs.parties[index].sdp.pause, now);
+            is_due(&mut legs.parties[index].sdp.not_before, now);
             legs.with_dialing(index, Dialing::on_timer);
             legs.ivr().on_timer(index);
             legs.warn_of_waiting_callee(index);
@@ -470,6 +479,7 @@ impl EventContext<'_> {
         self.on_referral_timer();
         self.on_delivery_timer();
 
+        // A call without legs is closed at its first deadline, and discarded at its second.
         let lifecycle = &mut self.state.lifecycle;
         if is_due(&mut lifecycle.until, now) {
             if lifecycle.is_closed {
@@ -530,7 +540,7 @@ impl EventContext<'_> {
         if !state.shared.is_empty() && state.events.inbox.events("shared").next().is_none() {
             state.shared.start(&mut self.call, self.settings.name);
         }
-        if state.partings.is_empty() && state.exits.try_start() {
+        if state.final_updates.is_empty() && state.exits.try_start() {
             let task = Task::of_state(LEAVE_ROOM).timeout(EXIT_TIMEOUT);
             self.call.run_task(EXIT_TASK, task);
         }
@@ -657,7 +667,7 @@ impl EventContext<'_> {
             return;
         };
 
-        if in_flight.is_overtaken {
+        if in_flight.is_after_fallback {
             // The fallback has changed the legs, so only commands that do not concern them still
             // apply.
             response.commands.retain(|command| {
@@ -742,11 +752,11 @@ impl EventContext<'_> {
             self.legs().ring();
         }
 
-        if expired.patience && self.fall_back() {
+        if expired.fallback && self.fall_back() {
             let message = "the call switches to its fallback";
             self.legs().warn("no response within patience_s", message);
             let in_flight = self.state.events.in_flight.as_mut();
-            expired.resend |= in_flight.is_some_and(InFlightEvent::overtake);
+            expired.resend |= in_flight.is_some_and(InFlightEvent::on_fallback);
         }
 
         if expired.resend {

@@ -1,5 +1,10 @@
 //! Delivers events to the application one at a time, and retries each until it gets a valid
 //! response.
+//!
+//! The event *in flight* is delivered by a task. One *run* of that task makes HTTP attempts for a
+//! few seconds, and is started again until the application responds. Two deadlines pass meanwhile.
+//! After the first the application counts as *slow*, and a waiting caller gets a 180 or the hold
+//! prompt. After the second, `patience_s`, the configured *fallback* commands run.
 
 use std::time::Duration;
 
@@ -31,20 +36,28 @@ const INVALID_RESPONSES_MAX: u32 = 5;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct InFlightEvent {
     pub(super) event: StoredEvent,
+    /// The 128 random bits of the event's `id`. They are the same in every attempt.
     id: [u64; 2],
+    /// The number of HTTP attempts so far.
     pub(super) tries: u32,
     /// The number of invalid responses.
-    refusals: u32,
+    #[serde(rename = "refusals")]
+    invalid_responses: u32,
     /// Why the last response was invalid.
-    refused: Option<String>,
+    #[serde(rename = "refused")]
+    invalid_reason: Option<String>,
     /// Whether the fallback has already acted on it. The event is still delivered.
-    pub(super) is_overtaken: bool,
+    #[serde(rename = "is_overtaken")]
+    pub(super) is_after_fallback: bool,
     /// When the application counts as slow. `None` once it does.
-    slow: Option<Ms>,
+    #[serde(rename = "slow")]
+    slow_at: Option<Ms>,
     /// When the fallback is due.
-    patience: Option<Ms>,
+    #[serde(rename = "patience")]
+    fallback_at: Option<Ms>,
     /// When the next run of the delivery task is due. `None` while one is running.
-    pause: Option<Ms>,
+    #[serde(rename = "pause")]
+    not_before: Option<Ms>,
 }
 
 /// The deadlines of the event in flight that have expired.
@@ -54,7 +67,7 @@ pub(super) struct Expired {
     /// A waiting caller gets a 180 or the hold prompt.
     pub(super) slow: bool,
     /// The fallback is due.
-    pub(super) patience: bool,
+    pub(super) fallback: bool,
 }
 
 /// What follows from an invalid response.
@@ -68,7 +81,7 @@ pub(super) enum InvalidResponseAction {
 
 impl InFlightEvent {
     pub(super) fn deadline(&self) -> Option<Ms> {
-        [self.slow, self.patience, self.pause]
+        [self.slow_at, self.fallback_at, self.not_before]
             .into_iter()
             .flatten()
             .min()
@@ -80,30 +93,30 @@ impl InFlightEvent {
 
     /// Clears the expired deadlines. While the call `has_parties`, the fallback's deadline repeats.
     pub(super) fn on_timer(&mut self, has_parties: bool, settings: &Settings, now: Ms) -> Expired {
-        let resend = is_due(&mut self.pause, now);
-        let slow = is_due(&mut self.slow, now);
-        let patience = is_due(&mut self.patience, now);
+        let resend = is_due(&mut self.not_before, now);
+        let slow = is_due(&mut self.slow_at, now);
+        let fallback = is_due(&mut self.fallback_at, now);
 
-        if patience && has_parties {
-            self.patience = Some(now + ms(settings.patience).max(SLOW_AFTER));
+        if fallback && has_parties {
+            self.fallback_at = Some(now + ms(settings.patience).max(SLOW_AFTER));
         }
         Expired {
             resend,
             slow,
-            patience,
+            fallback,
         }
     }
 
     /// Counts the attempt that the previous owner may have made, if its task was running.
     pub(super) fn on_adopted(&mut self) {
-        self.tries = self.tries.saturating_add(self.pause.is_none().into());
+        self.tries = self.tries.saturating_add(self.not_before.is_none().into());
     }
 
     /// Records that the fallback has acted. Returns whether a request is running, which must be
     /// replaced because it lacks the `fallback` flag.
-    pub(super) fn overtake(&mut self) -> bool {
-        self.is_overtaken = true;
-        self.pause.is_none()
+    pub(super) fn on_fallback(&mut self) -> bool {
+        self.is_after_fallback = true;
+        self.not_before.is_none()
     }
 
     /// Counts an invalid response, and schedules a retry unless the event is to be skipped.
@@ -113,13 +126,13 @@ impl InFlightEvent {
         may_skip: bool,
         now: Ms,
     ) -> InvalidResponseAction {
-        self.refusals += 1;
-        if self.refusals >= INVALID_RESPONSES_MAX && may_skip {
+        self.invalid_responses += 1;
+        if self.invalid_responses >= INVALID_RESPONSES_MAX && may_skip {
             return InvalidResponseAction::Skip;
         }
 
-        self.pause = Some(now + backoff(self.refusals));
-        match self.refused.replace(reason.to_owned()) {
+        self.not_before = Some(now + backoff(self.invalid_responses));
+        match self.invalid_reason.replace(reason.to_owned()) {
             None => InvalidResponseAction::LogAndRetry,
             Some(_) => InvalidResponseAction::Retry,
         }
@@ -160,7 +173,7 @@ impl EventQueue {
     pub(super) fn is_slow(&self) -> bool {
         self.in_flight
             .as_ref()
-            .is_some_and(|in_flight| in_flight.slow.is_none())
+            .is_some_and(|in_flight| in_flight.slow_at.is_none())
     }
 
     /// Puts `event` in flight, and counts it in the CDR.
@@ -178,8 +191,8 @@ impl EventQueue {
         self.in_flight = Some(InFlightEvent {
             event,
             id: [salt, salt + 1].map(|salt| call.random(salt)),
-            slow: Some(now + SLOW_AFTER),
-            patience: Some(now + ms(settings.patience)),
+            slow_at: Some(now + SLOW_AFTER),
+            fallback_at: Some(now + ms(settings.patience)),
             ..InFlightEvent::default()
         });
     }
@@ -188,7 +201,7 @@ impl EventQueue {
     pub(super) fn is_delivering(&self) -> bool {
         self.in_flight
             .as_ref()
-            .is_some_and(|in_flight| in_flight.pause.is_none())
+            .is_some_and(|in_flight| in_flight.not_before.is_none())
     }
 
     /// Builds the delivery task's payload, at the start of each run.
@@ -214,12 +227,12 @@ impl EventQueue {
         }
 
         let version = ("state_version", &state.version);
-        for (name, text) in [version, ("refused", &in_flight.refused)] {
+        for (name, text) in [version, ("refused", &in_flight.invalid_reason)] {
             if text.is_some() {
                 body += &format!(r#","{name}":{}"#, serde_json::to_string(text).ok()?);
             }
         }
-        if in_flight.is_overtaken {
+        if in_flight.is_after_fallback {
             body += r#","fallback":true"#;
         }
         body.extend([extra, r#","state":"#, state.json(), "}"]);
@@ -254,21 +267,23 @@ impl EventQueue {
         let Ok(Ok(result)) = result else {
             // The task may have made an attempt before it failed, unless it never started.
             in_flight.tries = in_flight.tries.saturating_add(has_run.into());
-            in_flight.pause = Some(now + backoff(1));
+            in_flight.not_before = Some(now + backoff(1));
             return None;
         };
 
         in_flight.tries = result.tries;
+        // The call has no wall clock, so derive its start from the task's clock and the call's age.
         let started = result.clock_ms.saturating_sub(now);
         cdr.started_ms.get_or_insert(started);
 
-        let is_new = is_ringing && !self.in_fallback && self.inbox.len() == 0 && result.tries == 0;
+        let is_unseen_call =
+            is_ringing && !self.in_fallback && self.inbox.len() == 0 && result.tries == 0;
         let pause = match result.verdict {
             DeliveryOutcome::Later(pause) => pause.into(),
-            DeliveryOutcome::Overloaded if !is_new => SLOW_AFTER,
+            DeliveryOutcome::Overloaded if !is_unseen_call => SLOW_AFTER,
             outcome => return Some(outcome),
         };
-        in_flight.pause = Some(now + pause);
+        in_flight.not_before = Some(now + pause);
         None
     }
 

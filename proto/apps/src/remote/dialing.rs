@@ -1,6 +1,10 @@
 //! The `dial` command: tries targets in order, and forks to all bindings of a registered user,
 //! until one answers. Each INVITE has its own media line, so a WebRTC client and a desk phone can
 //! ring together.
+//!
+//! A [`Fork`] is one INVITE, also when the target is a server and there is only one. It is created
+//! without a leg, because the media engine must first write its offer. `setup` then sends it. A
+//! target has failed once it has no fork left and no lookup of bindings is running.
 
 use std::time::Duration;
 
@@ -21,8 +25,8 @@ use crate::media::profile::is_websocket;
 use crate::redial::Redial;
 
 const RING_DEFAULT: Ms = 60_000;
-/// How often a server is redialled because the call's owner failed while it was ringing.
-const REDIALS_MAX: u8 = 8;
+/// How often a server is dialled again because the call's owner failed while it was ringing.
+const TAKEOVER_RETRIES_MAX: u8 = 8;
 
 /// One outgoing INVITE.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,6 +35,7 @@ pub(super) struct Fork {
     pub(super) profile: MediaProfile,
     /// `None` while the INVITE waits for its SDP offer.
     pub(super) leg: Option<LegId>,
+    /// The binding that it rings, if the target is a registered user.
     pub(super) binding: Option<Binding>,
 }
 
@@ -61,7 +66,7 @@ pub(super) struct DialContext<'c, 'a> {
 struct Driver<'d, 'c, 'a, Lines> {
     dialing: &'d mut Dialing,
     cx: &'d mut DialContext<'c, 'a>,
-    /// Issues the lines, if forks can be added.
+    /// The session that issues media lines. It is `()` in steps that cannot add a fork.
     lines: Lines,
 }
 
@@ -125,14 +130,17 @@ impl ForkDialler<LineId> for Driver<'_, '_, '_, &mut LineSession> {
 pub(super) struct Dialing {
     /// The current target. It is empty until the first is tried.
     pub(super) target: String,
+    /// The remaining targets, in order.
     pub(super) untried: Vec<String>,
     pub(super) from: Option<String>,
     pub(super) headers: Vec<(String, String)>,
+    /// The media profile that the command requires. By default it follows each fork's transport.
     pub(super) profile: Option<MediaProfile>,
     pub(super) ring_ms: Ms,
     pub(super) forks: Vec<Fork>,
     /// Set while a registered user is dialled.
     pub(super) forking: Option<Forking<LineId>>,
+    /// The deadlines of `forking`.
     pub(super) lookup: Option<BindingLookup>,
     /// When the [`ForkTimer::Probe`] of `forking` fires.
     pub(super) probe_at: Option<Ms>,
@@ -141,7 +149,7 @@ pub(super) struct Dialing {
     /// Whether `status` is the response of one of the user's phones.
     pub(super) has_failure: bool,
     /// How many INVITEs to the current target have ended without a final response.
-    pub(super) redials: u8,
+    pub(super) takeover_retries: u8,
 }
 
 /// What is kept of a `dial` command whose party is redialled if its server is lost.
@@ -191,6 +199,7 @@ impl Dialing {
 
     pub(super) fn new(dial: commands::Dial) -> Self {
         Self {
+            // The list is empty if no route has matched any of the dialled numbers.
             status: if dial.to.0.is_empty() { 404 } else { 0 },
             untried: dial.to.0,
             from: dial.from,
@@ -214,7 +223,7 @@ impl Dialing {
 
         self.target = resolve_local(call, target);
         self.status = 480;
-        self.redials = 0;
+        self.takeover_retries = 0;
         true
     }
 
@@ -399,8 +408,8 @@ impl Dialing {
 
         // RFC 3261 8.1.3.1: a transport error counts as a 503.
         self.status = 503;
-        self.redials = self.redials.saturating_add(1);
-        if cause == EndCause::Lost && self.redials <= REDIALS_MAX {
+        self.takeover_retries = self.takeover_retries.saturating_add(1);
+        if cause == EndCause::Lost && self.takeover_retries <= TAKEOVER_RETRIES_MAX {
             self.add_fork(engine.new_line(), None);
         }
     }

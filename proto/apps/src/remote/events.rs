@@ -1,5 +1,8 @@
 //! The JSON events that are sent to an application, and the call detail record (CDR).
 //! `docs/api/exchange.schema.json` describes the same format, and tests keep the two consistent.
+//!
+//! An event is serialised when it is queued, and stored as a [`StoredEvent`]. The fields that all
+//! events share, such as the current legs and the application's state, are added at each delivery.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Number, Value};
 
 use crate::common::Ms;
+
+/// Identifies a party for the whole call, unlike its index in `Parties`, which can change.
+pub(super) type PartyNumber = u32;
 
 /// An event, without the fields that all events share.
 #[derive(Debug, Serialize)]
@@ -145,7 +151,7 @@ pub(super) struct StoredEvent {
     /// Its JSON, without the braces.
     pub(super) fields: String,
     /// The party addressed by commands that name no leg. `None` means the oldest party.
-    pub(super) party: Option<u32>,
+    pub(super) party: Option<PartyNumber>,
 }
 
 impl AppEvent<'_> {
@@ -162,7 +168,7 @@ impl AppEvent<'_> {
     }
 
     /// Serialises this as an event of the party with this number and name.
-    pub(super) fn to_stored_for(&self, number: u32, name: &str) -> StoredEvent {
+    pub(super) fn to_stored_for(&self, number: PartyNumber, name: &str) -> StoredEvent {
         let mut event = self.to_stored();
         event.fields += &format!(r#","leg":{}"#, Value::from(name));
 
@@ -207,6 +213,7 @@ impl StoredEvent {
 
     /// Returns the value of `event`, which serde writes first.
     pub(super) fn kind(&self) -> &str {
+        // The text begins with `"event":"KIND"`, so the kind follows the third quote.
         self.fields.split('"').nth(3).unwrap_or_default()
     }
 }
@@ -218,10 +225,14 @@ pub(super) struct Cdr {
     pub(super) started_ms: Option<u64>,
     /// When the last leg ended.
     pub(super) ms: Ms,
+    /// The number of events so far, which is also the `n` of the latest.
     pub(super) events: u32,
+    /// The digits that were lost because the inbox was full.
     pub(super) digits_dropped: u32,
+    /// How often the fallback has run.
     pub(super) fallbacks: u32,
     legs: Vec<LegCdr>,
+    /// The number of legs that did not fit into `legs`.
     legs_omitted: u32,
     recordings: Vec<String>,
 }
@@ -244,6 +255,7 @@ impl Cdr {
                 .legs
                 .iter()
                 .position(|listed| listed.answered_ms.is_none());
+            // If all are answered, the first leg is kept and the second dropped.
             self.legs.remove(unanswered.unwrap_or(1));
             self.legs_omitted += 1;
         }

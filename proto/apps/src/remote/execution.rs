@@ -1,5 +1,9 @@
-//! Executes the commands of a response or of the fallback, except those that would end or interrupt
-//! a conversation that their author did not know of.
+//! Executes the commands of a response, or of the fallback that runs when the application fails.
+//!
+//! A list of commands can be out of date. A dialled party may have answered while the application
+//! was handling the event, and the fallback is written without knowledge of the call. The parties
+//! in such conversations are [`Protected`]: a command that would end or interrupt their
+//! conversation is skipped.
 
 use callring_app::Reply;
 use callring_base::ids::CallId;
@@ -22,14 +26,15 @@ const RECORDINGS_MAX: usize = 8;
 
 /// The parties that a list of commands must leave as they are.
 #[derive(Default)]
-struct Spared {
+struct Protected {
+    /// Their indexes.
     parties: Vec<usize>,
     /// Whether even the commands that interrupt nothing are skipped.
     is_strict: bool,
 }
 
-impl Spared {
-    /// Spares the parties that do not wait for the application.
+impl Protected {
+    /// Protects the parties that do not wait for the application.
     fn by_fallback(parties: &Parties) -> Self {
         let is_served =
             |index: &usize| parties.is_bound(*index) || parties[*index].two_way_stream().is_some();
@@ -39,7 +44,7 @@ impl Spared {
         }
     }
 
-    /// Spares the parties of the bridges that answers have made since the event was sent.
+    /// Protects the parties of the bridges that answers have made since the event was sent.
     fn by_response(parties: &Parties) -> Self {
         let bridged = parties
             .indexes()
@@ -54,6 +59,7 @@ impl Spared {
 
     /// Returns whether a command for `target` is skipped. A `hangup` without a leg never is.
     fn skips(&mut self, verb: &Verb, target: Option<usize>, parties: &Parties) -> bool {
+        // Find the parties that the command concerns, and whether it would interrupt them.
         let (concerned, interrupts) = match verb {
             Verb::Timer(_) | Verb::Tell { .. } | Verb::Shared(_) => return false,
             Verb::PauseRecording { .. } | Verb::ResumeRecording { .. } => return false,
@@ -77,35 +83,35 @@ impl Spared {
             _ => (vec![target], true),
         };
 
-        let is_spared = concerned
+        let is_protected = concerned
             .iter()
             .flatten()
             .any(|index| self.parties.contains(index));
 
         // What follows a prompt depends on it, as the recording of a message does.
-        self.is_strict |= is_spared && matches!(verb, Verb::Play(_));
-        is_spared && (interrupts || self.is_strict)
+        self.is_strict |= is_protected && matches!(verb, Verb::Play(_));
+        is_protected && (interrupts || self.is_strict)
     }
 }
 
 impl EventContext<'_> {
     /// Executes the commands of a response to an event of `party`.
     pub(super) fn execute_response(&mut self, commands: Vec<Command>, party: Option<u32>) {
-        let mut spared = Spared::by_response(&self.state.parties);
+        let mut protected = Protected::by_response(&self.state.parties);
         // A list that ends one of these legs was written for a call without their bridge.
-        spared.is_strict = commands.iter().any(|command| {
-            let is_spared = match &command.leg {
+        protected.is_strict = commands.iter().any(|command| {
+            let is_protected = match &command.leg {
                 Some(name) => self
                     .state
                     .parties
                     .named(&name.0)
-                    .is_some_and(|index| spared.parties.contains(&index)),
+                    .is_some_and(|index| protected.parties.contains(&index)),
                 None => true,
             };
-            matches!(command.verb, Verb::Hangup {}) && is_spared
+            matches!(command.verb, Verb::Hangup {}) && is_protected
         });
 
-        let skipped = self.execute_sparing(commands, party, spared);
+        let skipped = self.execute_protecting(commands, party, protected);
         if !skipped.is_empty() {
             let reason =
                 format!("do{skipped:?}: a dialled leg has answered since the event was sent");
@@ -136,12 +142,12 @@ impl EventContext<'_> {
             self.legs().warn(reason, message);
         }
 
-        let spared = Spared::by_fallback(&self.state.parties);
-        if spared.parties.is_empty() {
+        let protected = Protected::by_fallback(&self.state.parties);
+        if protected.parties.is_empty() {
             self.call.explain_end(APP_FAILED);
         }
         match commands {
-            Some(Ok(commands)) => drop(self.execute_sparing(commands, Some(number), spared)),
+            Some(Ok(commands)) => drop(self.execute_protecting(commands, Some(number), protected)),
             _ if is_ringing => self.legs().reject(unavailable()),
             // The fallback has already run.
             _ if fallback.is_some() => self.legs().hang_up(index),
@@ -168,16 +174,16 @@ impl EventContext<'_> {
 
     /// Executes commands. Those that name no leg apply to `party`, or else to the oldest party.
     pub(super) fn execute(&mut self, commands: Vec<Command>, party: Option<u32>) {
-        self.execute_sparing(commands, party, Spared::default());
+        self.execute_protecting(commands, party, Protected::default());
     }
 
-    /// Like [`Self::execute`], but leaves the `spared` parties alone. Returns the positions of the
-    /// commands that are skipped, wholly or in part.
-    fn execute_sparing(
+    /// Like [`Self::execute`], but leaves the `protected` parties alone. Returns the positions of
+    /// the commands that are skipped, wholly or in part.
+    fn execute_protecting(
         &mut self,
         commands: Vec<Command>,
         party: Option<u32>,
-        mut spared: Spared,
+        mut protected: Protected,
     ) -> Vec<usize> {
         // A leg that gets `play` in this list is hung up or joined only after the prompt.
         let mut prompted = Vec::new();
@@ -193,7 +199,7 @@ impl EventContext<'_> {
             };
 
             let ends_all = matches!(verb, Verb::Hangup {}) && leg.is_none();
-            if !ends_all && spared.skips(&verb, target, parties) {
+            if !ends_all && protected.skips(&verb, target, parties) {
                 skipped.push(position);
                 continue;
             }
@@ -213,12 +219,12 @@ impl EventContext<'_> {
                 continue;
             }
 
-            if ends_all && !spared.parties.is_empty() {
+            if ends_all && !protected.parties.is_empty() {
                 skipped.push(position);
             }
             let ends = |index: &usize| {
                 if ends_all {
-                    !spared.parties.contains(index)
+                    !protected.parties.contains(index)
                 } else {
                     target == Some(*index)
                 }
@@ -227,6 +233,7 @@ impl EventContext<'_> {
             self.hang_up(ending, &prompted, ends_all);
         }
 
+        // A prompt that was requested together with a join plays to its end before the bridge.
         for index in prompted.into_iter().filter(|index| joining.contains(index)) {
             self.state.parties[index].is_announcing = true;
         }
@@ -236,16 +243,18 @@ impl EventContext<'_> {
     /// Hangs up parties, each when its endpoint has played its prompt.
     fn hang_up(&mut self, ending: Vec<usize>, prompted: &[usize], ends_all: bool) {
         let parties = &self.state.parties;
+        // The hang-up waits for a prompt from this list, or for the end of one that is still in the
+        // endpoint's jitter buffer.
         let waits = |index: &usize| {
             let is_audible = parties[*index].audible_until > Some(self.now);
             prompted.contains(index) || (is_audible && !parties.is_bound(*index))
         };
-        let (later, now): (Vec<_>, Vec<_>) = ending.into_iter().partition(waits);
+        let (later, immediately): (Vec<_>, Vec<_>) = ending.into_iter().partition(waits);
 
         for index in later {
             self.state.parties[index].is_leaving = true;
         }
-        for index in now {
+        for index in immediately {
             if ends_all {
                 self.legs().hang_up(index);
             } else {

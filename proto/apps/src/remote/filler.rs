@@ -1,4 +1,8 @@
 //! Selects what a party is played while it has neither a prompt nor the audio of its source.
+//!
+//! That audio is called the *filler*. It is hold music or a ringback tone if the party waits for
+//! something, and otherwise silence, which keeps RTP flowing. The choice is derived from the state
+//! after each event, so nothing has to start or stop it.
 
 use super::legs::Legs;
 use super::party::Party;
@@ -42,7 +46,7 @@ fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
             return None;
         }
         return match &stream.room {
-            Some(member) => member.music(hold),
+            Some(membership) => membership.music(hold),
             None => hold.cloned(),
         };
     }
@@ -50,8 +54,9 @@ fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
     let bound = legs.parties.bound_to(index);
     let bound = || bound.iter().map(|index| &legs.parties[*index]);
     let is_audible = |other: &Party| {
-        let is_briefed = party.is_held && other.is_prompted();
-        (other.is_up() && !other.sdp.holds && !is_briefed) || other.has_early_media()
+        let gets_prompt_first = party.is_held && other.is_prompted();
+        (other.is_up() && !other.sdp.has_put_on_hold && !gets_prompt_first)
+            || other.has_early_media()
     };
     let has_audio = party.is_up() || party.early_answer.is_some();
     if !legs.settings.media || !has_audio || bound().any(is_audible) {
@@ -70,14 +75,15 @@ fn music(legs: &Legs<'_>, index: usize) -> Option<String> {
         .any(|recording| recording.party == party.number);
     let is_busy = party.collecting.is_some() || is_recorded;
     let waits_for_app = waiting_music.is_some() && legs.events.is_slow() && !is_busy;
-    let is_waiting = party.is_held || waits_for_app || bound().any(|other| other.sdp.holds);
+    let is_waiting =
+        party.is_held || waits_for_app || bound().any(|other| other.sdp.has_put_on_hold);
     if is_waiting { hold.cloned() } else { None }
 }
 
 /// Returns whether the party's endpoint expects RTP, and no source sends it any.
 fn receives_nothing(legs: &Legs<'_>, index: usize) -> bool {
     let party = &legs.parties[index];
-    if !legs.settings.media || !party.is_up() || party.sdp.holds {
+    if !legs.settings.media || !party.is_up() || party.sdp.has_put_on_hold {
         return false;
     }
     if party.two_way_stream().is_some() {

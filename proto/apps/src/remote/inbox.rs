@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::events::StoredEvent;
+use super::events::{PartyNumber, StoredEvent};
 use super::signal_ids::{ID_TTL, SignalHashes};
 use crate::common::Ms;
 use crate::media::commands::DigitMark;
@@ -20,23 +20,26 @@ const WAITING_MAX: usize = 32;
 const BYTES_MAX: usize = 16 * 1024;
 /// The queue length at which the application's commands are rejected, as they could add more
 /// events.
-const FLOOD: usize = 96;
+const FLOODED_LEN: usize = 96;
 /// How many signal IDs are remembered in full.
 const IDS_MAX: usize = 32;
 /// How many DTMF events are remembered, to detect duplicates.
 const MARKS_MAX: usize = 64;
 
-/// A queued item. The numbers identify parties.
+/// A queued item.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum InboxEntry {
     Event(StoredEvent),
     /// A DTMF digit, with the event to deliver if no `collect` consumes it.
-    Digit(u32, char, Option<StoredEvent>),
+    Digit(PartyNumber, char, Option<StoredEvent>),
     /// The timeout of a `collect` has expired, or its speech has a result.
-    Late(u32),
+    #[serde(rename = "Late")]
+    CollectEnded(PartyNumber),
+    /// The application's timer with this name has fired.
     Timer(String),
     /// The party has ended.
-    Gone(u32),
+    #[serde(rename = "Gone")]
+    PartyEnded(PartyNumber),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -66,7 +69,7 @@ impl Inbox {
     }
 
     pub(super) fn is_flooded(&self) -> bool {
-        self.len() >= FLOOD
+        self.len() >= FLOODED_LEN
     }
 
     /// Queues an event that the call itself caused. This is never rejected.
@@ -82,6 +85,7 @@ impl Inbox {
             .chain([&entry])
             .map(InboxEntry::bytes)
             .sum();
+        // The event in flight counts as one more.
         if self.len() + 1 >= WAITING_MAX || bytes > BYTES_MAX {
             return false;
         }
@@ -110,6 +114,7 @@ impl Inbox {
         true
     }
 
+    /// Returns whether a signal with this ID has been queued recently.
     pub(super) fn has_seen(&self, id: &str) -> bool {
         self.ids.iter().any(|(known, _)| known == id) || self.older_ids.contains(id)
     }
@@ -126,6 +131,7 @@ impl Inbox {
         self.waiting.pop_front()
     }
 
+    /// Removes the entries that equal `entry`.
     pub(super) fn withdraw(&mut self, entry: &InboxEntry) {
         self.waiting.retain(|queued| queued != entry);
     }

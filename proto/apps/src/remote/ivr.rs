@@ -1,5 +1,9 @@
 //! Executes the IVR commands `play`, `collect`, `record` and `stop`, and queues their events.
 //! Whether a queued digit is collected is decided here, when it reaches the front of the inbox.
+//!
+//! Nothing here sends to the media engine. The commands only change the party's playback, digit
+//! collector and recordings, from which `media_control` derives the engine's steps. A `collect` or
+//! a recording that follows a prompt starts when that has ended, and its event replaces `played`.
 
 use super::arguments::DIGITS_MAX;
 use super::commands::{Activity, Collect, Record};
@@ -13,7 +17,8 @@ use crate::media::ivr::{DigitCollector, Playback, Recording, SilenceLimit, Trans
 
 const FIRST_DIGIT_TIMEOUT: Ms = 10_000;
 const INTER_DIGIT_TIMEOUT: Ms = 5_000;
-/// A UA retransmits the end of a digit (RFC 4733 2.5.1.4), and another secret may follow at once.
+/// How long digits stay hidden after a secret `collect`. A UA retransmits the end of a digit (RFC
+/// 4733 2.5.1.4), and another secret may follow at once.
 const HIDDEN_AFTER: Ms = 1_000;
 const RECORDING_MAX: Ms = 3_600_000;
 /// An endpoint discards its jitter buffer at a BYE, so a BYE waits this long after a prompt.
@@ -35,7 +40,7 @@ pub(super) struct Ivr<'a> {
 impl Ivr<'_> {
     pub(super) fn play(&mut self, index: usize, prompts: Vec<String>) {
         let party = &mut self.parties[index];
-        let playback = Playback::new(self.numbers.next(), prompts, false);
+        let playback = Playback::of_prompts(self.numbers.next(), prompts);
         let replaced = party.playing.replace(playback);
         if let Some(music) = replaced.filter(|playback| !playback.is_prompt()) {
             party.replaced_music = Some(music);
@@ -82,6 +87,7 @@ impl Ivr<'_> {
         length: Result<Ms, &str>,
     ) {
         let party = &mut self.parties[index];
+        // The step may have started the hold music, or the prompt that interrupts it.
         if let Some(music) = &mut party.replaced_music {
             music.on_started(number, length.ok(), self.now);
             if music.number != number && length.is_ok() {
@@ -179,8 +185,10 @@ impl Ivr<'_> {
                 let reason = party.collecting.as_mut()?.push(digit)?;
                 self.finish_collect(index, reason)
             }
-            InboxEntry::Late(number) => {
+            InboxEntry::CollectEnded(number) => {
                 let index = self.parties.numbered(number)?;
+                // The entry is stale if a digit or a new `collect` ahead of it has restarted the
+                // timeout.
                 let party = &self.parties[index];
                 let has_result = party.speech().is_some_and(SpeechInput::is_finished);
                 let has_ended = has_result || party.collecting.as_ref()?.has_timed_out;
@@ -190,7 +198,7 @@ impl Ivr<'_> {
                 self.finish_collect(index, TIMED_OUT)
             }
             InboxEntry::Timer(name) => Some(AppEvent::Timer { name: &name }.to_stored()),
-            InboxEntry::Gone(number) => self.parties.remove(number),
+            InboxEntry::PartyEnded(number) => self.parties.remove(number),
         }
     }
 
@@ -356,7 +364,7 @@ impl Ivr<'_> {
         if let Some(collector) = &mut party.collecting
             && collector.on_timer(now)
         {
-            self.inbox.push(InboxEntry::Late(party.number));
+            self.inbox.push(InboxEntry::CollectEnded(party.number));
         }
 
         if let Some(music) = &mut party.replaced_music {
@@ -387,14 +395,14 @@ impl Ivr<'_> {
         if filler.is_none() || filler.as_deref() != party.playing.as_ref().map(Playback::name) {
             party.playing = filler.map(|name| {
                 let music = music.filter(|music| music.name() == name);
-                music.unwrap_or_else(|| Playback::new(self.numbers.next(), vec![name], true))
+                music.unwrap_or_else(|| Playback::of_filler(self.numbers.next(), name))
             });
         }
 
         let is_ready = party.is_media_ready();
         let is_suspended = party
             .speech()
-            .is_some_and(|input| input.suspends_timeout() || party.sdp.holds);
+            .is_some_and(|input| input.suspends_timeout() || party.sdp.has_put_on_hold);
         match &mut party.collecting {
             Some(collector) if is_suspended => collector.stop_timer(),
             Some(collector) if is_ready => collector.start_timer(self.now),

@@ -3,6 +3,10 @@
 //!
 //! With media engines, each UA negotiates with its own line on the engine. Without them, joined UAs
 //! receive each other's SDP (RFC 3725), and a lone UA receives SDP for the discard port.
+//!
+//! An operation mostly records what is wanted in the [`Party`], and `reconcile_sdp` and
+//! `reconcile_requests` send the messages afterwards. A *mark* is a number attached to a request,
+//! by which its response is recognised.
 
 use bytes::Bytes;
 use callring_app::{
@@ -18,11 +22,11 @@ use super::commands::Request;
 use super::delivery::EventQueue;
 use super::dialing::{DialContext, Dialing};
 use super::events::{AppEvent, Cdr, truncate};
+use super::final_update::FinalUpdate;
 use super::inbox::InboxEntry;
 use super::ivr::Ivr;
 use super::negotiation::Negotiation;
 use super::outbox::Outbox;
-use super::parting::Parting;
 use super::party::{
     Counter, LOST, Parties, Party, PartyStage, PendingRequest, Referrer, UnsentRequest,
 };
@@ -44,6 +48,9 @@ const PENDING_MAX: usize = 8;
 const OUTCOME_TIMEOUT: Ms = 120_000;
 /// The size limit for an SDP answer that is stored in the state.
 pub(super) const ANSWER_MAX: usize = 8 * 1024;
+/// A rejected re-INVITE is repeated after this delay plus up to the jitter.
+const REOFFER_DELAY: Ms = 500;
+const REOFFER_JITTER: Ms = 1_500;
 
 /// Sends the SIP messages of the call's parties, and queues the events that result. A party is
 /// addressed by its index in `parties`.
@@ -55,8 +62,8 @@ pub(super) struct Legs<'a> {
     pub(super) recordings: &'a mut Vec<Recording>,
     /// The exits from conference rooms that their hosts have not confirmed.
     pub(super) exits: &'a mut Outbox,
-    /// The seats that have changes to send before those exits.
-    pub(super) partings: &'a mut Vec<Parting>,
+    /// The changes of rooms that must be sent before those exits.
+    pub(super) final_updates: &'a mut Vec<FinalUpdate>,
     pub(super) cdr: &'a mut Cdr,
     pub(super) numbers: &'a mut Counter,
     pub(super) settings: &'a Settings,
@@ -76,6 +83,7 @@ impl<'a> Legs<'a> {
         }
     }
 
+    /// Queues an event about a party for the application.
     pub(super) fn report(&mut self, index: usize, event: &AppEvent<'_>) {
         self.parties[index].report(&mut self.events.inbox, event);
     }
@@ -125,10 +133,12 @@ impl<'a> Legs<'a> {
         Some(index)
     }
 
+    /// Sends the unanswered caller a 180, unless it has had one.
     pub(super) fn ring(&mut self) {
         self.respond_to_caller(Reply::new(180));
     }
 
+    /// Rejects the caller's INVITE, if that is still open, and ends its party.
     pub(super) fn reject(&mut self, reply: Reply) {
         let status = reply.status;
         if let Some(index) = self.respond_to_caller(reply) {
@@ -194,6 +204,7 @@ impl<'a> Legs<'a> {
         Reply::new(200)
     }
 
+    /// Executes a `request` command.
     pub(super) fn request(&mut self, index: usize, request: Request) {
         let method = request.method.unwrap_or_default();
         let kind = request.kind.unwrap_or_else(|| "text/plain".to_owned());
@@ -204,6 +215,7 @@ impl<'a> Legs<'a> {
         self.fail_if_over_limit(index, mark);
     }
 
+    /// Executes a `transfer` command, which sends a REFER to the party.
     pub(super) fn transfer(&mut self, index: usize, to: &str, mut headers: Fields) {
         headers.push(("Refer-To".to_owned(), format!("<{to}>")));
         let is_allowed = self.settings.target(to).check(self.router).is_ok();
@@ -225,7 +237,7 @@ impl<'a> Legs<'a> {
             is_transfer: *method == Method::Refer,
             until: self.now + OUTCOME_TIMEOUT,
             unsent: Some(request),
-            handed: None,
+            unconfirmed_copy: None,
         });
         mark
     }
@@ -247,14 +259,16 @@ impl<'a> Legs<'a> {
         {
             for pending in &mut party.requests {
                 let leg = party.leg.and_then(|leg| self.call.context().legs.leg(leg));
+                // Once the leg has sent the request, the core replicates it and the copy is not
+                // needed.
                 if leg.is_some_and(|leg| leg.has_labelled_request(pending.mark)) {
-                    pending.handed = None;
+                    pending.unconfirmed_copy = None;
                 }
 
                 if let Some(request) = pending.unsent.take()
                     && let Some(leg) = party.leg
                 {
-                    let (method, headers, body) = pending.handed.insert(request).clone();
+                    let (method, headers, body) = pending.unconfirmed_copy.insert(request).clone();
                     let request = in_dialog_request(method, headers, body);
                     self.call.at(leg).request_marked(pending.mark, request);
                 }
@@ -276,11 +290,12 @@ impl<'a> Legs<'a> {
         }
     }
 
+    /// Handles the final response to an in-dialog request. `None` means a timeout.
     pub(super) fn on_response(&mut self, index: usize, mark: u32, response: Option<&Message>) {
         self.on_reinvited(index, mark, response);
         for request in &mut self.parties[index].requests {
             if request.mark == mark {
-                request.handed = None;
+                request.unconfirmed_copy = None;
             }
         }
 
@@ -431,7 +446,7 @@ impl<'a> Legs<'a> {
             party.cdr.status = 487;
         }
         self.cdr.add_leg(party.cdr.clone());
-        self.events.inbox.push(InboxEntry::Gone(party.number));
+        self.events.inbox.push(InboxEntry::PartyEnded(party.number));
 
         let number = party.number;
         let options = if cause == LOST && !party.cdr.incoming {
@@ -496,6 +511,7 @@ impl<'a> Legs<'a> {
             return;
         }
 
+        // A party that is still being dialled only notes its partner. It is joined when it answers.
         let pairs = [(one, other), (other, one)];
         if let Some((dialled, waiting)) = pairs
             .into_iter()
@@ -593,6 +609,8 @@ impl<'a> Legs<'a> {
 
     /// Handles the UA's answer to our offer.
     pub(super) fn on_sdp_answer(&mut self, index: usize, answer: &[u8]) {
+        // With an engine, the answer goes to the party's line. Without one, it may change what the
+        // partner must be offered.
         if self.settings.media && (1..=ANSWER_MAX).contains(&answer.len()) {
             if self.parties[index].is_up() && self.parties[index].sdp.may_retry() {
                 let renumbered = self.renumbered_offer(index);
@@ -643,7 +661,8 @@ impl<'a> Legs<'a> {
             self.warn(reason, "DTMF or audio from an endpoint may be lost");
         } else if negotiation.may_retry() || is_transient {
             // RFC 3261 14.1: retry after a random delay.
-            negotiation.pause = Some(self.now + 500 + self.call.random(0) % 1_500);
+            negotiation.not_before =
+                Some(self.now + REOFFER_DELAY + self.call.random(0) % REOFFER_JITTER);
         } else {
             let message = "cannot set up audio with an endpoint; hanging up its leg";
             self.warn("the endpoint rejected every SDP offer", message);
@@ -660,10 +679,10 @@ impl<'a> Legs<'a> {
             };
             party.sdp.on_adopted(leg);
             for request in &mut party.requests {
-                if let Some(handed) = request.handed.take()
+                if let Some(unconfirmed_copy) = request.unconfirmed_copy.take()
                     && !leg.has_labelled_request(request.mark)
                 {
-                    request.unsent.get_or_insert(handed);
+                    request.unsent.get_or_insert(unconfirmed_copy);
                 }
             }
 
@@ -728,6 +747,7 @@ impl<'a> Legs<'a> {
         };
 
         match answer_for(&partner_sdp, request.sdp()) {
+            // Without an offer in the request, the partner's SDP becomes our offer.
             Some(answer) => self.respond_with_sdp(index, answer),
             None if request.sdp().is_empty() => return self.respond_with_sdp(index, partner_sdp),
             None if is_replacement => {

@@ -1,5 +1,10 @@
 //! Derives from the parties what the call's media engine must have, starts the next step towards
 //! it, and applies each step's result to the parties.
+//!
+//! A *step* is one request to the engine, and only one runs at a time. After each event,
+//! `next_step` picks the most urgent: recovery from a takeover or an engine failure, removals, SDP
+//! that a party waits for, streams, additions such as prompts and bridges, and measurements of
+//! silence. Nothing is queued, so a successor or a new engine needs no history.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +20,9 @@ use super::uploads::Uploads;
 use crate::common::{is_due, is_ipv6_target, unavailable};
 use crate::media::commands::{LineId, MediaProfile, MediaStep, StepOptions, StepResult};
 use crate::media::ivr::{DIGIT_PAUSE, DIGIT_TONE_MS, Playback, Recording, SilencePoll};
-use crate::media::line_session::{FinishedStep, Joins, LineSession, NextStep, StepPurpose, upkeep};
+use crate::media::line_session::{
+    FinishedStep, Joins, LineSession, NextStep, StepPurpose, step_without_result,
+};
 use crate::media::profile::profile_of;
 use crate::media::sdp::is_ipv6;
 
@@ -203,11 +210,11 @@ impl MediaControl<'_> {
 
     /// Returns the recovery step that comes first after a takeover or an engine failure.
     fn next_recovery(&mut self) -> NextStep {
-        if std::mem::take(&mut self.engine.is_unattended) {
-            return upkeep(MediaStep::Attend(self.legs.events.inbox.last_digit()));
+        if std::mem::take(&mut self.engine.needs_attend) {
+            return step_without_result(MediaStep::Attend(self.legs.events.inbox.last_digit()));
         }
 
-        if !std::mem::take(&mut self.engine.is_lost) || self.wanted_lines().is_empty() {
+        if !std::mem::take(&mut self.engine.needs_move) || self.wanted_lines().is_empty() {
             return None;
         }
 
@@ -255,6 +262,7 @@ impl MediaControl<'_> {
         let line = party.line;
         let lines = &mut self.engine.actual.lines;
 
+        // The UA has answered an offer, and the engine does not have that answer yet.
         if let Some(answer) = party.sdp.answer.take()
             && lines.contains(&line)
         {
@@ -269,6 +277,7 @@ impl MediaControl<'_> {
             MediaStep::Offer(line, profile)
         };
 
+        // The UA's request waits for an answer, or for an offer if it has no SDP.
         if let (Some(request), Some(id)) = (request, party.sdp.request) {
             lines.insert(line);
             let step = match request.sdp() {
@@ -278,6 +287,7 @@ impl MediaControl<'_> {
             return Some((step, StepPurpose::Request(line, id)));
         }
 
+        // The unanswered caller needs an answer for a 183 with early media.
         if let Some((id, invite)) = early_invite
             && lines.insert(line)
         {
@@ -293,16 +303,18 @@ impl MediaControl<'_> {
             return Some((offer(), StepPurpose::Reoffer(line)));
         }
 
+        // A fork waits for the offer of its INVITE.
         let fork = party.forks().find(|fork| fork.leg.is_none())?;
         lines.insert(fork.line);
         let offer = MediaStep::Offer(fork.line, fork.profile);
-        Some((offer, StepPurpose::Ring(fork.line)))
+        Some((offer, StepPurpose::ForkOffer(fork.line)))
     }
 
     /// Returns the next step that adds something needed on the existing lines.
     fn next_addition(&mut self, joins: &Joins) -> NextStep {
         let actual = &mut self.engine.actual;
         let recordings = &*self.legs.recordings;
+        // A recording that includes prompts must start before them.
         if recordings.iter().any(|recording| recording.has_prompts)
             && let Some(step) = actual.record(recordings)
         {
@@ -320,7 +332,7 @@ impl MediaControl<'_> {
                 return Some(step);
             }
 
-            let is_audible = is_early || (party.is_media_ready() && !party.sdp.holds);
+            let is_audible = is_early || (party.is_media_ready() && !party.sdp.has_put_on_hold);
             if !is_audible {
                 return None;
             }
@@ -340,7 +352,7 @@ impl MediaControl<'_> {
         self.legs.recordings.iter_mut().find_map(|recording| {
             let part = recording.running_part()?;
             recording.silence_in(SilencePoll::Due)?.poll = SilencePoll::Running;
-            upkeep(MediaStep::Silence(part))
+            step_without_result(MediaStep::Silence(part))
         })
     }
 
@@ -355,6 +367,8 @@ impl MediaControl<'_> {
                 (Some(silence), &StepResult::Silent(ms)) => {
                     silent = silence.on_measured(ms.into(), now).then_some(name);
                 }
+                // After the loss of the engine the measurement is repeated. Any other failure drops
+                // the limit.
                 (Some(silence), StepResult::Lost) => silence.poll = SilencePoll::Due,
                 _ => recording.silence = None,
             }
@@ -398,7 +412,7 @@ impl MediaControl<'_> {
             (StepPurpose::Move, _) => self.on_no_engine(),
             (purpose, StepResult::Lost) => {
                 // What a failed engine has recorded is still uploaded.
-                let is_stopping = matches!(purpose, StepPurpose::Deliver(..));
+                let is_stopping = matches!(purpose, StepPurpose::FinishFile(..));
                 let has_part = !self.uploads.open.all.is_empty() && !is_stopping;
                 self.engine.undo(previous_state, has_part || has_lines);
                 // The engine may turn out to be alive, so keep the answer.
@@ -449,8 +463,8 @@ impl MediaControl<'_> {
                 let index = legs.parties.on_line(line)?;
                 self.on_described(index, id, result);
             }
-            (StepPurpose::Ring(line), StepResult::Described(sdp)) => return Some((line, sdp)),
-            (StepPurpose::Ring(line), _) => legs.on_fork_failed(line, Some(503)),
+            (StepPurpose::ForkOffer(line), StepResult::Described(sdp)) => return Some((line, sdp)),
+            (StepPurpose::ForkOffer(line), _) => legs.on_fork_failed(line, Some(503)),
             (StepPurpose::Reoffer(line), StepResult::Described(sdp)) => {
                 let index = legs.parties.on_line(line)?;
                 legs.parties[index].sdp.reoffer(sdp);
@@ -478,7 +492,7 @@ impl MediaControl<'_> {
                 let is_due = |recording: &Recording| recording.running_part().is_some();
                 legs.ivr().end_any_recordings("failed", is_due);
             }
-            (StepPurpose::Deliver(..), StepResult::Recorded(place)) => {
+            (StepPurpose::FinishFile(..), StepResult::Recorded(place)) => {
                 self.uploads.on_file_finished(legs, place);
             }
             _ => {}
@@ -547,7 +561,7 @@ impl MediaControl<'_> {
         }
 
         let party = &mut legs.parties[index];
-        let is_audible = party.is_media_ready() && !party.sdp.holds;
+        let is_audible = party.is_media_ready() && !party.sdp.has_put_on_hold;
         if is_audible && let Some(playing) = &mut party.playing {
             playing.start_pause(legs.now);
         }
@@ -555,7 +569,7 @@ impl MediaControl<'_> {
         // A hang-up waits for the prompt, unless the UA is on hold and would never receive it.
         is_due(&mut party.audible_until, legs.now);
         let awaits_playout = party.is_leaving && party.audible_until.is_some();
-        let awaits_prompt = party.is_prompted() && !(party.is_leaving && party.sdp.holds);
+        let awaits_prompt = party.is_prompted() && !(party.is_leaving && party.sdp.has_put_on_hold);
         if awaits_playout || awaits_prompt {
             party.silence_at = None;
             legs.ivr().start_recordings(index);

@@ -1,4 +1,8 @@
 //! The offer/answer state (RFC 3264) of one party.
+//!
+//! Only one exchange is in progress at a time. It starts with a request of the UA that waits for
+//! our SDP, or with an offer of ours, which is kept until the UA accepts it and is repeated after a
+//! failure. `legs` sends the messages, and `media_control` obtains the SDP from the engine.
 
 use bytes::Bytes;
 use callring_app::{Leg, Message, RequestId};
@@ -27,13 +31,15 @@ pub(super) struct Negotiation {
     /// The mark of the re-INVITE that carries the offer.
     pub(super) mark: Option<u32>,
     /// When the offer is next retried.
-    pub(super) pause: Option<Ms>,
+    #[serde(rename = "pause")]
+    pub(super) not_before: Option<Ms>,
     /// The number of re-INVITEs for the current change.
     tries: u8,
     /// Without engines: whether the UA may lack its partner's current SDP.
     pub(super) is_stale: bool,
     /// Whether the UA has put the call on hold and receives no audio.
-    pub(super) holds: bool,
+    #[serde(rename = "holds")]
+    pub(super) has_put_on_hold: bool,
 }
 
 impl Negotiation {
@@ -41,7 +47,7 @@ impl Negotiation {
     pub(super) fn accepted(request: &Message, is_initial: bool) -> Self {
         Self {
             is_unacked: is_initial || request.sdp().is_empty(),
-            holds: !is_initial && is_hold(request.sdp()),
+            has_put_on_hold: !is_initial && is_hold(request.sdp()),
             ..Self::default()
         }
     }
@@ -59,6 +65,7 @@ impl Negotiation {
         self.tries < GLARE_TRIES_MAX
     }
 
+    /// Notes that the UA may need new SDP, and starts a new count of attempts.
     pub(super) const fn mark_stale(&mut self) {
         self.is_stale = true;
         self.tries = 0;
@@ -69,13 +76,13 @@ impl Negotiation {
         self.offer = Some(offer.into());
         self.answer = None;
         self.mark = None;
-        self.pause = None;
+        self.not_before = None;
         self.tries = 0;
     }
 
     /// Returns the mark and the offer for a re-INVITE, if one is due.
     pub(super) fn next_offer(&mut self, new_mark: impl FnOnce() -> u32) -> Option<(u32, Bytes)> {
-        if self.mark.is_some() || self.pause.is_some() {
+        if self.mark.is_some() || self.not_before.is_some() {
             return None;
         }
 

@@ -1,5 +1,9 @@
-//! The steps that make the hosts of streams agree with what the parties have requested (SIP.md
-//! S12).
+//! Derives the steps that give the hosts of streams what the parties have requested (SIP.md S12).
+//!
+//! A stream's *host* is the member that has its sockets. An [`OpenStream`] records what that host
+//! was last sent. A step is due when the party's request differs from that record, or when the
+//! record may be out of date: after a takeover, a move to another engine, or a signal from the
+//! host. A stream that no party wants any more is closed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +25,14 @@ use crate::media::commands::{
     StreamRequest, StreamRole, StreamSignal, StreamStatus,
 };
 use crate::media::conference::{ROOM_FULL, Ringing};
-use crate::media::line_session::{NextStep, upkeep};
+use crate::media::line_session::{NextStep, step_without_result};
 
 /// A stream that a host has, or will have after the step in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct OpenStream {
+    /// The number of the party's stream that it serves.
     number: u32,
+    /// The host's identifier for the stream, or 0 until a step has returned one.
     token: u64,
     /// The token and the number of the connection that was last reported.
     connection: Option<(u64, u32)>,
@@ -78,6 +84,7 @@ impl From<RunningStep> for (LineId, bool) {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OpenStreams {
     open: BTreeMap<LineId, OpenStream>,
+    /// The step in progress, if it concerns a stream.
     running: Option<RunningStep>,
 }
 
@@ -141,6 +148,8 @@ impl OpenStreams {
         // A step that has not completed may have assigned a new token.
         let may_use = open.token == token || is_running || !open.is_current;
         open.is_current &= !signal.has_changed;
+        // A signal with another token comes from a stream that the call does not know. That may
+        // have taken the line's audio, so the next step reclaims it.
         if !may_use {
             open.is_current = false;
             open.reclaims = true;
@@ -148,17 +157,18 @@ impl OpenStreams {
         may_use
     }
 
-    /// Returns the next step for a stream that has ended: its parting, or its removal.
+    /// Returns the next step for a stream that has ended: its [final update](super::final_update),
+    /// or its removal.
     pub(super) fn next_removal(
         &mut self,
         legs: &mut Legs<'_>,
         lines: &BTreeSet<LineId>,
     ) -> NextStep {
-        while let Some(parting) = legs.partings.first() {
+        while let Some(final_update) = legs.final_updates.first() {
             let found = self
                 .open
                 .iter_mut()
-                .find(|(_, open)| open.number == parting.number);
+                .find(|(_, open)| open.number == final_update.number);
             if let Some((&id, open)) = found
                 && let Some(&line) = lines.first()
             {
@@ -167,9 +177,10 @@ impl OpenStreams {
                     id,
                     is_closing: false,
                 });
-                return upkeep(MediaStep::Stream(id, parting.request()));
+                return step_without_result(MediaStep::Stream(id, final_update.request()));
             }
-            legs.partings.remove(0);
+            // Without an open stream or a line, the update cannot be sent.
+            legs.final_updates.remove(0);
         }
 
         let (&id, _) = self
@@ -180,7 +191,7 @@ impl OpenStreams {
             id,
             is_closing: true,
         });
-        upkeep(MediaStep::CloseStream(id))
+        step_without_result(MediaStep::CloseStream(id))
     }
 
     /// Returns the next step that opens, pauses, continues or checks a stream on one of `lines`.
@@ -232,6 +243,7 @@ impl OpenStreams {
         let may_begin = party.is_media_ready() && !waits;
         let is_held = party.is_held;
 
+        // The stream begins once the party's media is ready. That of a ringing leg does not wait.
         let stream = party.stream_mut(slot)?;
         if ringing.is_none() && stream.began.is_none() {
             if !may_begin {
@@ -247,12 +259,13 @@ impl OpenStreams {
             open.collect = Some(speech.number);
             open.is_prompted = speech.is_prompted;
         }
-        if let Some(member) = &mut stream.room {
-            let was_held = std::mem::replace(&mut member.participant.is_held, is_held);
-            let has_changed = std::mem::take(&mut member.has_changed);
+        if let Some(membership) = &mut stream.room {
+            let was_held = std::mem::replace(&mut membership.participant.is_held, is_held);
+            let has_changed = std::mem::take(&mut membership.has_changed);
             open.is_current &= !has_changed && was_held == is_held;
         }
 
+        // The default attachment is left out of the step.
         let attachment = Some(attachment).filter(|own| *own != Attachment::main(id));
         let is_same = open.is_paused == is_paused && open.attachment == attachment;
         if open.is_current && is_same && open.ringing == ringing && stream.digits.is_empty() {
@@ -286,20 +299,20 @@ impl OpenStreams {
             reclaims: std::mem::take(&mut open.reclaims),
             digits,
         };
-        upkeep(MediaStep::Stream(id, request))
+        step_without_result(MediaStep::Stream(id, request))
     }
 
     /// Returns the options of the step that has just been returned for `id`.
     pub(super) fn options(&self, legs: &Legs<'_>, id: LineId) -> Option<StepOptions> {
         let open = self.open.get(&id)?;
         let parties = &*legs.parties;
-        if let Some(parting) = legs
-            .partings
+        if let Some(final_update) = legs
+            .final_updates
             .iter()
-            .find(|parting| parting.number == open.number)
+            .find(|final_update| final_update.number == open.number)
         {
             return Some(StepOptions {
-                participant: Some(parting.participant.clone()),
+                participant: Some(final_update.participant.clone()),
                 attachment: open.attachment,
                 ..StepOptions::default()
             });
@@ -338,7 +351,7 @@ impl OpenStreams {
             _ if is_closing => {
                 self.open.remove(&id);
             }
-            (_, None) => open.on_parted(legs, uploads, report),
+            (_, None) => open.on_final_result(legs, uploads, report),
             (StepResult::Stream(status), Some((index, slot))) => {
                 open.on_report(legs, index, slot, &report);
                 if let Some(report) = report.room {
@@ -363,18 +376,19 @@ impl OpenStreams {
 }
 
 impl OpenStream {
-    /// Handles the result of a step for a stream that has ended, which may have been its parting.
-    fn on_parted(&self, legs: &mut Legs<'_>, uploads: &mut Outbox, report: StreamReport) {
+    /// Handles the result of a step for a stream that has ended, which may have been its final
+    /// update.
+    fn on_final_result(&self, legs: &mut Legs<'_>, uploads: &mut Outbox, report: StreamReport) {
         let position = legs
-            .partings
+            .final_updates
             .iter()
-            .position(|parting| parting.number == self.number);
+            .position(|final_update| final_update.number == self.number);
         let is_detached = self
             .attachment
             .is_some_and(|attachment| attachment.role == StreamRole::Detached);
 
         if is_detached && let Some(position) = position {
-            let participant = legs.partings.remove(position).participant;
+            let participant = legs.final_updates.remove(position).participant;
             if let Some(report) = report.room {
                 conference::upload_stopped(legs, uploads, &participant, &report);
             }

@@ -1,4 +1,7 @@
 //! A queue of task payloads that are sent one at a time, each retried until it succeeds.
+//!
+//! The queue is in the call's record, and the task reads its payload from the front. A payload is
+//! removed only when its task has succeeded, so a successor sends it again.
 
 use std::collections::VecDeque;
 
@@ -16,9 +19,11 @@ pub(super) struct Outbox<T = Bytes> {
     waiting: VecDeque<T>,
     #[serde(rename = "runs")]
     is_running: bool,
+    /// The number of consecutive failures of the first payload.
     failures: u32,
     /// When the next attempt is due after a failure.
-    pub(super) pause: Option<Ms>,
+    #[serde(rename = "pause")]
+    pub(super) not_before: Option<Ms>,
 }
 
 /// Returns the exponential backoff after this many consecutive failures: 250 ms up to 16 s.
@@ -57,6 +62,7 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
         self.waiting.push_front(payload);
     }
 
+    /// Returns the payload of the running or next task. It is empty if the queue is.
     pub(super) fn first(&self) -> Bytes {
         self.waiting.front().cloned().unwrap_or_default().into()
     }
@@ -68,7 +74,7 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
 
     /// Like [`Self::try_start`], for the first payload that is ready. It moves that to the front.
     pub(super) fn try_start_first(&mut self, is_ready: impl Fn(&T) -> bool) -> bool {
-        if self.is_running || self.pause.is_some() {
+        if self.is_running || self.not_before.is_some() {
             return false;
         }
 
@@ -88,7 +94,7 @@ impl<T: AsRef<[u8]> + Clone + Default + Into<Bytes>> Outbox<T> {
             self.failures = 0;
         } else {
             self.failures += 1;
-            self.pause = Some(now + backoff(self.failures));
+            self.not_before = Some(now + backoff(self.failures));
         }
     }
 }

@@ -1,5 +1,9 @@
 //! A party is a leg as the application sees it. It keeps one name through all targets and forks
 //! that are tried for it, until its end has been delivered.
+//!
+//! A party is identified in three ways. The application uses its name, which may be reused. Stored
+//! references use its number, which is unique within the call. Functions take its index in
+//! [`Parties`], which is valid only until a party is removed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut, Range};
@@ -8,7 +12,7 @@ use callring_app::{LegId, Method, RequestId};
 use serde::{Deserialize, Serialize};
 
 use super::dialing::{Dialing, Fork, PartyRedial};
-use super::events::{AppEvent, LegCdr, PromptFailure, StoredEvent, truncate};
+use super::events::{AppEvent, LegCdr, PartyNumber, PromptFailure, StoredEvent, truncate};
 use super::inbox::{Inbox, InboxEntry};
 use super::negotiation::Negotiation;
 use super::party_stream::{Membership, Slot, Stream};
@@ -50,12 +54,19 @@ pub(super) enum PartyStage {
     Ringing,
     /// An outgoing leg that is not answered yet.
     Dialing,
+    /// The leg is answered.
     Up,
+    /// The leg has ended, and that event is not delivered yet.
     Gone,
 }
 
-/// The stage and the bridge of each party, which are what events show of them.
-pub(super) type Outline = Vec<(PartyStage, Option<usize>)>;
+/// What events show of one party.
+#[derive(PartialEq, Eq)]
+pub(super) struct PartyOutline {
+    stage: PartyStage,
+    /// The index of the party that it is bridged to.
+    bridged_to: Option<usize>,
+}
 
 /// The method, header fields and body of an in-dialog request.
 pub(super) type UnsentRequest = (Method, Fields, Body);
@@ -72,13 +83,14 @@ pub(super) struct PendingRequest {
     pub(super) unsent: Option<UnsentRequest>,
     /// A copy that is kept until the leg has sent it, because requests queued in the core are not
     /// replicated.
-    pub(super) handed: Option<UnsentRequest>,
+    #[serde(rename = "handed")]
+    pub(super) unconfirmed_copy: Option<UnsentRequest>,
 }
 
 /// The party and REFER for which another party is dialled.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Referrer {
-    pub(super) party: u32,
+    pub(super) party: PartyNumber,
     pub(super) cseq: u32,
 }
 
@@ -104,7 +116,7 @@ pub(super) struct ReferralUris {
 pub(super) struct Party {
     // Identity and stage
     /// Unique within the call, unlike the name, which may be reused.
-    pub(super) number: u32,
+    pub(super) number: PartyNumber,
     pub(super) stage: PartyStage,
     /// `None` while the party is being dialled, and after it has ended.
     pub(super) leg: Option<LegId>,
@@ -113,9 +125,9 @@ pub(super) struct Party {
 
     // Bridging
     /// The party that it is joined to, or will be joined to once it answers.
-    pub(super) partner: Option<u32>,
+    pub(super) partner: Option<PartyNumber>,
     /// The parties whose end does not hang this one up, although they are joined.
-    pub(super) survives: BTreeSet<u32>,
+    pub(super) survives: BTreeSet<PartyNumber>,
     /// Whether its answer has made a bridge that the event in flight does not show.
     pub(super) is_answer_unseen: bool,
     /// Whether it is hung up when the current prompt ends.
@@ -291,7 +303,7 @@ impl Party {
 
     /// Returns whether its speech counts now.
     pub(super) fn is_listening(&self) -> bool {
-        !self.sdp.holds
+        !self.sdp.has_put_on_hold
             && self
                 .speech()
                 .is_some_and(|input| input.may_barge_in || !self.is_prompted())
@@ -365,8 +377,8 @@ impl Party {
         }
     }
 
-    /// Returns the slot and the ID of each stream that hosts must have for it, in the order in
-    /// which they are connected.
+    /// Returns the streams that must be open for this party, in the order in which they are
+    /// connected. Each is given by its [`Slot`], and by the ID that it has in media steps.
     pub(super) fn slots(&self) -> impl Iterator<Item = (Slot, LineId)> {
         let listeners = (0..self.listeners.len()).map(Slot::Listener);
         let slots = [Slot::RoomBot, Slot::Main, Slot::Ringing, Slot::Speech].into_iter();
@@ -491,7 +503,7 @@ impl Party {
         let own = [
             self.dialing.as_ref().and_then(Dialing::deadline),
             self.redial.as_ref().and_then(|redial| redial.wait),
-            self.sdp.pause,
+            self.sdp.not_before,
             self.digits_hidden_until,
             self.wait_warning_at,
             self.silence_at,
@@ -575,7 +587,7 @@ impl Parties {
     }
 
     /// Removes a party whose end has reached the front of the queue, and returns its last event.
-    pub(super) fn remove(&mut self, number: u32) -> Option<StoredEvent> {
+    pub(super) fn remove(&mut self, number: PartyNumber) -> Option<StoredEvent> {
         let party = self.all.remove(self.numbered(number)?);
 
         let status = party.cdr.status;
@@ -619,8 +631,11 @@ impl Parties {
         self.indexes().filter_map(pair).collect()
     }
 
-    pub(super) fn outline(&self) -> Outline {
-        let describe = |index: usize| (self[index].stage, self.bridged_to(index));
+    pub(super) fn outline(&self) -> Vec<PartyOutline> {
+        let describe = |index: usize| PartyOutline {
+            stage: self[index].stage,
+            bridged_to: self.bridged_to(index),
+        };
         self.indexes().map(describe).collect()
     }
 
@@ -647,7 +662,7 @@ impl Parties {
         self.iter().rposition(|party| party.name() == name)
     }
 
-    pub(super) fn numbered(&self, number: u32) -> Option<usize> {
+    pub(super) fn numbered(&self, number: PartyNumber) -> Option<usize> {
         self.iter().position(|party| party.number == number)
     }
 

@@ -1,4 +1,8 @@
 //! The streams that the application has requested for a party, and its membership of a room.
+//!
+//! A party can have several streams at once: one main stream, a bot that has followed it into a
+//! room, named *listeners* that only receive audio, and one for speech recognition. A [`Slot`]
+//! selects one of them. `open_streams` compares them with what their hosts have.
 
 use serde::{Deserialize, Serialize};
 
@@ -30,13 +34,14 @@ pub(super) enum Slot {
 /// A stream that the application has requested for a party.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stream {
+    /// Identifies this request for a stream within the call. A replacement gets a new number.
     pub(super) number: u32,
     pub(super) spec: StreamSpec,
     /// When it was first sent to its host.
     pub(super) began: Option<Ms>,
     /// Whether it has been without a bot for long enough to play the `hold` prompt.
     pub(super) is_waiting: bool,
-    /// The digits that have not been passed on to its host.
+    /// The DTMF digits that have not been passed on to its host.
     pub(super) digits: String,
     /// Whether the call is answered when the task that connects to the bot succeeds.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -116,7 +121,7 @@ impl Stream {
     pub(super) fn passes_digits(&self) -> bool {
         self.room
             .as_ref()
-            .is_some_and(|member| member.participant.passes_digits)
+            .is_some_and(|membership| membership.participant.passes_digits)
     }
 
     /// Queues a digit for its bot, or for a room that passes it on.

@@ -1,5 +1,9 @@
 //! Waits for the prompts that are slow to load. One task waits for all of them, so that the call's
 //! media steps continue meanwhile.
+//!
+//! A `Play` step does not wait for such a prompt, and its party is marked as loading. The task
+//! returns when one of the prompts is ready or has failed. That party's mark is then cleared, which
+//! makes its step due again or ends its playback.
 
 use std::time::Duration;
 

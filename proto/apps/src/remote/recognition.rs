@@ -1,5 +1,9 @@
 //! Runs the speech part of a `collect`: starts its listener, and acts on what its host reports
 //! (SIP.md S12.1).
+//!
+//! The *listener* is a listen-only stream whose host runs the recogniser. If the caller speaks
+//! during the prompt, the prompt stops (barge-in). If that speech turns out to be blank, or audio
+//! was lost, the prompt is repeated so that the caller speaks again.
 
 use super::commands::Collect;
 use super::events::truncate;
@@ -75,6 +79,8 @@ pub(super) fn on_status(
 
     input.progress = match (stage, phase) {
         (_, StreamPhase::Failed(error)) => Progress::Failed(truncate(error).to_owned()),
+        // A result that was reported while the stream was still open may be incomplete, so listen
+        // again.
         (SpeechStage::Done(_), StreamPhase::Closed) if previous == Progress::Replaced => {
             party.renew_listener(legs.numbers);
             return;
@@ -94,7 +100,9 @@ pub(super) fn on_status(
         collector.stop_timer();
     }
     if input.is_finished() {
-        legs.events.inbox.push(InboxEntry::Late(party.number));
+        legs.events
+            .inbox
+            .push(InboxEntry::CollectEnded(party.number));
     }
     if input.is_finished() || input.progress == Progress::BargedIn {
         party.playing.take_if(|playback| playback.is_prompt());

@@ -1,4 +1,7 @@
 //! Pauses, resumes and stops the recordings of a call and of its rooms.
+//!
+//! The call's own recordings change at once. A room's recording belongs to the member that hosts
+//! the room, so a change is queued at a participant and sent with its next step.
 
 use super::legs::Legs;
 use super::party::Party;
@@ -42,7 +45,7 @@ pub(super) fn set_paused(
             .parties
             .iter()
             .filter_map(Party::membership)
-            .map(|member| &member.participant)
+            .map(|membership| &membership.participant)
             .any(|participant| participant.room == room && participant.state.is_recorded);
     }
 
@@ -83,13 +86,13 @@ pub(super) fn change_room_recording(legs: &mut Legs<'_>, room: &str, change: Rec
         .into_iter()
         .min_by_key(|index| parties[*index].first_room_change().is_none());
     waiting.retain(|index| {
-        let member = parties[*index].membership();
-        sender.is_none() || member.is_some_and(Membership::changes_recording)
+        let membership = parties[*index].membership();
+        sender.is_none() || membership.is_some_and(Membership::changes_recording)
     });
 
     for index in sender.into_iter().chain(waiting) {
-        if let Some(member) = parties[index].membership_mut() {
-            member.request(legs.numbers.next(), RoomChange::Recording(change));
+        if let Some(membership) = parties[index].membership_mut() {
+            membership.request(legs.numbers.next(), RoomChange::Recording(change));
         }
     }
 }

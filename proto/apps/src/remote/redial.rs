@@ -24,6 +24,7 @@ pub(super) fn start(legs: &mut Legs<'_>, index: usize) -> bool {
     party.dialing = Some(Dialing::for_redial(redial));
     party.from_name.clone_from(&redial.from_name);
 
+    // The lost leg gets its own entry in the CDR, and the party's entry starts again.
     let mut lost = party.cdr.clone();
     lost.ended_ms = legs.now;
     lost.cause = LOST.to_owned();
@@ -47,8 +48,9 @@ pub(super) fn start(legs: &mut Legs<'_>, index: usize) -> bool {
     true
 }
 
-/// Selects the next target if the party is being redialled. Returns false if it is, and has none
-/// now.
+/// Selects the next target of a party that is being redialled. Returns false if the redial must
+/// wait or has failed, and true if dialling can continue, also for a party that is not being
+/// redialled.
 pub(super) fn select_target(legs: &mut Legs<'_>, index: usize) -> bool {
     let party = &mut legs.parties[index];
     let (Some(redial), Some(dialing)) = (&mut party.redial, &mut party.dialing) else {

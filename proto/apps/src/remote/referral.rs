@@ -27,11 +27,15 @@ struct Destination {
     to: String,
     targets: Vec<String>,
     headers: Fields,
+    /// The call that has the consulted party. It is tried first.
     internal: Option<InternalTarget>,
+    /// The dialog to replace, if its UA may be dialled directly.
     dialog: Option<DialogLocation>,
 }
 
 impl EventContext<'_> {
+    /// Handles a party's REFER. The response is delayed if the dialog in its Replaces must be
+    /// looked up.
     pub(super) fn on_refer(&mut self, index: usize, id: RequestId, refer: &Message) {
         if !self.may_refer(index) {
             let reason = "the party is not a dialled agent, and `refer_from` does not allow it";
@@ -103,12 +107,12 @@ impl EventContext<'_> {
 
     pub(super) fn on_lookup_signal(&mut self, signal: LookupSignal) {
         match signal {
-            LookupSignal::Has { place, mark } => {
-                self.resume(|referral| referral.mark == mark, place);
+            LookupSignal::Response { found, mark } => {
+                self.resume(|referral| referral.mark == mark, found);
             }
-            LookupSignal::WhoHas {
+            LookupSignal::Request {
                 dialog,
-                asker,
+                requester,
                 mark,
             } => {
                 let partner = |leg| replacement::other_leg(&self.state.parties, leg);
@@ -123,7 +127,7 @@ impl EventContext<'_> {
                     }
                     _ => None,
                 };
-                dialog_lookup::respond(&mut self.call, &asker, mark, found);
+                dialog_lookup::respond(&mut self.call, &requester, mark, found);
             }
         }
     }

@@ -49,6 +49,7 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
 
     let party = &mut legs.parties[index];
     let call = &mut legs.call;
+    // The end of the replaced leg must not count as the end of the call.
     if party.cdr.incoming || setup.origin.is_none() {
         call.push_command(Command::ContinueCall);
     }
@@ -62,6 +63,8 @@ pub(super) fn on_invite(setup: &mut LegSetup<'_>, id: RequestId, invite: &Messag
         _ => call.at(old_leg).hang_up(),
     }
 
+    // The party starts again as an incoming leg. If it was answered, the new INVITE is answered
+    // too.
     let is_answered = party.is_up() || party.sdp.request.is_some();
     party.stage = PartyStage::Ringing;
     party.leg = Some(call.leg());

@@ -1,5 +1,9 @@
 //! Sets up the call's legs: admits the incoming INVITE, and sends the outgoing INVITEs of `dial`
 //! commands and handles their responses.
+//!
+//! A dialled party passes through `dial`, which creates it, `next_target`, which adds the forks of
+//! one target, `invite`, once a fork's offer is ready, and `on_dialled`. The first fork to answer
+//! becomes the party's leg, and the party is then joined to the one that it was dialled for.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +67,8 @@ pub(super) struct CallOrigin {
     /// The URI that the caller dialled. It is our From when we call back.
     called: String,
     /// The Max-Forwards of outgoing INVITEs.
-    hops: u8,
+    #[serde(rename = "hops")]
+    max_forwards: u8,
     /// Stored in the state's extension.
     #[serde(skip)]
     pub(super) identity: CallerIdentity,
@@ -126,7 +131,7 @@ impl LegSetup<'_> {
             caller,
             identity: CallerIdentity::of(invite, caller, source.user),
             called: to.to_owned(),
-            hops: invite.max_forwards().unwrap_or(70).saturating_sub(1),
+            max_forwards: invite.max_forwards().unwrap_or(70).saturating_sub(1),
         });
 
         // RFC 3325: the application does not receive untrusted identity assertions.
@@ -140,8 +145,9 @@ impl LegSetup<'_> {
             call_id,
             peer,
             user: source.user,
-            headers: headers_by_name(filter.screen(HeaderPolicy::default().passed(invite))),
+            headers: headers_by_name(filter.filter_fields(HeaderPolicy::default().passed(invite))),
         };
+        // The caller is the first party.
         self.legs.report(0, &event);
     }
 
@@ -313,7 +319,10 @@ impl LegSetup<'_> {
                 None => from,
             },
             to,
-            max_forwards: self.origin.as_ref().map_or(70, |origin| origin.hops),
+            max_forwards: self
+                .origin
+                .as_ref()
+                .map_or(70, |origin| origin.max_forwards),
             ..dial
         };
 
@@ -364,6 +373,8 @@ impl LegSetup<'_> {
         let Some((index, fork)) = self.legs.parties.find_fork(|fork| fork.line == line) else {
             return;
         };
+        // The dialling state is detached meanwhile, because building the INVITE borrows the
+        // parties.
         let Some(mut dialing) = self.legs.parties[index].dialing.take() else {
             return;
         };
@@ -407,6 +418,7 @@ impl LegSetup<'_> {
             return;
         };
 
+        // Early media comes from this fork, so the party uses its line for now.
         if !response.sdp().is_empty() {
             self.legs.parties[index].line = fork.line;
             self.legs.on_sdp_answer(index, response.sdp());

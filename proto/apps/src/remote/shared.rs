@@ -1,4 +1,8 @@
 //! Executes the `shared` commands of a call one at a time, and reports each in a `shared` event.
+//!
+//! A `shared` command reads or writes a named value that all calls of an application share across
+//! the cluster. The commands wait in the call's record, so that they run in their order and survive
+//! a takeover.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,7 +11,7 @@ use callring_app::{Call, SharedRecord, SharedVersion, TaskError};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
-use super::arguments::{Name, Seconds, given};
+use super::arguments::{Name, Seconds, deserialize_present};
 use super::events::{AppEvent, StoredEvent};
 use super::task_payloads::SHARED_TASK;
 use crate::common::Ms;
@@ -47,7 +51,7 @@ fn deserialize_condition<'de, D: Deserializer<'de>>(
 #[serde(deny_unknown_fields)]
 pub(super) struct SharedCommand {
     name: Name,
-    #[serde(default, deserialize_with = "given")]
+    #[serde(default, deserialize_with = "deserialize_present")]
     value: Option<Value>,
     #[serde(default, deserialize_with = "deserialize_condition")]
     if_version: Condition,
@@ -71,6 +75,7 @@ impl SharedCommand {
     }
 }
 
+/// A `shared` command as the record stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Operation {
     name: String,
@@ -126,6 +131,7 @@ impl SharedQueue {
             Condition::None | Condition::IsAbsent => None,
         };
 
+        // The JSON value `null` stands for a removal.
         match (next.value.as_deref(), next.condition, expected) {
             (None, ..) | (Some("null"), Condition::IsAbsent, _) => record.get(SHARED_TASK),
             (Some("null"), _, Some(expected)) => record.remove_if(SHARED_TASK, expected),

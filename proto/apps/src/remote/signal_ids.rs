@@ -1,5 +1,8 @@
 //! Remembers the IDs of a call's older signals as short hashes, so that a call can accept many
 //! signals while its record stays small.
+//!
+//! The inbox keeps the latest IDs in full, and moves older ones here. Each entry is one `u64`, with
+//! a 48-bit hash of the ID and a 16-bit time of arrival. The list is stored in base64.
 
 use std::collections::VecDeque;
 
@@ -14,9 +17,10 @@ pub(super) const ID_TTL: Ms = 60_000;
 /// With this many IDs, the oldest is forgotten early, but not before `ID_TTL_MIN`.
 const HASHES_MAX: usize = 1_000;
 const ID_TTL_MIN: Ms = 10_000;
-/// An entry has the hash in its upper 48 bits, and the signal's time in these units in the others.
+/// The unit of an entry's time.
 const TICK: Ms = 100;
-const TIME_BITS: u64 = 0xffff;
+/// Selects the time in an entry. The other bits are the hash.
+const TIME_MASK: u64 = 0xffff;
 
 /// The entries, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,18 +45,18 @@ impl TryFrom<String> for SignalHashes {
 }
 
 fn hash(id: &str) -> u64 {
-    SipHasher24::new_with_keys(0, 0).hash(id.as_bytes()) & !TIME_BITS
+    SipHasher24::new_with_keys(0, 0).hash(id.as_bytes()) & !TIME_MASK
 }
 
 /// Returns a lower bound of an entry's age. The time wraps after 109 minutes.
 fn age(entry: u64, now: Ms) -> Ms {
-    ((now / TICK).wrapping_sub(entry) & TIME_BITS).saturating_sub(1) * TICK
+    ((now / TICK).wrapping_sub(entry) & TIME_MASK).saturating_sub(1) * TICK
 }
 
 impl SignalHashes {
     pub(super) fn contains(&self, id: &str) -> bool {
         let hash = hash(id);
-        self.0.iter().any(|entry| entry & !TIME_BITS == hash)
+        self.0.iter().any(|entry| entry & !TIME_MASK == hash)
     }
 
     pub(super) fn expire(&mut self, now: Ms) {
@@ -69,7 +73,7 @@ impl SignalHashes {
         if self.0.len() >= HASHES_MAX {
             self.0.pop_front();
         }
-        let time = (arrived_at / TICK) & TIME_BITS;
+        let time = (arrived_at / TICK) & TIME_MASK;
         self.0.push_back(hash(id) | time);
     }
 }

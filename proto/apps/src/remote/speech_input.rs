@@ -82,7 +82,9 @@ impl SpeechListener {
 /// The progress of the speech in a `collect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Progress {
+    /// No speech has been detected yet.
     Waiting,
+    /// The caller is speaking, or the utterance is being recognised.
     Speaking,
     /// Like `Speaking`, and the speech has stopped the prompt.
     BargedIn,

@@ -13,9 +13,9 @@ use super::arguments::Name;
 use super::commands::{AppState, Command, Verb, check_keep};
 use super::delivery::{EventQueue, InFlightEvent};
 use super::events::Cdr;
+use super::final_update::FinalUpdate;
 use super::open_streams::OpenStreams;
 use super::outbox::Outbox;
-use super::parting::Parting;
 use super::party::{Counter, Parties, Party, PartyStage};
 use super::passwords::hide_passwords;
 use super::setup::CallOrigin;
@@ -61,11 +61,14 @@ pub(super) struct Lifecycle {
 /// The per-call state of a webhook application.
 #[derive(Clone, Default)]
 pub struct State {
+    /// The application's own state, and its version.
     pub(super) app: AppState,
     pub(super) lifecycle: Lifecycle,
     pub(super) events: EventQueue,
     pub(super) parties: Parties,
+    /// What outgoing INVITEs inherit from the incoming one. `None` in an originated call.
     pub(super) origin: Option<CallOrigin>,
+    /// The deadlines of the application's timers, by name.
     pub(super) timers: BTreeMap<String, Ms>,
     pub(super) engine: LineSession,
     pub(super) recordings: Vec<Recording>,
@@ -74,6 +77,7 @@ pub struct State {
     /// Finished recordings.
     pub(super) uploads: Outbox,
     pub(super) cdr: Cdr,
+    /// Issues the numbers of parties, playbacks, streams and requests.
     pub(super) numbers: Counter,
     pub(super) open_recordings: OpenRecordings,
     pub(super) streams: OpenStreams,
@@ -82,13 +86,13 @@ pub struct State {
     pub(super) shared: SharedQueue,
     /// Exits from conference rooms.
     pub(super) exits: Outbox,
-    /// The seats that have changes to send before those exits.
-    pub(super) partings: Vec<Parting>,
+    /// The changes of rooms that must be sent before those exits.
+    pub(super) final_updates: Vec<FinalUpdate>,
     /// The callbacks of a TwiML application.
     pub(super) callbacks: Outbox<String>,
     /// The uploads that are still to be transcribed.
     pub(super) transcriptions: Outbox<String>,
-    /// Whether the state of that application has a URL with a password, which is never shown.
+    /// Whether the state of a TwiML application has a URL with a password, which is never shown.
     pub(super) has_password: bool,
 }
 
@@ -168,6 +172,7 @@ impl fmt::Debug for State {
 impl State {
     /// Checks that all commands can be executed, and assigns names to unnamed new legs.
     pub(super) fn check(&self, commands: &mut [Command]) -> Result<(), String> {
+        // Track the legs and timers that the call would have after each command of the list.
         let mut present: BTreeSet<String> = self
             .parties
             .iter()
@@ -273,6 +278,7 @@ impl State {
     /// Returns the CDR as the `over` event reports it.
     pub(super) fn final_cdr(&self) -> Cdr {
         let mut cdr = self.cdr.clone();
+        // The count includes `over` itself.
         cdr.events += u32::from(!self.lifecycle.is_over);
         cdr.ms = cdr.ended_ms();
         cdr
@@ -284,12 +290,12 @@ impl State {
         let own = [
             self.lifecycle.until,
             in_flight.and_then(InFlightEvent::deadline),
-            self.engine.pause,
-            self.signals.pause,
-            self.uploads.pause,
-            self.exits.pause,
-            self.callbacks.pause,
-            self.transcriptions.pause,
+            self.engine.not_before,
+            self.signals.not_before,
+            self.uploads.not_before,
+            self.exits.not_before,
+            self.callbacks.not_before,
+            self.transcriptions.not_before,
         ];
 
         let parties = self.parties.iter().flat_map(Party::deadlines);

@@ -1,10 +1,13 @@
 //! Ends the streams of a party, and queues the events that report it.
+//!
+//! A stream is only removed from its party here. `open_streams` then finds that no party wants it,
+//! and closes it at its host. Leaving a conference room also queues an exit for that room's host.
 
 use callring_app::Command;
 
 use super::events::{AppEvent, truncate};
+use super::final_update::FinalUpdate;
 use super::legs::Legs;
-use super::parting::Parting;
 use super::party_stream::{Membership, Slot, Stream};
 use super::task_payloads::CONNECT_TASK;
 use crate::media::conference::{Exit, ROOM_FULL};
@@ -88,8 +91,8 @@ impl Legs<'_> {
             }
             // The party can still enter the room when it answers.
             Slot::Ringing => {
-                if let Some(member) = self.parties[index].membership_mut() {
-                    member.ringing = None;
+                if let Some(membership) = self.parties[index].membership_mut() {
+                    membership.ringing = None;
                 }
             }
         }
@@ -123,17 +126,18 @@ impl Legs<'_> {
         }
 
         self.report_end(index, &stream, end);
+        // A room that has ended, rejected the party or failed takes no further changes from it.
         if !matches!(
             end,
             StreamEnd::RoomEnded | StreamEnd::RoomFull | StreamEnd::Failed(_)
         ) {
-            self.partings.extend(Parting::of(&stream));
+            self.final_updates.extend(FinalUpdate::of(&stream));
         }
 
-        if let Some(member) = stream.room {
+        if let Some(membership) = stream.room {
             self.parties[index].is_held = false;
             if stream.began.is_some() && end != StreamEnd::RoomFull {
-                self.leave_room(*member);
+                self.leave_room(*membership);
             }
         }
     }
@@ -142,18 +146,18 @@ impl Legs<'_> {
     /// party has no such bot.
     pub(super) fn end_bot(&mut self, index: usize, end: StreamEnd<'_>) -> bool {
         let following = self.parties[index].room_bot.take();
-        let Some(member) = self.parties[index].membership_mut() else {
+        let Some(membership) = self.parties[index].membership_mut() else {
             return false;
         };
 
         let ms = if let Some(bot) = following {
             bot.duration(self.now)
-        } else if member.participant.bot.take().is_some() {
-            self.now.saturating_sub(member.bot_began)
+        } else if membership.participant.bot.take().is_some() {
+            self.now.saturating_sub(membership.bot_began)
         } else {
             return false;
         };
-        member.has_changed = true;
+        membership.has_changed = true;
 
         let event = AppEvent::Streamed {
             name: None,
@@ -171,8 +175,8 @@ impl Legs<'_> {
         let reason = end.as_str();
         let error = end.error();
         let event = match &stream.room {
-            Some(member) => AppEvent::ConferenceLeft {
-                room: &member.participant.room,
+            Some(membership) => AppEvent::ConferenceLeft {
+                room: &membership.participant.room,
                 ms,
                 reason,
                 error,
@@ -192,14 +196,14 @@ impl Legs<'_> {
     }
 
     /// Queues the exit of a party that a host may have seated.
-    fn leave_room(&mut self, member: Membership) {
-        let participant = member.participant;
+    fn leave_room(&mut self, membership: Membership) {
+        let participant = membership.participant;
         let exit = Exit {
             app: self.settings.name.to_owned(),
             room: participant.room,
             number: participant.number,
             state: participant.state,
-            ends: member.ends_on_exit && participant.state.id != 0,
+            ends: membership.ends_on_exit && participant.state.id != 0,
         };
         self.exits.push(&exit);
     }

@@ -1,4 +1,8 @@
 //! Executes the commands that start and stop a leg's audio streams (SIP.md S12).
+//!
+//! A party has one *main* stream, which is two-way or only listens, and up to four named
+//! *listeners*. A two-way stream is the party's source of audio, so starting one answers the call
+//! and ends a bridge. The commands change only the party, and `open_streams` opens the streams.
 
 use callring_app::{Task, TaskOutcome};
 use callring_sip::uri::{Uri, unescape};
@@ -82,6 +86,7 @@ fn add_listener(setup: &mut LegSetup<'_>, index: usize, command: arguments::Stre
 
     let listeners = &mut legs.parties[index].listeners;
     let position = listeners.len();
+    // The listener is added before it is checked, so that its failure is reported like any other.
     listeners.push(listener);
 
     let error = if !legs.settings.media {

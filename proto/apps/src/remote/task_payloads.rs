@@ -20,10 +20,15 @@ pub(super) const EXIT_TASK: TaskId = 9;
 pub(super) const CALLBACK_TASK: TaskId = 10;
 pub(super) const TRANSCRIPTION_TASK: TaskId = 11;
 
+/// The number of blocks of task IDs for push notifications.
+const PUSH_BLOCKS: usize = 2_048;
+
 /// Returns the first of the task IDs for the push notifications of the party with this number.
 pub(super) fn push_task(party: u32) -> TaskId {
-    let slot = (party as usize + 2_047) % 2_048 + 1;
-    TaskId::try_from(5 + slot * FORKS_MAX).unwrap_or(TaskId::MAX)
+    // Each party has a block of `FORKS_MAX` IDs above the fixed ones. Parties 1 to 2048 get the
+    // blocks 1 to 2048, and later ones wrap around.
+    let block = (party as usize + PUSH_BLOCKS - 1) % PUSH_BLOCKS + 1;
+    TaskId::try_from(5 + block * FORKS_MAX).unwrap_or(TaskId::MAX)
 }
 
 /// The task that sends an [`EventDelivery`] and returns a [`DeliveryResult`], both in postcard.

@@ -1,5 +1,9 @@
 //! What only the calls of a TwiML application have: the field `twiml` of a response, updates that
 //! interrupt a request, and a limit on which parties may transfer.
+//!
+//! A TwiML application runs as a webhook application whose events go to an interpreter inside the
+//! node. An *update* is a change to a live call through Twilio's REST API. It arrives as a signal,
+//! and may have to interrupt the interpreter's HTTP request for that leg.
 
 use std::borrow::Cow;
 

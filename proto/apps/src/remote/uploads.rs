@@ -62,6 +62,7 @@ impl OpenRecording {
         }
     }
 
+    /// Returns whether `recording` is the one that this entry belongs to.
     fn is_of(&self, recording: &Recording) -> bool {
         let is_stereo = |leg: Option<LegAudio>| leg.map(|leg| leg.is_stereo);
         let is_same =
@@ -88,6 +89,7 @@ impl OpenRecording {
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenRecordings {
     pub(super) all: Vec<OpenRecording>,
+    /// The locations of the finished files that an open recording still needs, oldest first.
     pub(super) files: Vec<String>,
 }
 
@@ -186,6 +188,7 @@ impl Uploads<'_> {
                 open.paused_at.get_or_insert(legs.now);
             }
 
+            // The part continues, unless it has too many files. The recording then starts another.
             if let Some(wanted) =
                 wanted.filter(|wanted| wanted.part.is_some() && wanted.part == open.part)
             {
@@ -208,6 +211,7 @@ impl Uploads<'_> {
     /// Queues the upload of the current part of an open recording, and its transcription.
     fn queue_part(&mut self, legs: &mut Legs<'_>, index: usize, is_last: bool) {
         let OpenRecordings { all, files } = &mut *self.open;
+        // Take this part's files, and keep only those that other open recordings still need.
         let count = std::mem::take(&mut all[index].files);
         let mut earlier = files[files.len().saturating_sub(count)..].to_vec();
         let kept = all.iter().map(|open| open.files).max().unwrap_or_default();

@@ -1,4 +1,7 @@
 //! A routing table that is ready for calls: indexed, with the names of its routes, and shared.
+//!
+//! Every decision that depends on a route goes through [`Lookup`], with the index. Those that
+//! depend only on the peers are forwarded to the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -31,7 +34,9 @@ pub struct DialPlan {
     table: Arc<Routes>,
     index: Arc<RouteIndex>,
     settings: Arc<TableSettings>,
+    /// The names of the peers whose REFERs and redirects callring executes.
     transferring_peers: Arc<BTreeSet<String>>,
+    /// The peers that require RTP or SRTP in relayed calls, by name.
     media_profiles: Arc<BTreeMap<String, MediaProfile>>,
 }
 
@@ -163,6 +168,8 @@ impl Router for DialPlan {
     }
 
     fn route_number(&self, number: &str, from: Option<&str>) -> Result<Plan, String> {
+        // An application dials without an incoming request, so build an INVITE for the routes to
+        // match.
         let call = TestCall {
             uri: number.to_owned(),
             from: from.map(str::to_owned),

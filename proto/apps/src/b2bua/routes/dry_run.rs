@@ -1,4 +1,7 @@
 //! Reports what a dial plan would do with an INVITE, using the functions that real calls use.
+//!
+//! The report names the matching route, explains why the routes before it do not match, and shows
+//! the INVITE that each target would receive. Nothing is sent, and no webhook is queried.
 
 use callring_app::{Callee, Message, Source};
 use serde::{Deserialize, Serialize};
@@ -115,6 +118,7 @@ pub(super) fn run(
     let selection = lookup.application(invite, source).unwrap_or_default();
     let app = selection.app.unwrap_or(default_app);
     report.app = Some(app.to_owned());
+    // Only the B2BUA dials a route's targets.
     if !["b2bua", Relay::NAME].contains(&app) {
         return report;
     }

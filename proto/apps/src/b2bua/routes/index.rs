@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::net::SocketAddr;
 
 use super::Routes;
-use super::literals::{Run, required_runs};
+use super::literals::{RequiredText, required_texts};
 use super::route_entry::RouteEntry;
 
 /// The longest key, in bytes. It bounds the work for each byte of a URI.
@@ -22,8 +22,12 @@ pub(super) struct RouteIndex {
     tries: [Trie; 3],
     /// The positions of the routes that have no key.
     unindexed: Vec<usize>,
+    /// Whether any route constrains the owner of its calls. If not, that lookup is skipped.
     pub(super) has_placement: bool,
+    /// Whether any route overrides the application or the replication. If not, that lookup is
+    /// skipped.
     pub(super) has_selection: bool,
+    /// The socket addresses that the routes' targets name.
     pub(super) target_addresses: BTreeSet<SocketAddr>,
 }
 
@@ -38,25 +42,29 @@ impl RouteIndex {
         };
 
         // Count how often each key occurs for each URI.
-        let runs_by_route: Vec<Vec<UriRun>> = routes().map(runs_of).collect();
+        let texts_by_route: Vec<Vec<UriText>> = routes().map(required_texts_of).collect();
         let mut uses: BTreeMap<(usize, &[u8]), usize> = BTreeMap::new();
-        for UriRun { uri, run } in runs_by_route.iter().flatten() {
-            for text in run {
+        for UriText { uri, alternatives } in texts_by_route.iter().flatten() {
+            for text in alternatives {
                 *uses.entry((*uri, key(text))).or_default() += 1;
             }
         }
 
-        for (position, runs) in runs_by_route.iter().enumerate() {
-            // The best run is shared with the fewest routes. Among those, a long one is rarest.
-            let best = runs.iter().min_by_key(|UriRun { uri, run }| {
-                let shared = run.iter().map(|text| uses.get(&(*uri, key(text)))).max();
-                (shared, Reverse(run.iter().map(String::len).min()))
+        for (position, texts) in texts_by_route.iter().enumerate() {
+            // File the route under the text that the fewest routes share. Among those, prefer a
+            // long one, which is least likely to occur in a URI.
+            let best = texts.iter().min_by_key(|UriText { uri, alternatives }| {
+                let shared = alternatives
+                    .iter()
+                    .map(|text| uses.get(&(*uri, key(text))))
+                    .max();
+                (shared, Reverse(alternatives.iter().map(String::len).min()))
             });
 
             if let Some(best) = best
                 && let Some(trie) = index.tries.get_mut(best.uri)
             {
-                for text in &best.run {
+                for text in &best.alternatives {
                     trie.insert(key(text), position);
                 }
             } else {
@@ -83,6 +91,7 @@ impl RouteIndex {
             loop {
                 let Reverse((&position, rest)) = heads.pop()?;
                 heads.extend(rest.split_first().map(Reverse));
+                // A route with several alternatives may be in several lists.
                 if previous.replace(position) != Some(position) {
                     return Some(position);
                 }
@@ -91,27 +100,32 @@ impl RouteIndex {
     }
 }
 
-/// A run that the pattern for one of a request's URIs requires.
-struct UriRun {
+/// Text that a route's pattern requires in one of a request's URIs.
+struct UriText {
     /// The position of that URI in `RouteIndex::tries`.
     uri: usize,
-    run: Run,
+    alternatives: RequiredText,
 }
 
-/// Returns the runs of a route's URI patterns.
-fn runs_of(route: RouteEntry<'_>) -> Vec<UriRun> {
+/// Returns all texts that a route's URI patterns require.
+fn required_texts_of(route: RouteEntry<'_>) -> Vec<UriText> {
     let [request_uri, to, from, _] = route.conditions.patterns();
 
-    let mut runs = Vec::new();
+    let mut texts = Vec::new();
     for (uri, pattern) in [request_uri, to, from].into_iter().enumerate() {
         if let Some(pattern) = pattern {
-            let required = required_runs(pattern.as_str());
-            runs.extend(required.into_iter().map(|run| UriRun { uri, run }));
+            let required = required_texts(pattern.as_str());
+            texts.extend(
+                required
+                    .into_iter()
+                    .map(|alternatives| UriText { uri, alternatives }),
+            );
         }
     }
-    runs
+    texts
 }
 
+/// Returns the trie key for a text. A prefix suffices, since it occurs wherever the text does.
 fn key(text: &str) -> &[u8] {
     text.as_bytes().get(..KEY_MAX).unwrap_or(text.as_bytes())
 }

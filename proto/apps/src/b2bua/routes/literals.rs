@@ -2,34 +2,40 @@
 //!
 //! The analysis is conservative: it ignores anchors and case, and treats what it cannot enumerate
 //! as arbitrary text. The route index uses it to rule routes out, never to accept one.
+//!
+//! For example, `^sip:(110|112)\d*@` requires two texts: one of `sip:110` and `sip:112`, and then
+//! `@`. They are built bottom-up from the syntax tree. A concatenation joins adjacent texts, an
+//! alternation unites them, and an unbounded repetition starts a new one.
 
 use regex_syntax::ParserBuilder;
 use regex_syntax::hir::{Class, Hir, HirKind};
 
-/// The largest number of alternatives in one `Run`.
+/// The largest number of alternatives in one `RequiredText`.
 const ALTERNATIVES_MAX: usize = 32;
 /// A class with more characters, such as all digits, would rule out few routes.
 const CLASS_MAX: usize = 9;
 
 /// Alternative strings in lower case, one of which occurs in every match.
-pub(super) type Run = Vec<String>;
+pub(super) type RequiredText = Vec<String>;
 
-/// Returns the runs of a valid pattern, none of which has an empty alternative.
-pub(super) fn required_runs(pattern: &str) -> Vec<Run> {
+/// Returns the texts that a valid pattern requires. Those with an empty alternative require
+/// nothing, and are left out.
+pub(super) fn required_texts(pattern: &str) -> Vec<RequiredText> {
     // Like the engine, the parser knows classes and case only in ASCII.
     let mut parser = ParserBuilder::new().unicode(false).utf8(false).build();
-    let Ok(Runs(mut runs)) = parser.parse(pattern).map(|hir| Runs::of(&hir)) else {
+    let Ok(TextSequence(mut texts)) = parser.parse(pattern).map(|hir| TextSequence::of(&hir))
+    else {
         return Vec::new();
     };
-    runs.retain(|run| !run.iter().any(String::is_empty));
-    runs
+    texts.retain(|text| !text.iter().any(String::is_empty));
+    texts
 }
 
-/// The runs of a subexpression, in order. A match starts with the first and ends with the last. If
-/// there is only one, it lists all matches.
-struct Runs(Vec<Run>);
+/// The texts that a subexpression requires, in order, with arbitrary text between them. A match
+/// starts with the first and ends with the last. If there is only one, it lists all matches.
+struct TextSequence(Vec<RequiredText>);
 
-impl Runs {
+impl TextSequence {
     fn empty() -> Self {
         Self(vec![vec![String::new()]])
     }
@@ -38,7 +44,7 @@ impl Runs {
         Self::empty().then_arbitrary()
     }
 
-    /// The parser has limited the depth of nesting.
+    /// Analyses a subexpression. The recursion is bounded, because the parser limits the nesting.
     fn of(hir: &Hir) -> Self {
         match hir.kind() {
             HirKind::Empty | HirKind::Look(_) => Self::empty(),
@@ -86,8 +92,8 @@ impl Runs {
         self
     }
 
-    /// Appends the runs of the next subexpression. Adjacent runs are joined unless that would give
-    /// too many alternatives.
+    /// Appends the texts of the next subexpression. The two adjacent ones are joined unless that
+    /// would give too many alternatives.
     fn then(mut self, next: Self) -> Self {
         let mut next = next.0.into_iter().peekable();
         if let Some(last) = self.0.last_mut()
@@ -105,11 +111,11 @@ impl Runs {
         self
     }
 
-    /// Returns the runs of an alternation. Only the first and the last run of each side are kept.
+    /// Returns the texts of an alternation. Only the first and the last of each side are kept.
     fn or(self, other: &Self) -> Self {
-        let union = |runs: [Option<&Run>; 2]| -> Option<Run> {
-            let mut all = Run::new();
-            for text in runs.into_iter().flatten().flatten() {
+        let union = |texts: [Option<&RequiredText>; 2]| -> Option<RequiredText> {
+            let mut all = RequiredText::new();
+            for text in texts.into_iter().flatten().flatten() {
                 if !all.contains(text) {
                     all.push(text.clone());
                 }
@@ -147,7 +153,7 @@ mod tests {
             (r"(?x) 1 2", "12"),
             (r"\x41", "a"),
         ] {
-            let runs: Vec<_> = required_runs(pattern)
+            let runs: Vec<_> = required_texts(pattern)
                 .iter()
                 .map(|run| run.join("|"))
                 .collect();
@@ -173,14 +179,14 @@ mod tests {
             let Ok(pattern) = Regex::new(&draw(&pieces, 8)) else {
                 continue;
             };
-            let runs = required_runs(pattern.as_str());
+            let runs = required_texts(pattern.as_str());
             for _ in 0..runs.len().min(1) * 30 {
                 let text = draw(&letters, 6);
                 let Some(found) = pattern.find(&text) else {
                     continue;
                 };
                 let found = found.as_str().to_ascii_lowercase();
-                let occurs = |run: &Run| run.iter().any(|text| found.contains(text));
+                let occurs = |run: &RequiredText| run.iter().any(|text| found.contains(text));
                 assert!(runs.iter().all(occurs), "{pattern} {text} {runs:?}");
                 checked += 1;
             }

@@ -1,4 +1,9 @@
 //! Finds the first route that matches a request, and derives the routing decision from it.
+//!
+//! A lookup has three steps. It admits the sender, as a peer, a user, or an unknown source that a
+//! route's servers will authenticate. It tests the candidate routes in the order of the table. It
+//! then expands the templates of the first match into a [`Plan`]. Nothing is cached between the
+//! questions about one request, so each repeats the steps that it needs.
 
 use callring_app::pbx_rules::Permit;
 use callring_app::{
@@ -105,6 +110,7 @@ impl<'t> Lookup<'t> {
         't: 'm,
     {
         let peer = self.table.admit(source);
+        // An unknown source is still admitted if it matches a route whose servers authenticate it.
         if peer.is_err() && self.settings.has_open_route {
             let mut input = MatchInput::new(request, None);
             input.is_restricted = true;
@@ -321,6 +327,8 @@ impl<'t> Lookup<'t> {
             return target;
         }
 
+        // `registered:USER` names the user, and `registered` takes it from the Request-URI. An IP
+        // address as the host selects the first domain.
         let named = match user.strip_prefix(':') {
             Some(user) if user.contains('@') => expand(&format!("sip:{user}"))?,
             Some(user) => expand(&format!("sip:{user}@0.0.0.0"))?,
@@ -329,7 +337,9 @@ impl<'t> Lookup<'t> {
         self.registered_target(&named, request)
     }
 
-    /// Returns the target of a request to a Contact that a server got from a proxied REGISTER.
+    /// Returns the target of a request that a PBX sends to a Contact from a proxied REGISTER. That
+    /// Contact holds a token, which names the user and the device. Returns `None` if there is no
+    /// token.
     fn token_target(self, input: &MatchInput<'_>) -> Option<Result<String, RouteRejection>> {
         if !self.settings.proxied_methods.contains(&Method::Register) {
             return None;

@@ -1,4 +1,8 @@
 //! Tests a request against the conditions of one route.
+//!
+//! The conditions are a peer, methods, and up to four regular expressions: for the Request-URI, To,
+//! From and one header field. Patterns, URIs and captures are kept in arrays with that order, so
+//! that one index refers to all three.
 
 use callring_app::{Message, Method};
 use callring_sip::header::HeaderName;
@@ -102,6 +106,8 @@ fn unescaped(text: &str) -> String {
         let plain =
             byte.filter(|byte| byte.is_ascii_alphanumeric() || USER_UNRESERVED.contains(byte));
         out.push(plain.map_or('%', char::from));
+        // An escape has three bytes. One that must stay is copied with the text that follows its
+        // `%`.
         let consumed = if plain.is_some() { 3 } else { 1 };
         rest = escape.get(consumed..).unwrap_or_default();
     }
@@ -132,6 +138,7 @@ impl Matches {
         let mut groups = Groups::default();
         for (index, (pattern, group)) in self.patterns().into_iter().zip(&mut groups).enumerate() {
             let Some(pattern) = pattern else { continue };
+            // The fourth pattern has no URI, and applies to the header field.
             let found = match input.uris.get(index) {
                 Some(uri) => pattern.captures(uri),
                 None => self.header_captures(input.request),

@@ -1,5 +1,9 @@
 //! Routes the requests that a route passes on by their method: REGISTER, SUBSCRIBE, NOTIFY, PUBLISH
 //! and OPTIONS, and any MESSAGE that only its server authenticates (SIP.md S14).
+//!
+//! These requests do not become calls. The core forwards them as a proxy, and this module supplies
+//! the targets and header fields. A result of `None` leaves the request to callring's own handling,
+//! such as its registrar.
 
 use callring_app::{Message, Method, ProxyRoute, Source};
 use callring_sip::header::HeaderName;
@@ -31,7 +35,7 @@ pub(super) fn route(
     let method = request.method();
     let domains = &lookup.table.domains;
 
-    // An IP address in To stands for the registrar's first domain.
+    // The built-in registrar serves its own domains. An IP address in To stands for the first.
     if *method == Method::Register && aor_in(request, domains).is_some() {
         return None;
     }

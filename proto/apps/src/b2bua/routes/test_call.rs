@@ -1,4 +1,8 @@
 //! Turns an operator's description of a call into the INVITE and the source for a dry run.
+//!
+//! The description may be as short as a number. The missing parts get the values that a real caller
+//! would have: the address, certificate and user of the named peer, and the registrar's first
+//! domain as the host.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -11,8 +11,8 @@ use crate::b2bua::template::{self, AddressTemplate, Value};
 /// What a placeholder refers to.
 #[derive(Clone, Copy, Debug)]
 enum Placeholder {
-    /// The positions of a pattern in `Matches::patterns` and of a group in that pattern.
-    Group(usize, usize),
+    /// A capture group of the pattern at this position in `Matches::patterns`.
+    Group { pattern: usize, number: usize },
     /// The user part of the URI at this position in `MatchInput::uris`.
     UserPart(usize),
     /// The display name in From.
@@ -58,14 +58,20 @@ impl Matches {
         if let Ok(number) = name.parse() {
             let (index, pattern) = candidates.next()?;
             let exists = number < pattern.captures_len();
-            return exists.then_some(Placeholder::Group(index, number));
+            return exists.then_some(Placeholder::Group {
+                pattern: index,
+                number,
+            });
         }
 
         candidates.find_map(|(index, pattern)| {
             let number = pattern
                 .capture_names()
                 .position(|group| group == Some(name))?;
-            Some(Placeholder::Group(index, number))
+            Some(Placeholder::Group {
+                pattern: index,
+                number,
+            })
         })
     }
 
@@ -91,6 +97,7 @@ impl Matches {
             return Err(self.describe_unknown(name));
         }
 
+        // Detect the group syntax of other tools, which would otherwise be sent as literal text.
         let plain = template.replace("$$", "").replace("\\\\", "");
         let escaped = plain
             .split('\\')
@@ -174,12 +181,14 @@ pub(super) struct Variables<'m> {
 impl<'m> Variables<'m> {
     pub(super) fn get(&self, name: &str) -> Value<'m> {
         match self.matches.resolve(name) {
+            // An unknown name is an empty group if the route has patterns, and otherwise plain
+            // text.
             None if self.matches.has_pattern() => Value::Captured(""),
             None => Value::Literal,
-            Some(Placeholder::Group(index, number)) => {
+            Some(Placeholder::Group { pattern, number }) => {
                 let group = self
                     .groups
-                    .get(index)
+                    .get(pattern)
                     .and_then(|captures| captures.as_ref()?.get(number));
                 Value::Captured(group.map_or("", |group| group.as_str()))
             }

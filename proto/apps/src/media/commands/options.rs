@@ -1,5 +1,9 @@
 //! The fields that follow the frozen layouts of media requests, responses and uploads. An earlier
 //! release ignores them.
+//!
+//! Each payload is its original postcard struct, followed by optional fields with numeric tags. A
+//! tag is permanent, and must be the same in `encode` and `decode`. A field that has its default is
+//! left out.
 
 use callring_base::extension::{ExtensionError, Extensions, Suffix, Tag};
 use serde::de::DeserializeOwned;

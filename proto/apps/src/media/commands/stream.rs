@@ -1,4 +1,8 @@
 //! The requests, results and signals of audio streams to bots (SIP.md S12).
+//!
+//! A *bot* is a WebSocket server that receives a leg's audio, and may send audio back. The member
+//! that has the stream's sockets is its *host*, which need not own the call. The call requests a
+//! stream in a media step, and the host signals the call when the status changes.
 
 use std::collections::BTreeMap;
 

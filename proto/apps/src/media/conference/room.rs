@@ -1,5 +1,12 @@
-//! One room at its host: its participants, its recording, and which channel receives which audio
-//! (SIP.md S15). Times are in ms.
+//! One room at its host, the member that mixes it: its participants, its recording, and which
+//! channel receives which audio (SIP.md S15). Times are in ms.
+//!
+//! A room holds one [`Seat`] for each participant, and for each leg that is still ringing, keyed by
+//! the *token* of that leg's stream. It performs no I/O. Its *driver*, the runtime or the
+//! simulator, queries it for the audiences and takes the work that is left in [`RoomEffects`].
+//!
+//! After a host fails, the participants arrive at the next one individually. A new participant may
+//! meanwhile take the last place. One that has moved takes precedence, and the newest is *evicted*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -12,21 +19,22 @@ use super::{
 use crate::media::commands::{LineId, StreamPhase};
 
 /// For how long after a move further participants may still arrive from the previous host.
-const MOVE_TIME: u64 = 3_000;
+const MOVE_WINDOW_MS: u64 = 3_000;
 /// For how long after the last use of a seat its host serves the room. A seat without RTP is
 /// confirmed every 2 s.
-const SERVED_FOR: u64 = 2_500;
+const SERVED_FOR_MS: u64 = 2_500;
 /// The maximum number of IDs of conferences that have merged into one room.
 const IDS_MAX: usize = 16;
 /// The maximum number of lists of prompts that wait to be loaded.
 const PROMPTS_MAX: usize = 32;
-/// Beyond this many entries, the [`Applied`] of absent participants are dropped.
+/// Beyond this many entries, the [`AppliedChanges`] of absent participants are dropped.
 const APPLIED_MAX: usize = 2 * PARTICIPANTS_MAX as usize;
 
 /// A call and a [`Participant::number`].
 type ParticipantId = (CallId, u32);
 
-/// A participant at its host. A token identifies it, like an audio stream.
+/// The host's entry for one participant or ringing leg. The token of the leg's stream identifies
+/// it.
 #[derive(Clone, Debug)]
 pub struct Seat {
     /// Its call.
@@ -80,9 +88,10 @@ struct Newcomer {
     admitted_at: u64,
 }
 
-/// What this host has done for a participant. It outlives a seat that is replaced.
+/// The requests of a participant that this host has executed. They are kept apart from the seat, so
+/// that they are not repeated when that is replaced.
 #[derive(Clone, Copy, Debug, Default)]
-struct Applied {
+struct AppliedChanges {
     /// The number of its last change.
     change: Option<u32>,
     /// The number of its bot that another participant has removed.
@@ -111,17 +120,19 @@ pub struct Room {
     /// The participant that has left last.
     pub(super) emptied_by: Option<ParticipantId>,
     /// Whether its last participant has left, which ends it for its ringing legs.
-    pub(super) is_deserted: bool,
-    /// The last list of prompts that each seat has requested.
+    pub(super) is_emptied: bool,
+    /// The number of the last list of prompts that each seat has requested, by token.
     prompts: BTreeMap<u64, u32>,
-    applied: BTreeMap<ParticipantId, Applied>,
+    /// What has been executed for each participant.
+    applied: BTreeMap<ParticipantId, AppliedChanges>,
     /// Whether the recording's current pause was requested at this host.
     is_paused_here: bool,
     /// The seats that were admitted lately, oldest first.
     newcomers: VecDeque<Newcomer>,
-    /// The seats that have taken the place of a participant that was still moving.
+    /// The tokens of new participants that must leave again, because one from the previous host has
+    /// arrived and needs the place.
     evicted: BTreeSet<u64>,
-    /// Until when it may have participants at another host.
+    /// Until this time, further participants may still arrive from the previous host.
     moving_until: u64,
     /// When this host created it.
     created_at: u64,
@@ -157,7 +168,7 @@ impl Room {
     /// Returns whether new participants with its name enter it.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        !self.is_closed && !self.is_deserted && !self.seats.is_empty()
+        !self.is_closed && !self.is_emptied && !self.seats.is_empty()
     }
 
     /// Returns whether this seat is not mixed, and its call is about to learn that the room is
@@ -171,7 +182,7 @@ impl Room {
     /// stalled or disconnected host has kept is not served.
     #[must_use]
     pub fn is_served(&self, now: u64) -> bool {
-        self.is_open() && now <= self.used_at + SERVED_FOR
+        self.is_open() && now <= self.used_at + SERVED_FOR_MS
     }
 
     /// Notes a time at which a call has used one of its seats.
@@ -188,7 +199,7 @@ impl Room {
     /// Makes the participants' calls look for the room's host again.
     pub const fn request_move(&mut self, now: u64) {
         self.effects.signals = true;
-        self.moving_until = now + MOVE_TIME;
+        self.moving_until = now + MOVE_WINDOW_MS;
     }
 
     /// Returns the token of the participant that this one coaches, if that is present.
@@ -202,7 +213,7 @@ impl Room {
     /// Returns whether the participants' audio is mixed.
     #[must_use]
     pub const fn is_mixed(&self) -> bool {
-        self.state.has_started && !self.is_closed && !self.is_deserted
+        self.state.has_started && !self.is_closed && !self.is_emptied
     }
 
     /// Returns whether the audio for [`RoomAudience::Room`] is being written to the recording.
@@ -343,7 +354,7 @@ impl Room {
             .any(|seat| size >= seat.participant.max.into())
     }
 
-    /// Returns what a seat's call needs to know.
+    /// Returns the phase and the report that the host sends to a seat's call.
     pub(super) fn status(&self, token: u64) -> Option<(StreamPhase, RoomReport)> {
         let seat = self.seats.get(&token)?;
         let gets_ringing = seat.is_counted()
@@ -351,7 +362,7 @@ impl Room {
                 .ringing_audiences()
                 .iter()
                 .any(|audience| audience.includes(RoomChannel::Leg(token)));
-        let phase = if self.is_closed || self.is_deserted {
+        let phase = if self.is_closed || self.is_emptied {
             StreamPhase::Closed
         } else if self.is_evicted(token) {
             StreamPhase::Failed(ROOM_FULL.into())
@@ -511,20 +522,22 @@ impl Room {
 
     /// Adds a seat. `had_place` is whether it replaces a participant on the same line.
     pub(super) fn admit(&mut self, token: u64, seat: Seat, had_place: bool, now: u64) {
+        // Only a participant that another host has admitted knows the room's ID.
         let has_moved = seat.participant.state.id != 0;
         let needs_place = seat.is_counted() && !had_place;
         let has_tone = needs_place && !has_moved && seat.participant.has_tone;
 
         self.newcomers
-            .retain(|newcomer| now < newcomer.admitted_at + MOVE_TIME);
+            .retain(|newcomer| now < newcomer.admitted_at + MOVE_WINDOW_MS);
         if has_moved {
-            self.moving_until = now + MOVE_TIME;
+            self.moving_until = now + MOVE_WINDOW_MS;
         } else if needs_place {
             self.newcomers.push_back(Newcomer {
                 token,
                 admitted_at: now,
             });
         }
+        // The room can be full here only for a participant that has moved. It evicts the newest.
         if needs_place
             && self.is_full(&seat)
             && let Some(newest) = self.newcomers.pop_back()
@@ -534,7 +547,7 @@ impl Room {
         }
 
         // While no call used this copy, its pause may have been resumed at another host.
-        self.is_paused_here &= now <= self.used_at + SERVED_FOR;
+        self.is_paused_here &= now <= self.used_at + SERVED_FOR_MS;
         self.on_use(now);
         self.set_seat(token, seat);
         if has_tone {
@@ -544,6 +557,7 @@ impl Room {
 
     /// Stores a seat, and applies the state, the changes and the prompts that its call has sent.
     pub(super) fn set_seat(&mut self, token: u64, seat: Seat) {
+        // The other calls are signalled only if the room's state, or what they receive, changes.
         let before = (self.state, self.ringing_audiences());
         let id = seat.participant_id();
         let call = seat.call;
@@ -585,18 +599,21 @@ impl Room {
         }
 
         if !self.has_participants() {
+            // The room does not end while participants may still be arriving from the previous
+            // host.
             let is_last = has_left && now >= self.moving_until;
             self.emptied_by = is_last.then_some(seat.participant_id());
             if is_last {
-                self.desert();
+                self.end_as_emptied();
             }
         }
         Some(())
     }
 
-    /// Ends it for its ringing legs.
-    pub(super) fn desert(&mut self) {
-        self.is_deserted = true;
+    /// Ends the room because its last participant has left. The calls of its ringing legs are
+    /// signalled.
+    pub(super) fn end_as_emptied(&mut self) {
+        self.is_emptied = true;
         self.effects.has_changed = true;
         self.effects.signals |= !self.seats.is_empty();
     }

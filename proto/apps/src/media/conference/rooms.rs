@@ -1,5 +1,9 @@
 //! The rooms at one host: which room a seat enters, and when a room ends (SIP.md S15). The runtime
 //! and the simulator both drive it. Times are in ms.
+//!
+//! One name can stand for several rooms, because an ended room is kept for a while and a new one
+//! may start meanwhile. A serial number tells them apart at this host, and a room's ID across
+//! hosts. A *seat* is the entry of one participant, and a *token* identifies it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +13,7 @@ use super::{Exit, Participant, ROOM_FULL, Room, RoomReport, Seat};
 use crate::media::commands::StreamPhase;
 
 /// For how long an empty room is kept, so that late participants and exits learn of its end.
-const KEPT_FOR: u64 = 60_000;
+const EMPTY_ROOM_TTL_MS: u64 = 60_000;
 
 /// Why a host does not seat a participant.
 #[derive(Clone, Copy)]
@@ -48,8 +52,8 @@ fn room_key(name: (&str, &str), serial: u64) -> RoomKey {
 #[derive(Debug, Default)]
 pub struct Rooms {
     rooms: BTreeMap<RoomKey, Room>,
-    /// The room of each seat.
-    keys: BTreeMap<u64, RoomKey>,
+    /// The room of each seat, by token.
+    room_by_token: BTreeMap<u64, RoomKey>,
     /// When each room that has become empty is removed.
     expiries: VecDeque<(u64, RoomKey)>,
     last_serial: u64,
@@ -101,7 +105,7 @@ impl Rooms {
 
         let ringing_id = participant.ringing_id;
         let has_ended =
-            |room: &Room| (room.is_closed || room.is_deserted) && room.ids.contains(&ringing_id);
+            |room: &Room| (room.is_closed || room.is_emptied) && room.ids.contains(&ringing_id);
         if ringing_id != 0 && self.find(name, has_ended).is_none() {
             ringing_id
         } else {
@@ -144,7 +148,8 @@ impl Rooms {
         let name = (app, seat.participant.room.as_str());
         let id = seat.participant.state.id;
 
-        let has_ended = |room: &Room| room.is_closed || (room.is_deserted && !seat.is_counted());
+        // A participant of a conference that has ended enters that room, and so learns of the end.
+        let has_ended = |room: &Room| room.is_closed || (room.is_emptied && !seat.is_counted());
         let ended = self.find(name, |room| has_ended(room) && room.ids.contains(&id));
         let found = ended.or_else(|| self.find(name, Room::is_open));
         let room = found.as_ref().map(|key| &self.rooms[key]);
@@ -158,6 +163,7 @@ impl Rooms {
 
         let had_place = previous.is_some_and(Seat::is_counted);
         let is_full = !has_space || room.is_some_and(|room| room.is_full(&seat));
+        // A participant with an ID was admitted by another host, and is never rejected as too many.
         if is_full && id == 0 && seat.is_counted() && !had_place {
             return Err(JoinError::Full);
         }
@@ -173,7 +179,7 @@ impl Rooms {
 
         let room = self.rooms.entry(key.clone()).or_default();
         room.admit(token, seat, had_place, now);
-        self.keys.insert(token, key.clone());
+        self.room_by_token.insert(token, key.clone());
         Ok(key)
     }
 
@@ -195,7 +201,7 @@ impl Rooms {
         version: (u32, u32),
         participant: &Participant,
     ) -> Option<()> {
-        let room = self.rooms.get_mut(self.keys.get(&token)?)?;
+        let room = self.rooms.get_mut(self.room_by_token.get(&token)?)?;
         let seat = room
             .seats
             .get(&token)
@@ -210,7 +216,7 @@ impl Rooms {
         Some(())
     }
 
-    /// Returns what a seat's call needs to know.
+    /// Returns the phase and the report that the host sends to a seat's call.
     #[must_use]
     pub fn status(&self, token: u64) -> Option<(StreamPhase, RoomReport)> {
         self.room_of(token)?.status(token)
@@ -219,21 +225,21 @@ impl Rooms {
     /// Returns the room that has this seat.
     #[must_use]
     pub fn room_of(&self, token: u64) -> Option<&Room> {
-        self.rooms.get(self.keys.get(&token)?)
+        self.rooms.get(self.room_by_token.get(&token)?)
     }
 
     /// Like [`Self::room_of`], for a change.
     pub fn room_of_mut(&mut self, token: u64) -> Option<&mut Room> {
-        self.rooms.get_mut(self.keys.get(&token)?)
+        self.rooms.get_mut(self.room_by_token.get(&token)?)
     }
 
     /// Removes a seat. Unless its participant `has_left`, that may continue at another host.
     pub fn remove(&mut self, token: u64, has_left: bool, now: u64) -> Option<()> {
-        let key = self.keys.remove(&token)?;
+        let key = self.room_by_token.remove(&token)?;
         let room = self.rooms.get_mut(&key)?;
         room.remove(token, has_left, now)?;
         if room.seats.is_empty() {
-            self.expiries.push_back((now + KEPT_FOR, key));
+            self.expiries.push_back((now + EMPTY_ROOM_TTL_MS, key));
         }
         Some(())
     }
@@ -244,7 +250,8 @@ impl Rooms {
         let known = open.or_else(|| self.find(name, |room| room.ids.contains(&id)));
         let key = known.unwrap_or_else(|| {
             let key = self.create(name, id, now);
-            self.expiries.push_back((now + KEPT_FOR, key.clone()));
+            self.expiries
+                .push_back((now + EMPTY_ROOM_TTL_MS, key.clone()));
             key
         });
 
@@ -262,7 +269,7 @@ impl Rooms {
             only_rings(room) && room.ids.contains(&id)
         });
         if let Some(room) = key.and_then(|key| self.rooms.get_mut(&key)) {
-            room.desert();
+            room.end_as_emptied();
         }
     }
 
@@ -274,8 +281,8 @@ impl Rooms {
         self.rooms[&key].find(matches)
     }
 
-    /// Returns the room's IDs if it has ended with this exit, and none if it has not. Returns
-    /// `None` if this host does not know.
+    /// Returns the room's IDs if it has ended with this exit, and an empty list if it has not.
+    /// Returns `None` if this host does not know.
     #[must_use]
     pub fn outcome(&self, call: CallId, exit: &Exit) -> Option<Vec<u64>> {
         let name = (&*exit.app, &*exit.room);

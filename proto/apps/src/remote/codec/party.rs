@@ -289,7 +289,7 @@ impl<'a> StoredDialing<'a> {
             forks: Cow::Borrowed(&dialing.forks),
             lookup: Cow::Borrowed(&dialing.lookup),
             status: dialing.status,
-            redials: dialing.redials,
+            redials: dialing.takeover_retries,
         }
     }
 
@@ -304,7 +304,7 @@ impl<'a> StoredDialing<'a> {
             forks: self.forks.into_owned(),
             lookup: self.lookup.into_owned(),
             status: self.status,
-            redials: self.redials,
+            takeover_retries: self.redials,
             forking: extension.forking.into_owned(),
             probe_at: extension.probe,
             has_failure: extension.has_failure,

@@ -1,5 +1,8 @@
-//! The last request of a party that has left its room before the host had its changes of the room.
-//! Without it, a response that pauses the recording and then hangs up would leave it running.
+//! The last update that a party sends to a conference room which it has left.
+//!
+//! A party's changes of the room, such as pausing the recording, travel in the steps of its stream.
+//! If it leaves before the host has confirmed them, one more step delivers them, without audio.
+//! Otherwise a response that pauses the recording and then hangs up would leave it running.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,18 +10,18 @@ use super::party_stream::Stream;
 use crate::media::commands::{StreamRequest, StreamSpec};
 use crate::media::conference::Participant;
 
-/// What is left of a seat until its changes have been sent.
+/// The part of a party's stream to a room that is kept until its changes have been sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Parting {
+pub(super) struct FinalUpdate {
     /// The number of the seat's stream.
     pub(super) number: u32,
     spec: StreamSpec,
     pub(super) participant: Participant,
 }
 
-impl Parting {
-    /// Returns the parting of a stream that has ended, if it is a seat with unconfirmed changes or
-    /// prompts.
+impl FinalUpdate {
+    /// Returns the final update for a stream that has ended, if it went to a room and has
+    /// unconfirmed changes or prompts.
     pub(super) fn of(stream: &Stream) -> Option<Self> {
         let participant = &stream.room.as_ref()?.participant;
         let has_requests = !participant.changes.is_empty() || participant.prompt.is_some();
